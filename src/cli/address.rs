@@ -21,7 +21,7 @@ use k3s_server_host::systemctl;
 use k3s_server_k3s::{K3sPaths, units};
 use k3s_server_settings::config::{Config, usable_as_cluster_address};
 
-/// How often `set` looks for a holder, and the pause in between.
+/// The number of times that `set` polls for a server to acquire the address.
 const HOLDER_POLLS: u32 = 120;
 const HOLDER_POLL: Duration = Duration::from_millis(250);
 
@@ -60,7 +60,7 @@ enum AddressCommand {
     Serve,
 }
 
-/// The units' commands read no configuration.
+/// Runs `address`. The hidden subcommands that the units run do not read the configuration.
 pub(super) fn run(args: AddressArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     match args.command {
         Some(AddressCommand::Set { address, .. }) => {
@@ -71,8 +71,9 @@ pub(super) fn run(args: AddressArgs, call: &mut Call<'_>) -> Result<(), CommandF
             cluster_address::hand_over(Path::new(run_dir::DAEMON));
             Ok(())
         }
-        Some(AddressCommand::Serve) => block_on(unit::run())?
-            .map_err(|error| CommandFailure::failed(format!("the cluster address: {error}"))),
+        Some(AddressCommand::Serve) => block_on(unit::run())?.map_err(|error| {
+            CommandFailure::failed(format!("cannot manage the cluster address: {error}"))
+        }),
         None => block_on(show(&call.config()?, call.out))?,
     }
 }
@@ -85,12 +86,12 @@ async fn show(config: &Config, out: &mut dyn Write) -> Result<(), CommandFailure
     print(overview(&ClientTarget::of(config)).await?.as_ref(), out)
 }
 
-/// Fails if there is an address and no holder.
+/// Prints the address and its holder. Fails if an address is set but no server holds it.
 fn print(overview: Option<&AddressOverview>, out: &mut dyn Write) -> Result<(), CommandFailure> {
-    let Some(overview) = overview else { return Ok(writeln!(out, "the cluster has no address")?) };
+    let Some(overview) = overview else { return Ok(writeln!(out, "no cluster address is set")?) };
     writeln!(out, "{overview}")?;
     for (server, obstacle) in &overview.obstacles {
-        writeln!(out, "{server} cannot hold it: it {obstacle}")?;
+        writeln!(out, "{server} cannot hold the address: it {obstacle}")?;
     }
     if overview.holder.is_some() {
         return Ok(());
@@ -129,8 +130,10 @@ async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<()
 async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), CommandFailure> {
     match session::probe(address).await {
         Ok(None) => Ok(()),
-        Ok(Some(mac)) => Err(CommandFailure::failed(format!("the device {mac} has {address}"))
-            .remedied(EventId::ClusterAddressConflict.remedy())),
+        Ok(Some(mac)) => {
+            Err(CommandFailure::failed(format!("{address} is already in use by the device {mac}"))
+                .remedied(EventId::ClusterAddressConflict.remedy()))
+        }
         Err(obstacle) => {
             Err(CommandFailure::failed(format!("{address} {obstacle}")).fix(obstacle.remedy()))
         }
@@ -145,22 +148,25 @@ async fn swap(
     if record::swap_through(connection, revision, Some(&setting)).await? {
         return Ok(());
     }
-    Err(CommandFailure::failed("another command has changed the cluster address meanwhile"))
+    Err(CommandFailure::failed("another command changed the cluster address at the same time"))
 }
 
-/// K3s' servers share one certificate, which gets the address when one of them starts with it.
+/// Gets the address into K3s' certificate. K3s' servers share one certificate, which gains the
+/// address when any of them starts with it.
 fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), CommandFailure> {
     if !K3sPaths::default().is_handed_over() {
         writeln!(
             out,
-            "k3s-server configures no K3s here; one that has its own configuration needs {address} in `tls-san`"
+            "k3s-server does not manage K3s on this host; if you configure K3s yourself, add \
+             {address} to its `tls-san`"
         )?;
     } else if units::runs(systemctl::K3S) {
         units::hand_over_again().map_err(|error| CommandFailure::failed(error.to_string()))?;
     } else {
         writeln!(
             out,
-            "K3s does not run here; its certificate gets {address} when K3s next starts on any server"
+            "K3s is not running on this host; {address} is added to its certificate when K3s \
+             next starts on any server"
         )?;
     }
     Ok(())
@@ -175,6 +181,7 @@ async fn remove(config: &Config, out: &mut dyn Write) -> Result<(), CommandFailu
     swap(&connection, found.revision, AddressSetting::default()).await?;
     Ok(writeln!(
         out,
-        "the cluster has given up {address}; kubeconfigs and `server` lines with it lead nowhere now"
+        "removed the cluster address {address}; kubeconfigs and `server` settings that use it \
+         no longer work"
     )?)
 }

@@ -1,5 +1,4 @@
-//! What the commands that ask a running server have in common: their errors, and the check for a
-//! quorum.
+//! The errors and the quorum check shared by commands that connect to a running server.
 
 use std::io;
 
@@ -13,55 +12,54 @@ use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
 use k3s_server_cluster::client::ConnectionError;
 
-/// Which member is meant cannot be told.
+/// A name or id that does not identify exactly one member.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MemberError {
     /// No member has that name or id.
-    #[error("no member is called {0:?}, and none has it as its id")]
+    #[error("no member has the name or id {0:?}")]
     Unknown(String),
-    /// Several have that name.
-    #[error("several members are called {name:?}: use an id, {}", ids.join(" or "))]
+    /// Several members have that name.
+    #[error("several members are named {name:?}; use one of their ids: {}", ids.join(" or "))]
     Ambiguous {
-        /// The name.
         name: String,
-        /// The member that has it.
+        /// The ids of the members with that name.
         ids: Vec<String>,
     },
 }
 
-/// Why a command did not do what was asked.
+/// The failure of a command that connects to a running server.
 #[derive(Debug, Error)]
 pub enum AdminError {
-    /// No server could be asked.
+    /// No server could be reached.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
-    /// A server said no.
+    /// A server rejected the request.
     #[error("{0}")]
     Refused(String),
-    /// It would wait for a quorum that is not there.
+    /// The request was not sent, because the cluster has no quorum.
     #[error("nothing was changed: {why}")]
     Waits {
-        /// For which servers, and since when.
+        /// The servers that are unreachable, and since when.
         why: String,
-        /// What helps.
+        /// The fix that the server suggests.
         remedy: String,
     },
-    /// There is no such member, or it cannot be told which is meant.
+    /// The member is unknown or ambiguous.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// The change does not reach every board.
+    /// The rollout that applies the change to every board failed.
     #[error(transparent)]
     Rollout(#[from] RolloutError),
     /// The operator did not confirm.
-    #[error("nothing was changed")]
+    #[error("not confirmed; nothing was changed")]
     NotConfirmed,
-    /// The output cannot be written, or a runtime cannot be had.
+    /// The output could not be written, or the async runtime could not be started.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl AdminError {
-    /// What the operator can do.
+    /// Returns the suggested fix for the operator.
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::Connection(error) => Some(error.remedy()),
@@ -83,7 +81,8 @@ impl From<tonic::Status> for AdminError {
     }
 }
 
-/// Refuses at once what would wait for a quorum in vain, as the server knows already.
+/// Fails immediately if the server reports that the cluster has no quorum, so that a command does
+/// not wait for a timeout.
 pub(super) async fn majority(channel: &Channel) -> Result<(), AdminError> {
     let status = AdminClient::new(channel.clone()).status(ServerStatusRequest {}).await;
     match status.map(Response::into_inner) {
@@ -92,7 +91,7 @@ pub(super) async fn majority(channel: &Channel) -> Result<(), AdminError> {
         {
             Err(AdminError::Waits { why, remedy })
         }
-        // A server that cannot say, such as a real etcd, is asked for the thing itself.
+        // If the server cannot report this (a real etcd, for example), send the request anyway.
         Ok(_) | Err(_) => Ok(()),
     }
 }

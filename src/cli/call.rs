@@ -1,4 +1,4 @@
-//! One call of a command: its arguments, the world around it, and where it prints.
+//! The context of one command invocation: its environment, its configuration flags and its output.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write};
 
@@ -13,10 +13,11 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, Loaded};
 
-/// What every command gets.
+/// The context that every command receives along with its arguments.
 pub(super) struct Call<'a> {
     pub(super) world: &'a CommandEnvironment,
-    /// The keys that were given as flags. `token --config FILE rotate` means that file, too.
+    /// The configuration keys given as flags, at any level of subcommand. For example, `token
+    /// --config FILE rotate` also uses that file.
     pub(super) given: Vec<CommandLineArgument>,
     pub(super) out: &'a mut dyn Write,
 }
@@ -31,7 +32,7 @@ impl<'a> Call<'a> {
         Self { world, given: levels.flat_map(given).collect(), out }
     }
 
-    /// Where the configuration comes from.
+    /// Returns the sources from which the configuration is loaded.
     pub(super) fn request(&self) -> ConfigSources {
         ConfigSources {
             command_line: self.given.clone(),
@@ -41,7 +42,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The configuration as the daemon runs with it.
+    /// Loads the configuration as the daemon does, tolerating invalid values of non-essential keys.
     pub(super) fn load(&self) -> Result<Loaded, CommandFailure> {
         config::load_to_run(&self.request())
             .map_err(|problems| CommandFailure::configuration(problems.to_string()))
@@ -51,7 +52,7 @@ impl<'a> Call<'a> {
         Ok(self.load()?.config)
     }
 
-    /// The configuration with the data directory that this board's K3s has.
+    /// Loads the configuration, with `data_dir` set to the directory that this board's K3s uses.
     pub(super) fn config_of_k3s(&self) -> Result<Config, CommandFailure> {
         let config = self.config()?;
         Ok(Effective::of(&config, &self.places()).with_data_dir(&config))
@@ -61,8 +62,8 @@ impl<'a> Call<'a> {
         K3sPaths { k3s_file: self.world.paths.upstream_file.clone(), ..K3sPaths::default() }
     }
 
-    /// The server to ask, and with which files. A configuration that is wrong is no obstacle if
-    /// everything was named.
+    /// Returns the endpoints and TLS files for connecting to a server. The configuration supplies
+    /// whatever the flags omit, and is not loaded if the flags specify everything.
     pub(super) fn connection(&self, target: &TargetFlags) -> Result<ClientTarget, CommandFailure> {
         let named =
             target.endpoint.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
@@ -90,7 +91,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Asks on the terminal. Where there is none, the answer is no.
+/// Asks a yes/no question on the terminal. Returns false if standard input is not a terminal.
 pub(super) fn confirm(question: &str) -> bool {
     let (input, mut terminal) = (io::stdin(), io::stderr());
     if !input.is_terminal() {
@@ -111,7 +112,8 @@ mod tests {
     use crate::cli::parser;
     use k3s_server_settings::config::Host;
 
-    /// The server that a line asks, and its files.
+    /// Returns the endpoints and TLS files that a command line selects, given this configuration
+    /// file.
     fn asked(file: &str, line: &str) -> Result<String, CommandFailure> {
         let dir = tempfile::tempdir().unwrap();
         let default_file = dir.path().join("config.yaml");

@@ -1,4 +1,4 @@
-//! `config show` and `config new-board`.
+//! The `config` command, which shows the configuration or generates one for a new board.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -94,7 +94,8 @@ fn new_board(
     let connection = ClientTarget::of(config);
     let known = client::block_on(async { flags::ask(connection.open().await?).await })?;
     let known = known.map_err(|error| failed(&error))?;
-    // A K3s that has run before this datastore has a CA of its own, which the token does not name.
+    // A K3s that existed before this datastore has its own CA, which is not the one that the token
+    // pins.
     let theirs = std::fs::read(server_file(&config.data_dir, "tls/server-ca.crt"));
     let is_other = args.worker && theirs.is_ok_and(|found| found != taken.authority);
     let token = if is_other { taken.password.text() } else { taken.token };
@@ -104,13 +105,14 @@ fn new_board(
         NewBoard { name: args.board.as_deref(), server: &server, token: &token, flags }.file();
     if let Some(problems) = problems_of(&[("the new file".into(), file.clone())]) {
         return Err(CommandFailure::failed(format!(
-            "no board would start with this file:\n{problems}"
+            "the generated configuration is not valid:\n{problems}"
         )));
     }
     Ok(out.write_all(file.as_bytes())?)
 }
 
-/// The cluster address, else this server's, unless the new card is for this very board.
+/// Returns the `server` URL for the new board: `--host`, or else the cluster address, or else this
+/// server's address. If the new card replaces this very board, another server's address is used.
 fn server_url(config: &Config, args: &NewBoardArgs) -> Result<String, CommandFailure> {
     let is_own =
         args.board.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
@@ -125,17 +127,18 @@ fn server_url(config: &Config, args: &NewBoardArgs) -> Result<String, CommandFai
         config.node_ips.first().map(IpAddr::to_string)
     };
     let host = args.host.clone().or(found).ok_or_else(|| {
-        CommandFailure::failed("no address of a server is known for this board")
-            .fix("name it with --host")
+        CommandFailure::failed("cannot determine a server address for the new board")
+            .fix("specify the address with --host")
     })?;
     let host =
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host };
-    // To a server that joins, 6443 stands for the port of the other servers.
+    // A joining server treats port 6443 as an alias for the peer port.
     let port = if args.worker { config.text("https-listen-port") } else { "6443" };
     Ok(format!("https://{host}:{port}"))
 }
 
-/// The merged configuration. Its text form is itself a configuration file, apart from the secrets.
+/// Prints the merged configuration. The text output is itself a valid configuration file, except
+/// that secrets are redacted.
 fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::Result<()> {
     let rows: Vec<(&'static ConfigKey, Json)> = KEYS
         .iter()

@@ -1,4 +1,4 @@
-//! `doctor`: its arguments, and its report as text or JSON.
+//! The `doctor` command, which tests the board and prints the report as text or JSON.
 
 use std::path::Path;
 use std::time::Duration;
@@ -33,7 +33,8 @@ pub(super) struct DoctorArgs {
     seconds: Option<u64>,
 }
 
-/// Text is printed test by test, so that a board that dies under one has shown the others.
+/// Runs the tests. Text output is printed after each test, so that earlier results are visible even
+/// if a test crashes the board.
 pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let config = call.config().ok();
     let is_worker = config.as_ref().is_some_and(worker::is_worker);
@@ -51,12 +52,14 @@ pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandF
     let directory = db_dir.unwrap_or(Path::new(DEFAULT_DB_DIR));
     doctor::run(&host::env(), directory, is_worker, length, &mut tell);
     if db_dir.is_none() {
-        // The errors themselves quote the file.
+        // The configuration errors are not shown, because they quote the file and the report must
+        // be safe to share.
         tell(doctor::DoctorFinding {
             test: "settings",
             verdict: TestResult::Warning,
-            found: "they cannot be read or have errors, so the default db-dir was tested"
-                .to_owned(),
+            found:
+                "the configuration is unreadable or has errors, so the default db-dir was tested"
+                    .to_owned(),
             fix: Some("run `k3s-server check` as root".to_owned()),
         });
     }

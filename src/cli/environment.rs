@@ -1,4 +1,5 @@
-//! The process's environment: arguments, variables, host.
+//! The inputs that a command takes from its process: arguments, environment variables and facts
+//! about the host.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -7,24 +8,24 @@ use crate::server;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{ConfigPaths, Host, Variables};
 
-/// Everything the command line's meaning depends on. Not `Debug`: it may hold secrets.
+/// All inputs that determine what a command line does. This type is not `Debug`, because it may
+/// contain secrets.
 #[derive(Clone)]
 pub struct CommandEnvironment {
-    /// Arguments, the program's name first.
+    /// The command-line arguments, starting with the program name.
     pub arguments: Vec<OsString>,
-    /// Environment variables that some key reads, those of a proxy, and those that K3s' installer
-    /// would look at.
+    /// The environment variables that a configuration key, a proxy setting or K3s' installer uses.
     pub variables: Variables,
-    /// This host.
+    /// The name and addresses of this host.
     pub host: Host,
-    /// Where configuration files are looked for.
+    /// The default locations of the configuration files.
     pub paths: ConfigPaths,
-    /// Columns of help text; `None`: those of the terminal.
+    /// The width of help text in columns, or `None` for the terminal's width.
     pub width: Option<usize>,
 }
 
 impl CommandEnvironment {
-    /// That of this process.
+    /// Captures the environment of the current process.
     pub fn of_process() -> Self {
         let known = |name: &str| {
             KEYS.iter().any(|key| key.environment.contains(&name))
@@ -53,11 +54,11 @@ impl CommandEnvironment {
     }
 }
 
-/// Names of the unit's credentials that may hold the token: the plain one, and the one that was
-/// sealed to this machine.
+/// The names of the unit's credentials that may contain the token: first the plain one, then the
+/// one encrypted for this machine.
 const TOKEN_CREDENTIALS: [&str; 2] = ["token", "token-sealed"];
 
-/// The first credential that systemd found.
+/// Returns the path of the first token credential that systemd has provided.
 fn token_credential(directory: &Path) -> Option<PathBuf> {
     TOKEN_CREDENTIALS.iter().map(|name| directory.join(name)).find(|path| path.exists())
 }

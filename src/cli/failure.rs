@@ -1,4 +1,4 @@
-//! Why a command did not do what it should, and what the errors of the other modules become.
+//! The error type of all commands, and conversions from other modules' errors.
 
 use std::io;
 
@@ -6,43 +6,44 @@ use k3s_server_appliance::boards::record::RecordError;
 use k3s_server_appliance::rollout::RolloutError;
 pub use k3s_server_base::systemd::Exit;
 
-/// Why a command did not do what it should.
+/// The failure of a command, with its exit status, message and suggested fix.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct CommandFailure {
-    /// Whether starting again could help.
+    /// The exit status, which tells systemd whether a restart could help.
     pub exit: Exit,
-    /// What is wrong.
+    /// The error message. It is empty if the command has already printed the error.
     pub text: String,
-    /// What to do.
+    /// The suggested fix, printed after `fix:`.
     pub fix: Option<String>,
 }
 
 impl CommandFailure {
-    /// Something went wrong that may go right next time.
+    /// Creates a failure that may not recur on a retry.
     pub fn failed(text: impl Into<String>) -> Self {
         Self { exit: Exit::Failed, text: text.into(), fix: None }
     }
 
-    /// The configuration must change first: the unit is not restarted.
+    /// Creates a failure that only a configuration change can resolve. systemd does not restart the
+    /// unit after it.
     pub fn configuration(text: impl Into<String>) -> Self {
         Self { exit: Exit::Configuration, text: text.into(), fix: None }
     }
 
-    /// The same failure, as one that only another configuration ends, if `is_so`.
+    /// Turns this failure into a configuration failure if `is_so` is true.
     #[must_use]
     pub fn of_configuration_if(self, is_so: bool) -> Self {
         if is_so { Self { exit: Exit::Configuration, ..self } } else { self }
     }
 
-    /// Adds what to do.
+    /// Sets the suggested fix.
     #[must_use]
     pub fn fix(mut self, fix: impl Into<String>) -> Self {
         self.fix = Some(fix.into());
         self
     }
 
-    /// Adds what to do, if anything helps.
+    /// Sets the suggested fix, or clears it if there is none.
     #[must_use]
     pub fn remedied(mut self, remedy: Option<impl Into<String>>) -> Self {
         self.fix = remedy.map(Into::into);
@@ -51,16 +52,16 @@ impl CommandFailure {
 }
 
 impl From<io::Error> for CommandFailure {
-    /// An output that cannot be written.
+    /// Converts a failure to write the output.
     fn from(error: io::Error) -> Self {
-        // `| head` has seen enough; that is no failure.
+        // A closed pipe, as with `| head`, is not a failure.
         let exit =
             if error.kind() == io::ErrorKind::BrokenPipe { Exit::Done } else { Exit::Failed };
         Self { exit, text: format!("cannot write the output: {error}"), fix: None }
     }
 }
 
-/// A failure with this text, and no remedy.
+/// Creates a failure with the error's message and no suggested fix.
 pub(super) fn failed(error: impl ToString) -> CommandFailure {
     CommandFailure::failed(error.to_string())
 }

@@ -1,4 +1,4 @@
-//! `flags show` and `flags set`.
+//! The `flags` command, which shows and changes the cluster's critical flags.
 
 use std::io::{self, Write};
 
@@ -27,7 +27,7 @@ use k3s_server_settings::critical_flags::{
     ChangeRefused, Changeability, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
 };
 
-/// For the shell to offer.
+/// The flag names, for shell completion.
 const CRITICAL: &[&str] = &Flag::NAMES;
 
 /// Show or change the critical flags, which must be equal on all servers
@@ -75,19 +75,19 @@ pub(super) fn run(command: FlagsCommand, call: &mut Call<'_>) -> Result<(), Comm
     Ok(done??)
 }
 
-/// What a server knows of the flags.
+/// The critical flags as one server reports them.
 pub struct KnownFlags {
     /// The cluster's record.
     pub record: ClusterFlags,
-    /// The answering server's own.
+    /// The values with which the responding server is configured.
     pub own: ClusterFlags,
-    /// Its name.
+    /// The name of the responding server.
     pub name: String,
-    /// Without a leader no server can say that there is no newer record.
+    /// Whether the record may be out of date, because there is no leader to confirm it.
     pub may_be_old: bool,
 }
 
-/// Asks for the newest record, and for the server's own copy if there is no leader.
+/// Fetches the current record, or the server's local copy if there is no leader.
 pub async fn ask(channel: Channel) -> Result<KnownFlags, AdminError> {
     let waits = majority(&channel).await.is_err();
     let mut client = AdminClient::new(channel);
@@ -111,7 +111,7 @@ pub async fn ask(channel: Channel) -> Result<KnownFlags, AdminError> {
     Ok(KnownFlags { record: decode(&record)?, own: decode(&own)?, name, may_be_old })
 }
 
-/// `flags show`
+/// Runs `flags show`.
 async fn show(
     connection: &ClientTarget,
     format: Format,
@@ -126,7 +126,7 @@ fn print(known: &KnownFlags, format: Format, out: &mut dyn Write) -> io::Result<
         Format::Text => print_table(known, out),
         Format::Json => writeln!(out, "{:#}", as_json(known)),
         Format::Yaml => {
-            writeln!(out, "# what every server of the cluster must be configured with")?;
+            writeln!(out, "# Every server in the cluster must have these settings.")?;
             for (flag, side) in known.record.sides() {
                 writeln!(out, "{}", line(flag, side.value()))?;
             }
@@ -135,7 +135,7 @@ fn print(known: &KnownFlags, format: Format, out: &mut dyn Write) -> io::Result<
     }
 }
 
-/// The day; `-o json` has the minute.
+/// Returns the day on which a flag was set. The JSON output also has the time.
 fn since(side: &ClusterSide) -> String {
     match side {
         ClusterSide::Recorded(recorded) => day(recorded.since),
@@ -163,13 +163,17 @@ fn print_table(known: &KnownFlags, out: &mut dyn Write) -> io::Result<()> {
     table::draw(["FLAG", "CLUSTER", "SINCE", "SET BY", &here], &rows, out)?;
     let fixed = Flag::ALL.iter().filter(|flag| matches!(flag.change(), Changeability::Never(_)));
     let fixed: Vec<&str> = fixed.map(|flag| flag.name()).collect();
-    writeln!(out, "{}", hanging("these never change: ", &fixed.join(", ")))?;
+    writeln!(out, "{}", hanging("cannot be changed: ", &fixed.join(", ")))?;
     if known.record.unknown_count() > 0 {
         let count = known.record.unknown_count();
-        writeln!(out, "{count} more that only a newer release knows")?;
+        writeln!(out, "{count} more flags are known only to a newer release")?;
     }
     if known.may_be_old {
-        writeln!(out, "there is no leader: this is the copy of {}, and may be old", known.name)?;
+        writeln!(
+            out,
+            "there is no leader; this is the local copy on {} and may be out of date",
+            known.name
+        )?;
     }
     Ok(())
 }
@@ -200,7 +204,7 @@ fn as_json(known: &KnownFlags) -> serde_json::Value {
     })
 }
 
-/// `flags set`
+/// Runs `flags set`.
 async fn set(
     connection: &ClientTarget,
     flag: &str,
@@ -211,7 +215,7 @@ async fn set(
     let channel = connection.open().await?;
     majority(&channel).await?;
     let by_rollout = match reconfigure::is_by_rollout(connection, &K3sPaths::default()).await {
-        // By hand the first K3s that restarts would make a key of its own.
+        // Without a rollout, the first K3s to restart would generate its own encryption key.
         Err(RolloutError::Older(_)) if flag != Flag::SecretsEncryption.name() => false,
         found => found?,
     };
@@ -222,21 +226,24 @@ async fn set(
     if flag == Flag::SecretsEncryption.name() {
         writeln!(
             out,
-            "K3s needs its own steps around these: see `k3s secrets-encrypt` in its manual"
+            "K3s needs additional steps for this flag: see `k3s secrets-encrypt` in its \
+             documentation"
         )?;
     }
-    writeln!(out, "now, on every server, one after the other:")?;
+    writeln!(out, "now do the following on each server, one at a time:")?;
     writeln!(out, "  1. in /etc/k3s/config.yaml write:  {line}")?;
     writeln!(out, "  2. systemctl restart k3s-server, and wait until it is ready")?;
-    writeln!(out, "  3. systemctl restart k3s, which goes on with the old value until then")?;
+    writeln!(out, "  3. systemctl restart k3s, which uses the old value until it is restarted")?;
     writeln!(
         out,
-        "until its file has the new line, a server goes on with the old value and warns"
+        "until its configuration is updated, a server keeps using the old value and logs a \
+         warning"
     )?;
     Ok(())
 }
 
-/// Changes the cluster's record. Returns the line for a configuration file.
+/// Changes the flag in the cluster's record, and returns the matching line for a configuration
+/// file.
 async fn record(
     channel: Channel,
     flag: &str,
@@ -264,7 +271,11 @@ async fn roll_out(
         Err(ChangeRefused::Same { flag, value })
             if is_unfinished(connection, &known.record, flag).await? =>
         {
-            writeln!(out, "{flag} of the cluster is {value}, but not on every board yet")?;
+            writeln!(
+                out,
+                "{flag} is already {value} in the cluster, but has not been applied on every \
+                 board yet"
+            )?;
             (flag, known.record.clone())
         }
         Err(refused) => return Err(AdminError::Refused(refused.to_string())),
@@ -293,7 +304,8 @@ async fn left(
         .map_err(|error| AdminError::Refused(error.to_string()))
 }
 
-/// Whether a change was cut off or cancelled, or was made before there were rollouts.
+/// Returns whether a change of this flag has not reached every board, because it was interrupted,
+/// cancelled, or made by a release without rollouts.
 async fn is_unfinished(
     connection: &ClientTarget,
     record: &ClusterFlags,
@@ -307,7 +319,7 @@ async fn is_unfinished(
         return Ok(true);
     }
     for board in boards::ask(connection).await.map_err(RolloutError::from)? {
-        // One that is off is looked at when the command is given again.
+        // A board that is down is checked when the command is run again.
         let Ok(channel) = connection.to(&board.member.client_urls).open().await else { continue };
         if ask(channel).await.is_ok_and(|theirs| theirs.own.value(flag) != record.value(flag)) {
             return Ok(true);

@@ -1,4 +1,5 @@
-//! `health`: whether this release works on this server, for systems that go back otherwise.
+//! The `health` command, which tells an A/B update system whether this release works on this
+//! server.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,13 +33,16 @@ pub(super) struct HealthArgs {
 const EXIT_STATUS: &str =
     "Exit status: 0 healthy or waiting for other servers, 1 broken, 64 invalid usage.";
 
-/// Exit status 0: this release may stay on this server. 1: it is what is broken.
+/// Waits for the server's startup result. Succeeds if this release may stay installed, and fails if
+/// the release itself is broken.
 pub(super) fn run(args: HealthArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let directory = args.runtime_dir.unwrap_or_else(|| run_dir::DAEMON.into());
     let patience = args.timeout.map_or(health::PATIENCE, Duration::from_secs);
     match block_on(health::watch(&directory, &*host::env().clock, patience))? {
         ReleaseHealth::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
-        ReleaseHealth::Broken(why) => Err(CommandFailure::failed(format!("broken: {why}"))
-            .fix("`journalctl -u k3s-server -b` has the details; an image with two slots goes back to the other one")),
+        ReleaseHealth::Broken(why) => Err(CommandFailure::failed(format!("broken: {why}")).fix(
+            "`journalctl -u k3s-server -b` has the details; an image with two slots rolls \
+                 back to the other slot",
+        )),
     }
 }

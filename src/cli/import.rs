@@ -1,4 +1,4 @@
-//! `import`, and the part of it that a child does as the owner of the data directory.
+//! The `import` command, and its child process that runs as the owner of the data directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -64,7 +64,7 @@ pub(super) fn run(args: ImportArgs, call: &mut Call<'_>) -> Result<(), CommandFa
     };
     let config = match call.load() {
         Ok(loaded) => carry_over(loaded, &request, call)?,
-        // The start says it.
+        // The server's start reports the configuration error.
         Err(_) if matches!(request, ImportRequest::BeforeStart) => return Ok(()),
         Err(refusal) => return Err(refusal),
     };
@@ -73,12 +73,13 @@ pub(super) fn run(args: ImportArgs, call: &mut Call<'_>) -> Result<(), CommandFa
     import::run(&config, &request, objection, call.out).map_err(not_imported)
 }
 
-/// Converts what root hands over by the pipes of this process.
+/// Runs the child process, which converts the data that root sends through its pipes.
 pub(super) fn take(args: &TakeArgs) -> Result<(), CommandFailure> {
     import::take(&args.target.directory).map_err(not_imported)
 }
 
-/// The configuration for an import: with K3s' settings, which are kept unless it is a dry run.
+/// Returns the configuration for an import, including the settings carried over from K3s. Those
+/// settings are also saved, unless this is a dry run.
 fn carry_over(
     loaded: Loaded,
     request: &ImportRequest,
@@ -91,8 +92,11 @@ fn carry_over(
         ImportRequest::DryRun(_) => carried.show(out)?,
         ImportRequest::Import(_) | ImportRequest::BeforeStart => {
             if let Err(error) = carried.keep(&places, out) {
-                // The import then refuses where the cluster would have other settings.
-                writeln!(out, "these settings cannot be written, and do not count: {error}")?;
+                // The import then fails if the cluster would end up with different settings.
+                writeln!(
+                    out,
+                    "cannot save the following K3s settings, so they are not applied: {error}"
+                )?;
                 carried.show(out)?;
                 return Ok(loaded.config);
             }
@@ -104,7 +108,7 @@ fn carry_over(
 fn not_imported(error: ImportCommandError) -> CommandFailure {
     let remedy = error.remedy();
     let failure = match error {
-        // Decides itself whether that is one: `| head` has seen enough.
+        // This conversion treats a closed pipe, as with `| head`, as success.
         ImportCommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
             CommandFailure::from(error)
         }

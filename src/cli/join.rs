@@ -1,4 +1,5 @@
-//! `join`: has the next start leave the cluster on disk, and join the one that the file names.
+//! The `join` command, which makes the next start leave the cluster on disk and join the configured
+//! one.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
@@ -35,8 +36,11 @@ pub(super) fn run(args: &JoinArgs, call: &mut Call<'_>) -> Result<(), CommandFai
     let refusal = || match refusal(config, Arc::new(join::NetworkDialer)) {
         Some(refusal) if refusal.certain => Some(refusal.text),
         Some(doubt) => {
-            // It may be there when this server starts.
-            drop(writeln!(io::stderr(), "that cluster cannot be asked now: {doubt}"));
+            // The cluster may be reachable by the time this server starts.
+            drop(writeln!(
+                io::stderr(),
+                "the configured cluster cannot be reached right now: {doubt}"
+            ));
             None
         }
         None => None,

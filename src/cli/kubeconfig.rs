@@ -1,4 +1,5 @@
-//! `k3s-server kubeconfig`: finds out where a PC reaches the cluster, and prints the file.
+//! The `kubeconfig` command, which prints a kubeconfig with addresses that another computer can
+//! reach.
 
 use std::fs;
 use std::io::{self, Write};
@@ -25,7 +26,8 @@ pub(super) struct KubeconfigArgs {
     host: Option<String>,
 }
 
-/// For `--host` if it is given, else for the cluster address, else for this board and every server.
+/// Prints a kubeconfig for `--host` if given, or else for the cluster address, or else with one
+/// context for each server.
 pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, host) = (&call.config_of_k3s()?, args.host);
     let out = &mut *call.out;
@@ -39,10 +41,12 @@ pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), Comma
         None => block_on(hosts(config))?,
     };
     let server = kubeconfig::server(config, host.as_deref()).ok_or_else(|| {
-        CommandFailure::failed("this board has no address").fix("name it with --host")
+        CommandFailure::failed("cannot determine the address of this board")
+            .fix("specify the address with --host")
     })?;
-    let mut file = Kubeconfig::with_server(&text, &server)
-        .ok_or_else(|| CommandFailure::failed(format!("{} names no server", path.display())))?;
+    let mut file = Kubeconfig::with_server(&text, &server).ok_or_else(|| {
+        CommandFailure::failed(format!("{} contains no server URL", path.display()))
+    })?;
     for ReportedBoard { member, is_own, .. } in &boards {
         let url = member.peer_urls.first().and_then(|url| url.parse::<http::Uri>().ok());
         let host = url.as_ref().and_then(http::Uri::host).filter(|_| !is_own);
@@ -53,14 +57,15 @@ pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), Comma
     if let Some(end) = file.certificate_end() {
         let end = end.strftime("%Y-%m-%d");
         let said = format!("The certificate in this kubeconfig expires on {end}.");
-        // Once for the terminal, and once for the day when the file stops working.
+        // Print the date on the terminal, and also in the file for the day it stops working.
         writeln!(io::stderr(), "{said}")?;
         writeln!(out, "# {said}")?;
     }
     Ok(write!(out, "{file}")?)
 }
 
-/// The cluster address, or the servers. Without the datastore only this board is known.
+/// Returns the cluster address if one is set, and otherwise the list of servers. Returns neither if
+/// the datastore is unreachable.
 async fn hosts(config: &Config) -> (Option<String>, Vec<ReportedBoard>) {
     let found = match setting::ask(config).await {
         Ok(Some(address)) => Ok((Some(address.to_string()), Vec::new())),
@@ -68,7 +73,11 @@ async fn hosts(config: &Config) -> (Option<String>, Vec<ReportedBoard>) {
         Err(error) => Err(error),
     };
     found.unwrap_or_else(|error| {
-        drop(writeln!(io::stderr(), "This kubeconfig names only this board: {error}"));
+        drop(writeln!(
+            io::stderr(),
+            "This kubeconfig contains only this board, because the other servers cannot be \
+             listed: {error}"
+        ));
         (None, Vec::new())
     })
 }

@@ -1,8 +1,8 @@
-//! Generates the man pages from the parser, the table of keys and the D-Bus object.
+//! Generates the man pages from the argument parser, the table of keys and the D-Bus object.
 //!
-//! They are in `man/`, ready to be packaged; `UPDATE_EXPECT=1 cargo test man` writes them again,
-//! and without that the test fails when one has gone stale. No date is in them, so a build can be
-//! repeated.
+//! The generated pages are committed in `man/` for packaging. A test fails if they are stale, and
+//! `UPDATE_EXPECT=1 cargo test man` regenerates them. They contain no date, so that builds are
+//! reproducible.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,7 +15,7 @@ use k3s_server_host::dbus::server1::{NAME, PATH, introspection};
 use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
 use k3s_server_settings::config::{ConfigKey, Group, KeyRole};
 
-/// Name of the file, and its text.
+/// A man page's file name and its roff source.
 type Page = (String, String);
 
 const MANUAL: &str = "k3s-server";
@@ -29,7 +29,7 @@ pub(super) fn write(root: &clap::Command, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// All pages.
+/// Renders all man pages.
 fn pages(root: &clap::Command) -> io::Result<Vec<Page>> {
     let mut pages = vec![
         ("k3s-server.8".to_owned(), main_page(root)?),
@@ -52,7 +52,7 @@ fn man(command: clap::Command, name: &str) -> Man {
         .manual(MANUAL)
 }
 
-/// A subcommand, and those below it.
+/// Renders the page of a command, including its subcommands.
 fn command_page(command: &clap::Command, name: &str) -> io::Result<String> {
     let spoken = name.replace('-', " ").replacen("k3s server", "k3s-server", 1);
     let command = command.clone().bin_name(spoken.clone()).display_name(name.to_owned());
@@ -84,13 +84,13 @@ fn command_page(command: &clap::Command, name: &str) -> io::Result<String> {
     page.render_extra_section(&mut out)?;
     out.extend(see_also(&["k3s-server(8)", "k3s-server.yaml(5)"]).bytes());
     let text = without_subheadings(&String::from_utf8_lossy(&out));
-    // What stands below the options is the exit status, or nothing.
+    // The text after the options, if any, describes the exit status.
     Ok(text
         .replace(".SH EXTRA\nExit status: ", ".SH \"EXIT STATUS\"\n")
         .replace(".SH EXTRA\n.SH", ".SH"))
 }
 
-/// Sections of a subcommand of a subcommand are parts of one section.
+/// Demotes the sections of each nested subcommand to subsections.
 fn without_subheadings(text: &str) -> String {
     let mut inside = false;
     let mut page = String::new();
@@ -163,7 +163,7 @@ fn key_text(key: &ConfigKey) -> String {
         text.push_str(" A list.");
     }
     if key.critical {
-        text.push_str(" The same on all servers.");
+        text.push_str(" Must be equal on all servers.");
     }
     if !key.environment.is_empty() {
         let _always = write!(text, " Environment: {}.", key.environment.join(", "));
@@ -171,13 +171,14 @@ fn key_text(key: &ConfigKey) -> String {
     text
 }
 
-/// One thing of an interface, as it is introspected.
+/// A method or property from the D-Bus introspection data.
 struct Introspected<'x> {
     name: &'x str,
     detail: String,
 }
 
-/// Elements of the XML with this name. The XML is our own, one element a line.
+/// Returns the XML elements with this name. The parser relies on our own XML having one element per
+/// line.
 fn introspected<'x>(xml: &'x str, element: &str) -> Vec<Introspected<'x>> {
     let attribute = |line: &'x str, name: &str| {
         line.split_once(&format!("{name}=\"")).and_then(|(_, rest)| rest.split('"').next())
@@ -199,7 +200,7 @@ fn introspected<'x>(xml: &'x str, element: &str) -> Vec<Introspected<'x>> {
                     let _always = write!(detail, " {arrow}{kind} {called}");
                 } else if inner.contains("EmitsChangedSignal") {
                     let silent = attribute(inner, "value") == Some("false");
-                    detail.push_str(if silent { ", not announced" } else { ", never changes" });
+                    detail.push_str(if silent { ", no change signal" } else { ", constant" });
                 }
             }
         }
@@ -245,119 +246,119 @@ fn see_also(pages: &[&str]) -> String {
     format!(".SH \"SEE ALSO\"\n{}\n", escape(&pages.join(", ")))
 }
 
-/// Plain text for roff.
+/// Escapes plain text for roff.
 fn escape(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-");
     if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
 }
 
 const DESCRIPTION: &str = r#".SH DESCRIPTION
-The datastore of a highly available K3s on boards with SD cards: it speaks the etcd v3 API, replicates with Raft, and writes
-to the card as little and as rarely as it can. Its configuration file has K3s' keys, see
+k3s\-server is the datastore of a highly available K3s cluster on boards with SD cards. It implements the etcd v3 API, replicates
+with Raft, and minimizes writes to the card. Its configuration file uses K3s' keys; see
 .BR k3s\-server.yaml (5).
 .PP
-Normally systemd runs it:
+It normally runs under systemd:
 .BR "systemctl start k3s\-server" .
-The unit is ready when this server has the data and its vote.
+The unit becomes ready when this server has the cluster's data and is a voter.
 "#;
 
 const SECTIONS: &str = r#".SH "EXIT STATUS"
 .TP
 0
-Done.
+Success.
 .TP
 1
-Failed; trying again may help. systemd starts the daemon again after 5 s; on the Raspberry Pi image the pause grows up
+Failure; a retry may succeed. systemd restarts the daemon after 5 s. On the Raspberry Pi image the delay increases up
 to 60 s.
 .TP
 64
-Wrong usage. The daemon is not started again.
+Invalid usage. systemd does not restart the daemon.
 .TP
 78
-Wrong configuration: something must be changed first. The daemon is not started again.
+Invalid configuration. systemd does not restart the daemon, because it would fail again.
 .SH SIGNALS
 .TP
 SIGTERM, SIGINT
-Hand leadership over, finish what was begun, make the state durable, end.
+Transfer leadership, finish the requests in progress, write the state to disk and exit.
 .TP
 SIGHUP
-Read the configuration again (\fBsystemctl reload k3s\-server\fR). The journal tells of each changed key whether it holds now or
-after a restart.
+Reload the configuration (\fBsystemctl reload k3s\-server\fR). For each changed key, the journal says whether the change was applied
+or needs a restart.
 .SH "THE TOKEN"
-Instead of writing it into the configuration, give it to the unit as a credential. Both commands read it from the terminal, up to
-Ctrl\-D. As a file that only root reads:
+You can pass the token to the unit as a systemd credential instead of writing it into the configuration. Both of the following
+commands read the token from the terminal until you press Ctrl\-D. To store it in a file that only root can read:
 .PP
 .nf
     install \-D \-m 600 /dev/stdin /etc/credstore/k3s\-server.token
 .fi
 .PP
-or sealed to this machine (its TPM, or a key that systemd keeps in /var):
+To encrypt it for this machine, with its TPM or with a key that systemd keeps in /var:
 .PP
 .nf
     mkdir \-p /etc/credstore.encrypted
     systemd\-creds encrypt \-\-name=token\-sealed \- /etc/credstore.encrypted/k3s\-server.token\-sealed
 .fi
 .PP
-\fBtoken\fR and \fBtoken\-file\fR in the configuration win over both.
+\fBtoken\fR and \fBtoken\-file\fR in the configuration take precedence over both credentials.
 .SH WATCHDOG
-The loop that drives Raft feeds systemd's watchdog. If it has not turned for 30 s, feeding stops; after 60 s the service is killed
-and started again. A card that pauses does not stop that loop.
+The daemon notifies systemd's watchdog as long as the Raft loop makes progress. If the loop stalls for 30 s, the notifications stop,
+and after 60 s systemd kills and restarts the service. A stalled SD card does not block the loop.
 .SH SHUTDOWN
-With logind on the system bus the daemon holds a delay lock. Before the machine goes down it lets another server lead and makes
-its state durable, within \fIInhibitDelayMaxSec\fR of
+If logind is available on the system bus, the daemon holds a delay lock. Before the machine shuts down, the daemon transfers
+leadership and writes its state to disk, within \fIInhibitDelayMaxSec\fR of
 .BR logind.conf (5).
-Where logind does not let it (a user other than root needs polkit for that), the same is done when the service stops.
+If logind denies the lock (users other than root need polkit for it), these steps run when the service stops.
 .SH "UPDATES WITH TWO SLOTS"
-\fIk3s\-server\-health.service\fR runs \fBk3s\-server health\fR before \fIboot\-complete.target\fR. It fails, so that the old
-image comes back, when a configuration is refused, the log or the state does not open, a format is too new, or certificates cannot be
-used. It passes when this server's own is in order and others are down.
+\fIk3s\-server\-health.service\fR runs \fBk3s\-server health\fR before \fIboot\-complete.target\fR. The check fails, and the system
+rolls back to the previous image, if the configuration is rejected, the log or the state cannot be opened, the data format is too new,
+or the certificates cannot be used. It passes if this server is intact and is only waiting for other servers.
 .SH JOURNAL
-\fBjournalctl \-x \-u k3s\-server\fR explains every line that has a number, with what to do. Fields to search by:
+\fBjournalctl \-x \-u k3s\-server\fR explains every entry that has a message id, and suggests a fix. You can filter by these fields:
 .TP
 K3S_NODE, K3S_PEER, K3S_LEADER
 A server, by name or id.
 .TP
 K3S_TERM, K3S_INDEX, K3S_REVISION
-Raft's term, a log index, a revision of the store.
+The Raft term, a log index, and a revision of the store.
 .TP
 K3S_FLAG, K3S_VALUE_HERE, K3S_VALUE_CLUSTER, K3S_BY, K3S_SINCE
-A setting, its two values, who set it, since when.
+A setting, its value on this server and in the cluster, the server that set it, and when it was set.
 .TP
 K3S_PATH, K3S_ADDRESS, K3S_BYTES, K3S_MILLIS, K3S_COUNT
-A file, an address, numbers.
+A file, a network address, a size, a duration and a count.
 .TP
 K3S_CODE
 A stable name for a message that has no MESSAGE_ID, or shares one with other messages.
 .TP
 K3S_REASON, K3S_REMEDY
-What went wrong, and what to do.
+The cause of a failure, and the suggested fix.
 .TP
 K3S_CLUSTER, K3S_ALARM, K3S_ROLE, K3S_VERSION, K3S_LINES_LOST
-The cluster's id, an alarm, a certificate's role, a release, lines that the journal did not take.
+The cluster's id, an alarm, a certificate's role, a version, and the number of dropped log entries.
 .PP
-A line that repeats itself is written five times a minute; then its number is told. In normal operation nothing is above
-priority 3 (err): higher ones make journald write to the card at once.
+A repeating message is logged at most five times a minute, followed by the number of suppressed repeats. In normal operation no
+entry is more severe than priority 3 (err), because more severe entries make journald sync to disk immediately.
 .SH ENVIRONMENT
 .TP
 K3S_*
-Keys of the configuration, see
+Values of configuration keys; see
 .BR k3s\-server.yaml (5).
 .TP
 K3S_SERVER_LOG
-Which lines are written, such as \fIinfo,k3s_server::raft=debug\fR. The finest level is debug.
+A log filter, such as \fIinfo,k3s_server::raft=debug\fR. The most verbose level is debug.
 .TP
 STATE_DIRECTORY, RUNTIME_DIRECTORY, CREDENTIALS_DIRECTORY, NOTIFY_SOCKET, WATCHDOG_USEC
-As systemd sets them.
+Set by systemd.
 .SH FILES
 .TP
 /etc/k3s/config.yaml, /etc/k3s/config.yaml.d/*.yaml
-Configuration.
+The configuration file and its drop\-ins.
 .TP
 /var/lib/k3s\-server
-Log, state, certificates, token; \fIbackups\fR.
+The write\-ahead log, the state, the certificates, the token, and the directory \fIbackups\fR.
 .TP
 /run/k3s\-server/phase.json
-How far the last start came.
+The phase that the last start reached.
 .TP
 /usr/share/doc/k3s\-server
 The manual: \fIREADME.md\fR, and one page for each topic in \fIdocs\fR.
@@ -365,106 +366,131 @@ The manual: \fIREADME.md\fR, and one page for each topic in \fIdocs\fR.
 
 const KEYS_DESCRIPTION: &str = r"
 .SH DESCRIPTION
-A file of its own with K3s' keys. They keep K3s' meaning. Those that concern only K3s are checked here, and handed to K3s before it starts:
-K3s reads /etc/rancher/k3s/config.yaml. An empty file is a valid start. Files of the directory follow in the order of their
-names; \fIkey+\fR adds to a list. What the command line says wins over the file, and the file over the environment.
+k3s\-server has its own configuration file, which uses K3s' keys with the same meaning. Keys that concern only K3s are validated and
+passed to K3s before it starts, through /etc/rancher/k3s/config.yaml. An empty file is valid. Drop\-in files are read after the main
+file, in the order of their names; \fIkey+\fR appends to a list. The command line overrides files, and files override the environment.
 .PP
-\fBk3s\-server check\fR reports everything that is wrong at once, with file, line and what to write;
-\fBk3s\-server config show\fR prints what came of it.
+\fBk3s\-server check\fR reports all errors at once, each with its file, line and fix.
+\fBk3s\-server config show\fR prints the merged configuration.
 ";
 
 const BUS_DESCRIPTION: &str = r".SH DESCRIPTION
-Every local user may read the properties. Methods are for root; for others polkit decides (actions
-\fIio.k3s.Server1.transfer\-leadership\fR, \fI.checkpoint\fR, \fI.backup\fR, \fI.reload\fR), and where there is no polkit the
-answer is no.
-\fIPropertiesChanged\fR tells of every change, but for properties marked as not announced: they change with every write.
+Every local user can read the properties. Root can call the methods. For other users, polkit authorizes the calls (actions
+\fIio.k3s.Server1.transfer\-leadership\fR, \fI.checkpoint\fR, \fI.backup\fR, \fI.reload\fR); without polkit they are denied.
+\fIPropertiesChanged\fR is emitted for every change, except for properties marked 'no change signal', which change with every write.
 ";
 
-/// What each method does.
+/// The description of each D-Bus method.
 pub const METHODS: &[(&str, &str)] = &[
     (
         "TransferLeadership",
-        "Lets another voter lead: the one with this name or id, or the fittest if it is empty. Answers who leads then. With an empty name it must be asked of the leader.",
+        "Transfers leadership to the voter with this name or id, and returns the new leader's \
+         name. With an empty argument the most suitable voter is chosen, and the method \
+         must be called on the leader.",
     ),
-    ("Checkpoint", "Makes the state durable now. Answers the log index up to which it is."),
+    (
+        "Checkpoint",
+        "Writes the state to disk now, and returns the log index that the checkpoint covers.",
+    ),
     (
         "Backup",
-        "Writes the whole datastore as it is at one moment to a file of this name, where this server keeps its backups; an empty name: one with server and time. Answers the path. The file is one that etcdutl restores.",
+        "Writes a consistent snapshot of the datastore to a file with this name in the backup \
+         directory, and returns its path. With an empty argument the name is made from the \
+         server name and the time. etcdutl can restore the file.",
     ),
     (
         "Reload",
-        "Reads the configuration again. Answers a line for each key that has changed: whether it holds now or after a restart.",
+        "Reloads the configuration. Returns one line for each changed key, which says whether \
+         the change was applied or needs a restart.",
     ),
 ];
 
-/// What each property says.
+/// The description of each D-Bus property.
 pub const PROPERTIES: &[(&str, &str)] = &[
     (
         "State",
-        "opening, joining, meeting (asks the other servers whether it has forgotten anything), settling, ready, no-leader, stopping or failed.",
+        "The server's state: opening, joining, meeting (checking with the other servers that it \
+         has lost no acknowledged state), settling (catching up), ready, no-leader, \
+         stopping or failed.",
     ),
-    ("StateDetail", "The same in a sentence."),
-    ("Role", "leader, follower, candidate or learner; empty before it takes part."),
-    ("NodeId", "Its id, in hexadecimal."),
-    ("NodeName", "Its name."),
+    ("StateDetail", "A sentence that describes the state."),
+    (
+        "Role",
+        "The Raft role: leader, follower, candidate or learner. Empty until Raft has started.",
+    ),
+    ("NodeId", "This server's node id, in hexadecimal."),
+    ("NodeName", "This server's name."),
     ("ClusterId", "The cluster's id."),
-    ("LeaderId", "The leader's id; empty: there is none, and writes wait."),
+    ("LeaderId", "The leader's id. Empty if there is no leader, in which case writes are blocked."),
     ("LeaderName", "The leader's name."),
-    ("Term", "Raft's term; it grows with every election."),
+    ("Term", "The Raft term, which increases with every election."),
     (
         "Members",
-        "All members: id, name, role (leader, voter, learner), addresses for servers, addresses for clients.",
+        "All members, each with its id, name, role (leader, voter or learner), peer URLs and \
+         client URLs.",
     ),
-    ("Clock", "unset, plausible, or synchronized (it follows a time server)."),
-    ("LastError", "The last error in this process' journal; empty: none."),
-    ("LastBackup", "The cluster's newest backup; empty: none is known."),
-    ("BackupTrouble", "Why the last attempt to make a backup failed; empty: it did not."),
+    (
+        "Clock",
+        "The state of the wall clock: unset, plausible, or synchronized (with a time server).",
+    ),
+    ("LastError", "The last unresolved error that this process logged. Empty if there is none."),
+    ("LastBackup", "The name of the cluster's newest backup. Empty if none is known."),
+    ("BackupTrouble", "The error of the last backup attempt. Empty if the attempt succeeded."),
     (
         "Headline",
-        "Whether the cluster is well, and how many boards may fail; empty: not known yet.",
+        "A summary of the cluster's health and of how many server failures it can tolerate. \
+         Empty until that is known.",
     ),
-    ("BoardsMayFail", "Servers that may fail before writes wait."),
+    ("BoardsMayFail", "The number of servers that can fail without blocking writes."),
     (
         "Conditions",
-        "What is wrong, the most urgent first: id, board (empty: the cluster), severity (notice, warning, critical), start in seconds since 1970, sentence, remedy.",
+        "The active conditions, most urgent first, each with its id, board (empty for the whole \
+         cluster), severity (notice, warning or critical), start time in Unix seconds, \
+         description and fix.",
     ),
-    ("AddressHolder", "The server that holds the cluster's address; empty: none does."),
-    ("Rollout", "How far the rollout is, in one line; empty: there is none."),
-    ("Version", "The release."),
-    ("CommittedIndex", "The last log entry that is known to be on a majority."),
-    ("AppliedIndex", "The last log entry that is in the store."),
+    ("AddressHolder", "The server that holds the cluster address. Empty if no server does."),
+    ("Rollout", "A one-line summary of the rollout's progress. Empty if there is no rollout."),
+    ("Version", "The version of k3s-server."),
+    (
+        "CommittedIndex",
+        "The index of the last log entry known to be stored on a majority of the servers.",
+    ),
+    ("AppliedIndex", "The index of the last log entry applied to the store."),
     ("Revision", "The store's revision."),
-    ("BarrierP50", "Seconds: half of the log's fsyncs since the start took no longer."),
-    ("BarrierP99", "Seconds: 99 % of the log's fsyncs since the start took no longer."),
-    ("WrittenToday", "Bytes handed to the card since midnight (UTC), or since the start."),
+    ("BarrierP50", "The median fsync latency of the log since startup, in seconds."),
+    ("BarrierP99", "The 99th percentile fsync latency of the log since startup, in seconds."),
+    (
+        "WrittenToday",
+        "The bytes written to disk since midnight (UTC), or since startup if that is later.",
+    ),
 ];
 
 const BUS_EXAMPLES: &str = r#".SH EXAMPLES
-Everything at a glance:
+Show all methods and properties:
 .PP
 .nf
     busctl introspect io.k3s.Server1 /io/k3s/Server1 io.k3s.Server1
 .fi
 .PP
-Who leads:
+Show the current leader:
 .PP
 .nf
     busctl get\-property io.k3s.Server1 /io/k3s/Server1 io.k3s.Server1 LeaderName
 .fi
 .PP
-Follow changes:
+Monitor property changes:
 .PP
 .nf
     busctl monitor \-\-match "type='signal',sender='io.k3s.Server1'"
 .fi
 .PP
-Take this server out of the way before work on it:
+Move leadership away from this server before maintenance:
 .PP
 .nf
     busctl call io.k3s.Server1 /io/k3s/Server1 io.k3s.Server1 TransferLeadership s ""
 .fi
 .PP
-A backup before an update:
+Create a backup before an update:
 .PP
 .nf
     busctl call io.k3s.Server1 /io/k3s/Server1 io.k3s.Server1 Backup s before\-update
@@ -493,7 +519,7 @@ mod tests {
         assert_eq!(escape(".SH x-y\\z"), "\\&.SH x\\-y\\ez");
     }
 
-    /// `UPDATE_EXPECT=1` writes them.
+    /// Run this with `UPDATE_EXPECT=1` to regenerate the pages.
     #[test]
     fn pages_in_man_are_those_of_this_program() {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("man");

@@ -1,11 +1,14 @@
-//! The command line: each command has a file with its arguments, its action and its output.
+//! The command-line interface. Each command has a module with its arguments, its action and its
+//! output.
 //!
-//! [`Command`] lists them. A command gets its arguments and a [`Call`], and ends well or with a [`CommandFailure`].
+//! [`Command`] lists the commands. Each receives its parsed arguments and a [`Call`], and either
+//! succeeds or returns a [`CommandFailure`]. The doc comments on the argument types are the help
+//! text.
 //!
 //! # Invariants
 //!
-//! - A command that asks a running server writes to no data directory.
-//! - Nothing printed here holds the text of a secret, unless the command is there to print it.
+//! - A command that connects to a running server never writes to a data directory.
+//! - No command prints a secret, unless that is its purpose.
 
 mod address;
 mod admin;
@@ -56,7 +59,7 @@ use k3s_server_base::wrap::hanging;
 
 const NAME: &str = "k3s-server";
 
-/// Widest help text, whatever the terminal.
+/// The maximum width of help text, however wide the terminal is.
 const WIDTH_MAX: usize = 100;
 
 /// All commands, in the order in which the help lists them.
@@ -175,7 +178,7 @@ pub fn run() -> ExitCode {
     run_in(&CommandEnvironment::of_process(), &mut io::stdout(), &mut io::stderr()).into()
 }
 
-/// Runs the program in a world of the caller's choice.
+/// Runs the program with the given environment and output streams.
 pub fn run_in(world: &CommandEnvironment, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
     let Err(failure) = carry_out(world, out).and_then(|()| Ok(out.flush()?)) else {
         return Exit::Done;
@@ -207,7 +210,8 @@ fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), Comm
     command.run(&mut Call::new(world, &matches, out))
 }
 
-/// The parser. Every subcommand that reads the configuration takes all keys as flags.
+/// Builds the argument parser. Every command that reads the configuration accepts all keys as
+/// flags.
 pub fn parser(width: Option<usize>) -> clap::Command {
     let parser = Command::augment_subcommands(clap::Command::new(NAME))
         .mut_subcommands(|command| {
@@ -218,7 +222,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
         .after_help(AFTER_HELP)
         .subcommand_required(true)
         .max_term_width(WIDTH_MAX);
-    // clap has one heading for all subcommands.
+    // clap lists all subcommands under one heading, so the grouped list is built here.
     let mut list = String::new();
     for command in parser.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = command.get_name();
@@ -249,9 +253,9 @@ fn completion(shell: Shell, out: &mut dyn Write) -> Result<(), CommandFailure> {
     Ok(out.write_all(&script)?)
 }
 
-/// The script for Bash keeps in a variable which subcommand it is at. For a program with a hyphen
-/// in its name, clap_complete writes that name in one way where it sets the variable, and in
-/// another where it reads it; so nothing was offered after the first word.
+/// Works around a bug in clap_complete's Bash script, which tracks the current subcommand in a
+/// variable. If the program name contains a hyphen, the script spells the name differently when it
+/// sets the variable and when it reads it, and completes nothing after the first word.
 fn with_one_name(script: &[u8]) -> Vec<u8> {
     let (set, read) = (NAME.replace('-', "__"), NAME.replace('-', "__subcmd__"));
     String::from_utf8_lossy(script).replace(&read, &set).into_bytes()

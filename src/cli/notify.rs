@@ -1,4 +1,4 @@
-//! `notify test`: sends one message and one heartbeat, and says which servers would send.
+//! The `notify test` command, which sends one notification and one heartbeat.
 
 use std::io::Write;
 
@@ -32,7 +32,7 @@ pub(super) enum NotifyCommand {
 const EXIT_STATUS: &str =
     "Exit status: 0 delivered, 1 not delivered, 64 invalid usage, 78 no URL is set.";
 
-/// Tries both URLs, whatever becomes of the first.
+/// Tests both URLs, even if the first one fails.
 pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, out) = (&call.config()?, &mut *call.out);
     let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
@@ -44,14 +44,17 @@ pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let reply = client::block_on(by_the_server(config))?;
     let note = reply.as_ref().map(|reply| match reply.tried {
         true => "sent by the running server",
-        false => "sent by this command: the server runs with other URLs until it is restarted",
+        false => {
+            "sent by this command, because the running server uses different URLs until it is \
+             restarted"
+        }
     });
     let reply = reply.filter(|reply| reply.tried).unwrap_or_else(|| test_message::send(config));
     if let Some(receiver) = receiver.filter(|_| reply.message_error.is_empty()) {
         delivered(&receiver, reply.by_ntfy, config, out)?;
     }
     if heartbeat.is_some() && reply.heartbeat_error.is_empty() {
-        writeln!(out, "heartbeat-url: called")?;
+        writeln!(out, "heartbeat-url: delivered")?;
     }
     let errors = [("notify-url", reply.message_error), ("heartbeat-url", reply.heartbeat_error)];
     let failed =
@@ -61,7 +64,8 @@ pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
         return Ok(note.map_or(Ok(()), |note| writeln!(out, "{note}"))?);
     }
     Err(CommandFailure::failed(failed.join("\n")).fix(
-        "compare the URL with the one that the receiver shows, its token and `https` included",
+        "compare the URL with the one that the receiving service shows, including its token and \
+         `https`",
     ))
 }
 
@@ -78,22 +82,25 @@ fn delivered(
 ) -> Result<(), CommandFailure> {
     let is_ntfy = receiver.format == MessageFormat::Ntfy;
     let form = match receiver.format {
-        MessageFormat::Ntfy => "ntfy's text",
+        MessageFormat::Ntfy => "ntfy text",
         MessageFormat::Json => "JSON",
-        MessageFormat::Discord => "a message for Discord",
-        MessageFormat::Slack => "a message for Slack",
-        MessageFormat::Telegram => "a message for Telegram",
+        MessageFormat::Discord => "a Discord message",
+        MessageFormat::Slack => "a Slack message",
+        MessageFormat::Telegram => "a Telegram message",
     };
-    writeln!(out, "notify-url: delivered, as {form}")?;
+    writeln!(out, "notify-url: delivered as {form}")?;
     if by_ntfy && !is_ntfy {
         writeln!(
             out,
-            "the receiver is ntfy, which shows JSON as it is: add `notify-format: ntfy`"
+            "the receiver is ntfy, which displays JSON unformatted: add `notify-format: ntfy`"
         )?;
     }
     if let Ok(Ok(all)) = client::block_on(boards::ask(&ClientTarget::of(config))) {
         for name in notify::without_receiver(&all) {
-            writeln!(out, "{name} runs without notify-url: set it there, and restart k3s-server")?;
+            writeln!(
+                out,
+                "{name} has no notify-url: set it on that server and restart k3s-server there"
+            )?;
         }
     }
     Ok(())

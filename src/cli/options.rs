@@ -1,5 +1,5 @@
-//! What several subcommands have in common: the keys as flags, the server to ask, the form of the
-//! output.
+//! Arguments that several commands share: the configuration keys as flags, the server to connect
+//! to, and the output format.
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -13,18 +13,17 @@ use k3s_server_settings::config::{CommandLineArgument, ConfigKey, Repeat, ValueK
 pub(super) const AFTER_HELP: &str =
     "Exit status: 0 success, 1 failure, 64 invalid usage, 78 invalid configuration.";
 
-/// Form of an output.
+/// The output format of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
-    /// For people.
+    /// Text or a table.
     Text,
-    /// For programs.
     Json,
-    /// For a configuration file.
     Yaml,
 }
 
-/// K3s asks its supervisor, which is at another port than the datastore.
+/// Replaces K3s' supervisor port with the datastore's client port, so that URLs meant for `k3s
+/// etcd-snapshot` work.
 pub(super) fn without_supervisor(endpoint: &str) -> String {
     endpoint
         .strip_suffix(":6443")
@@ -86,8 +85,8 @@ pub(super) struct TargetFlags {
     pub(super) key: Option<PathBuf>,
 }
 
-/// Adds every key as a flag. Where they are not what the subcommand is about, only `config` is
-/// shown, and `-o` is free for the form of the output.
+/// Adds every configuration key as a flag. Unless `shown` is set, the help lists only `--config`,
+/// and `-o` is left free for the output format.
 pub(super) fn with_keys(command: clap::Command, shown: bool) -> clap::Command {
     KEYS.iter().fold(command, |command, key| {
         let visible = !key.hidden && (shown || key.name == "config");
@@ -173,7 +172,7 @@ pub(super) struct DirectoryArgument {
     pub(super) directory: PathBuf,
 }
 
-/// The keys that were given as flags.
+/// Returns the configuration keys that were given as flags at one level of subcommand.
 pub(super) fn given(matches: &ArgMatches) -> Vec<CommandLineArgument> {
     KEYS.iter()
         .flat_map(|key| {
@@ -184,7 +183,8 @@ pub(super) fn given(matches: &ArgMatches) -> Vec<CommandLineArgument> {
         .collect()
 }
 
-/// K3s' flag library takes `-cluster-init` for `--cluster-init`; so do we, for whole names only.
+/// Rewrites `-cluster-init` to `--cluster-init`, because K3s' flag library accepts both. Only the
+/// full names of configuration keys are rewritten.
 pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
     let mut is_value = false;
     let mut only_values = false;
@@ -209,8 +209,8 @@ pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
     arguments.iter().map(one).collect()
 }
 
-/// Takes any text, so that a wrong value is reported like one in a file; offers the right ones to
-/// the shell.
+/// A value parser that offers the valid values for shell completion but accepts any text, so that
+/// an invalid value is reported in the same way as one in a file.
 #[derive(Clone, Copy)]
 pub(super) struct AnyText(pub(super) &'static [&'static str]);
 

@@ -126,7 +126,7 @@ fn scope(boards: Vec<String>) -> Scope {
     if boards.is_empty() { Scope::All } else { Scope::Boards(boards) }
 }
 
-/// Begins a rollout, and shows its progress if it is waited for.
+/// Starts a rollout, and shows its progress until it ends if `waits` is set.
 pub(super) fn begin_and_follow(
     connection: &ClientTarget,
     plan: RolloutPlan,
@@ -183,7 +183,8 @@ async fn cancel(connection: &ClientTarget, out: &mut dyn Write) -> Result<(), Ro
     if command::discard_unreadable(connection).await? {
         writeln!(
             out,
-            "a record that could not be read is deleted; `kubectl get nodes` shows whether a node is left cordoned"
+            "deleted an unreadable rollout record; check `kubectl get nodes` for a node that is \
+             still cordoned"
         )?;
         if command::look(connection).await?.0.is_none_or(|rollout| rollout.has_ended()) {
             return Ok(());
@@ -211,12 +212,12 @@ async fn follow(
         return Ok(writeln!(out, "{}", rollout.summary())?);
     }
     if rollout.is_active() {
-        writeln!(out, "The rollout goes on after Ctrl-C, and when this board reboots.")?;
+        writeln!(out, "The rollout continues if you press Ctrl-C or this board reboots.")?;
     }
     command::follow(connection, &host::env(), rollout.id, out).await
 }
 
-/// How many of a board's turns have ended, and how many it has.
+/// Returns the number of finished steps and the total number of steps for a board.
 fn turns_of(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize) {
     let Some(Rollout { steps, done, .. }) = rollout else { return (0, 0) };
     let count = |first| steps.iter().take(first).filter(|step| step.board == board.name).count();
@@ -239,10 +240,10 @@ fn show_table(
                 .iter()
                 .try_for_each(|doing| writeln!(out, "  {doing}"))?;
             if let Some(node) = &rollout.cordoned {
-                writeln!(out, "  the node {node} is cordoned for now")?;
+                writeln!(out, "  the node {node} is temporarily cordoned")?;
             }
         }
-        None => writeln!(out, "this cluster has had no rollout")?,
+        None => writeln!(out, "no rollout has run in this cluster")?,
     }
     let row = |board: &RolloutBoard| {
         let (done, all) = turns_of(rollout, board);
@@ -252,12 +253,12 @@ fn show_table(
             board.name.clone(),
             if board.is_worker { "worker" } else { "server" }.to_owned(),
             if all == 0 { String::new() } else { format!("{done} of {all}") },
-            unwell.unwrap_or_else(|| "well".to_owned()),
+            unwell.unwrap_or_else(|| "healthy".to_owned()),
             end.map(day).unwrap_or_default(),
         ]
     };
     let rows: Vec<_> = view.boards.iter().map(row).collect();
-    table::draw(["BOARD", "ROLE", "TURNS", "STATE", "CERTIFICATES END"], &rows, out)
+    table::draw(["BOARD", "ROLE", "STEPS", "STATE", "CERTIFICATES EXPIRE"], &rows, out)
 }
 
 fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write) -> io::Result<()> {
@@ -293,7 +294,7 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
     writeln!(out, "{:#}", serde_json::json!({ "rollout": rollout, "boards": boards }))
 }
 
-/// Does this board's job, as root.
+/// Runs this board's rollout step, as root.
 fn take_turn(config: &Config) -> Result<(), CommandFailure> {
     let failed = |error: &dyn std::fmt::Display| CommandFailure::failed(error.to_string());
     let logs = logging::init(&Logging { debug: config.debug, filter: None });
@@ -301,7 +302,7 @@ fn take_turn(config: &Config) -> Result<(), CommandFailure> {
     JobRunner::new(config, &host::env(), &work_of).run().map_err(|error| failed(&error))
 }
 
-/// Root's side of an action.
+/// Returns the handler that carries out an action as root.
 fn work_of(action: &Action) -> Box<dyn ActionHandler> {
     match action {
         Action::RestartK3s => Box::new(FollowUp::RestartK3s),

@@ -1,4 +1,5 @@
-//! `server`, the daemon of a server or a worker; and `first-steps`, which its unit runs before.
+//! The `server` command, which runs the daemon of a server or a worker, and `first-steps`, which
+//! the unit runs before it.
 
 use std::path::Path;
 
@@ -16,7 +17,7 @@ use k3s_server_cluster::listen::Inherited;
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Loaded};
 
-/// Files of variables that the unit reads.
+/// The environment files that the unit reads.
 const VARIABLES: [&str; 2] =
     ["/etc/default/k3s-server", "/etc/systemd/system/k3s-server.service.env"];
 
@@ -31,7 +32,8 @@ pub(super) struct ServerArgs {
     keys: ConfigFlags<true>,
 }
 
-/// A start that is refused leaves behind why, for `health` and `status`.
+/// Runs the daemon. A configuration error is also recorded as the startup phase, for `health` and
+/// `status`.
 pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let loaded = call.load().map_err(|mut refusal| {
         Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
@@ -49,14 +51,15 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     })
 }
 
-/// A board that runs pods and holds no datastore.
+/// Runs the daemon of a worker, which has pods but no datastore.
 fn run_worker(loaded: &Loaded) -> Result<(), CommandFailure> {
     let (config, env) = (&loaded.config, host::env());
     let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
     if let Some(problem) = worker::obstacle(config, identity.is_some()) {
         return Err(CommandFailure::configuration(problem.to_string()));
     }
-    // The server that it was until now listened for clients; a worker does not.
+    // If this board was a server until now, it has inherited client sockets that a worker does not
+    // serve.
     drop(Inherited::from_environment());
     Notifier::from_environment().has_taken_over();
     let (duties, farewell) =
@@ -64,13 +67,14 @@ fn run_worker(loaded: &Loaded) -> Result<(), CommandFailure> {
     worker::run(loaded, &*env.clock, duties, farewell).map_err(failed)
 }
 
-/// Keeps the service still until the operator has configured it: a first start bootstraps or joins
-/// a cluster.
+/// Fails if no configuration exists. This keeps the unit from starting unconfigured, because the
+/// first start bootstraps or joins a cluster.
 pub(super) fn first_steps(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if is_configured(&call.world.paths) { Ok(()) } else { Err(failed(config::FIRST_STEPS)) }
 }
 
-/// An empty file is enough.
+/// Returns whether a configuration file, a drop-in or an environment file exists. An empty file
+/// counts.
 pub(super) fn is_configured(paths: &config::ConfigPaths) -> bool {
     let dropins = paths.default_file.with_added_extension("d");
     std::fs::read_dir(dropins).is_ok_and(|mut files| files.next().is_some())

@@ -1,16 +1,16 @@
-//! Draws tables as etcdctl does, no wider than a terminal.
+//! Draws tables in etcdctl's style, no wider than a terminal.
 //!
-//! The first column names the row and is there to be copied: it stays as wide as it is. Of the
-//! others the widest gives way until the table fits, and its cells go on in the next line.
+//! The first column identifies the row and is meant to be copied, so it is never narrowed. The
+//! widest of the other columns is narrowed until the table fits, and its cells wrap.
 
 use std::io::{self, Write};
 
 use k3s_server_base::wrap::{COLUMNS, fold};
 
-/// No column gets narrower than this, even if the table is too wide then.
+/// The minimum width of a narrowed column, even if the table then does not fit.
 const NARROWEST: usize = 4;
 
-/// Draws one: a head and rows of as many cells.
+/// Draws a table with a header row.
 pub(crate) fn draw<const N: usize>(
     head: [&str; N],
     rows: &[[String; N]],
@@ -30,7 +30,7 @@ pub(crate) fn draw<const N: usize>(
     writeln!(out, "{rule}+")
 }
 
-/// The widths, less what is too much of them.
+/// Narrows the widest columns until the table fits the terminal.
 fn fit<const N: usize>(mut widths: [usize; N]) -> [usize; N] {
     let room = COLUMNS - (3 * N + 1);
     while room < widths.iter().sum() {
@@ -43,7 +43,7 @@ fn fit<const N: usize>(mut widths: [usize; N]) -> [usize; N] {
     widths
 }
 
-/// One row, on as many lines as its longest cell needs.
+/// Draws one row, on as many lines as its longest cell needs.
 fn line<const N: usize>(
     cells: [&str; N],
     widths: [usize; N],
@@ -60,8 +60,8 @@ fn line<const N: usize>(
     Ok(())
 }
 
-/// A cell's lines. A word that is wider than its column is broken, behind one of its own marks if
-/// it has any.
+/// Wraps a cell into lines. A word that is wider than the column is split, preferably after
+/// punctuation.
 fn pieces(cell: &str, width: usize) -> Vec<String> {
     let mut pieces = Vec::new();
     for piece in fold(cell, width) {

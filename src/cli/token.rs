@@ -1,4 +1,4 @@
-//! `token` and `token rotate`.
+//! The `token` command, which shows or rotates the cluster token.
 
 use std::fs;
 use std::io::{self, Write};
@@ -55,7 +55,7 @@ pub(super) fn run(args: TokenArgs, call: &mut Call<'_>) -> Result<(), CommandFai
     rotate(&call.config_of_k3s()?, &call.places(), file.as_deref(), wait.waits(), call.out)
 }
 
-/// Its place, or itself if that was asked for in so many words.
+/// Prints the path of the token file, or the token itself if `show` is set.
 fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let path = config.db_dir.join(TOKEN);
     if !show {
@@ -63,7 +63,8 @@ fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Command
     }
     let text = std::fs::read_to_string(&path).map_err(|error| {
         let fix = if error.kind() == io::ErrorKind::NotFound {
-            "the first start makes it; on a server that runs, check `db-dir`"
+            "the server creates this file at its first start; if the server is running, check \
+             `db-dir`"
         } else {
             "run this as root or as the user that runs k3s-server"
         };
@@ -87,7 +88,7 @@ fn rotate(
     let env = host::env();
     let connection = ClientTarget::of(config);
     let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, places))? {
-        // The rotation says what is wrong with the datastore.
+        // The rotation itself reports any problem with the datastore.
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
         found => found?,
     };
@@ -95,7 +96,8 @@ fn rotate(
     let k3s_too = rotated.map_err(|error| {
         CommandFailure::failed(error.to_string()).fix(match error {
             RotateError::Token(_) => {
-                "write another text into the file, or leave --new-token-file out for a random one"
+                "write a different token into the file, or omit --new-token-file to generate a \
+                 random one"
             }
             RotateError::Take(_)
             | RotateError::K3s(_)
@@ -108,19 +110,20 @@ fn rotate(
     })?;
     writeln!(
         out,
-        "the cluster has a new token; `k3s-server token --show` prints it in some seconds"
+        "the cluster has a new token; `k3s-server token --show` will print it in a few seconds"
     )?;
     if by_rollout {
         writeln!(
             out,
-            "workers without k3s-server need it in their configuration before their next start"
+            "workers that do not run k3s-server need the new token in their configuration \
+             before their next start"
         )?;
         return rollout::begin_and_follow(&connection, reconfigure::plans::of_token(), waits, out);
     }
     if k3s_too {
         writeln!(
             out,
-            "now, on each of the other servers, one after the other: systemctl restart k3s"
+            "now run this on each of the other servers, one at a time: systemctl restart k3s"
         )?;
         writeln!(out, "workers need the new token in their configuration before their next start")?;
     }

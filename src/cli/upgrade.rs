@@ -1,4 +1,4 @@
-//! The command `upgrade`.
+//! The `upgrade` command, which prepares an upgrade and starts its rollout.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -25,14 +25,14 @@ use k3s_server_k3s::install::release::{Checksum, K3sVersion};
 use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::worker;
 
-/// What is to be installed.
+/// The software that an upgrade installs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Wanted {
-    /// apt's updates.
+    /// The updates that apt offers.
     Updates,
     /// A release of K3s.
     Release(K3sVersion),
-    /// Files of this board, and the checksums that they must have, if any.
+    /// Local files, with their expected checksums if any were given.
     Files(FileKind, Vec<PathBuf>, Vec<Checksum>),
 }
 
@@ -82,7 +82,7 @@ fn release_or_file(text: &str) -> Result<String, &'static str> {
     is_one.then(|| text.to_owned()).ok_or("expected a release such as v1.36.3+k3s1, or a file")
 }
 
-/// What the arguments ask to install.
+/// Determines from the arguments what to install.
 fn wanted(args: &UpgradeArgs) -> Result<Wanted, CommandFailure> {
     let checksums = args.sha256.clone();
     let given = checksums.len();
@@ -96,7 +96,8 @@ fn wanted(args: &UpgradeArgs) -> Result<Wanted, CommandFailure> {
     };
     let files = if let Wanted::Files(_, files, _) = &wanted { files.len() } else { 0 };
     if given != 0 && given != files {
-        let text = format!("found {given} of --sha256 for {files} files, expected one for each");
+        let text =
+            format!("found {given} --sha256 values for {files} files, expected one for each file");
         return Err(CommandFailure { exit: Exit::Usage, text, fix: None });
     }
     Ok(wanted)
@@ -106,20 +107,20 @@ pub(super) fn run(args: &UpgradeArgs, call: &mut Call<'_>) -> Result<(), Command
     let (wanted, config, env) = (wanted(args)?, call.config()?, host::env());
     let trusts = args.command.is_some();
     if (trusts || matches!(wanted, Wanted::Files(..))) && !nix::unistd::geteuid().is_root() {
-        return Err(CommandFailure::failed("only root can vouch for a file or a key"));
+        return Err(CommandFailure::failed(
+            "only root can sign upgrade files or manage trusted keys",
+        ));
     }
     if let Some(UpgradeCommand::Trust { signer: Some(key), .. }) = &args.command {
         block_on(keys::trust(&env, key))?.map_err(about(keys::TRUSTED))?;
-        return Ok(writeln!(call.out, "this board installs what {key} has signed")?);
+        return Ok(writeln!(call.out, "this board now accepts upgrade files signed with {key}")?);
     }
     if trusts {
-        let own = block_on(keys::own(&env))?.map_err(about("root's key"))?;
+        let own = block_on(keys::own(&env))?.map_err(about("root's signing key"))?;
         return Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?);
     }
     if worker::is_worker(&config) {
-        return Err(CommandFailure::failed(
-            "this board is a worker; an upgrade begins on a server",
-        ));
+        return Err(CommandFailure::failed("this board is a worker; run the upgrade on a server"));
     }
     let connection = ClientTarget::of(&config);
     let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
@@ -156,7 +157,7 @@ async fn prepare(
         Wanted::Updates => (check(None).await?, Upgrade::Updates),
         Wanted::Release(to) => (check(Some(to)).await?, Upgrade::K3s(to, K3sSource::Release)),
         Wanted::Files(kind, paths, checksums) => {
-            // A board in its turn would delete the copies.
+            // Check first that no rollout is running, because its steps would delete the copies.
             check(None).await?;
             hand_in(connection, env, kind, &paths, &checksums).await?
         }
@@ -165,7 +166,7 @@ async fn prepare(
     begin::prepare(connection, &boards, &name, vec![upgrade]).await.map_err(refused)
 }
 
-/// Examines and signs the files, and leaves them where the daemon serves them.
+/// Verifies and signs the files, and stores them where the daemon serves them to the other boards.
 async fn hand_in(
     connection: &ClientTarget,
     env: &Env,
@@ -196,7 +197,7 @@ async fn hand_in(
         let packages: Vec<&Path> = copies.iter().map(|(copy, _)| copy.path()).collect();
         apt::would_install(&packages).map_err(about("nothing was upgraded"))?;
     }
-    let own = keys::own(env).await.map_err(about("root's key"))?;
+    let own = keys::own(env).await.map_err(about("root's signing key"))?;
     let boards = begin::check(connection, env, k3s, Some(&own.public())).await.map_err(refused)?;
     let here = boards.iter().filter(|board| board.is_own);
     let holder: Vec<String> = here.flat_map(|board| board.member.peer_urls.clone()).collect();

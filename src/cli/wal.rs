@@ -1,4 +1,4 @@
-//! `wal verify`, `wal dump` and `wal repair`.
+//! The `wal` command, which verifies, dumps or repairs the write-ahead log.
 
 use std::io;
 

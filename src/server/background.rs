@@ -1,5 +1,5 @@
-//! Lists every task that runs beside a node. The names are for the owner, who reads them when one
-//! fails.
+//! Lists the background tasks that run alongside a node. The operator sees a task's name in a
+//! notification when the task fails or is stuck.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use k3s_server_k3s::node_sync;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
 
-/// What the tasks are made of.
+/// The components that the background tasks need.
 pub(super) struct Background<'a> {
     pub(super) config: &'a Config,
     pub(super) context: &'a ProcessContext,
@@ -41,7 +41,8 @@ pub(super) struct Background<'a> {
 }
 
 impl Background<'_> {
-    /// `damaged` hears what the check of the card finds.
+    /// Starts all background tasks. The scrub task reports the damage that it finds through
+    /// `damaged`.
     pub(super) fn start(
         &self,
         scrubbing: &Arc<scrub::ScrubProgress>,
@@ -60,7 +61,8 @@ impl Background<'_> {
         self.live.node.clone()
     }
 
-    /// Finds the other servers, and follows what the cluster decides.
+    /// Starts the tasks that track the other servers and follow cluster-wide changes to flags,
+    /// token and certificates.
     fn keep_in_touch(&self, tasks: &mut Tasks) {
         let Entered { dir, peers, password, book, pki, transport, flags, .. } = self.entered;
         let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
@@ -70,25 +72,26 @@ impl Background<'_> {
         let (names, address) = (&self.context.dbus_state.names, &self.context.cluster_address);
         let renews =
             certificates::keep_certificates(pki.clone(), names.subscribe(), address.watch());
-        // The leader sends what this node missed now, and not when it would have tried again.
+        // Contact the peers so that the leader sends missed entries now, rather than at its next
+        // retry.
         peers.greet();
         let calls = lost_peers::call_lost(self.node(), peers.clone(), password.clone(), path());
-        tasks.duty("calling new cards", calls);
+        tasks.duty("contact reinstalled members", calls);
         tasks.duty(
-            "finding moved servers",
+            "locate moved servers",
             lost_peers::find_lost(self.node(), peers.clone(), finder),
         );
-        tasks.duty("noting addresses", contacts::keep(self.node(), Arc::clone(book), path()));
-        tasks.duty("following the flags", flags::follow(self.node(), (**flags).clone(), path()));
-        tasks.duty("following the token", token.follow(self.node()));
-        tasks.duty("renewing the datastore's certificates", renews);
+        tasks.duty("save member addresses", contacts::keep(self.node(), Arc::clone(book), path()));
+        tasks.duty("track critical flags", flags::follow(self.node(), (**flags).clone(), path()));
+        tasks.duty("track token rotation", token.follow(self.node()));
+        tasks.duty("renew datastore certificates", renews);
         tasks.follower(
-            "forgetting removed servers",
+            "disconnect removed servers",
             lost_peers::forget_removed(self.node(), peers.clone()),
         );
     }
 
-    /// What the servers do together for K3s and the boards.
+    /// Starts the tasks with which the servers jointly manage K3s and the boards.
     fn look_after_the_cluster(&self, tasks: &mut Tasks) {
         let (config, Live { node, boards, lifecycle, .. }) = (self.config, self.live);
         let Entered { transport, password, desk, .. } = self.entered;
@@ -99,23 +102,26 @@ impl Background<'_> {
         let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
         let keeper =
             AddressController { node: self.node(), boards: boards.clone(), handle, written };
-        tasks.duty("exchanging reports", boards::exchange(boards.clone(), Arc::clone(transport)));
-        tasks.duty("watching K3s", K3sWatch::new(config).run(boards.clone()));
-        tasks.duty("labelling Nodes", node_sync::members::follow(self.node()));
-        tasks.duty("finding boards that are off", lifecycle.clone().run());
-        tasks.duty("watching Nodes and pods", lifecycle.clone().monitor_pods());
-        tasks.duty("following the cluster's address", keeper.follow());
-        tasks.duty("holding the cluster's address", keeper.run());
+        tasks.duty(
+            "exchange board reports",
+            boards::exchange(boards.clone(), Arc::clone(transport)),
+        );
+        tasks.duty("monitor K3s", K3sWatch::new(config).run(boards.clone()));
+        tasks.duty("label Nodes", node_sync::members::follow(self.node()));
+        tasks.duty("detect failed boards", lifecycle.clone().run());
+        tasks.duty("monitor Nodes and pods", lifecycle.clone().monitor_pods());
+        tasks.duty("track the cluster address", keeper.follow());
+        tasks.duty("hold the cluster address", keeper.run());
         let clock = Arc::clone(&node.env().clock);
-        tasks.duty("looking at what is installed", Installed::publish(boards.clone(), clock));
-        tasks.duty("ending upgrades", upgrade::release_format(self.node(), boards.changes()));
+        tasks.duty("report installed versions", Installed::publish(boards.clone(), clock));
+        tasks.duty("finalize upgrades", upgrade::release_format(self.node(), boards.changes()));
         if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
-            tasks.duty("automatic upgrades", schedule.run());
+            tasks.duty("schedule automatic upgrades", schedule.run());
         }
-        tasks.duty("rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
+        tasks.duty("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
     }
 
-    /// Keeps the data small, checks it, and makes copies of it.
+    /// Starts the tasks that expire, compact, verify and back up the data.
     fn look_after_the_data(
         &self,
         tasks: &mut Tasks,
@@ -125,14 +131,14 @@ impl Background<'_> {
     ) {
         let (dir, Live { leases, backups, .. }) = (&self.entered.dir, self.live);
         let stop = stopped(stopping);
-        tasks.duty("expiring leases", Arc::clone(leases).run(self.node(), self.settings, stop));
+        tasks.duty("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
         let retention = match self.config.etcd.auto_compaction {
             AutoCompaction::Off => None,
             AutoCompaction::Periodic(time) => Some(Retention::Time(time)),
             AutoCompaction::Revisions(count) => Some(Retention::Revisions(count)),
         };
         if let Some(retention) = retention {
-            tasks.duty("compacting history", etcd::keep_history(self.api.clone(), retention));
+            tasks.duty("compact history", etcd::keep_history(self.api.clone(), retention));
         }
         let scrubber = Scrubber {
             env: self.context.env.clone(),
@@ -143,21 +149,21 @@ impl Background<'_> {
             timings: Timings::of_process(),
             damaged,
         };
-        tasks.duty("checking the card", scrub::run(scrubber));
-        tasks.duty("making backups", backup::run(backups.clone()));
-        tasks.duty("uploading backups", backup::run_upload(backups.clone()));
+        tasks.duty("verify data on disk", scrub::run(scrubber));
+        tasks.duty("create backups", backup::run(backups.clone()));
+        tasks.duty("upload backups", backup::run_upload(backups.clone()));
         tasks.duty(
-            "watching the card's room",
+            "monitor free space",
             space::keep_space_alarm(self.node(), self.settings.quota_bytes),
         );
-        tasks.duty("clearing alarms", space::clear_alarms_of_former_members(self.node()));
+        tasks.duty("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
         tasks.duty(
-            "watching for failures",
+            "detect storage failures",
             failures::watch_failures(self.node(), self.context.shutdown.clone()),
         );
     }
 
-    /// Tells systemd, the journal and the owner.
+    /// Starts the tasks that report to systemd, the journal and the operator.
     fn tell(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, outlook, .. } = self.context;
         let (boards, book) = (&self.live.boards, &self.entered.book);
@@ -170,16 +176,22 @@ impl Background<'_> {
             book: Arc::clone(book),
             io_results: conditions::IoCheckResults::default(),
         };
-        tasks.duty("reading alarms and resets", conditions::run_io_checks(watched.clone()));
-        tasks.duty("listing conditions", conditions::run(watched, monitor.clone()));
-        tasks.duty("telling systemd", status_text::report_status(self.node(), *notifier));
-        tasks.duty("logging alarms", status_text::report_alarms(self.node()));
-        tasks.duty("counting lines", status_text::keep_count(env.clone(), repeats.clone()));
-        tasks.duty("logging a split", split_brain::tell(self.node(), Arc::clone(book)));
-        tasks.follower("showing conditions", outlook.clone().follow(boards.clone()));
-        tasks.follower("testing the watchdog", liveness::hang_on_signal(self.node()));
+        tasks.duty("read alarms and resets", conditions::run_io_checks(watched.clone()));
+        tasks.duty("evaluate conditions", conditions::run(watched, monitor.clone()));
+        tasks.duty("report status to systemd", status_text::report_status(self.node(), *notifier));
+        tasks.duty("log alarms", status_text::report_alarms(self.node()));
+        tasks.duty(
+            "count suppressed log entries",
+            status_text::keep_count(env.clone(), repeats.clone()),
+        );
+        tasks.duty("log split brain", split_brain::tell(self.node(), Arc::clone(book)));
+        tasks.follower("publish conditions", outlook.clone().follow(boards.clone()));
+        tasks.follower("test the watchdog", liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") {
-            tasks.follower("advising the founder", copied_card::advise_founder(self.node()));
+            tasks.follower(
+                "check cluster-init after bootstrap",
+                copied_card::advise_founder(self.node()),
+            );
         }
     }
 }

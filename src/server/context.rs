@@ -1,4 +1,4 @@
-//! What outlasts the instances of a node, and is shared by them.
+//! The process-wide state that outlives individual node instances.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +16,7 @@ use k3s_server_cluster::listen::Inherited;
 use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_settings::config::Loaded;
 
-/// What every instance of a server shares.
+/// The state that all node instances in one server process share.
 pub(super) struct ProcessContext {
     pub(super) env: Env,
     pub(super) notifier: Notifier,
@@ -27,16 +27,17 @@ pub(super) struct ProcessContext {
     pub(super) monitor: Monitor,
     pub(super) repeats: Repeats,
     pub(super) duties: TaskHealth,
-    /// What messages to the owner are made from.
+    /// The active conditions, from which notifications are generated.
     pub(super) outlook: SharedConditionView,
     pub(super) cluster_address: cluster_address::AddressHandle,
-    /// Of the process before this one; for the first instance.
+    /// The sockets inherited from the previous process, for the first instance to use.
     pub(super) inherited: Inherited,
-    /// For the process after this one.
+    /// The sockets to pass on to the next process.
     pub(super) sockets: Sockets,
 }
 
-/// The sockets for clients once more, from the moment when they listen.
+/// Duplicates of the client listening sockets, kept so that systemd can hold them open across a
+/// restart.
 #[derive(Default)]
 pub(super) struct Sockets(Mutex<Vec<OwnedFd>>);
 
@@ -84,7 +85,7 @@ impl ProcessContext {
         })
     }
 
-    /// The same, with sockets that clients know already.
+    /// Adds listening sockets inherited from the previous process.
     pub(super) fn inheriting(self, inherited: Inherited) -> Self {
         Self { inherited, ..self }
     }

@@ -1,8 +1,9 @@
-//! What owners do to one board of three, cut at a step on its card: a new card, `k3s-server join`,
-//! a copied card, an old image, a reset. In every other cut one of the other boards is off
-//! meanwhile. Afterwards everything is started, and there is one cluster.
+//! Crash tests for operator actions on one of three boards: a new SD card, `k3s-server join`, a
+//! copied card, an old image, and a reset. Each action is interrupted by a power cut at a disk
+//! step. In every second run, another board is off during the action. Afterwards all boards are
+//! started and must form one cluster.
 //!
-//! Every board runs as the process does, one instance after the other, on a thread of its own.
+//! Each board runs the real restart loop on its own thread.
 
 use std::cell::Cell;
 use std::thread;
@@ -14,18 +15,18 @@ use k3s_server_base::systemd::StopReason;
 use k3s_server_data::recovery::leave_cluster;
 use k3s_server_raft::storage::stored;
 
-/// How many steps of each row are cut; `$CUT_ALL` cuts all.
+/// The number of crash points tested per action, unless `$CUT_ALL` selects all.
 const CUTS: usize = 4;
 
-/// A board that has touched its card no more for so long waits for something that will not come.
+/// A board that has not touched its disk for this long is considered blocked.
 const QUIET: Duration = Duration::from_secs(4);
 
 const ALL: [&str; 3] = ["pi-1", "pi-2", "pi-3"];
 
-/// One action of an owner.
+/// One operator action.
 struct Row {
     what: &'static str,
-    /// The board that it is done to. The others run.
+    /// The number of the board that the action applies to. The other boards keep running.
     number: u8,
     card: fn(&Cards) -> FaultDisk,
     founds: bool,
@@ -46,7 +47,8 @@ fn first_alone(cards: &Cards) -> FaultDisk {
     cards.alone.fork()
 }
 
-/// Bootstrapped by mistake, and asked to leave: what `k3s-server join` writes.
+/// Returns a card that bootstrapped its own cluster by mistake, with the request file that
+/// `k3s-server join` writes.
 fn lone_card(_cards: &Cards) -> FaultDisk {
     let (disk, _) = founded();
     let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
@@ -54,18 +56,18 @@ fn lone_card(_cards: &Cards) -> FaultDisk {
     disk
 }
 
-/// A cluster of three, switched off.
+/// The cards of a three-server cluster that is switched off.
 struct Cards {
     street: [u8; 2],
-    /// The first one's before the others joined.
+    /// The first server's card from before the others joined.
     alone: FaultDisk,
     three: [FaultDisk; 3],
-    /// Servers so far. Each draws numbers of its own: the board that a new card is in has been one
-    /// before.
+    /// The number of servers created so far. Each gets its own random seed, because a new card goes
+    /// into a board that has already been a server.
     servers: Cell<u64>,
 }
 
-/// A process, on a thread of its own.
+/// A server process, simulated by a thread.
 struct Process {
     context: Arc<ProcessContext>,
     killed: watch::Sender<bool>,
@@ -89,7 +91,7 @@ impl Process {
                     _killed = kill.wait_for(|kill| *kill) => None,
                 }
             });
-            // Until every task is gone, and with it every port.
+            // Wait until every task has ended and released its ports.
             runtime.shutdown_timeout(SETTLED_WITHIN);
             ended
         });
@@ -100,8 +102,8 @@ impl Process {
         self.context.dbus_state.node()
     }
 
-    /// The voters that it knows, if no node is on the way in. Until then those from before have to
-    /// agree, too.
+    /// Returns the voters that this server knows, or none while a node is joining, because the
+    /// previous voters must then agree as well.
     fn voters(&self) -> Vec<String> {
         let Some(node) = self.node() else { return Vec::new() };
         let members = node.status().members;
@@ -122,7 +124,7 @@ impl Process {
         drop(self.thread.join());
     }
 
-    /// Waits for it to end by itself.
+    /// Waits for the process to exit on its own.
     fn ended(self) -> Result<(), RunError> {
         self.thread.join().unwrap().unwrap()
     }
@@ -137,7 +139,7 @@ fn stop_all(processes: Vec<Process>) {
     }
 }
 
-/// False if it did not come to hold in time.
+/// Polls a condition, and returns false if it does not hold in time.
 fn comes_to(most: Duration, mut holds: impl FnMut() -> bool) -> bool {
     let began = Instant::now();
     while !holds() {
@@ -183,7 +185,7 @@ impl Cards {
         server
     }
 
-    /// The boards beside this one.
+    /// Returns the servers of the other two boards.
     fn others(&self, number: u8) -> Vec<Server> {
         let others = (1..=3).filter(|other| *other != number);
         let disk = |other: u8| self.three[usize::from(other) - 1].fork();
@@ -195,7 +197,8 @@ fn new_disk() -> FaultDisk {
     FaultDisk::with_dir(Path::new(DIR))
 }
 
-/// Cuts an action at a step of the card, and starts everything. How many steps there were.
+/// Interrupts an action at a disk step, then starts all boards. Returns the number of steps that
+/// ran.
 fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) -> usize {
     let mut others = cards.others(row.number);
     let mut board = cards.server(row.number, (row.card)(cards), row.founds);
@@ -233,7 +236,7 @@ fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) ->
     steps
 }
 
-/// The steps that are cut.
+/// Chooses the steps at which to cut the power.
 fn chosen(steps: usize, random: &mut Random) -> Vec<usize> {
     let mut at: Vec<usize> = (1..=steps).collect();
     while std::env::var_os("CUT_ALL").is_none() && CUTS < at.len() {
@@ -256,8 +259,8 @@ fn owners_action_cut_at_any_step_ends_in_one_cluster() {
     }
 }
 
-/// The other two are gone for good. What the last server had is there afterwards, in a cluster of
-/// one, as often as the power goes.
+/// The other two servers are permanently lost. However often the power fails, the last server's
+/// data must survive in a single-server cluster.
 #[test]
 fn reset_cut_at_any_step_is_finished_when_it_is_asked_again() {
     let (mut random, cards) = (chance(), Cards::of_a_cluster());

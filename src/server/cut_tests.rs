@@ -1,12 +1,12 @@
-//! Bootstrap and joining, cut at every step on the card and at every await: the next start with the
-//! same configuration finishes or undoes what was begun.
+//! Crash tests for bootstrap and join, interrupted at every disk step and at every await. The next
+//! start with the same configuration must finish or undo the interrupted work.
 //!
-//! The whole server runs, on loopback and a card in memory; an *instance* is a runtime of its own,
-//! so cutting it drops every task at the await where it stands, as `kill -9` does. What the card
-//! keeps of it is decided by the power cut.
+//! The whole server runs on loopback with an in-memory disk. Each instance has its own runtime, so
+//! a crash drops every task at its current await, as `kill -9` does. The simulated power cut
+//! decides which writes survive.
 //!
-//! Every cut is a bootstrap or a join of its own, and there are hundreds: each run makes every
-//! third, begun at random, and `make cuts` makes all.
+//! Each crash point needs its own bootstrap or join, and there are hundreds. A normal run tests
+//! every third one from a random offset, and `make cuts` tests all of them.
 
 #[path = "cut_owner_tests.rs"]
 mod owners;
@@ -42,16 +42,16 @@ use k3s_server_store::command::Command;
 
 const DIR: &str = "/db";
 
-/// Longest time that an instance may take to settle, on a loaded machine.
+/// The longest time that an instance may take to finish starting on a loaded machine.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
-/// How often an instance looks whether the power went.
+/// The interval at which an instance checks whether the power was cut.
 const LOOK: Duration = Duration::from_millis(1);
 
-// ---- The card: counts the steps that change it, and ends at one of them. ----
+// ---- The disk, which counts modifying steps and loses power at one of them. ----
 
-/// One step: what was done to which file. What is done again and again to one file, as when a slot
-/// is filled, is one step.
+/// One disk step: an operation and its file. Repeated operations on one file, such as filling a log
+/// segment, count as one step.
 type Step = (DiskOperation, PathBuf);
 
 #[derive(Default)]
@@ -60,8 +60,8 @@ struct Taken {
     cut_at: Option<usize>,
 }
 
-/// A card whose power goes at a certain step, as one instance sees it: threads that outlive their
-/// instance by a moment reach nothing.
+/// One instance's view of a disk that loses power at a chosen step. Threads that briefly outlive
+/// their instance can no longer reach the disk.
 #[derive(Clone)]
 struct Card {
     disk: FaultDisk,
@@ -69,7 +69,8 @@ struct Card {
     over: Arc<AtomicBool>,
 }
 
-/// Free space that no ballast is made of: it would be most of the work.
+/// The reported free space, chosen so that no ballast is written, which would dominate the run
+/// time.
 const FREE_BYTES: u64 = 64 << 20;
 
 impl Card {
@@ -77,11 +78,11 @@ impl Card {
         Self { disk, taken: Arc::default(), over: Arc::default() }
     }
 
-    /// For the next instance.
+    /// Returns a view of the disk for the next instance.
     fn mount(&mut self) -> WatchedDisk {
         self.over.store(true, Ordering::Relaxed);
         self.over = Arc::default();
-        // A real fsync takes time, in which its caller may be cut.
+        // A real fsync takes time, during which its caller may crash.
         self.disk.set_sync_delay(Some(Arc::new(|_| disk::polls(1))));
         let card = self.clone();
         let watcher = move |operation, path: &Path| {
@@ -100,7 +101,7 @@ impl Card {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on steps are counted again; the power goes at this one.
+    /// Restarts the step count, and cuts the power at step `cut_at`.
     fn arm(&self, cut_at: Option<usize>) {
         *self.taken() = Taken { steps: Vec::new(), cut_at };
     }
@@ -110,7 +111,8 @@ impl Card {
     }
 
     fn step(&self, operation: DiskOperation, path: &Path) {
-        // Made beside everything else, bit by bit: their steps come at any time.
+        // These files are written incrementally in the background, so their steps have no fixed
+        // order.
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let aside = name == "ballast" || name.ends_with(".wal") && name != "slot-00.wal";
         let mut taken = self.taken();
@@ -125,9 +127,9 @@ impl Card {
     }
 }
 
-// ---- A server: a card, an address, a configuration. ----
+// ---- A server, with its disk, address and configuration. ----
 
-/// Addresses of their own for everything that runs at once.
+/// Returns a loopback subnet that no concurrent test uses.
 fn street() -> [u8; 2] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = std::process::id().wrapping_mul(37) + NEXT.fetch_add(1, Ordering::Relaxed);
@@ -139,7 +141,7 @@ struct Server {
     card: Card,
     loaded: Loaded,
     seed: u64,
-    /// How often the last instance was polled.
+    /// The number of times that the last instance was polled.
     polls: Arc<AtomicUsize>,
 }
 
@@ -172,7 +174,7 @@ impl Server {
         Self::new(disk, street, 1, "cluster-init: true\n")
     }
 
-    /// Joins the first server in this street, whose card this is.
+    /// Creates a server that joins the first server of this subnet, whose disk is given.
     fn joiner(founder: &FaultDisk, street: [u8; 2]) -> Self {
         Self::new(FaultDisk::with_dir(Path::new(DIR)), street, 2, &joining_lines(founder, street))
     }
@@ -183,7 +185,7 @@ impl Server {
         Env { disk: Arc::new(self.card.mount()), clock: host::env().clock, entropy }
     }
 
-    /// Runs until the last step is taken, in as many instances as the server itself asks for.
+    /// Runs as many instances as the server requests, until its startup is complete.
     async fn settled(&self, env: &Env) -> Result<Running, RunError> {
         loop {
             let (notifier, phases) = (Notifier::silent(), Phases::new(None));
@@ -203,8 +205,8 @@ impl Server {
                 Ok(ControlFlow::Break(_next)) => Ok(()),
                 Err(error) => Err(error),
             };
-            // Other tests of this process start programs. Until the new process is its program, it
-            // holds all that was open here, also a port that its server has just closed.
+            // Other tests in this process spawn programs. Between fork and exec, the child holds
+            // every open descriptor, including a port that this server has just closed.
             match lived {
                 Err(RunError::Listen(ListenError::InUse { .. })) => {
                     tokio::time::sleep(LOOK).await;
@@ -214,14 +216,15 @@ impl Server {
         }
     }
 
-    /// An instance that is cut at a step, or after so many polls. False if it settled before.
+    /// Runs an instance and crashes it at a disk step or after a number of polls. Returns false if
+    /// it finished starting first.
     fn cut(&mut self, cut: Cut) -> bool {
         let env = self.env();
         self.card.arm(if let Cut::Step(step) = cut { Some(step) } else { None });
         let runtime = runtime();
         let settled = runtime.block_on(async {
             let mut life: Pin<Box<dyn Future<Output = _>>> = Box::pin(self.settled(&env));
-            // Polled when it was woken, and not when the test looks at the card.
+            // Count only the polls caused by a wakeup, not those for checking the disk.
             let mut lives = FuturesUnordered::new();
             let polls = Arc::clone(&self.polls);
             polls.store(0, Ordering::Relaxed);
@@ -254,15 +257,15 @@ impl Server {
         settled
     }
 
-    /// What is found after a crash.
+    /// Applies a crash to the disk. `fate` selects which unsynced writes survive.
     fn crash(&self, fate: u64) {
-        // First: a thread of the instance that was cut may still be on its way to the step, and
-        // must not meet it afterwards.
+        // Do this first, because a thread of the crashed instance may still be about to reach the
+        // step and must not trigger it afterwards.
         self.card.arm(None);
         match fate {
             LOST => self.card.disk.power_cut(|_| Fate::LOST),
             KEPT => self.card.disk.power_cut(|_| Fate::KEPT),
-            // The process alone is gone; a step that lost its power is none of these.
+            // Only the process died, unless a step has already cut the power.
             _ if fate.is_multiple_of(4) && !self.card.disk.has_failed() => self.card.disk.restart(),
             _ => self.card.disk.power_cut(random(Random::new(fate))),
         }
@@ -273,19 +276,20 @@ impl Server {
         Identity::load(&env, Path::new(DIR)).unwrap()
     }
 
-    /// Whether it has arrived in a cluster, as its card says.
+    /// Returns whether the identity on disk says that this server is a member.
     fn is_member(&self) -> bool {
         self.identity().is_some_and(|identity| {
             identity.phase == k3s_server_cluster::identity::MembershipPhase::Member
         })
     }
 
-    /// Nothing of the way here is left, and what is there belongs together.
+    /// Checks that no temporary files of the bootstrap or join remain, and that the other files are
+    /// consistent.
     fn check_files(&self) {
         let env = self.card.disk.env();
         for path in self.card.disk.files() {
             let name = path.file_name().unwrap().to_str().unwrap();
-            // A server that runs writes the members down, and may be cut off in it.
+            // A running server saves the member list, and may crash while doing so.
             let is_later = name == "contacts.new";
             let left = name.ends_with(".new") && !is_later || name == "joining";
             assert!(!left, "{} is left", path.display());
@@ -298,7 +302,7 @@ impl Server {
     }
 }
 
-/// Where an instance is cut.
+/// The point at which an instance crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cut {
     Step(usize),
@@ -306,7 +310,7 @@ enum Cut {
     Never,
 }
 
-/// What a file says that joins the first server in this street.
+/// Returns the configuration lines for joining the first server of this subnet.
 fn joining_lines(founder: &FaultDisk, [high, low]: [u8; 2]) -> String {
     let token = founder.content(&Path::new(DIR).join(TOKEN)).unwrap();
     let token = String::from_utf8(token).unwrap();
@@ -317,8 +321,8 @@ fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// One voter for each name, no node joining or leaving, and no record of another node. A node hears
-/// of its members a moment after they are.
+/// Checks that there is one voter per name, that no node is joining or leaving, and that no other
+/// node is recorded. Waits, because a node learns of membership changes with a delay.
 async fn check_cluster(node: &Node, names: &[&str]) {
     let mut status = node.watch_status();
     let all_vote = status.wait_for(|status| {
@@ -353,7 +357,8 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     done
 }
 
-/// A first server that was cut is started again: it is the same one, alone, and serves.
+/// Restarts a first server after a crash, and checks that it keeps its identity, is the only
+/// member, and serves.
 fn founded_after(server: &mut Server, cut: Cut) {
     let before = server.identity();
     let env = server.env();
@@ -375,7 +380,8 @@ fn founded_after(server: &mut Server, cut: Cut) {
     }
 }
 
-/// Cuts a bootstrap, and starts it again. False if it had settled before.
+/// Crashes a bootstrap and restarts it. Returns false if the bootstrap finished before the crash
+/// point.
 fn founding(street: [u8; 2], cut: Cut, fate: u64) -> bool {
     let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street);
     let settled = server.cut(cut);
@@ -384,7 +390,7 @@ fn founding(street: [u8; 2], cut: Cut, fate: u64) -> bool {
     !settled
 }
 
-/// A cluster of one that runs, from a card on which it was bootstrapped.
+/// Starts a single-server cluster from an already bootstrapped disk.
 struct Founder {
     runtime: Option<Runtime>,
     running: Running,
@@ -402,13 +408,13 @@ impl Founder {
 
 impl Drop for Founder {
     fn drop(&mut self) {
-        // Until every task is gone, and with it every port.
+        // Wait until every task has ended and released its ports.
         self.runtime.take().unwrap().shutdown_timeout(SETTLED_WITHIN);
     }
 }
 
-/// Cuts a join, and starts it again: the same card has one vote, or would still have none. False if
-/// it had settled before.
+/// Crashes a join and restarts it, then checks that the server has exactly one vote. Returns false
+/// if the join finished before the crash point.
 fn joining(image: &FaultDisk, street: [u8; 2], cut: Cut, fate: u64) -> bool {
     let founder = Founder::start(image, street);
     let mut joiner = Server::joiner(image, street);
@@ -436,7 +442,7 @@ fn joining(image: &FaultDisk, street: [u8; 2], cut: Cut, fate: u64) -> bool {
     !settled
 }
 
-/// A card on which a cluster was bootstrapped, and the steps of bootstrapping it.
+/// Returns a disk with a bootstrapped cluster, and the steps that the bootstrap took.
 fn founded() -> (FaultDisk, Vec<Step>) {
     let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street());
     assert!(server.cut(Cut::Never));
@@ -446,11 +452,11 @@ fn founded() -> (FaultDisk, Vec<Step>) {
     (server.card.disk, steps)
 }
 
-/// What power cuts leave: see [`Server::crash`].
+/// The `fate` values for power cuts; see [`Server::crash`].
 const LOST: u64 = 0;
 const KEPT: u64 = 1;
 
-/// Every third, or all of them if `$CUT_ALL` is set.
+/// Selects every third crash point, or all of them if `$CUT_ALL` is set.
 fn share(mut cuts: Vec<(Cut, u64)>, random: &mut Random) -> Vec<(Cut, u64)> {
     if std::env::var_os("CUT_ALL").is_none() {
         let mut at = random.index(3);
@@ -462,7 +468,7 @@ fn share(mut cuts: Vec<(Cut, u64)>, random: &mut Random) -> Vec<(Cut, u64)> {
     cuts
 }
 
-/// Works through cuts with two threads; each has addresses of its own.
+/// Runs the crash points on two threads, each with its own subnet.
 fn all(cuts: &[(Cut, u64)], one: impl Fn([u8; 2], Cut, u64) -> bool + Sync) -> usize {
     let (left, struck) = (Mutex::new(cuts.iter().copied()), AtomicUsize::new(0));
     std::thread::scope(|scope| {
@@ -482,7 +488,7 @@ fn all(cuts: &[(Cut, u64)], one: impl Fn([u8; 2], Cut, u64) -> bool + Sync) -> u
     struck.into_inner()
 }
 
-/// The randomness of a run; printed, and taken again from the environment.
+/// Returns this run's random generator. Its seed is printed, and can be set in the environment.
 fn chance() -> Random {
     let seed = std::env::var("CUT_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| host::env().entropy.next_u64() >> 16);
@@ -490,14 +496,14 @@ fn chance() -> Random {
     Random::new(seed)
 }
 
-/// A cut at every step; every other time with the worst that a power cut can leave, else with
-/// something random.
+/// Returns a crash point for every step, alternating between the worst possible and a random power
+/// cut.
 fn steps(count: usize, random: &mut Random) -> Vec<(Cut, u64)> {
     let mut fate = || if random.percent(50) { LOST } else { random.next_u64() };
     (1..=count).map(|step| (Cut::Step(step), fate())).collect()
 }
 
-/// How many polls an instance of a settled server had; not the same every time.
+/// Returns the number of polls that a complete start took, which varies between runs.
 fn polls(server: &Server) -> usize {
     server.polls.load(Ordering::Relaxed)
 }
@@ -545,7 +551,7 @@ fn join_crashed_at_every_durable_step_is_finished_or_undone_by_the_next_start() 
 
 #[test]
 fn join_crashed_at_every_await_is_finished_or_undone_by_the_next_start() {
-    /// About forty times a join is woken; more only if the machine is slow.
+    /// A join is woken about forty times, and more often only on a slow machine.
     const CUTS: usize = 80;
     let mut random = chance();
     let (image, _) = founded();

@@ -1,4 +1,4 @@
-//! Why a server did not start or cannot go on, what to do about it, and how that is told.
+//! The errors that stop a server, their suggested fixes, and how they are logged.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use k3s_server_raft::{StartError, StopError};
 use k3s_server_settings::critical_flags::FlagsError;
 use k3s_server_store::mvcc::StoreError;
 
-/// Why the server did not run, or did not end well.
+/// An error that prevented the server from starting, continuing or stopping cleanly.
 #[derive(Debug, Error)]
 pub enum RunError {
     /// The data directory cannot be used.
@@ -37,7 +37,7 @@ pub enum RunError {
     /// The store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Certificates.
+    /// A certificate or key could not be loaded or issued.
     #[error(transparent)]
     Pki(#[from] PkiError),
     /// A name for the certificate cannot be used.
@@ -46,16 +46,16 @@ pub enum RunError {
     /// An address cannot be listened on.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// K3s has the port, for an etcd of its own.
-    #[error("{source}; {unit} keeps its own etcd there")]
+    /// K3s' embedded etcd is using the port.
+    #[error("{source}; {unit} is running its embedded etcd on that port")]
     Upstream {
-        /// Its unit, and what it does.
+        /// The name and state of K3s' unit.
         unit: String,
-        /// What was tried.
+        /// The failed attempt to listen.
         #[source]
         source: ListenError,
     },
-    /// The services could not be put together.
+    /// The gRPC services could not be started.
     #[error(transparent)]
     Serve(#[from] ServeError),
     /// The process could not be set up.
@@ -64,37 +64,37 @@ pub enum RunError {
     /// Logging could not be set up.
     #[error(transparent)]
     Logging(#[from] LoggingError),
-    /// What is on disk and what is asked for make no start.
+    /// The configuration and the data on disk do not allow a start.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// Another server did not let this one in.
+    /// The cluster did not admit this server.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// Credentials could not be kept.
+    /// The credentials received during a join could not be stored.
     #[error(transparent)]
     Adopt(#[from] AdoptError),
     /// An import could not be finished.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// There is a K3s on this host whose data was not imported, so nothing is bootstrapped.
+    /// This host has K3s data that was not imported, so no cluster is bootstrapped.
     #[error("{}", .0.why)]
     NotImported(ImportRefusal),
-    /// The token cannot be had.
+    /// The token could not be read.
     #[error(transparent)]
     Token(#[from] ObtainError),
-    /// The token is another cluster's.
+    /// The token cannot bootstrap a cluster, because it belongs to another one.
     #[error(transparent)]
     FoundingToken(#[from] FoundingToken),
-    /// The token cannot be kept, or is not the cluster's.
+    /// The token cannot be stored, or is not the cluster's.
     #[error(transparent)]
     EstablishToken(#[from] EstablishTokenError),
     /// The critical flags are not the cluster's.
     #[error(transparent)]
     Flags(#[from] FlagsError),
-    /// They could not be compared.
+    /// The critical flags could not be compared with the cluster's.
     #[error(transparent)]
     CompareFlags(#[from] flags::EstablishFlagsError),
-    /// What this node has could not be read for the others.
+    /// The startup check with the other servers could not read or record this node's state.
     #[error("hello: {0}")]
     Hello(String),
     /// `k3s-server join` was asked for, and the configuration names no server.
@@ -102,39 +102,39 @@ pub enum RunError {
         "`k3s-server join` was run on this server, but its configuration names no server to join"
     )]
     NowhereToJoin(PathBuf),
-    /// This node was removed.
+    /// This node was removed from the cluster.
     #[error("this server was removed from the cluster: {0}")]
     Retired(String),
-    /// Its double is alive.
+    /// Another running server has this node's identity.
     #[error("another server runs with this server's identity: {0}")]
     Duplicate(String),
-    /// Another server has its name.
-    #[error("the node name is taken: {0}")]
+    /// Another member has this node's name.
+    #[error("the node name is already in use: {0}")]
     NameTaken(String),
-    /// The others run another release.
-    #[error("this release does not work with the cluster's: {0}")]
+    /// The other members run an incompatible release.
+    #[error("this release is incompatible with the cluster's: {0}")]
     Incompatible(String),
-    /// `cluster-reset` could not be done.
+    /// `cluster-reset` failed.
     #[error("cluster-reset: {0}")]
     Reset(#[source] ResetError),
     /// The backup was not restored.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// `cluster-reset` is not begun.
+    /// `cluster-reset` was refused before anything was changed.
     #[error(transparent)]
     ResetRefused(#[from] ResetRefused),
-    /// Other nodes could not be answered.
-    #[error("port of the other servers: {0}")]
+    /// The peer port could not be served.
+    #[error("cannot serve the peer port: {0}")]
     Peers(#[from] tonic::transport::Error),
-    /// It ran, and a part of it failed.
+    /// A component failed while the server was running.
     #[error("{0}")]
     Failed(String),
-    /// It ran, and did not stop cleanly.
+    /// The server did not stop cleanly.
     #[error(transparent)]
     Stop(#[from] StopError),
 }
 
-/// It is a part of the data directory, with the same remedies.
+/// The identity file is part of the data directory, so the same fixes apply.
 impl From<IdentityError> for RunError {
     fn from(error: IdentityError) -> Self {
         Self::DataDir(error.into())
@@ -160,7 +160,7 @@ impl From<ImportRefusal> for RunError {
 }
 
 impl RunError {
-    /// What the operator can do, where there is something.
+    /// Returns the suggested fix for the operator, if there is one.
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::DataDir(error) => Some(error.remedy()),
@@ -176,24 +176,30 @@ impl RunError {
             Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
                 error.remedy().map(str::to_owned)
             }
-            Self::Retired(_) => Some(
-                remedy_of_removal().to_owned(),
-            ),
+            Self::Retired(_) => Some(remedy_of_removal().to_owned()),
             Self::Duplicate(_) => Some(
-                "one of the two cards is a copy: switch that one off; to make it a server of its own, move its data directory away, set `server` and `token`, and start".to_owned(),
+                "one of the two SD cards is a copy: switch that board off; to make it a \
+                 separate server, move its data directory away, set `server` and `token`, \
+                 and start it"
+                    .to_owned(),
             ),
             Self::NameTaken(_) => Some(
-                "set another `node-name`, or remove the server that has this one (`k3s-server member remove`)".to_owned(),
+                "set a different `node-name`, or remove the server that has this name \
+                 (`k3s-server member remove`)"
+                    .to_owned(),
             ),
             Self::NowhereToJoin(request) => Some(format!(
-                "write `server` and `token` into the configuration file; or, to go on with the old data, remove {}",
+                "write `server` and `token` into the configuration file; or, to keep using the \
+                 old data, remove {}",
                 request.display()
             )),
             Self::Restore(error) => error.remedy(),
             Self::ResetRefused(refused) => refused.remedy().map(str::to_owned),
-            Self::Incompatible(_) => {
-                Some("install a release on this server that the others' can work with; upgrade one server at a time".to_owned())
-            }
+            Self::Incompatible(_) => Some(
+                "install a release on this server that is compatible with the other \
+                     servers; upgrade one server at a time"
+                    .to_owned(),
+            ),
             Self::Start(_)
             | Self::Store(_)
             | Self::Names(_)
@@ -211,7 +217,7 @@ impl RunError {
         }
     }
 
-    /// Whether starting again changes nothing before the operator changes something.
+    /// Returns whether a restart would fail in the same way until the operator changes something.
     pub fn is_configuration(&self) -> bool {
         match self {
             Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
@@ -261,27 +267,27 @@ impl RunError {
     }
 }
 
-/// How a server ended that did not end well.
+/// The failure with which a server process ended.
 #[derive(Debug)]
 pub struct Ended {
-    /// Why.
     pub error: RunError,
-    /// The journal has it already, with its number and the remedy: no need to print it once more.
+    /// Whether the error is already in the journal with its event id and fix, so that it need not
+    /// be printed again.
     pub told: bool,
 }
 
-/// Says in the journal that the configuration cannot be used; `false` where the output does not go
-/// to the journal, so that it has to be printed.
+/// Logs configuration errors to the journal. Returns `false` if the output does not go to the
+/// journal, in which case the caller must print them.
 pub fn refuse(problems: &str) -> bool {
     let Ok(logs) = logging::init(&Logging::default()) else { return false };
     let is_journal = logs.output == Output::Journal;
     if is_journal {
-        announce!(EventId::ConfigurationError, "the configuration cannot be used\n{problems}");
+        announce!(EventId::ConfigurationError, "the configuration has errors\n{problems}");
     }
     is_journal
 }
 
-/// Says it with its number, unless that was done where it happened.
+/// Logs an error with its event id. Returns `false` if the caller must still print the error.
 pub(super) fn tell(error: &RunError) -> bool {
     let fix = || error.remedy().map_or_else(String::new, |fix| format!("\n  fix: {fix}"));
     if let RunError::Listen(listen) = error {
@@ -298,7 +304,7 @@ pub(super) fn tell(error: &RunError) -> bool {
     | RunError::Restore(RestoreError::Flags(_))
     | RunError::CompareFlags(_) = error
     {
-        // Each flag was told by itself; the table with all of them is printed.
+        // Each flag was already logged separately. The caller prints the table of all of them.
         return false;
     } else if error.is_configuration() {
         announce!(EventId::ConfigurationError, { fields::CODE } = error.code(), "{error}{}", fix());

@@ -1,4 +1,4 @@
-//! One instance of a node: what is started, in which order, and how it is stopped.
+//! Starts and stops one node instance, and defines the order of both.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -39,13 +39,13 @@ use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Quota};
 use k3s_server_store::watch::Hub;
 
-/// How long calls under way may take when the server stops.
+/// The time that requests in progress get to finish when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long clients are still served while the state goes to the card before the server stops.
+/// The longest time for which clients are still served while the final checkpoint is written.
 const SAVING_MAX: Duration = Duration::from_secs(10);
 
-/// A server that runs, and what is needed to stop it.
+/// A running node instance, with everything needed to stop it.
 pub(super) struct Running {
     pub(super) node: Node,
     pub(super) lifecycle: NodeFailureController,
@@ -59,7 +59,8 @@ pub(super) struct Running {
     lock: DataDirLock,
 }
 
-/// The last steps of a node that runs already, and the latch that opens when they are taken.
+/// The remaining startup steps of a node whose Raft is running, and the latch that is set when they
+/// finish.
 pub(super) struct Unsettled {
     pub(super) settling: Settling,
     pub(super) settled: Latch,
@@ -67,8 +68,8 @@ pub(super) struct Unsettled {
     pub(super) stopping: watch::Receiver<bool>,
 }
 
-/// Starts a node, unless the way there ends with another instance. Another address of the host is
-/// followed when it has been there for `pause` at least.
+/// Starts a node instance. Returns `Break` if the start ends early, for example because another
+/// instance must follow. A new host address is used once it has been stable for `pause`.
 pub(super) async fn begin(
     config: &Config,
     context: &ProcessContext,
@@ -91,7 +92,7 @@ pub(super) async fn begin(
         Err(error) => return entered.refill_after(env, error).await.map(ControlFlow::Break),
     };
     dbus_state.show(Some(live.backups.clone()));
-    phases.set(StartupPhase::Settling, "taking part, not up to date yet");
+    phases.set(StartupPhase::Settling, "connected to the cluster and catching up");
     let settings = settings(config);
     let scrubbing = Arc::new(scrub::ScrubProgress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
@@ -116,9 +117,9 @@ pub(super) async fn begin(
     let Live { node, hub, boards, lifecycle, .. } = live;
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
-    background.follower("becoming ready", ready);
+    background.follower("announce readiness", ready);
     let (store, lock) = (dir.store, dir.lock);
-    // Ends with the store; what it does is seen in the store and in the alarm.
+    // The thread ends with the store. Its effects are visible in the store and in the alarm.
     drop(dir.space.spawn_thread(store.clone())?);
     let shutdown = context.shutdown.clone();
     let running = Running {
@@ -136,7 +137,7 @@ pub(super) async fn begin(
     Ok(ControlFlow::Continue((running, unsettled)))
 }
 
-/// Each of these tasks ends when another instance has to follow.
+/// Spawns the tasks that end this instance if the node was removed or its disk image is stale.
 fn watch_for_reasons_to_leave(
     env: &Env,
     node: &Node,
@@ -198,8 +199,8 @@ fn settling(env: &Env, node: &Node, entered: &Entered, notifier: Notifier) -> Se
     }
 }
 
-/// When clients have their answers, which need what the leader sends, the other nodes need none
-/// any more.
+/// Closes the peer connections after the client requests have finished, because those requests
+/// depend on messages from the leader.
 async fn and_then_close(
     serves: impl Future<Output = Result<Next, RunError>>,
     peers: Peers,
@@ -228,17 +229,17 @@ fn serve(
     }
 }
 
-/// Why an instance ends.
+/// The reason why an instance ends.
 pub(super) enum End {
     /// Another instance follows.
     Next(Next),
-    /// The operator asked for it, or a part that watches the node did.
+    /// The operator or a monitoring task requested a shutdown.
     Asked(StopReason),
-    /// A service cannot go on.
+    /// A service failed.
     Failed(RunError),
 }
 
-/// Waits until something ends this instance. A service that ends by itself is a failure.
+/// Waits until something ends this instance. A service that exits on its own counts as a failure.
 pub(super) async fn wait(running: &mut Running) -> End {
     let ended = tokio::select! {
         reason = running.shutdown.begun() => return End::Asked(reason),
@@ -249,7 +250,7 @@ pub(super) async fn wait(running: &mut Running) -> End {
             return End::Next(next);
         }
         Some(Ok(Ok(Next::Stop | Next::Done(_)))) | None => {
-            ("a service ended by itself".to_owned(), None)
+            ("a service exited unexpectedly".to_owned(), None)
         }
         Some(Ok(Err(error))) => (error.to_string(), Some(End::Failed(error))),
         Some(Err(error)) => (error.to_string(), None),
@@ -259,28 +260,29 @@ pub(super) async fn wait(running: &mut Running) -> End {
     end.unwrap_or(End::Asked(reason))
 }
 
-/// Writes the state to the card while clients are still served, for a server that is in order.
+/// Writes a checkpoint while clients are still served. Used for the graceful shutdown of a healthy
+/// server.
 pub(super) async fn save(running: &Running) {
-    // If it fails here it fails again when the server stops, and is reported.
+    // A failure here recurs when the server stops, and is reported then.
     drop(tokio::time::timeout(SAVING_MAX, running.node.checkpoint()).await);
 }
 
-/// Lets another server lead while this one still serves, so that no client has to wait. Then from
-/// the outside in: no new calls, then Raft, then the store and the log.
+/// Stops the instance. Leadership is transferred while this server still serves, so that no client
+/// has to wait. Then the listeners stop, then Raft, and finally the store and the log.
 pub(super) async fn stop(mut running: Running) -> Result<(), RunError> {
     running.node.leave_leadership().await;
     running.stop_serving.send_replace(true);
     running.hub.close();
     let drained = async { while running.serving.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-        // Lease streams never end by themselves; the client connects elsewhere.
+        // Lease streams never end on their own. Their clients reconnect to another server.
         running.serving.abort_all();
     }
     running.background.abort();
     running.node.stop().await?;
     drop((running.node, running.lifecycle));
     running.store.close().await?;
-    // Another process may have the directory now.
+    // Another process may now use the data directory.
     drop(running.lock);
     Ok(())
 }

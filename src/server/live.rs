@@ -1,4 +1,4 @@
-//! Starts a node with the parts that follow its store, and hands them to those that serve.
+//! Starts the Raft node and the components that follow its store, and passes them to the services.
 
 use super::error::RunError;
 use super::start::bootstrap_or_join::Entered;
@@ -23,7 +23,7 @@ use k3s_server_store::watch::{Hub, Limits as WatchLimits};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// A node that takes part, and the followers of its store: watches and leases.
+/// A running Raft node, with the watch hub, the leases and the other components built on it.
 pub(super) struct Live {
     pub(super) node: Node,
     pub(super) hub: Hub,
@@ -53,12 +53,12 @@ impl Live {
         Ok(Self { node, hub, leases, backups, boards, lifecycle })
     }
 
-    /// What answers the other servers.
+    /// Returns the components that handle requests from other servers.
     pub(super) fn running(&self, api: &Api) -> RunningNode {
         RunningNode { node: self.node.clone(), api: api.clone(), boards: self.boards.clone() }
     }
 
-    /// What the metrics page shows of it.
+    /// Returns the collector for this node's metrics.
     pub(super) fn metrics(&self, settings: ApiSettings) -> NodeMetrics {
         NodeMetrics {
             node: self.node.clone(),

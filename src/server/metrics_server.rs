@@ -1,14 +1,14 @@
-//! The port for the status page, metrics and health, from the first second of the process to its
-//! last.
+//! The HTTP server for the status page, metrics and health checks, which runs for the whole life of
+//! the process.
 //!
-//! A server may wait for others for hours, or start over. A probe then gets an answer: it is alive,
-//! and not ready, for this reason.
+//! A server may wait hours for its peers, or restart its node. During that time a probe still
+//! learns that the server is alive but not ready, and why.
 //!
 //! # Shape
 //!
-//! [`MetricsServer::open`] takes the port, and takes another one when the server has moved. What is
-//! shown comes from whichever node runs now ([`MetricsServer::show`]); before there is one, from
-//! the phase of the start.
+//! [`MetricsServer::open`] binds the port, and binds again after the host's address has changed.
+//! The data comes from the running node ([`MetricsServer::show`]), or from the startup phase while
+//! there is none.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -34,7 +34,7 @@ use k3s_server_data::data_dir::scrub::ScrubMetrics;
 use k3s_server_host::telemetry::http::{self, VersionResponse};
 use k3s_server_settings::config::{Config, Listen};
 
-/// A part of the page that comes and goes with its node.
+/// A metrics collector that is present only while a node is running.
 struct Slot<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> Clone for Slot<T> {
@@ -60,7 +60,7 @@ impl<T: Clone> Slot<T> {
         *self.lock() = part;
     }
 
-    /// A copy, so that no other task waits for a page that is being written.
+    /// Returns a clone, so that the lock is not held while the page is rendered.
     fn part(&self) -> Option<T> {
         self.lock().clone()
     }
@@ -76,7 +76,7 @@ impl<T: Collector + Clone> Collector for Slot<T> {
     }
 }
 
-/// The node's part: without a node there is no leader.
+/// The node's collector, which reports that there is no leader while no node is running.
 #[derive(Debug)]
 struct OfNode(Slot<NodeMetrics>);
 
@@ -89,13 +89,14 @@ impl Collector for OfNode {
     }
 }
 
-/// Whether one of these sockets accepts at `ip`. One at `[::]` takes IPv4 too.
+/// Returns whether one of the sockets accepts connections at `ip`. A socket at `[::]` also accepts
+/// IPv4.
 fn covers(sockets: &[SocketAddr], ip: IpAddr) -> bool {
     let mut own = sockets.iter().map(SocketAddr::ip);
     own.any(|own| own == ip || (own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4())))
 }
 
-/// These sockets, and one with the first one's port on each of `ips` that they leave out.
+/// Adds a socket for each of `ips` that is not covered yet, with the port of the first socket.
 fn also_on(mut sockets: Vec<SocketAddr>, ips: &[IpAddr]) -> Vec<SocketAddr> {
     for ip in ips {
         if let Some(first) = sockets.first().filter(|_| !covers(&sockets, *ip)) {
@@ -105,7 +106,7 @@ fn also_on(mut sockets: Vec<SocketAddr>, ips: &[IpAddr]) -> Vec<SocketAddr> {
     sockets
 }
 
-/// A port that is served.
+/// The addresses being served, and the task that serves them.
 struct Open {
     addresses: Vec<SocketAddr>,
     _stop: oneshot::Sender<()>,
@@ -140,13 +141,13 @@ impl MetricsServer {
         Self { metrics, node, peers, scrub, health, monitor, phase, open }
     }
 
-    /// Takes the port that the configuration names, unless this process has it already.
+    /// Binds the configured addresses, unless this process is already serving exactly those.
     pub(super) async fn open(
         &self,
         config: &Config,
         cluster_address: watch::Receiver<Option<IpAddr>>,
     ) -> Result<(), ListenError> {
-        // What the start before this one waited for is past.
+        // Clear the conditions left over from the previous instance's start.
         self.monitor.clear();
         let mut addresses = config.metrics_listen.addresses(&config.node_ips);
         if config.boolean("status-page") {
@@ -158,16 +159,16 @@ impl MetricsServer {
         }
         if let Some(former) = open.take() {
             former.serving.abort();
-            // Its port is free when it is gone.
+            // Wait for the task to end, which releases its port.
             drop(former.serving.await);
         }
-        // A node's address may come after the start, and the page must not hold up the datastore.
+        // A node address may appear after the start, and the page must not delay the datastore.
         let is_written = config.metrics_listen == Listen::At(addresses.clone());
         let presence = if is_written { Presence::Now } else { Presence::Later };
         let (none, security) = (Inherited::default(), Security::PlainReadOnly);
         let listeners =
             Listeners::bind_at(&addresses, &none, presence, security, "metrics and health")?;
-        // A socket for all addresses has the cluster's too.
+        // A wildcard socket already covers the cluster address.
         let is_left_out = !covers(&addresses, Ipv4Addr::UNSPECIFIED.into());
         let listeners = match addresses.first() {
             Some(first) if config.boolean("status-page") && is_left_out => {
@@ -179,13 +180,13 @@ impl MetricsServer {
         let (name, phase) = (config.node_name.clone(), self.phase.clone());
         let pages = self.pages().merge(status_page::router(name, self.monitor.clone(), phase));
         let (stop, stopped) = oneshot::channel();
-        // Also when the sender is dropped, with this.
+        // The server also stops when the sender is dropped together with `self`.
         let serving = tokio::spawn(http::serve(incoming, pages, async { drop(stopped.await) }));
         *open = Some(Open { addresses, _stop: stop, serving });
         Ok(())
     }
 
-    /// What the port shows beside the status page. The client port has these too.
+    /// Returns the routes for metrics, health and version, which the client port serves as well.
     pub(super) fn pages(&self) -> axum::Router {
         let version = VersionResponse {
             server: etcd::VERSION,
@@ -196,19 +197,19 @@ impl MetricsServer {
         http::router(health, Arc::clone(&self.metrics), version)
     }
 
-    /// The way to the other servers is shown from now on.
+    /// Adds the metrics of the peer connections.
     pub(super) fn meets(&self, peers: &Peers) {
         self.peers.put(Some(peers.clone()));
     }
 
-    /// This node is shown from now on.
+    /// Adds the metrics and health of a running node.
     pub(super) fn show(&self, node: NodeMetrics, scrub: ScrubMetrics) {
         self.health.show(Some(node.node.clone()));
         self.node.put(Some(node));
         self.scrub.put(Some(scrub));
     }
 
-    /// The node that was shown ends.
+    /// Removes the metrics and health of a node that is stopping.
     pub(super) fn clear(&self) {
         self.health.show(None);
         self.node.put(None);

@@ -1,27 +1,27 @@
-//! The daemon put together: every part is made, connected, run and stopped here, and nowhere else.
+//! Assembles the daemon. Every component is created, connected, run and stopped here.
 //!
 //! # Shape
 //!
-//! `process` has what outlasts everything: journal, runtime, signals. `restart_loop` runs one
-//! instance of a node after the other; `instance` is one: open the data directory, start Raft,
-//! serve, become ready, wait, stop. What a phase makes is handed to the next by value, so nothing
-//! can be used before it exists.
+//! `process` owns what lasts for the whole process: logging, the runtime and signal handlers.
+//! `restart_loop` runs one node instance after another. `instance` runs a single one: it opens the
+//! data directory, starts Raft, serves, becomes ready, waits and stops. Each phase passes its
+//! results to the next by value, so nothing can be used before it exists.
 //!
-//! `background` lists the tasks beside it, and `tasks` owns them. `start` makes a node that takes
-//! part. `upkeep` keeps it fit, `host` speaks with the rest of the board. `wiring` answers what one
-//! module asks of the others.
+//! `start` bootstraps, joins or resumes a node. `background` lists the background tasks, and
+//! `tasks` owns them. `upkeep` has maintenance tasks, `host` integrates with the operating system,
+//! and `wiring` implements the traits through which modules call each other.
 //!
 //! # Invariants
 //!
-//! - There is one way out: [`Shutdown`]. A signal, a panic, a failed log, a failed store and a
-//!   failed listener all take it.
-//! - Stopping goes from the outside in: no new connections, calls under way finish, the state is
-//!   made durable, the log is closed.
+//! - [`Shutdown`] is the only way to stop. A signal, a panic, and a failure of the log, the store
+//!   or a listener all use it.
+//! - The server stops in this order: it accepts no new connections, finishes the requests in
+//!   progress, writes the state to disk, and closes the log.
 //!
 //! # Not here
 //!
-//! How log, store, Raft and the API do their work: that is decided in the modules that are put
-//! together here.
+//! The logic of the log, the store, Raft and the API, which is in the modules that this one
+//! assembles.
 
 mod background;
 mod context;

@@ -1,10 +1,10 @@
-//! The names in this server's certificates.
+//! Determines the host names and addresses for this server's certificates.
 
 use super::error::RunError;
 use k3s_server_cluster::pki::Names;
 use k3s_server_settings::config::Config;
 
-/// As the configuration has them, and loopback.
+/// Returns the configured names and addresses, plus loopback.
 pub(super) fn names(config: &Config) -> Result<Names, RunError> {
     let mut names = Names::loopback();
     names.add(&config.node_name)?;

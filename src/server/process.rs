@@ -1,5 +1,4 @@
-//! The process of a server: journal, runtime, and what is there before and after every instance of
-//! its node.
+//! The server process: logging, the runtime, and the tasks that outlive individual node instances.
 
 use std::sync::Arc;
 
@@ -25,11 +24,11 @@ use k3s_server_k3s::own_address;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::Loaded;
 
-/// Runs a server until it is told to stop or cannot go on.
+/// Runs a server until it is asked to stop or fails.
 pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     let (config, inherited) = (&loaded.config, Inherited::from_environment());
     let filter = std::env::var("K3S_SERVER_LOG").ok();
-    // Dropped last: what is still queued for the journal is written then.
+    // This is dropped last, which flushes the log entries still queued for the journal.
     let logs = logging::init(&Logging { debug: config.debug, filter })
         .map_err(|error| Ended { error: error.into(), told: false })?;
     logging::announce_warnings(&loaded.problems);
@@ -57,7 +56,8 @@ async fn serve(
     let is_boot = run_dir::own().is_some_and(|own| PhaseReport::read(own).is_none());
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
-    // A process that fails to start must not leave an open port that never answers.
+    // Take the sockets from systemd, so that a failed start does not leave a port open that never
+    // responds.
     notifier.has_taken_over();
     let context =
         ProcessContext::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);
@@ -71,7 +71,7 @@ async fn serve(
         env!("CARGO_PKG_VERSION"),
         config.db_dir.display()
     );
-    context.phases.set(StartupPhase::Opening, "opening its log and state");
+    context.phases.set(StartupPhase::Opening, "opening the log and the state");
     liveness::keep(&context)?;
     members::note_own_removal(None);
     let tasks = of_the_process(config, &context);
@@ -91,21 +91,21 @@ async fn serve(
     ended
 }
 
-/// The tasks that outlast the instances of the node.
+/// Starts the background tasks that outlive node instances.
 fn of_the_process(config: &Config, context: &ProcessContext) -> Tasks {
     let ProcessContext { env, duties, dbus_state, outlook, .. } = context;
     let mut tasks = Tasks::new(duties, &env.clock);
-    tasks.follower("answering on D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
+    tasks.follower("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
     let clock = Arc::clone(&env.clock);
-    tasks.duty("watching the supply", async move { undervoltage::count(&*clock).await });
+    tasks.duty("monitor the power supply", async move { undervoltage::count(&*clock).await });
     let clock = Arc::clone(&env.clock);
-    tasks.duty("watching K3s' address", async move { own_address::follow(&*clock).await });
+    tasks.duty("monitor K3s' address", async move { own_address::follow(&*clock).await });
     let service = notify::NotifyService::new(config, Arc::clone(&env.clock), outlook.clone());
     if let Some(receiver) = config.receiver() {
-        tasks.duty("sending messages", service.clone().send_messages(receiver));
+        tasks.duty("send notifications", service.clone().send_messages(receiver));
     }
     if let Some(url) = config.heartbeat_url() {
-        tasks.duty("calling the heartbeat", service.call_heartbeat(url));
+        tasks.duty("send heartbeats", service.call_heartbeat(url));
     }
     tasks
 }

@@ -1,9 +1,7 @@
-//! One instance of a node after the other, within one process.
+//! Runs node instances one after another within one process.
 //!
-//! # Shape
-//!
-//! A node that has to become another one, or whose host has moved, ends its instance and begins the
-//! next; [`ProcessContext`] outlasts them.
+//! When a node needs a new id, or the host's address changes, the current instance ends and a new
+//! one starts. [`ProcessContext`] outlives the instances.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -25,18 +23,18 @@ use k3s_server_cluster::listen::ListenError;
 use k3s_server_data::recovery::instance_end::Next;
 use k3s_server_settings::config::Config;
 
-/// How long tasks of the previous instance may take to let go of its ports.
+/// The time that the previous instance's tasks may take to release its ports.
 const CLOSING_MAX: Duration = Duration::from_secs(10);
 const CLOSING_POLL: Duration = Duration::from_millis(50);
 
-/// One instance after the other, and what lasts longer than one.
+/// The loop that runs node instances, and the state that it carries from one to the next.
 pub(super) struct RestartLoop<'a> {
     context: &'a ProcessContext,
-    /// As it was read, and where this host is now.
+    /// The loaded configuration, updated with the host's current address.
     config: Config,
     rejoins: Backoff,
     moves: Backoff,
-    /// Ports of the instance or the process before may still be taken for so long.
+    /// The time until which the previous instance or process may still hold the ports.
     closing_until: Option<Instant>,
 }
 
@@ -47,7 +45,7 @@ impl<'a> RestartLoop<'a> {
             config: config.clone(),
             rejoins: Backoff::rejoining(),
             moves: Backoff::moving(),
-            // systemd may still hold sockets of the process before this one.
+            // systemd may still hold sockets of the previous process.
             closing_until: context
                 .inherited
                 .is_some()
@@ -55,7 +53,8 @@ impl<'a> RestartLoop<'a> {
         }
     }
 
-    /// `is_boot`: this is the first start since the board's.
+    /// Runs instances until the server stops or fails. `is_boot` is true for the first start since
+    /// the board booted.
     pub(super) async fn run(mut self, is_boot: bool) -> Result<(), RunError> {
         let context = self.context;
         if is_boot && address::is_found(&self.config) {
@@ -67,12 +66,12 @@ impl<'a> RestartLoop<'a> {
         }
         loop {
             let lived = live(&self).await;
-            // However it ended: the next instance listens again.
+            // Release the sockets however the instance ended, because the next one binds its own.
             drop(context.sockets.take());
             let next = tokio::select! {
                 biased;
-                // The instance's own end comes first: a service that fails also asks the process to
-                // stop.
+                // Prefer the instance's own result, because a failing service also requests a
+                // shutdown.
                 next = self.next(lived) => next,
                 _reason = context.shutdown.begun() => Some(Ok(())),
             };
@@ -82,13 +81,14 @@ impl<'a> RestartLoop<'a> {
         }
     }
 
-    /// This host is at another address now, or has none.
+    /// Updates the configuration after the host's address has changed or disappeared.
     fn move_to(&mut self, address: Option<IpAddr>) -> Result<(), RunError> {
         self.config = self.config.at_address(address);
         self.context.dbus_state.moved(&self.config)
     }
 
-    /// After one instance: how the process ends, or nothing if another instance begins.
+    /// Handles the end of an instance. Returns the process's result, or `None` to start another
+    /// instance.
     async fn next(&mut self, lived: Result<Next, RunError>) -> Option<Result<(), RunError>> {
         let clock = Arc::clone(&self.context.env.clock);
         let closing = self.closing_until.is_some_and(|until| clock.now() < until);
@@ -101,7 +101,7 @@ impl<'a> RestartLoop<'a> {
             Ok(Next::BeginAnew) => {
                 let pause = self.rejoins.pause(clock.now());
                 if !pause.is_zero() {
-                    tracing::info!("starting over in {} s", pause.as_secs());
+                    tracing::info!("restarting the node in {} s", pause.as_secs());
                     clock.sleep(pause).await;
                 }
                 self.rejoins.count(clock.now());
@@ -123,7 +123,7 @@ impl<'a> RestartLoop<'a> {
             Err(RunError::Listen(error @ ListenError::InUse { .. })) => {
                 return Some(Err(upstream::explain(error)));
             }
-            // An address that was found, and has gone again before it was taken.
+            // The detected address disappeared before it could be bound.
             Err(RunError::Listen(ListenError::NoSuchAddress { .. }))
                 if address::is_found(&self.config) =>
             {
@@ -137,7 +137,7 @@ impl<'a> RestartLoop<'a> {
     }
 }
 
-/// One instance of a node: from taking the ports to the end.
+/// Runs one node instance, from binding its ports until it has stopped.
 async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let context = lives.context;
     let mut running = tokio::select! {
@@ -145,12 +145,12 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
             ControlFlow::Continue(running) => running,
             ControlFlow::Break(next) => return Ok(next),
         },
-        // A node that waits for others, perhaps for hours, can be told to stop.
+        // A node may wait hours for its peers, and must be stoppable during that time.
         reason = context.shutdown.begun() => {
             announce!(
                 EventId::Stopping,
                 { fields::REASON } = %reason,
-                "stopping before this node took part: {reason}"
+                "stopping before startup finished: {reason}"
             );
             if reason.is_asked() {
                 context.notifier.keep(&context.sockets.take());
@@ -158,13 +158,13 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
             return Ok(Next::Stop);
         }
         () = extend_while_moving(context.notifier, &*context.env.clock, host::written_bytes) => {
-            unreachable!("asks for time until it is dropped")
+            unreachable!("extends the systemd timeout until it is dropped")
         }
     };
     let (boards, name) = (running.boards.clone(), &lives.config.node_name);
     let end = tokio::select! {
         end = wait(&mut running) => end,
-        // Not as a task: nothing would watch that one.
+        // This runs here rather than as a task, because nothing would monitor that task.
         never = conditions::watch_duties(&context.duties, &boards, name) => match never {},
     };
     let reason = match &end {
@@ -179,7 +179,8 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     }
     running.node.will_stop(true);
     context.cluster_address.give_up().await;
-    // Closed here before the port is: no client shall wait for a process that does not come.
+    // Close the duplicates before the port closes, so that no client waits for a process that will
+    // not start.
     let sockets = context.sockets.take();
     if matches!(&end, End::Asked(reason) if reason.is_asked()) {
         context.notifier.keep(&sockets);
@@ -192,7 +193,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let stopped = tokio::select! {
         stopped = stop(running) => stopped,
         () = extend_while_moving(context.notifier, &*context.env.clock, host::written_bytes) => {
-            unreachable!("asks for time until it is dropped")
+            unreachable!("extends the systemd timeout until it is dropped")
         }
     };
     match end {
@@ -201,7 +202,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
         End::Asked(StopReason::Failed(what)) => Err(RunError::Failed(what)),
         End::Asked(_) => {
             stopped?;
-            announce!(EventId::Stopped, "stopped; everything is on the card");
+            announce!(EventId::Stopped, "stopped; all data is on disk");
             Ok(Next::Stop)
         }
     }

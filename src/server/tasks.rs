@@ -1,4 +1,4 @@
-//! Owns the tasks that run in the background, and stops the process when anything panics.
+//! Owns the background tasks, and stops the process when any task panics.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use k3s_server_base::panics;
 use k3s_server_base::systemd::{Shutdown, StopReason};
 use k3s_server_base::task_health::{self, TaskHealth};
 
-/// Tasks that end when this is dropped.
+/// A set of background tasks that are aborted when it is dropped.
 pub(super) struct Tasks {
     running: JoinSet<()>,
     duties: TaskHealth,
@@ -21,7 +21,8 @@ impl Tasks {
         Self { running: JoinSet::new(), duties: duties.clone(), clock: Arc::clone(clock) }
     }
 
-    /// Starts one that works in rounds; see [`task_health`]. The owner reads its name.
+    /// Spawns a task that works in iterations, which [`task_health`] monitors. The operator sees
+    /// `name` if the task fails or is stuck.
     pub(super) fn duty(
         &mut self,
         name: &'static str,
@@ -32,7 +33,7 @@ impl Tasks {
         self.running.spawn(self.duties.watch(name, &self.clock, work));
     }
 
-    /// Starts one that only waits for events, so that it has no rounds to count.
+    /// Spawns a task that only waits for events, so it has no iterations to monitor.
     pub(super) fn follower(
         &mut self,
         name: &'static str,
@@ -46,7 +47,8 @@ impl Tasks {
     }
 }
 
-/// A task that has panicked ends alone, and would leave a server that looks healthy.
+/// Installs a panic hook that shuts the server down. Otherwise only the panicking task would end,
+/// and the server would still look healthy.
 pub(super) fn stop_at_a_panic(shutdown: Shutdown) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -55,7 +57,7 @@ pub(super) fn stop_at_a_panic(shutdown: Shutdown) {
             let task = task_health::name()
                 .map_or(String::new(), |name| format!(" in the task \"{name}\""));
             let place = panic.location().map(|at| format!(", at {at}")).unwrap_or_default();
-            shutdown.begin(StopReason::Failed(format!("a bug{task}{place}")));
+            shutdown.begin(StopReason::Failed(format!("an internal error (panic){task}{place}")));
         }
     }));
 }

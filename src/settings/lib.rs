@@ -1,6 +1,6 @@
 //! The configuration file, and the flags that must be equal on all servers.
 //!
-//! The groups of modules below build on each other in this order; see docs/architecture.md.
+//! Each group of modules below depends only on the groups before it; see docs/architecture.md.
 
 pub mod config;
 

@@ -373,24 +373,25 @@ fn defaults_are_those_promised() {
 // --------------------------------------------------------------------------------
 
 const EXAMPLE_HEAD: &str = "\
-# Example configuration of k3s-server: every key, its meaning and its default.
+# Example configuration for k3s-server, with every key, its meaning and its default.
 #
-# Copy it to /etc/k3s/config.yaml (owner root, group k3s-server, mode 0640: it may hold the token), and remove the `#`
-# before what you need.
-# Files in /etc/k3s/config.yaml.d/ that end in .yaml or .yml are read after it, in byte order of their names;
-# there, `key+:` adds to a list instead of replacing it. The command line wins over files, files win over the
-# environment. `k3s-server check` checks everything without starting.
+# Copy this file to /etc/k3s/config.yaml and uncomment the keys that you need. The file may contain the token, so give it
+# owner root, group k3s-server and mode 0640. `k3s-server check` validates it without starting the server.
 #
-# Keys marked [same on all servers] are recorded with the cluster and compared at every start. Keys marked
-# [for K3s] are checked here, and handed to K3s before it starts. K3s needs no file of its own.
+# Drop-in files in /etc/k3s/config.yaml.d/ that end in .yaml or .yml are read afterwards, in byte order of their names.
+# In a drop-in, `key+:` appends to a list instead of replacing it. The command line overrides files, and files override
+# the environment.
 #
-# The smallest useful files, each key in the first column:
+# Keys marked [same on all servers] are recorded in the cluster and compared at every start. Keys marked [for K3s] are
+# validated and passed to K3s before it starts, so K3s needs no configuration file of its own.
 #
-#   first server         every other one
+# Minimal configurations (do not indent the keys):
+#
+#   first server         other servers
 #   cluster-init: true   server: https://first-server:6443
 #   token: SECRET        token: SECRET
 #
-# SECRET is any text of 12 characters or more, without spaces, the same on all servers.
+# SECRET is any text of at least 12 characters without spaces. It must be the same on all servers.
 ";
 
 /// The example file as the table has it.

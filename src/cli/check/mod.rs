@@ -1,6 +1,8 @@
-//! `check`: whether a server with this configuration would start and be admitted.
+//! The `check` command, which predicts whether a server with this configuration would start and be
+//! admitted to its cluster.
 //!
-//! [`outcome`] decides it, with the help of [`rights`], and [`report`] prints it.
+//! [`outcome`] makes the prediction, [`rights`] checks file permissions, and [`report`] prints the
+//! result.
 
 mod outcome;
 mod report;
@@ -52,8 +54,8 @@ pub(super) fn run(args: &CheckArgs, call: &mut Call<'_>) -> Result<(), CommandFa
     if let Ok(loaded) = &mut result
         && worker::is_worker(&loaded.config)
     {
-        // It has no datastore that could start, and K3s takes the flags from the server that it
-        // calls. A data directory that this user may not read is taken for none.
+        // A worker has no datastore to start, and K3s gets the critical flags from its server. A
+        // data directory that this user cannot read is treated as absent.
         let identity = Identity::load(&host::env(), &loaded.config.db_dir);
         let obstacle = worker::obstacle(&loaded.config, matches!(identity, Ok(Some(_))));
         let is_good = obstacle.is_none();
@@ -82,7 +84,8 @@ pub(super) fn run(args: &CheckArgs, call: &mut Call<'_>) -> Result<(), CommandFa
     }
 }
 
-/// With `server_named`, the cluster of `server` is meant, whatever is on disk.
+/// Gathers the facts about this host and predicts the start. If `server_named` is set, the flags
+/// are compared with the cluster of `server`, even if there is a datastore on disk.
 fn judge(config: &Config, effective: &Effective, server_named: bool) -> CheckOutcome {
     let identity = Identity::load(&host::env(), &config.db_dir);
     let on_disk = identity.as_ref().ok().copied().flatten();

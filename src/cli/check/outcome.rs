@@ -1,14 +1,18 @@
-//! Decides whether a server with this configuration would start and be admitted, without a
-//! restart.
+//! Predicts whether a server with this configuration would start and be admitted, without starting
+//! it.
 //!
-//! Compared with the first of these that there is: a cluster named on the command line, the running
-//! server of this host, the datastore on its disk (and, if that differs, another member: the disk
-//! may be behind), the cluster that the configuration wants to join.
+//! The critical flags are compared with the first available source:
+//!
+//! 1. A cluster named on the command line.
+//! 2. The server running on this host.
+//! 3. The datastore on this host's disk. If its flags differ, another member is queried, because
+//!    the disk may be out of date.
+//! 4. The cluster that the configuration says to join.
 //!
 //! # Not here
 //!
-//! Whether the configuration is right by itself (`config`), reading a datastore that no server runs
-//! on (`server`).
+//! Validating the configuration on its own (`config`), and reading the datastore of a stopped
+//! server (`data_dir`).
 
 use std::sync::Arc;
 
@@ -35,61 +39,61 @@ use k3s_server_data::recovery::reset_flag;
 use k3s_server_settings::config::{Config, Problem, Problems, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 
-/// What would happen at a start.
+/// The predicted outcome of starting a server.
 #[derive(Debug)]
 pub struct CheckOutcome {
-    /// What the start would do, or why not.
+    /// The action that the start would take, or the reason why it would fail.
     pub plan: Result<StartPlan, PlanError>,
-    /// What is wrong with the configured token: a start would be refused.
+    /// A problem with the configured token that would make the start fail.
     pub token: Option<Problem>,
-    /// What else on this host refuses a start.
+    /// Other problems on this host that would make the start fail.
     pub refusals: Problems,
-    /// Whether the flags are the cluster's.
+    /// The result of comparing the critical flags with the cluster's.
     pub flags: FlagComparison,
-    /// What does not refuse a start, and is hardly meant.
+    /// Warnings and notes that would not prevent the start.
     pub doubts: Problems,
 }
 
-/// Whether the flags are the cluster's.
+/// The result of comparing this server's critical flags with the cluster's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FlagComparison {
-    /// There is nothing to compare with, and why.
+    /// There is no record to compare with, for the given reason.
     Nothing(&'static str),
-    /// Compared with this.
+    /// The flags were compared with a record.
     With {
-        /// What was asked, for people.
+        /// A description of where the record came from, for messages.
         source: String,
-        /// How it came out.
         result: Result<(), FlagsError>,
     },
-    /// These are values from before a change on purpose: a start goes on with them, and warns.
+    /// The local flags have values that the cluster used before an operator changed them. The
+    /// server would start with a warning.
     Outdated {
-        /// What was asked, for people.
+        /// A description of where the record came from, for messages.
         source: String,
-        /// What the cluster has now.
+        /// The flags that differ, with the cluster's current values.
         mismatches: Mismatches,
     },
-    /// What should have been compared with could not be asked.
+    /// The record could not be fetched.
     Unavailable {
-        /// What was asked.
+        /// A description of the source that was queried, for messages.
         source: String,
-        /// Why not.
         reason: NotAsked,
     },
 }
 
-/// Why a record cannot be had.
+/// A failure to fetch the cluster's record of critical flags.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{text}")]
 pub struct NotAsked {
-    /// In words, with what to do.
+    /// The error message, including the suggested fix.
     pub text: String,
-    /// A start with this configuration would end the same way, as with a wrong token.
+    /// Whether a start with this configuration would certainly fail in the same way, as it does
+    /// with a wrong token.
     pub certain: bool,
 }
 
 impl NotAsked {
-    /// Asking again may help.
+    /// Creates a transient failure, which a retry may resolve.
     pub fn for_now(error: impl ToString) -> Self {
         Self { text: error.to_string(), certain: false }
     }
@@ -108,19 +112,19 @@ impl From<ObtainError> for NotAsked {
 }
 
 impl CheckOutcome {
-    /// Whether a start would succeed as far as can be told.
+    /// Returns whether the start is expected to succeed.
     pub const fn is_good(&self) -> bool {
         let refused = self.token.is_some() || !self.refusals.is_empty();
         self.plan.is_ok() && !refused && self.flags.is_good()
     }
 
-    /// Whether a start is certainly refused until the configuration changes.
+    /// Returns whether the start will certainly fail until the configuration is changed.
     pub fn is_configuration(&self) -> bool {
         let refused = self.token.is_some() || !self.refusals.is_empty();
         self.plan.is_err() || refused || self.flags.is_refused()
     }
 
-    /// What is wrong but for the flags.
+    /// Returns all problems except differences in the critical flags.
     pub fn problems(&self) -> Problems {
         let mut problems = match &self.plan {
             Ok(_) => Problems::default(),
@@ -134,7 +138,8 @@ impl CheckOutcome {
 }
 
 impl FlagComparison {
-    /// Whether the cluster refuses this configuration: its flags, or its token.
+    /// Returns whether the cluster would reject this configuration because of its flags or its
+    /// token.
     pub fn is_refused(&self) -> bool {
         match self {
             Self::With { result: Err(error), .. } => error.is_configuration(),
@@ -148,35 +153,35 @@ impl FlagComparison {
     }
 }
 
-/// A record as it is carried.
+/// The encoded record of critical flags, or `None` if the source has no record yet.
 pub type FlagsRecord = Result<Option<Bytes>, NotAsked>;
 
-/// A place where one can be had.
+/// A function that fetches the record of critical flags from one source.
 pub type RecordSource<'a> = &'a dyn Fn() -> FlagsRecord;
 
-/// Where records can be had.
+/// The facts and queries that [`check`] needs, passed in so that tests can replace them.
 pub struct RecordSources<'a> {
-    /// `node.json` of this host.
+    /// The identity in this host's `node.json`, if there is one.
     pub on_disk: Option<Identity>,
-    /// Where other members answered clients when this server saw them last.
+    /// The client URLs of the other members, as this server last saw them.
     pub others: Vec<String>,
-    /// Reads the record from a datastore on which no server runs, without writing to it. `None`: it
-    /// holds none.
+    /// Reads the record from the datastore of a stopped server, without writing to it.
     pub disk: RecordSource<'a>,
-    /// Proves the token to the server that `server` names, and gets the record. `None`: that
-    /// cluster has none yet.
+    /// Authenticates with the token to the server named by `server`, and fetches its record.
     pub cluster: RecordSource<'a>,
-    /// Asks the server that `server` names what it is to the datastore on disk.
+    /// Queries how the server named by `server` is related to the datastore on disk.
     pub neighbour: &'a dyn Fn() -> Option<ServerRelation>,
-    /// Asks the others whether they have removed this server, and why.
+    /// Queries the other members for whether they have removed this server, and returns the reason.
     pub removed: &'a dyn Fn() -> Option<String>,
-    /// Why the data of this board's K3s cannot be imported with this configuration, and what to do.
+    /// Returns the reason and the fix if this board's K3s data cannot be imported with this
+    /// configuration.
     pub objection: &'a dyn Fn() -> Option<(String, String)>,
-    /// `server` was named on the command line: its cluster is meant, whatever is on disk.
+    /// Whether `server` was given on the command line. Its cluster is then used for the comparison,
+    /// even if there is a datastore on disk.
     pub named: bool,
 }
 
-/// Finds out whether a server with this configuration would start and be admitted.
+/// Predicts whether a server with this configuration would start and be admitted.
 pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let plan = start_plan(sources.on_disk.as_ref(), config);
     let is_named = sources.named && !config.text("server").is_empty();
@@ -217,7 +222,8 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     CheckOutcome { plan, token, refusals, flags, doubts }
 }
 
-/// The datastore on disk counts and not `server`, so a board that began alone stays alone.
+/// Warns if `server` is set but the datastore on disk belongs to another cluster. The datastore
+/// takes precedence, so a board that bootstrapped its own cluster would never join.
 fn apart(config: &Config, sources: &RecordSources<'_>) -> Option<Problem> {
     let (StartMode::Join(server), Some(own), false) =
         (&config.start, sources.on_disk, sources.named)
@@ -229,30 +235,35 @@ fn apart(config: &Config, sources: &RecordSources<'_>) -> Option<Problem> {
             format!("{server} belongs to the cluster {cluster}")
         }
         None if sources.others.is_empty() && own.phase == MembershipPhase::Member => {
-            "no other server in it".to_owned()
+            "a cluster with no other servers".to_owned()
         }
         Some(ServerRelation::Fellow | ServerRelation::Copy) | None => return None,
     };
     Some(
         Problem::warning(
             config.origin("server"),
-            format!("this server has data of the cluster {}, so `server` has no effect", own.cluster),
+            format!(
+                "this server already has data of the cluster {}, so `server` has no effect",
+                own.cluster
+            ),
         )
         .found(found)
         .fix(format!(
-            "to join {server}, run `k3s-server join`, which keeps the old data beside the new; to stay, remove `server`"
+            "to join {server}, run `k3s-server join`, which keeps the old data in quarantine; \
+             to stay in the current cluster, remove `server`"
         )),
     )
 }
 
-/// A reset happens once. With the line left in the file the next start is refused.
+/// Reports a `cluster-reset` that has already been carried out. The next start would fail while the
+/// key is still set.
 fn reset_that_was_done(config: &Config) -> Option<Problem> {
     let error = reset_flag::check(&host::env(), &config.db_dir).err()?;
     let problem = Problem::error(config.origin("cluster-reset"), error.to_string());
     Some(problem.fix("remove `cluster-reset`, then run `systemctl start k3s-server`"))
 }
 
-/// A token that was read and cannot be used, at the line that names it.
+/// Creates the problem for an unusable token, located at the line that configures the token.
 fn refused(config: &Config, error: impl ToString, remedy: impl Into<String>) -> Problem {
     let key = match config.token {
         Some(TokenSource::File(_)) => "token-file",
@@ -261,35 +272,42 @@ fn refused(config: &Config, error: impl ToString, remedy: impl Into<String>) -> 
     Problem::error(config.origin(key), error.to_string()).fix(remedy)
 }
 
-/// A file that is not there may still come, as from an installer.
+/// Warns about a missing token file. This is not an error, because an installer may still create
+/// the file.
 fn awaited_token(config: &Config) -> Option<Problem> {
     let Some(TokenSource::File(path)) = &config.token else { return None };
     matches!(path.try_exists(), Ok(false)).then(|| {
-        let text = format!("token-file names {}, which is not there", path.display());
+        let text = format!("token-file names {}, which does not exist", path.display());
         let wait = token::FILE_WAIT.as_secs() / 60;
         Problem::warning(config.origin("token-file"), text).fix(format!(
-            "write the token into it: a start waits {wait} minutes for that, and then fails"
+            "write the token into that file; the server waits {wait} minutes for it at startup \
+             and then fails"
         ))
     })
 }
 
-/// The server makes no directory but its own: the disk that should be there may be missing.
+/// Warns if `etcd-snapshot-dir` is not an existing directory. The server does not create it,
+/// because the disk that should be mounted there may be missing.
 fn no_place_for_backups(config: &Config) -> Option<Problem> {
     let dir = config.backups.dir.as_ref().filter(|dir| **dir != config.db_dir.join(BACKUPS))?;
     let found = match dir.try_exists().ok()? {
         true if dir.is_dir() => return None,
-        true => "no directory",
-        false => "not there",
+        true => "not a directory",
+        false => "missing",
     };
     let text = format!(
-        "etcd-snapshot-dir names {}, which is {found}: no backup can be made",
+        "etcd-snapshot-dir names {}, which is {found}, so no backup can be created",
         dir.display()
     );
     let problem = Problem::warning(config.origin("etcd-snapshot-dir"), text);
-    Some(problem.fix("mount its disk, or make this directory and give it to the user k3s-server"))
+    Some(
+        problem
+            .fix("mount its disk, or create the directory and make the user k3s-server its owner"),
+    )
 }
 
-/// What a file that is not there yet will say is not known here.
+/// Checks that the configured token can bootstrap a cluster. A token file that does not exist yet
+/// is not checked.
 fn founding_token(config: &Config) -> Option<Problem> {
     let source = match &config.token {
         Some(TokenSource::File(path)) if !path.exists() => return None,
@@ -304,8 +322,8 @@ fn founding_token(config: &Config) -> Option<Problem> {
     }
 }
 
-/// A start compares a written token with the one that is kept. A file is only read where none is
-/// kept yet.
+/// Compares an inline token with the stored one, as a start does. A token file is not checked,
+/// because a start reads it only if no token is stored yet.
 fn kept_token(config: &Config) -> Option<Problem> {
     let Some(source @ TokenSource::Inline(_)) = &config.token else { return None };
     let env = host::env();
@@ -313,12 +331,12 @@ fn kept_token(config: &Config) -> Option<Problem> {
         Err(error) => return Some(refused(config, &error, error.remedy())),
         Ok(token) => token,
     };
-    // Without the right to read it there is nothing to compare with.
+    // If this user cannot read the stored token, there is nothing to compare with.
     let kept = token::load(&env, &config.db_dir).ok()??;
     if token::is_or_was(&env, &config.db_dir, &configured, &kept) {
         return None;
     }
-    // The cluster may have got that one while this server was off.
+    // The cluster may have rotated to the configured token while this server was down.
     let own = Identity::load(&env, &config.db_dir).ok().flatten();
     if own.is_some_and(|own| has_others(&env, &config.db_dir, own.node)) {
         return None;
@@ -347,15 +365,16 @@ fn compare(
     }
     match (server.is_empty(), can_join) {
         (false, true) => cluster(),
-        (false, false) => FlagComparison::Nothing("this start would be refused before that"),
+        (false, false) => FlagComparison::Nothing("the start would fail before the comparison"),
         (true, _) => FlagComparison::Nothing(
-            "there is no datastore yet: a first start records these flags as the cluster's",
+            "there is no datastore yet; the first start records these flags as the cluster's",
         ),
     }
 }
 
-/// The disk may be behind: what differs from it may be what the cluster has now. Where no server
-/// can say, a start waits for a quorum, and is not refused before.
+/// Compares with the datastore on disk, and queries another member if the flags differ, because the
+/// disk may be out of date. If no member responds, a start would wait for a quorum rather than
+/// fail.
 fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) -> FlagComparison {
     let source = format!("the datastore in {}", config.db_dir.display());
     let local = outcome(own, source, (sources.disk)());
@@ -371,7 +390,8 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
         }
         Ok(None) | Err(_) => {
             let text = format!(
-                "none of them answers. What this server saw last may be from before a change, so a start waits for them. It had:\n{differs}"
+                "none of them responds. This server's copy of the flags may be out of date, so \
+                 a start would wait for them. Compared with that copy:\n{differs}"
             );
             FlagComparison::Unavailable {
                 source: "the other servers".to_owned(),
@@ -381,7 +401,8 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
     }
 }
 
-/// How a member's start comes out.
+/// Compares the flags as the start of an existing member does, which also accepts the cluster's
+/// previous values.
 fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
     match newcomer(own, source, record.clone()) {
         FlagComparison::With { source, result: Err(error) } => {
@@ -398,7 +419,7 @@ fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComp
     }
 }
 
-/// How a join comes out: with what the cluster has now, and with nothing else.
+/// Compares the flags as a join does, which accepts only the cluster's current values.
 fn newcomer(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
     match record {
         Err(reason) => FlagComparison::Unavailable { source, reason },
@@ -413,7 +434,8 @@ fn newcomer(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagCom
     }
 }
 
-/// What the server that runs here says. `None`: none runs, so the disk may be read.
+/// Fetches the record from the server running on this host. Returns `None` if no server is running,
+/// in which case the disk may be read.
 fn running(config: &Config) -> Option<(String, FlagsRecord)> {
     let connection = ClientTarget::of(config);
     let asked = client::block_on(async {
@@ -422,7 +444,7 @@ fn running(config: &Config) -> Option<(String, FlagsRecord)> {
         let reply = client.flags(FlagsRequest { local: true }).await?.into_inner();
         Ok::<_, AdminError>((reply.name, reply.record))
     });
-    let source = "the server that runs here".to_owned();
+    let source = "the server running on this host".to_owned();
     match asked {
         Ok(Ok((name, record))) => Some((format!("{source} ({name})"), Ok(Some(record)))),
         Ok(Err(AdminError::Connection(
@@ -433,19 +455,19 @@ fn running(config: &Config) -> Option<(String, FlagsRecord)> {
     }
 }
 
-/// Proves the token to the server that `server` names, and takes the record out of what it hands
-/// over. Nothing is kept.
+/// Authenticates with the token to the server named by `server`, and returns the record from its
+/// response. Nothing is stored.
 pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
     let (StartMode::Join(server), Some(source)) = (&config.start, &config.token) else {
         return Err(NotAsked {
-            text: "server and token are both needed".to_owned(),
+            text: "both `server` and `token` must be set".to_owned(),
             certain: true,
         });
     };
     if let TokenSource::File(path) = source
         && !path.exists()
     {
-        // A start waits for it; a check tells.
+        // A start would wait for the file, but a check reports it immediately.
         return Err(NotAsked::for_now(format!("there is no token in {} yet", path.display())));
     }
     let (listens, local) =
@@ -462,8 +484,8 @@ pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
     asked.unwrap_or_else(|error| Err(NotAsked::for_now(error)))
 }
 
-/// Why the cluster that `server` names would not let this server in now. If that is certain, it
-/// stays so until the configuration changes.
+/// Returns the reason why the cluster named by `server` would not admit this server now. If the
+/// reason is marked `certain`, it holds until the configuration changes.
 pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<NotAsked> {
     match newcomer(&CriticalFlags::of(config), String::new(), ask_cluster(config, dial)) {
         FlagComparison::With { result: Err(error), .. } => {
@@ -493,7 +515,7 @@ mod tests {
         phase: MembershipPhase::Member,
     });
 
-    /// Nothing listens on port 1 of loopback.
+    /// Returns a configuration whose client API is on port 1 of loopback, where nothing listens.
     const NOBODY: &str = "db-dir: /nowhere\ninsecure-http: true\nclient-listen: 127.0.0.1:1\n";
 
     fn config(text: &str) -> Config {
@@ -596,7 +618,7 @@ mod tests {
         assert!(good.is_good(), "{good:?}");
     }
 
-    /// The start was refused for it, and `check` said that all is well.
+    /// Regression test: `check` once accepted a token that the start rejected.
     #[test]
     fn a_written_token_is_compared_with_the_one_that_is_kept() {
         let dir = tempfile::tempdir().unwrap();

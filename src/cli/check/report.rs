@@ -1,4 +1,4 @@
-//! Prints what `check` has found, for people and for programs.
+//! Prints the result of `check` as text or JSON.
 
 use std::io::{self, Write};
 
@@ -13,7 +13,7 @@ use crate::cli::options::Format;
 use k3s_server_cluster::join::StartPlan;
 use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
 
-/// The result of a check.
+/// Prints the configuration's problems and the predicted outcome of a start.
 pub fn check(
     result: &Result<Loaded, Problems>,
     verdict: Option<&CheckOutcome>,
@@ -50,7 +50,7 @@ pub fn check(
     if valid {
         writeln!(out, "the configuration is valid{}", counted(", with ", warnings, "warning"))?;
     } else if errors == 0 {
-        writeln!(out, "a start would be refused{}", counted(", with ", warnings, "warning"))?;
+        writeln!(out, "the server would fail to start{}", counted(", with ", warnings, "warning"))?;
     } else {
         writeln!(
             out,
@@ -68,32 +68,34 @@ fn verdict_text(verdict: &CheckOutcome, configured: bool, out: &mut dyn Write) -
         writeln!(out, "a start would {}", start(plan)["text"].as_str().unwrap_or_default())?;
     }
     if !configured && *plan == StartPlan::Found {
-        // So that installing the package bootstraps no cluster.
-        writeln!(out, "the service does not start by itself: {FIRST_STEPS}")?;
+        // The unit does not start unconfigured, so that installing the package never bootstraps a
+        // cluster.
+        writeln!(out, "the service will not start automatically: {FIRST_STEPS}")?;
     }
     if let Some(note) = plan.note() {
         writeln!(out, "note: {note}")?;
     }
     if verdict.token.is_some() {
-        return writeln!(out, "but not with this token");
+        return writeln!(out, "but the start would fail with this token");
     }
     if !verdict.refusals.is_empty() {
-        return writeln!(out, "but not before the errors above are mended");
+        return writeln!(out, "but the start would fail until the errors above are fixed");
     }
     match &verdict.flags {
         FlagComparison::Nothing(why) => writeln!(out, "critical flags not compared: {why}"),
         FlagComparison::With { source, result: Ok(()) } => {
-            writeln!(out, "the critical flags are those of {source}")
+            writeln!(out, "the critical flags match those of {source}")
         }
         FlagComparison::With { source, result: Err(error) } => {
             writeln!(out, "compared with {source}:\n{error}")
         }
         FlagComparison::Outdated { source, mismatches } => writeln!(
             out,
-            "a start goes on with values from before a change, and warns. Compared with {source}:\n{mismatches}"
+            "the server would start with outdated values and log a warning. Compared with \
+             {source}:\n{mismatches}"
         ),
         FlagComparison::Unavailable { source, reason } => {
-            writeln!(out, "critical flags not compared: {source} cannot be asked: {reason}")
+            writeln!(out, "critical flags not compared: cannot query {source}: {reason}")
         }
     }
 }
@@ -102,7 +104,7 @@ fn start(plan: &StartPlan) -> Json {
     let (word, text) = match plan {
         StartPlan::Found => ("found", "bootstrap a new cluster".to_owned()),
         StartPlan::Join(url) => ("join", format!("join the cluster of {url}")),
-        StartPlan::Continue { .. } => ("continue", "go on with the datastore on disk".to_owned()),
+        StartPlan::Continue { .. } => ("continue", "use the existing datastore on disk".to_owned()),
         StartPlan::Reset { .. } => ("reset", "make this server the only member".to_owned()),
     };
     json!({ "does": word, "text": text, "note": plan.note() })

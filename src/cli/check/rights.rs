@@ -1,7 +1,7 @@
-//! Whether the account that runs the server may read what a start reads.
+//! Checks that the account which runs the server can read the files that it needs.
 //!
-//! Root checks a configuration and reads everything. The service has an account of its own, and is
-//! shut out of some directories: what root has found in order can still be refused.
+//! `check` usually runs as root, which can read everything. The service runs under its own account
+//! and in a sandbox, so a configuration that works for root can still fail at startup.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,25 +10,26 @@ use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::layout::TOKEN;
 use k3s_server_settings::config::{Config, Origin, Problem, Problems, TokenSource};
 
-/// The account that the package makes.
+/// The service account that the package creates.
 const SERVICE: &str = "k3s-server";
 
-/// What the unit's sandbox hides from it.
+/// The directories that the unit's sandbox hides from the service.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
-/// Files of the data directory that are looked at. A command that ran as root leaves its own behind
-/// in any of them.
+/// The depth to which the data directory is searched for files with the wrong owner. A command that
+/// ran as root may have left such files at any of these levels.
 const DEPTH: usize = 2;
 
-/// The account that will run the server, as far as this host shows.
+/// The account that is expected to run the server.
 struct Runner {
     account: Account,
-    /// By the package's unit.
+    /// Whether the server runs in the package's unit, and therefore in its sandbox.
     is_service: bool,
 }
 
 impl Runner {
-    /// The service, if its own configuration file is checked; else the owner of the data.
+    /// Returns the service account if the default configuration file is checked, and otherwise the
+    /// owner of the data directory. Returns `None` if that is the current user.
     fn of(config: &Config) -> Option<Self> {
         let is_own_file = config.settings().items("config").is_empty();
         let service = Account::named(SERVICE).filter(|_| is_own_file);
@@ -41,7 +42,8 @@ impl Runner {
         if self.is_service && HIDDEN.iter().any(|hidden| path.starts_with(hidden)) {
             return Access::Hidden;
         }
-        // What is not there, and what cannot be found out, is the start's to report.
+        // Missing files, and files whose permissions cannot be determined, are reported by the
+        // start.
         self.account.access(path).unwrap_or(Access::Reads)
     }
 
@@ -53,15 +55,16 @@ impl Runner {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 let (path, group) = (path.display(), &self.account.group);
                 format!(
-                    "install -m 640 -g {group} {path} /etc/k3s/{name}, and name that file instead"
+                    "install -m 640 -g {group} {path} /etc/k3s/{name}, and configure that path \
+                     instead"
                 )
             }
         };
         Some(self.problem(origin, path).fix(fix))
     }
 
-    /// systemd gives the data directory to the service with all that is in it, but not what
-    /// another account has put there since.
+    /// Reports an unreadable file in the data directory. systemd gives the directory and its
+    /// contents to the service account, but not files that another account created there later.
     fn shut_out(&self, config: &Config) -> Option<Problem> {
         let (account, dir) = (&self.account, &config.db_dir);
         if !account.owns(dir) {
@@ -75,11 +78,14 @@ impl Runner {
 
     fn problem(&self, origin: Origin, path: &Path) -> Problem {
         let (path, name) = (path.display(), &self.account.name);
-        Problem::error(origin, format!("{path} cannot be read by {name}, which runs the server"))
+        Problem::error(
+            origin,
+            format!("{path} is not readable by the user {name}, which runs the server"),
+        )
     }
 }
 
-/// Everything that a start could not read.
+/// Returns an error for each file that the server would be unable to read at startup.
 pub(super) fn refused(config: &Config) -> Problems {
     let mut problems = Problems::default();
     let Some(runner) = Runner::of(config) else { return problems };
@@ -94,17 +100,20 @@ pub(super) fn refused(config: &Config) -> Problems {
     problems
 }
 
-/// A directory for backups that is there, and in which the server could make none.
+/// Warns if the backup directory exists but the server cannot write to it.
 pub(super) fn closed_to_backups(config: &Config) -> Option<Problem> {
     let (Runner { account, .. }, dir) = (Runner::of(config)?, config.backups.dir.as_ref()?);
     if !dir.is_dir() || account.writes_in(dir)? {
         return None;
     }
     let (name, dir) = (&account.name, dir.display());
-    let text =
-        format!("etcd-snapshot-dir names {dir}, where {name} may not write: no backup can be made");
-    let fix =
-        format!("name a directory that {name} owns and can reach, or remove `etcd-snapshot-dir`");
+    let text = format!(
+        "etcd-snapshot-dir names {dir}, which is not writable by {name}, so no backup can \
+             be created"
+    );
+    let fix = format!(
+        "choose a directory that {name} owns and can access, or remove `etcd-snapshot-dir`"
+    );
     Some(Problem::warning(config.origin("etcd-snapshot-dir"), text).fix(fix))
 }
 

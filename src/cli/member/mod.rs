@@ -1,7 +1,7 @@
-//! `member list`, `member remove` and `member promote`.
+//! The `member` command, which lists, removes and promotes members.
 //!
-//! The membership is one server's answer. Whether a member is alive, and how far behind, only
-//! itself can say: all are asked at once.
+//! The member list comes from one server. Only a member itself can report that it is alive and how
+//! far it has replicated, so all members are then queried in parallel.
 
 mod node;
 
@@ -35,7 +35,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::client::block_on;
 use k3s_server_raft as raft;
 
-/// A member that has not answered by then counts as not answering.
+/// The time after which a member that has not responded counts as unreachable.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// List, remove or promote the servers of the cluster
@@ -91,7 +91,7 @@ pub(super) fn run(command: MemberCommand, call: &mut Call<'_>) -> Result<(), Com
     Ok(done??)
 }
 
-/// What a member says of itself.
+/// The Raft status that a member reports about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Answer {
     leader: u64,
@@ -99,25 +99,25 @@ struct Answer {
     applied: u64,
 }
 
-/// A member, and what is known of it.
+/// A member, with its recorded and its current status.
 #[derive(Clone, Debug)]
 struct Row {
     member: pb::Member,
-    /// What was recorded at its last start.
+    /// The record that the member wrote at its last start.
     record: Option<NodeRecord>,
-    /// `None`: it does not answer.
+    /// The member's current status, or `None` if it is unreachable.
     answer: Option<Answer>,
 }
 
-/// All members.
+/// All members of the cluster, with their status.
 #[derive(Clone, Debug)]
 pub(super) struct Roll {
     rows: Vec<Row>,
-    /// The answering server could not make sure with a quorum.
+    /// Whether the list may be out of date, because no quorum confirmed it.
     may_be_old: bool,
 }
 
-/// How many decide, and how many of them answer.
+/// The number of voters, and the number of those that are reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Quorum {
     voters: usize,
@@ -133,19 +133,18 @@ impl Quorum {
 impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let voters = if self.voters == 1 { "voter" } else { "voters" };
-        let answer = if self.answering == 1 { "answers" } else { "answer" };
         let Self { voters: count, answering } = self;
-        write!(f, "{count} {voters}, {} needed for a majority, {answering} {answer}", self.needed())
+        write!(f, "{count} {voters}, {} needed for a quorum, {answering} online", self.needed())
     }
 }
 
-/// How far a member is behind.
+/// The number of log entries by which a member is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Lag {
-    /// Not applied.
+    /// The entries that the member has not applied.
     entries: u64,
-    /// Of these, not even received: what lacks is the way to the member, or its card. If everything
-    /// was received, the member is slow to apply it.
+    /// The part of `entries` that the member has not received, which points to its network link or
+    /// its disk. If this is zero, the member is only slow to apply entries.
     not_received: u64,
 }
 
@@ -164,27 +163,27 @@ impl Row {
         NodeId::new(self.member.id)
     }
 
-    /// A member that was added and has not started has no name yet.
+    /// Returns the member's name, or a placeholder if it was added but has not started yet.
     fn name(&self) -> &str {
         if self.member.name.is_empty() { "(not started)" } else { &self.member.name }
     }
 }
 
 impl Roll {
-    /// Whether this member has not answered.
+    /// Returns whether the member is unreachable.
     pub(super) fn misses(&self, id: NodeId) -> bool {
         self.rows.iter().any(|row| row.id() == id && row.answer.is_none())
     }
 
-    /// How far this member is behind, if it has answered.
+    /// Returns the member's replication lag as text, or `None` if it is unreachable.
     pub(super) fn lag_of(&self, id: NodeId) -> Option<String> {
         Some(self.lag(self.rows.iter().find(|row| row.id() == id)?)?.to_string())
     }
 
-    /// As most members that answer say.
+    /// Returns the leader's id, as reported by the reachable members.
     fn leader(&self) -> Option<u64> {
         let said = |row: &Row| row.answer.map(|answer| answer.leader).filter(|id| *id != 0);
-        // A leader knows itself best.
+        // Prefer a member that reports itself as the leader.
         let own =
             self.rows.iter().find(|row| said(row) == Some(row.member.id)).map(|row| row.member.id);
         own.or_else(|| self.rows.iter().find_map(said))
@@ -199,7 +198,7 @@ impl Roll {
         }
     }
 
-    /// Entries that another member has and a member lacks.
+    /// Returns how far a member is behind the member with the longest log.
     fn lag(&self, row: &Row) -> Option<Lag> {
         let last = self.rows.iter().filter_map(|row| row.answer).map(|answer| answer.last).max()?;
         let Answer { last: received, applied, .. } = row.answer?;
@@ -215,7 +214,7 @@ impl Roll {
         Quorum { voters: voters().count(), answering }
     }
 
-    /// The numbers once this member is gone.
+    /// Returns the voter counts that would remain after removing this member.
     fn without(&self, id: NodeId) -> Quorum {
         let rows = self.rows.iter().filter(|row| row.id() != id).cloned().collect();
         Self { rows, ..*self }.quorum()
@@ -252,7 +251,7 @@ impl Roll {
             };
         let records = match AdminClient::new(channel).nodes(NodesRequest {}).await {
             Ok(reply) => reply.into_inner().nodes,
-            // A real etcd, or a server without a store: the table has gaps then.
+            // A real etcd, or a server without a store, has no records. Those cells stay empty.
             Err(_) => Vec::new(),
         };
         let members = list.into_inner().members;
@@ -267,13 +266,13 @@ impl Roll {
     }
 }
 
-/// Asks a member itself.
+/// Queries a member for its own status.
 async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<Answer> {
     let ask = async {
         let channel = connection.to(&member.client_ur_ls).open().await.ok()?;
         let mut client = MaintenanceClient::new(channel);
         let status = client.status(pb::StatusRequest {}).await.ok()?.into_inner();
-        // An address that now belongs to another member says nothing of this one.
+        // The address may now belong to a different member.
         let itself = status.header.is_some_and(|header| header.member_id == member.id);
         let (leader, last, applied) = (status.leader, status.raft_index, status.raft_applied_index);
         itself.then_some(Answer { leader, last, applied })
@@ -281,7 +280,7 @@ async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<Answer> {
     tokio::time::timeout(ANSWER_TIMEOUT, ask).await.ok().flatten()
 }
 
-/// `member list`
+/// Runs `member list`.
 async fn list(
     connection: &ClientTarget,
     format: Format,
@@ -309,13 +308,14 @@ pub(super) fn print(roll: &Roll, out: &mut dyn Write) -> io::Result<()> {
             release.filter(|release| !release.is_empty()).unwrap_or_else(unknown),
         ]
     };
-    let head = ["ID", "NAME", "ROLE", "ANSWERS", "LAG", "ADDRESS", "VERSION"];
+    let head = ["ID", "NAME", "ROLE", "ONLINE", "LAG", "ADDRESS", "VERSION"];
     let rows: Vec<_> = roll.rows.iter().map(row).collect();
     table::draw(head, &rows, out)?;
     print_quorum(roll, |id| !roll.misses(id), out)
 }
 
-/// What follows the table, in which `answers` has said who does.
+/// Prints the quorum summary below the table. `answers` must agree with the table about which
+/// members are reachable.
 pub(super) fn print_quorum(
     roll: &Roll,
     answers: impl Fn(NodeId) -> bool,
@@ -332,12 +332,13 @@ pub(super) fn print_quorum(
         writeln!(out, "there is no leader")?;
     }
     if roll.may_be_old {
-        writeln!(out, "no quorum could confirm this list: it may be old")?;
+        writeln!(out, "no quorum confirmed this list, so it may be out of date")?;
     }
     Ok(())
 }
 
-/// Where a member listens, without what is the same everywhere. `-o json` has the whole of it.
+/// Formats a member's addresses without the scheme and the default ports. The JSON output has the
+/// full URLs.
 fn addresses(member: &pb::Member) -> String {
     let bare = |url: &String, port| {
         let address = url.trim_start_matches("https://");
@@ -352,22 +353,24 @@ fn addresses(member: &pb::Member) -> String {
     all.join(", ")
 }
 
-/// What a person should do about these numbers.
+/// Returns warnings about a lost quorum, missing redundancy or an even number of voters.
 fn advice(quorum: Quorum) -> Vec<String> {
     let Quorum { voters, answering } = quorum;
     if answering < quorum.needed() {
-        let advice =
-            "without a quorum nothing can be written: start the servers that do not answer";
+        let advice = "writes are blocked without a quorum: start the unreachable servers";
         return vec![advice.to_owned()];
     }
     let thin = answering == quorum.needed() && voters > 1;
     let even = (voters % 2 == 0).then(|| {
         format!(
-            "{voters} voters survive no more failures than {} would: add one, or remove one",
+            "{voters} voters tolerate no more failures than {} would: add one, or remove one",
             voters - 1
         )
     });
-    thin.then(|| "no other voter may fail now".to_owned()).into_iter().chain(even).collect()
+    thin.then(|| "the cluster cannot tolerate another voter failure".to_owned())
+        .into_iter()
+        .chain(even)
+        .collect()
 }
 
 pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
@@ -397,7 +400,7 @@ pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
     })
 }
 
-/// `member remove`
+/// Runs `member remove`.
 async fn remove(
     connection: &ClientTarget,
     wanted: &str,
@@ -413,24 +416,29 @@ async fn remove(
             .await
             .map_err(|error| AdminError::Refused(error.to_string()))?
     {
-        return Ok(writeln!(out, "{wanted} was left behind by a reset, and is no longer missed")?);
+        return Ok(writeln!(
+            out,
+            "{wanted} was dropped by a cluster reset, and is no longer reported as missing"
+        )?);
     }
     let row = roll.find(wanted)?;
     let name = roll.find(row.name()).is_ok().then(|| row.name());
     let node = NodeOfMember::find(connection, row.id(), name, out).await?;
     let numbers = consequence(&roll, row);
     let question = format!(
-        "{numbers}\n{} cannot come back with its data, only join as a new member. Remove it?",
+        "{numbers}\n{} cannot return with its current data; it can only join again as a new \
+         member. Remove it?",
         row.name()
     );
     if !is_sure && !confirm(&question) {
         return Err(AdminError::NotConfirmed);
     }
     let after = roll.without(row.id());
-    // No pod is moved for a removal that the cluster will refuse, and a dead board ends none.
+    // Skip the drain if the cluster will reject the removal, or if the board is down and cannot
+    // stop its pods.
     node.prepare(row.answer.is_some() && after.needed() <= after.answering, ignores_budgets, out)?;
     let removal = async {
-        // The question and the drain may have outlasted a connection.
+        // Reconnect, because the connection may have timed out during the prompt and the drain.
         let mut client = ClusterClient::new(connection.open().await?);
         let removed = client.member_remove(pb::MemberRemoveRequest { id: row.member.id }).await;
         removed.map_err(|status| refused(&status, &numbers))
@@ -442,15 +450,15 @@ async fn remove(
             return Err(error);
         }
     };
-    writeln!(out, "{} ({}) is no member any more", row.name(), row.id())?;
+    writeln!(out, "{} ({}) was removed from the cluster", row.name(), row.id())?;
     node.finish(through == Some(row.member.id), out)?;
     writeln!(out, "{after}")?;
     Ok(())
 }
 
-/// What the cluster is before and after.
+/// Describes the member, and the quorum before and after its removal.
 fn consequence(roll: &Roll, row: &Row) -> String {
-    let answers = if row.answer.is_some() { "answers" } else { "does not answer" };
+    let answers = if row.answer.is_some() { "is online" } else { "is unreachable" };
     format!(
         "{} ({}) is a {} and {answers}.\nnow:   {}\nafter: {}",
         row.name(),
@@ -465,7 +473,7 @@ fn refused(status: &Status, numbers: &str) -> AdminError {
     AdminError::Refused(format!("{}\n{numbers}", status.message()))
 }
 
-/// `member promote`
+/// Runs `member promote`.
 async fn promote(
     connection: &ClientTarget,
     wanted: &str,
@@ -475,14 +483,14 @@ async fn promote(
     let roll = Roll::gather(connection, channel.clone()).await?;
     let row = roll.find(wanted)?;
     let behind = roll.lag(row).map_or_else(
-        || "it does not answer".to_owned(),
-        |lag| format!("it lacks {} entries", lag.entries),
+        || "it is unreachable".to_owned(),
+        |lag| format!("it is {} entries behind", lag.entries),
     );
     let numbers = format!("{} ({}) is a {}; {behind}", row.name(), row.id(), roll.role(row));
     let request = pb::MemberPromoteRequest { id: row.member.id };
     let mut client = ClusterClient::new(channel);
     client.member_promote(request).await.map_err(|status| refused(&status, &numbers))?;
-    writeln!(out, "{} ({}) is a voter now", row.name(), row.id())?;
+    writeln!(out, "{} ({}) is now a voter", row.name(), row.id())?;
     Ok(())
 }
 

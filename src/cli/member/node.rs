@@ -1,7 +1,7 @@
-//! What `member remove` does and says about the member's Node and its volumes.
+//! The steps of `member remove` that concern the member's Kubernetes Node and its volumes.
 //!
-//! Only a disruption budget keeps a member from being removed: the Kubernetes API may be down
-//! because of it.
+//! Only a disruption budget can block the removal. Other failures are reported and ignored, because
+//! the Kubernetes API may be down precisely because of this member.
 
 use std::io::{self, Write};
 
@@ -15,11 +15,12 @@ use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::token::store::Tokens as _;
 
-/// The Node, where this board can reach it.
+/// The member's Kubernetes Node, if it exists and this board can access it.
 pub(super) struct NodeOfMember(Option<Departure>);
 
 impl NodeOfMember {
-    /// Looks for it, and names what is lost with it. `name` is the member's, if no other has it.
+    /// Finds the Node and prints the local volumes that would be lost with it. `name` is the
+    /// member's name, if that is unique.
     pub(super) async fn find(
         connection: &ClientTarget,
         member: NodeId,
@@ -29,10 +30,12 @@ impl NodeOfMember {
         let found = match Kubectl::on(connection, &K3sPaths::default()) {
             Some(kubectl) => Departure::find(kubectl, member, name),
             None if connection.look().await.is_ok_and(|seen| seen.bootstrap.is_empty()) => Ok(None),
-            None => Err(io::Error::other("that takes root, on a server whose K3s k3s-server runs")),
+            None => Err(io::Error::other(
+                "draining requires root, on a server whose K3s is managed by k3s-server",
+            )),
         };
         if let Err(error) = &found {
-            writeln!(out, "its Node cannot be drained from here: {error}")?;
+            writeln!(out, "cannot drain the member's Node from this host: {error}")?;
         }
         let found = found.ok().flatten();
         let node = found.as_ref().map(|found| &*found.node).or(name);
@@ -40,18 +43,21 @@ impl NodeOfMember {
             Ok(all) => {
                 let lost: Vec<_> = all.iter().filter(|one| Some(&*one.node) == node).collect();
                 if !lost.is_empty() {
-                    writeln!(out, "these volumes have no copy, and their pods cannot move:")?;
+                    writeln!(
+                        out,
+                        "these volumes exist only on that board, and their pods cannot move:"
+                    )?;
                 }
                 for volume in lost {
                     writeln!(out, "  {volume} in {}", volume.path.escape_debug())?;
                 }
             }
-            Err(error) => writeln!(out, "its volumes cannot be listed: {error}")?,
+            Err(error) => writeln!(out, "cannot list the member's volumes: {error}")?,
         }
         Ok(Self(found))
     }
 
-    /// Before the removal.
+    /// Labels the Node before the member is removed, and drains it if `drains` is set.
     pub(super) fn prepare(
         &self,
         drains: bool,
@@ -61,12 +67,12 @@ impl NodeOfMember {
         let Some(departure) = &self.0 else { return Ok(()) };
         let node = &departure.node;
         if let Err(error) = departure.mark() {
-            writeln!(out, "the Node {node} cannot be labelled: {error}")?;
+            writeln!(out, "cannot label the Node {node}: {error}")?;
         }
         if !drains {
             return Ok(());
         }
-        writeln!(out, "draining the Node {node}, for {} s at most", DRAIN_LIMIT.as_secs())?;
+        writeln!(out, "draining the Node {node}, for at most {} s", DRAIN_LIMIT.as_secs())?;
         out.flush()?;
         let progress =
             &mut |waits: &str| drop(writeln!(out, "  {waits}").and_then(|()| out.flush()));
@@ -74,35 +80,40 @@ impl NodeOfMember {
             Ok(()) => Ok(()),
             Err(error @ DrainError::Budget { .. }) => {
                 self.take_back(out)?;
-                let way = "with --ignore-budgets its pods end all the same";
+                let way = "use --ignore-budgets to stop its pods anyway";
                 Err(AdminError::Refused(format!("nothing was removed: {error}; {way}")))
             }
-            Err(error) => {
-                Ok(writeln!(out, "the pods that are left end with the removal: {error}")?)
-            }
+            Err(error) => Ok(writeln!(
+                out,
+                "the drain did not finish, so the remaining pods stop when the member is \
+                     removed: {error}"
+            )?),
         }
     }
 
-    /// After a removal that failed.
+    /// Undoes [`Self::prepare`] after a failed removal.
     pub(super) fn take_back(&self, out: &mut dyn Write) -> io::Result<()> {
         match self.0.as_ref().map(|departure| (&departure.node, departure.take_back())) {
-            Some((node, Err(error))) => writeln!(out, "the Node {node} may be cordoned: {error}"),
+            Some((node, Err(error))) => {
+                writeln!(out, "the Node {node} may still be cordoned: {error}")
+            }
             Some((_, Ok(()))) | None => Ok(()),
         }
     }
 
-    /// After the removal. `is_own`: this board's K3s has lost its datastore with it.
+    /// Deletes the Node after the removal. If the removed member is this board (`is_own`), its K3s
+    /// has lost its datastore, so the other servers delete the Node.
     pub(super) fn finish(&self, is_own: bool, out: &mut dyn Write) -> io::Result<()> {
         let Some(departure) = &self.0 else { return Ok(()) };
         let node = &departure.node;
         if !is_own && departure.delete().is_ok() {
             writeln!(
                 out,
-                "the Node {node} is deleted; Kubernetes lists it until it has cleaned up"
+                "deleted the Node {node}; Kubernetes lists it until its cleanup has finished"
             )?;
         } else {
-            writeln!(out, "the other servers delete the Node {node}")?;
+            writeln!(out, "the other servers will delete the Node {node}")?;
         }
-        writeln!(out, "its board stops K3s and its containers as soon as it hears of the removal")
+        writeln!(out, "the board stops K3s and its containers as soon as it learns of the removal")
     }
 }

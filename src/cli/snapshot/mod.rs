@@ -1,4 +1,5 @@
-//! `etcd-snapshot`, with K3s' own command line, so that scripts go on working.
+//! The `etcd-snapshot` command. It has the same command line as K3s', so that existing scripts keep
+//! working.
 
 mod requests;
 
@@ -27,16 +28,18 @@ const RETENTION: &str = "etcd-snapshot-retention";
 
 const S3_RETENTION: &str = "etcd-s3-retention";
 
-/// The keys that lead to this host's server.
+/// The keys that determine how to connect to this host's server.
 const TO_SERVER: [&str; 5] = ["config", "db-dir", "client-listen", "node-ip", "insecure-http"];
 
-/// What a key does as a flag of a subcommand.
+/// The way a subcommand treats a configuration key that is given as a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
     Obeyed,
-    /// It is about backups, so ignoring it could save or delete other ones than were meant.
+    /// The flag is rejected. It concerns backups, so ignoring it could save or delete the wrong
+    /// ones.
     Refused,
-    /// It is about something else: a warning, so that scripts for K3s go on working.
+    /// The flag is ignored with a warning. It does not concern backups, and scripts written for K3s
+    /// may pass it.
     Needless,
 }
 
@@ -51,13 +54,14 @@ fn effect(key: &ConfigKey, subcommand: &str) -> Effect {
     }
 }
 
-/// Refuses the flags that a subcommand would not obey, and values that it could not read.
+/// Makes the parser reject the flags that this subcommand would ignore unsafely, and invalid
+/// values.
 fn strict(command: clap::Command) -> clap::Command {
     KEYS.iter().fold(command, |command, key| {
         let subcommand = command.get_name().to_owned();
         let effect = effect(key, &subcommand);
         let check = move |text: &str| match effect {
-            Effect::Refused => Err(format!("`{subcommand}` does not use this flag; leave it out")),
+            Effect::Refused => Err(format!("`{subcommand}` does not use this flag; remove it")),
             Effect::Obeyed | Effect::Needless if text.is_empty() => Err("expected a value".into()),
             Effect::Obeyed | Effect::Needless => kinds::check(key.kind, text)
                 .map(|()| text.to_owned())
@@ -192,11 +196,11 @@ pub(super) fn run(command: EtcdSnapshotCommand, call: &mut Call<'_>) -> Result<(
     }
 }
 
-/// What this command knows of S3, for the server that is to use it; as in K3s.
+/// Returns the S3 settings that this command sends to the server, as `k3s etcd-snapshot` does.
 fn s3(call: &Call<'_>) -> S3Texts {
     let flags = call.given.iter().filter_map(|given| Some((given.key.name, given.items.last()?)));
     let flags = S3Texts::new(flags.map(|(name, item)| (name, &item.text)));
-    // Without a readable configuration, as on a PC, there are the flags.
+    // Without a readable configuration, for example on a workstation, only the flags are used.
     call.config().map_or(flags, |config| config.backups.s3.clone())
 }
 

@@ -1,7 +1,7 @@
-//! Makes, lists and removes backups, and says so in K3s' words.
+//! Sends backup requests to the servers, and prints the results in the same format as K3s.
 //!
-//! A backup is made on the server that is asked, or on another one if that has no room. Lists and
-//! removals go to all members.
+//! A backup is created on the server that receives the request, or on another one if that server
+//! lacks disk space. List, delete and prune requests go to all members.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -23,41 +23,41 @@ use k3s_server_base::proto::node::{
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_settings::config::S3Texts;
 
-/// A large datastore on a slow card takes minutes, because the log comes first.
+/// The timeout for a backup request. A large datastore on a slow SD card takes minutes, because log
+/// writes have priority.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// What is asked for.
+/// A parsed `etcd-snapshot` request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotCommand {
-    /// Where, instead of the servers' own directories; empty: there.
+    /// The backup directory, or empty for each server's configured directory.
     pub dir: String,
-    /// What to do.
     pub task: SnapshotOperation,
-    /// What the command knows of S3.
+    /// The S3 settings from the configuration and the flags.
     pub s3: S3Texts,
-    /// The part of it that is from flags.
+    /// The S3 settings that were given as flags.
     pub s3_flags: S3Texts,
-    /// Flags that K3s' command takes, and that change nothing here.
+    /// The given flags that K3s' command accepts but that have no effect here.
     pub needless: Vec<&'static str>,
 }
 
-/// What to do with backups.
+/// An operation on backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotOperation {
-    /// Make one.
+    /// Create a backup.
     Save {
-        /// What its name begins with.
+        /// The prefix of the file name.
         name: String,
         /// `--snapshot-compress`, if it was given.
         compress: Option<bool>,
     },
-    /// Show them.
+    /// List all backups.
     List,
-    /// Remove these.
+    /// Delete the backups with these names.
     Delete(Vec<String>),
-    /// Remove all but the newest of those whose names begin like this.
+    /// Delete all but the newest backups with a given prefix.
     Prune {
-        /// What their names begin with.
+        /// The prefix of the file names.
         name: String,
         /// `--snapshot-retention`, if it was given.
         retention: Option<u32>,
@@ -65,7 +65,7 @@ pub enum SnapshotOperation {
 }
 
 impl SnapshotCommand {
-    /// For the server that is asked first: it looks after S3, too.
+    /// Builds the request for the first server, which also handles S3.
     fn first_request(&self) -> BackupsRequest {
         let own = |(name, text): (&str, &str)| (name.to_owned(), text.to_owned());
         let s3 = self.s3.under(&self.s3_flags).pairs().map(own).collect();
@@ -89,7 +89,7 @@ impl SnapshotCommand {
     }
 }
 
-/// Asks the servers, and prints their answers.
+/// Sends the request to the servers and prints the results.
 pub(super) async fn run(
     connection: &ClientTarget,
     order: &SnapshotCommand,
@@ -139,7 +139,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// What all members answer, and what they have not done.
+/// The combined responses of all members: the affected files, and any errors.
 struct Gathered {
     files: Vec<BackupFile>,
     trouble: String,
@@ -149,7 +149,8 @@ fn done(trouble: String) -> Result<(), AdminError> {
     if trouble.is_empty() { Ok(()) } else { Err(AdminError::Refused(trouble)) }
 }
 
-/// Asks all members. The one that is asked first must answer; others may be down, which is said.
+/// Sends the request to all members. The first server must respond; any other that is unreachable
+/// causes only a warning.
 async fn everywhere(
     connection: &ClientTarget,
     order: &SnapshotCommand,
@@ -181,7 +182,7 @@ async fn everywhere(
             }
             Err(error) => {
                 let why = error.to_string().replace('\n', " ");
-                writeln!(io::stderr(), "{} does not say what it has: {why}", member.name)?;
+                writeln!(io::stderr(), "cannot query the backups on {}: {why}", member.name)?;
             }
         }
     }
@@ -224,7 +225,7 @@ fn table(files: &[BackupFile], out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-/// As K3s' own objects, for what reads them.
+/// Formats the backups as a list of K3s' `ETCDSnapshotFile` objects, for tools that read those.
 fn list(files: &[BackupFile]) -> Json {
     let item = |file: &BackupFile| {
         let place = if file.location.starts_with("s3://") { "s3" } else { "local" };

@@ -1,8 +1,9 @@
-//! `status`: everything about this host's server on one page, whether it runs or not.
+//! The `status` command, which shows the state of this host's server, whether or not it is running.
 //!
-//! The server is asked on port 2379 for its own state and for the reports of all boards, and every
-//! member for the membership. The state of this board is read here. For a server that does not
-//! answer, its last phase, systemd's view of its unit and its identity on disk are shown.
+//! The command queries the server on port 2379 for its own state and for the reports of all boards,
+//! queries each member for its Raft status, and reads this board's hardware state directly. If the
+//! server does not respond, the command shows its last startup phase, the state of its systemd unit
+//! and its identity on disk.
 
 mod overview;
 
@@ -43,24 +44,24 @@ use k3s_server_k3s::program;
 use k3s_server_k3s::worker::is_worker;
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
-const NO_K3S: &str = "none on this board; `k3s-server k3s install` installs and starts it";
+const NO_K3S: &str = "not installed; `k3s-server k3s install` installs and starts it";
 
-/// Everything that is shown.
+/// All the information that `status` shows.
 struct Page {
-    /// The server that this board is a worker of; it then has no datastore.
+    /// The server URL, if this board is a worker and therefore has no datastore.
     worker_of: Option<String>,
     server: Result<(ServerStatus, Option<Roll>), String>,
-    /// All boards; `None` if the server does not answer, or is of an older release.
+    /// The state of all boards, or `None` if the server does not respond or runs an older release.
     overview: Option<Overview>,
-    /// Those that live on one card.
+    /// The volumes that exist on only one board.
     volumes: Vec<LocalVolume>,
     /// Whether there is a configuration file.
     configured: bool,
-    /// What it said last of its start.
+    /// The last startup phase that the server recorded.
     report: Option<PhaseReport>,
     unit: Option<UnitState>,
     k3s: Option<K3s>,
-    /// Whether this board has the program.
+    /// Whether K3s is installed on this board.
     has_k3s: bool,
     synchronized: Option<bool>,
     disk: Disk,
@@ -71,7 +72,7 @@ struct Page {
     free_bytes: Option<u64>,
 }
 
-/// The K3s of this board.
+/// The version and unit state of K3s on this board.
 struct K3s {
     version: Option<String>,
     unit: UnitState,
@@ -83,7 +84,7 @@ impl K3s {
     }
 
     fn sentence(&self) -> String {
-        let version = self.version.as_deref().unwrap_or("of an unknown release");
+        let version = self.version.as_deref().unwrap_or("unknown version");
         let restarts = match self.unit.restarts {
             0 => String::new(),
             count => format!(", restarted {count} times"),
@@ -92,7 +93,7 @@ impl K3s {
     }
 }
 
-/// A node's identity, as its directory has it.
+/// The data directory and the node identity stored in it.
 struct Disk {
     directory: String,
     identity: Result<Option<Identity>, String>,
@@ -120,8 +121,8 @@ pub(super) struct StatusArgs {
 
 const EXIT_STATUS: &str = "Exit status: 0 the server is serving, 1 it is not, 64 invalid usage, 78 invalid configuration.";
 
-/// Prints the status, with `--watch` over and over. Fails unless the server serves, or the worker
-/// works.
+/// Prints the status, repeatedly with `--watch`. Fails unless the server is serving or, on a
+/// worker, K3s is running.
 pub(super) fn run(args: &StatusArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (config, connection) = (call.config()?, call.connection(&args.target)?);
     client::block_on(async {
@@ -133,7 +134,7 @@ pub(super) fn run(args: &StatusArgs, call: &mut Call<'_>) -> Result<(), CommandF
             }
             call.out.flush()?;
             let Some(seconds) = args.watch else {
-                // What is wrong was printed.
+                // The output above already explains the failure.
                 return if page.works() { Ok(()) } else { Err(CommandFailure::failed("")) };
             };
             tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -142,7 +143,8 @@ pub(super) fn run(args: &StatusArgs, call: &mut Call<'_>) -> Result<(), CommandF
     })?
 }
 
-/// A server without a vote does not list the members, as in etcd.
+/// Fetches the server's status and the member list. As in etcd, a learner does not list the
+/// members.
 async fn ask(connection: &ClientTarget) -> Result<(ServerStatus, Option<Roll>), AdminError> {
     let channel = connection.open().await?;
     let mut client = AdminClient::new(channel.clone());
@@ -150,8 +152,9 @@ async fn ask(connection: &ClientTarget) -> Result<(ServerStatus, Option<Roll>), 
     Ok((status, Roll::gather(connection, channel).await.ok()))
 }
 
-/// The server takes some seconds to call another one away. One that has answered neither this
-/// command nor that server's next call is away now.
+/// Fetches the reports of all boards. The server needs several seconds to declare a board
+/// unreachable. To show a fresh failure sooner, a board counts as unreachable if it responds
+/// neither to this command nor to the server's next request.
 async fn reports(
     connection: &ClientTarget,
     roll: Option<&Roll>,
@@ -179,12 +182,12 @@ impl Page {
         let identity = Identity::load(&host::env(), directory).map_err(|error| error.to_string());
         let worker_of = is_worker(config).then(|| config.text("server").to_owned());
         let server = match &worker_of {
-            Some(_) => Err("a worker holds no datastore".to_owned()),
+            Some(_) => Err("a worker has no datastore".to_owned()),
             None => ask(connection).await.map_err(|error| {
                 if let AdminError::Connection(ConnectionError::Files(files)) = &error
                     && files.is_missing()
                 {
-                    return format!("none: no server has made {} yet", files.path.display());
+                    return format!("no server has created {} yet", files.path.display());
                 }
                 error.to_string()
             }),
@@ -239,7 +242,10 @@ impl Page {
                         overview::print(cluster, roll.as_ref(), &self.volumes, out)?
                     }
                     (None, Some(roll)) => member::print(roll, out)?,
-                    (None, None) => writeln!(out, "the members: ask a server that has a vote")?,
+                    (None, None) => writeln!(
+                        out,
+                        "this server cannot list the members; run this command on a voter"
+                    )?,
                 }
             }
             Err(why) => {
@@ -250,21 +256,21 @@ impl Page {
         write!(out, "{}", advice(&self.board))
     }
 
-    /// What is known of a server that does not answer.
+    /// Describes a server that does not respond.
     fn stopped(&self, why: &str) -> String {
         if let Some(server) = &self.worker_of {
-            return format!("this board is a worker of {server}, and holds no datastore\n");
+            return format!("this board is a worker of {server}, and has no datastore\n");
         }
         let on_its_way = self.report.as_ref().filter(|report| report.is_on_its_way());
         let mut text = String::new();
         match on_its_way {
             Some(report) => {
-                text.push_str("k3s-server does not serve yet\n");
+                text.push_str("k3s-server is not serving yet\n");
                 line(&mut text, report.phase.word(), &report.detail);
             }
             None => {
-                text.push_str("k3s-server does not answer\n");
-                line(&mut text, "asked", &why.replace(":\n  ", ": ").replace("\n  ", "; "));
+                text.push_str("k3s-server is not responding\n");
+                line(&mut text, "error", &why.replace(":\n  ", ": ").replace("\n  ", "; "));
             }
         }
         if let Some(unit) = &self.unit {
@@ -278,14 +284,14 @@ impl Page {
                 &format!("{} ({}), result {}{restarts}", unit.active, unit.sub, unit.result),
             );
             if !unit.text.is_empty() {
-                line(&mut text, "said", &unit.text);
+                line(&mut text, "status", &unit.text);
             }
         }
         if let (Some(report), None) = (&self.report, on_its_way) {
             let end = match report.exit {
                 Some(exit) => format!(", exit status {exit}"),
                 None if report.is_alive() => String::new(),
-                None => ", has ended".to_owned(),
+                None => ", exited".to_owned(),
             };
             line(&mut text, "phase", &format!("{}{end}: {}", report.phase.word(), report.detail));
         }
@@ -301,7 +307,7 @@ impl Page {
         if let Some(k3s) = &self.k3s {
             line(&mut text, "K3s", &k3s.sentence());
         } else if !self.has_k3s && (self.serves() || self.worker_of.is_some()) {
-            // Before the datastore serves, there are other things to do.
+            // Suggest installing K3s only once the datastore is serving.
             line(&mut text, "K3s", NO_K3S);
         }
         if let Some(model) = &self.board.model {
@@ -312,7 +318,7 @@ impl Page {
             line(&mut text, "temperature", &format!("{celsius:.0} °C{hot}"));
         }
         if let Some(supply) = &self.supply {
-            line(&mut text, "supply", &supply.sentence());
+            line(&mut text, "power", &supply.sentence());
             if supply.is_weak() {
                 line(&mut text, "fix", undervoltage::REMEDY);
             }
@@ -324,7 +330,7 @@ impl Page {
             line(&mut text, "mount", &mounted(mount, self.free_bytes));
         }
         for one in &self.aside {
-            line(&mut text, "set aside", &super::quarantine::sentence(one));
+            line(&mut text, "quarantined", &super::quarantine::sentence(one));
         }
         line(&mut text, "clock", clock(self.synchronized));
         text
@@ -418,7 +424,7 @@ fn line(text: &mut String, name: &str, value: &str) {
     let _always = writeln!(text, "{}", hanging(&format!("  {name:<11} "), value));
 }
 
-/// What a running server says.
+/// Formats the status that a running server reports.
 fn running(status: &ServerStatus) -> String {
     let mut text = format!(
         "{} is {} in term {}, k3s-server {}, pid {}\n",
@@ -433,7 +439,7 @@ fn running(status: &ServerStatus) -> String {
         line(&mut text, "leader", &format!("NONE: {}", status.writes_wait));
         line(&mut text, "fix", &status.writes_wait_remedy);
     } else if status.leader == 0 {
-        line(&mut text, "leader", "NONE: writes wait");
+        line(&mut text, "leader", "NONE: writes are blocked");
     }
     text.push_str(&broken_links(status));
     let lag = status.committed.saturating_sub(status.applied);
@@ -442,7 +448,7 @@ fn running(status: &ServerStatus) -> String {
         &mut text,
         "log",
         &format!(
-            "entry {} committed, {} applied{behind}, state on the card up to {}",
+            "entry {} committed, {} applied{behind}, checkpoint at {}",
             status.committed, status.applied, status.checkpoint
         ),
     );
@@ -475,14 +481,14 @@ fn running(status: &ServerStatus) -> String {
     }
     if !status.last_error.is_empty() {
         let what = status.last_error.replace('\n', "; ");
-        // Servers before this field do not say when.
+        // Older servers do not report the time of the error.
         let when = (status.last_error_at != 0).then(|| to_the_minute(status.last_error_at) + ", ");
         line(&mut text, "last error", &(when.unwrap_or_default() + &what));
     }
     text
 }
 
-/// Each broken link, and each remedy once.
+/// Formats each broken link, followed by each distinct fix.
 fn broken_links(status: &ServerStatus) -> String {
     let mut text = String::new();
     for link in &status.broken_links {
@@ -497,17 +503,17 @@ fn broken_links(status: &ServerStatus) -> String {
     text
 }
 
-/// The newest backup, and what is wrong.
+/// Describes the newest backup, and any overdue or failed backup.
 fn backup(seen: &BackupStatus) -> String {
     let mut text = match seen.name.as_str() {
-        "" => "none is known".to_owned(),
+        "" => "none known".to_owned(),
         name => {
             let (made, servers) = (to_the_minute(seen.made), seen.servers.join(", "));
             format!("{made}, {}: {name} on {servers}", size(seen.bytes))
         }
     };
     if 3_600 < seen.overdue_secs {
-        let _always = write!(text, "; the next one is {} hours LATE", seen.overdue_secs / 3_600);
+        let _always = write!(text, "; the next one is {} hours OVERDUE", seen.overdue_secs / 3_600);
     }
     if !seen.trouble.is_empty() {
         let _always = write!(text, "; the last attempt FAILED: {}", seen.trouble);
@@ -594,8 +600,8 @@ fn describe(card: &Card) -> String {
     }
     text.push_str(&format!(" ({})", card.device));
     match card.used {
-        Some((from, to)) => text.push_str(&format!(", {from} to {to} % of its life used")),
-        None if card.medium.wears() => text.push_str(", does not tell its wear"),
+        Some((from, to)) => text.push_str(&format!(", {from} to {to} % of its lifetime used")),
+        None if card.medium.wears() => text.push_str(", wear not reported"),
         None => {}
     }
     text
@@ -611,13 +617,13 @@ fn mounted(mount: &Mount, free: Option<u64>) -> String {
 
 const fn clock(synchronized: Option<bool>) -> &'static str {
     match synchronized {
-        Some(true) => "follows a time server",
-        Some(false) => "does not follow a time server (yet); see `timedatectl`",
-        None => "this server cannot tell whether it is right",
+        Some(true) => "synchronized with a time server",
+        Some(false) => "not synchronized with a time server; see `timedatectl`",
+        None => "synchronization state unknown",
     }
 }
 
-/// What is missing, the important first.
+/// Lists the board's missing settings with their fixes, the required ones first.
 fn advice(board: &BoardHardware) -> String {
     let mut text = String::new();
     for weight in [Weight::Needed, Weight::Advised] {

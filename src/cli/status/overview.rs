@@ -1,4 +1,4 @@
-//! The part of `status` that is the same on every server: all boards, and what is wrong.
+//! The cluster-wide part of `status`: all boards and the active conditions.
 
 use std::io::{self, Write};
 
@@ -12,7 +12,8 @@ use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 
-/// The answer comes last: that is what a terminal shows of a long output.
+/// Prints the overview. The health summary and the conditions come last, because the end of a long
+/// output is what stays visible in a terminal.
 pub(super) fn print(
     overview: &Overview,
     roll: Option<&Roll>,
@@ -20,7 +21,7 @@ pub(super) fn print(
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let rows: Vec<_> = overview.boards.iter().map(|board| row(board, roll)).collect();
-    table::draw(["BOARD", "ADDRESS", "ROLE", "ANSWERS", "LAG", "K3S", "HEAT", "FREE"], &rows, out)?;
+    table::draw(["BOARD", "ADDRESS", "ROLE", "ONLINE", "LAG", "K3S", "TEMP", "FREE"], &rows, out)?;
     if let Some(roll) = roll {
         let answers = |id| overview.boards.iter().any(|it| it.id == id && it.away_for.is_none());
         member::print_quorum(roll, answers, out)?;
@@ -29,7 +30,7 @@ pub(super) fn print(
         writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
     }
     for (node, list) in volumes::by_node(volumes) {
-        let text = format!("on {}, without a copy: {list}", one_line(&node));
+        let text = format!("only on {}, not replicated: {list}", one_line(&node));
         writeln!(out, "{}", hanging("volumes: ", &text))?;
     }
     writeln!(out, "{}", overview.headline())?;
@@ -38,7 +39,7 @@ pub(super) fn print(
 
 fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
     let worker = |(name, answers): &(String, bool)| {
-        if *answers { name.clone() } else { format!("{name} (does not answer)") }
+        if *answers { name.clone() } else { format!("{name} (unreachable)") }
     };
     let workers: Vec<String> = shared.workers.iter().map(worker).collect();
     let first = shared.certificates.iter().min_by_key(|(_, end)| **end);
@@ -48,7 +49,9 @@ fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
         ("rollout", shared.rollout_summary()),
         (
             "certificates",
-            first.map(|(name, end)| format!("K3s' first expires on {}, on {name}", day(*end))),
+            first.map(|(name, end)| {
+                format!("the first K3s certificate expires on {}, on {name}", day(*end))
+            }),
         ),
     ];
     lines.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()

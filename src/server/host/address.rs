@@ -1,23 +1,26 @@
-//! Notices that this host has another address, and has the server start over there.
+//! Detects that this host's address has changed, and restarts the node at the new address.
 //!
-//! Only where `node-ip` is not written: then the address was found on the host as K3s finds it, on
-//! `flannel-iface` or by the default route, and another one is found when a router gives another
-//! one. A written address is what the operator wants, and is kept.
+//! This applies only if `node-ip` is not set. The address is then detected as K3s detects it, from
+//! `flannel-iface` or the default route, and can change when the router assigns a new one. A
+//! configured address is always kept.
 //!
 //! # Shape
 //!
-//! [`Follow`] decides, from what is seen every two seconds. Another instance in the same process
-//! does the rest: it listens there, has certificates with the new address, tells the others by its
-//! hello and its greetings, and then the cluster, through its log. A leader hands over before.
+//! [`AddressTracker`] decides from an observation every two seconds. A new instance in the same
+//! process does the rest: it listens at the new address, issues certificates for it, informs its
+//! peers in the startup check, and then updates its member record through the log. A leader
+//! transfers leadership first.
 //!
 //! # Invariants
 //!
-//! - An address that the host still has is kept, whatever others it gets: a second interface, or
-//!   IPv6 addresses that change daily, do not move the server. Only an IPv6 address gives way to
-//!   an IPv4 one, which a start would take, too: at a boot, DHCP is the slower of the two.
-//! - Nothing is done for an address that is not there for a while, and the while grows if addresses
+//! - An address that the host still has is kept, whatever other addresses it gains. A second
+//!   interface, or IPv6 addresses that change daily, do not move the server. The exception is that
+//!   an IPv4 address replaces an IPv6 one, as it would at a start, because DHCP is slower than IPv6
+//!   autoconfiguration at boot.
+//! - A new address is used only after it has been stable for some time, which grows if addresses
 //!   flap.
-//! - Without any address the server stays where it is: the network may come back as it was.
+//! - If the host has no address, the server stays where it is, because the network may come back
+//!   unchanged.
 
 use std::fs;
 use std::net::IpAddr;
@@ -40,31 +43,31 @@ use k3s_server_data::recovery::instance_end::{Next, stopped};
 use k3s_server_settings::config::global_addresses;
 use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
 
-/// How often the host is looked at.
+/// The interval at which the host's addresses are checked.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// An address must be there for so long.
+/// The minimum time for which a new address must be stable.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// So long a boot waits for an address. The watchdog allows twice as much.
+/// The time to wait for an address at boot. The watchdog allows twice as long.
 const DHCP: Duration = Duration::from_secs(30);
 
-/// What the host has.
+/// One observation of the host's addresses.
 #[derive(Clone, Debug, Default)]
 struct HostAddresses {
-    /// The address that a start would take now.
+    /// The address that a start would choose now.
     found: Option<IpAddr>,
-    /// Whether some interface still has the address in use. Only looked up when another one is
-    /// found.
+    /// Whether an interface still has the address in use. This is checked only if `found` differs
+    /// from it.
     keeps: bool,
 }
 
-/// Decides when this server announces another address of its own.
+/// Decides when this server should move to a new address.
 #[derive(Debug)]
 struct Follow {
     current: Option<IpAddr>,
     settle: Duration,
-    /// The address that is there instead, and since when.
+    /// The candidate address, and the time at which it was first seen.
     instead: Option<(IpAddr, Instant)>,
 }
 
@@ -73,7 +76,7 @@ impl Follow {
         Self { current, settle, instead: None }
     }
 
-    /// Where to go on, if it is time to.
+    /// Records an observation, and returns the new address once it has been stable for long enough.
     fn see(&mut self, now: Instant, seen: &HostAddresses) -> Option<IpAddr> {
         let is_better =
             |found: &IpAddr| found.is_ipv4() && self.current.is_some_and(|ip| ip.is_ipv6());
@@ -95,16 +98,17 @@ impl Follow {
     }
 }
 
-/// The address that K3s takes: the first one of the interface with the main table's default route.
-/// A VPN client leaves that route alone, and sends the traffic to a table of its own.
+/// Returns the address that K3s would choose: the first address of the interface that has the
+/// default route in the main table. VPN clients leave that route alone and use a separate table.
 pub fn of_default_route() -> Option<IpAddr> {
     let table = |name| fs::read_to_string(Path::new("/proc/thread-self/net").join(name));
     let [four, six] = ["route", "ipv6_route"].map(|name| table(name).unwrap_or_default());
     by_default_route(&four, &six, &of_interfaces())
 }
 
-/// The kernel lists routes to one network by their metric. A router's advertisement gives a route
-/// before it gives an address.
+/// Picks the address from the kernel's route tables, which list routes to the same network in order
+/// of their metric. An interface without an address is skipped, because a router advertisement
+/// provides the route before the address.
 fn by_default_route(four: &str, six: &str, interfaces: &Interfaces) -> Option<IpAddr> {
     let is_zero = |number: &str| number.bytes().all(|digit| digit == b'0');
     let first = |name, is_ipv4| {
@@ -118,7 +122,7 @@ fn by_default_route(four: &str, six: &str, interfaces: &Interfaces) -> Option<Ip
     four.lines().chain(six.lines()).find_map(of_route)
 }
 
-/// The addresses of each interface that is up. What cannot be found out is not known.
+/// Returns the addresses of each interface that is up, or nothing if they cannot be listed.
 pub fn of_interfaces() -> Interfaces {
     let mut interfaces = Interfaces::new();
     for one in
@@ -129,7 +133,8 @@ pub fn of_interfaces() -> Interfaces {
     interfaces
 }
 
-/// The addresses of all interfaces, if they can be found out; without the cluster address.
+/// Returns the addresses of all interfaces except the cluster address, or `None` if they cannot be
+/// listed.
 pub fn of_host() -> Option<Vec<IpAddr>> {
     let own = getifaddrs().ok()?.filter(|one| one.interface_name != cluster_address::INTERFACE);
     Some(own.filter_map(|one| ip(&one.address?)).collect())
@@ -140,7 +145,7 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     four.or_else(|| address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip())))
 }
 
-/// The address that a server without `node-ip` has on this host now.
+/// Returns the address that a server without `node-ip` would use now.
 pub(crate) fn find(config: &Config) -> Option<IpAddr> {
     match config.text("flannel-iface") {
         "" => of_default_route(),
@@ -148,13 +153,13 @@ pub(crate) fn find(config: &Config) -> Option<IpAddr> {
     }
 }
 
-/// The same at a boot, where it may take a moment to come. A start without it would be followed by
-/// another one.
+/// Waits at boot for the host to get an address. Starting without one would only cause an immediate
+/// restart.
 pub(crate) async fn await_dhcp(config: &Config, clock: &dyn Clock) -> Option<IpAddr> {
     let began = clock.now();
     loop {
         let found = find(config);
-        // A network with IPv6 alone has sent its advertisement, and nothing follows.
+        // If only an IPv6 address has arrived, the network may have no IPv4, so wait less.
         let patience = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
         if found.is_some_and(|found| found.is_ipv4()) || began + patience <= clock.now() {
             return found;
@@ -170,13 +175,13 @@ fn look(found: Option<IpAddr>, current: Option<IpAddr>) -> HostAddresses {
     }
 }
 
-/// Whether some interface of this host has the address. What cannot be asked for counts as there.
+/// Returns whether an interface of this host has the address. Returns true if the interfaces cannot
+/// be listed.
 pub fn is_here(wanted: IpAddr) -> bool {
     wanted.is_loopback() || of_host().is_none_or(|all| all.contains(&wanted))
 }
 
-/// Says which written addresses this host does not have: the server cannot be reached there before
-/// it has them.
+/// Logs a warning for each configured `node-ip` that this host does not have yet.
 pub(crate) fn tell_absent(config: &Config) {
     let written = config.node_ips.iter().filter(|_| !is_found(config));
     for absent in written.filter(|address| !is_here(**address)) {
@@ -184,29 +189,31 @@ pub(crate) fn tell_absent(config: &Config) {
             EventId::ConfigurationWarning,
             { fields::ADDRESS } = %absent,
             { fields::PATH } = %config.origin("node-ip"),
-            "{}: node-ip is {absent}, and no network interface has this address yet; other servers reach this one when one has\n  fix: correct `node-ip`, or look at `ip address` and at the router",
+            "{}: node-ip is {absent}, but no network interface has this address yet; other \
+             servers cannot reach this one until then\n  fix: correct `node-ip`, or check \
+             `ip address` and the router",
             config.origin("node-ip")
         );
     }
 }
 
-/// Whether this server's address is found, not written.
+/// Returns whether this server's address is detected rather than configured.
 pub(crate) fn is_found(config: &Config) -> bool {
     config.settings().items("node-ip").is_empty()
 }
 
-/// Follows the host for one instance of a server.
+/// Watches the host's address on behalf of one node instance.
 #[derive(Clone)]
 pub(crate) struct Follower {
     pub(crate) config: Config,
     pub(crate) clock: Arc<dyn Clock>,
-    /// How long another address must be there at least.
+    /// The minimum time for which a new address must be stable, from the restart backoff.
     pub(crate) pause: Duration,
     pub(crate) stopping: watch::Receiver<bool>,
 }
 
 impl Follower {
-    /// Ends when the host has another address, or the server stops.
+    /// Runs until the host's address changes or the server stops.
     pub(crate) async fn run(self) -> Next {
         let Self { config, clock, pause, stopping } = self;
         let stopped = stopped(stopping);
@@ -226,15 +233,16 @@ impl Follower {
                 announce!(
                     EventId::MembersChanged,
                     { fields::ADDRESS } = %to,
-                    "this host has another address: {to}, before {before}; going on there"
+                    "this host's address changed from {before} to {to}; restarting at the new \
+                     address"
                 );
                 return Next::MoveTo(to);
             }
         }
     }
 
-    /// Waits for something, perhaps for hours, but not at an address that this host has lost: then
-    /// the wait starts over elsewhere.
+    /// Awaits a future that may take hours, but gives up if the host's address changes, so that the
+    /// wait can restart at the new address.
     pub(crate) async fn unless_moved<T>(
         &self,
         waits: impl Future<Output = T>,

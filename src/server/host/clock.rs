@@ -1,14 +1,14 @@
-//! Watches the wall clock until it is synchronised, and logs that.
+//! Watches the wall clock until it is synchronized, and logs each change of state.
 //!
-//! Nothing waits for it: timers and leases are monotonic, and certificates are checked as
-//! [`k3s_server_cluster::pki`] explains. But times in the journal are wrong until then, and a
-//! certificate that was made on the wrong day is looked at again as soon as the day is known.
+//! Nothing waits for the clock: timers and leases are monotonic, and certificates are validated as
+//! [`k3s_server_cluster::pki`] explains. Until the clock is set, however, timestamps in the journal
+//! are wrong, and a certificate issued with the wrong date must be checked again afterwards.
 //!
-//! | state | how it is known |
+//! | state | meaning |
 //! |---|---|
-//! | unset | it shows a day before this release was made |
-//! | plausible | it does not; it may still be the time of the last shutdown |
-//! | synchronized | the kernel says that it follows a time server |
+//! | unset | the clock shows a date before this release was built |
+//! | plausible | the date is later, but may still be the time of the last shutdown |
+//! | synchronized | the kernel reports that the clock is synchronized with a time server |
 
 use std::time::{Duration, SystemTime};
 
@@ -19,21 +19,21 @@ use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::pki::{Names, clock_is_unset};
 
-/// Between two looks.
+/// The initial interval between checks, which doubles up to `POLL_MAX`.
 const LOOK_FIRST: Duration = Duration::from_secs(5);
 const LOOK_LAST: Duration = Duration::from_secs(60);
 
-/// A step that is worth a word.
+/// The smallest clock step that is mentioned in the log.
 const STEP: Duration = Duration::from_secs(5);
 
-/// How far the clock can be believed.
+/// The degree to which the wall clock can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ClockState {
-    /// Certainly wrong.
+    /// The clock is certainly wrong.
     Unset,
-    /// Perhaps right.
+    /// The clock may be right.
     Plausible,
-    /// Right.
+    /// The clock is synchronized with a time server.
     Synchronized,
 }
 
@@ -51,7 +51,7 @@ impl ClockState {
     }
 }
 
-/// By how much the clock was moved, in words; empty if it was not.
+/// Describes by how much the clock was stepped, or returns an empty string if it was not.
 fn step(expected: SystemTime, found: SystemTime) -> String {
     let words = |by: Duration, way: &str| {
         let seconds = by.as_secs();
@@ -70,8 +70,8 @@ fn step(expected: SystemTime, found: SystemTime) -> String {
     }
 }
 
-/// Looks until the clock is synchronised, or for ever where timedated does not answer. Certificates
-/// are looked at again through `names`.
+/// Polls the clock until it is synchronized or, if the kernel does not report that, until it is
+/// plausible. Each change notifies `names`, which makes the certificates be checked again.
 pub(crate) async fn follow(
     shown: &watch::Sender<ClockState>,
     names: &watch::Sender<Names>,
@@ -81,13 +81,13 @@ pub(crate) async fn follow(
     if state == ClockState::Unset {
         announce!(
             EventId::ClockUnset,
-            "the clock shows a day before this release was made; going on without it"
+            "the clock shows a date before this release was built; continuing anyway"
         );
     }
     let (wall, began) = (clock.wall(), clock.now());
     let mut pause = LOOK_FIRST;
     loop {
-        // Not timedated: each question starts it, which costs five lines in the journal.
+        // Ask the kernel, not timedated: each query starts that service, which logs five lines.
         let is_synchronized = clock.is_synchronized();
         let now = match is_synchronized {
             Some(true) => ClockState::Synchronized,
@@ -98,7 +98,7 @@ pub(crate) async fn follow(
             shown.send_replace(now);
             let expected = wall + clock.now().saturating_duration_since(began);
             tell(now, &step(expected, clock.wall()));
-            // A certificate that was made on another day may be due.
+            // A certificate that was issued with the wrong date may need renewal.
             names.send_modify(|_names| ());
         }
         let settled = state == ClockState::Synchronized
@@ -114,15 +114,18 @@ pub(crate) async fn follow(
 fn tell(state: ClockState, step: &str) {
     match state {
         ClockState::Unset => {
-            announce!(EventId::ClockUnset, "the clock was set to a day before this release{step}");
+            announce!(
+                EventId::ClockUnset,
+                "the clock was set to a date before this release was built{step}"
+            );
         }
         ClockState::Plausible => {
-            announce!(EventId::ClockSet, { fields::REASON } = "set", "the clock is set{step}");
+            announce!(EventId::ClockSet, { fields::REASON } = "set", "the clock was set{step}");
         }
         ClockState::Synchronized => announce!(
             EventId::ClockSet,
             { fields::REASON } = "synchronized",
-            "the clock follows a time server{step}"
+            "the clock is synchronized with a time server{step}"
         ),
     }
 }

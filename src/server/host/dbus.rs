@@ -1,7 +1,7 @@
-//! What is shown of this server on D-Bus, and what can be asked of it there.
+//! Implements this server's D-Bus properties and methods.
 //!
-//! Lives from before the start to the end of the process: a server that waits for others for hours
-//! says so, and one that starts over as another node goes on under the same name.
+//! The object exists for the whole life of the process. A server that waits hours for its peers can
+//! therefore report that, and a node that restarts with a new id keeps its bus name.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,22 +26,23 @@ use k3s_server_host::dbus::{ConditionRow, MemberRow, PropertyValues, Server};
 use k3s_server_raft::{Member, Node, Role, Status};
 use k3s_server_settings::config::{Config, ConfigSources, Loaded};
 
-/// How long a transfer of leadership may take.
+/// The timeout for a leadership transfer.
 const TRANSFER: Duration = Duration::from_secs(10);
 
-/// What D-Bus shows of this server.
+/// The state behind this server's D-Bus object.
 pub(crate) struct DbusState {
     env: Env,
     phases: Phases,
     monitor: Monitor,
-    /// The clock, as far as it can be believed.
+    /// The state of the wall clock.
     pub(crate) clock: watch::Sender<ClockState>,
-    /// Names for this server's certificates. Told again when certificates should be looked at.
+    /// The names for this server's certificates. A notification on this channel makes the
+    /// certificates be checked again.
     pub(crate) names: watch::Sender<Names>,
     pub(crate) db_dir: PathBuf,
     request: ConfigSources,
     config: Mutex<Config>,
-    /// The node, if it takes part, with its backups.
+    /// The backup service of the running node, which also gives access to the node.
     service: Mutex<Option<BackupService>>,
 }
 
@@ -66,7 +67,7 @@ impl DbusState {
         })
     }
 
-    /// This node takes part now, or no longer does.
+    /// Sets or clears the running node.
     pub(crate) fn show(&self, service: Option<BackupService>) {
         *self.service.lock().unwrap_or_else(PoisonError::into_inner) = service;
     }
@@ -75,34 +76,34 @@ impl DbusState {
         self.service.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The node that takes part now.
+    /// Returns the running node, if there is one.
     pub(crate) fn node(&self) -> Option<Node> {
         self.service().map(|service| service.node().clone())
     }
 
     fn taking_part(&self) -> Result<BackupService, String> {
-        self.service().ok_or_else(|| "this server does not take part yet".to_owned())
+        self.service().ok_or_else(|| "this server has not finished starting".to_owned())
     }
 
     fn config(&self) -> MutexGuard<'_, Config> {
         self.config.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This host is at another address: its certificates name that one.
+    /// Updates the configuration and the certificate names after the host's address has changed.
     pub(crate) fn moved(&self, config: &Config) -> Result<(), RunError> {
         self.names.send_replace(names(config)?);
         *self.config() = config.clone();
         Ok(())
     }
 
-    /// The machine does not go down after all.
+    /// Resumes normal operation after a system shutdown was cancelled.
     pub(crate) fn shutdown_cancelled(&self) {
         if let Some(node) = self.node() {
             node.will_stop(false);
         }
     }
 
-    /// Before the machine goes down: lets another one lead, and makes durable what is in memory.
+    /// Prepares for a system shutdown by transferring leadership and writing a checkpoint.
     pub(crate) async fn prepare_for_shutdown(&self) {
         let Some(node) = self.node() else { return };
         node.will_stop(true);
@@ -112,18 +113,19 @@ impl DbusState {
         let leads = status.leader_name().unwrap_or_else(|| "no server".to_owned());
         let flushed = node.checkpoint().await;
         let state = match &flushed {
-            Ok(()) => "the state is on the card".to_owned(),
-            Err(error) => format!("the state could not be made durable: {error}"),
+            Ok(()) => "the state is on disk".to_owned(),
+            Err(error) => format!("the state could not be written to disk: {error}"),
         };
         let lead = if led && status.role != Role::Leader {
-            format!("{leads} leads now")
+            format!("leadership was transferred to {leads}")
         } else {
             format!("leader is {leads}")
         };
-        announce!(EventId::ShutdownPrepared, "the machine goes down: {lead}, {state}");
+        announce!(EventId::ShutdownPrepared, "the system is shutting down: {lead}, {state}");
     }
 
-    /// Reads the configuration again and uses what can be used while running.
+    /// Reloads the configuration, and applies the settings that can change at run time. Returns one
+    /// line for each changed key.
     pub(crate) fn read_again(&self) -> Result<Vec<String>, String> {
         let Reload { config, names, said } = reload::reload(&self.request, &self.config())?;
         self.names.send_if_modified(|now| {
@@ -132,11 +134,7 @@ impl DbusState {
             changed
         });
         *self.config() = config;
-        announce!(
-            EventId::Reloaded,
-            "the configuration was read again: {}",
-            reload::sentence(&said)
-        );
+        announce!(EventId::Reloaded, "the configuration was reloaded: {}", reload::sentence(&said));
         Ok(said)
     }
 }
@@ -161,7 +159,7 @@ fn condition_row(condition: &Condition) -> ConditionRow {
     (id, board.unwrap_or_default(), severity.word().to_owned(), since, sentence, remedy)
 }
 
-/// A member by name or id.
+/// Finds a member by name or id.
 fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
     let named = status.members.iter().find(|member| member.name == wanted);
     named.or_else(|| status.members.iter().find(|member| member.id.to_string() == wanted))
@@ -220,16 +218,17 @@ impl Server for DbusState {
             if to.is_empty() {
                 if status.role != Role::Leader {
                     let leads = status.leader_name().unwrap_or_else(|| "no server".to_owned());
-                    return Err(format!("this server does not lead, {leads} does"));
+                    return Err(format!("this server is not the leader; {leads} is"));
                 }
                 node.leave_leadership().await;
                 let now = node.status();
                 return match now.leader_name() {
                     Some(leader) if now.role != Role::Leader => Ok(leader),
-                    _ => Err("no other voter is fit to lead now".to_owned()),
+                    _ => Err("no other voter can take over leadership now".to_owned()),
                 };
             }
-            let member = find(&status, to).ok_or_else(|| format!("no member is called {to:?}"))?;
+            let member =
+                find(&status, to).ok_or_else(|| format!("no member has the name or id {to:?}"))?;
             let deadline = self.env.clock.now() + TRANSFER;
             let done = node.transfer_leader(member.id, deadline).await;
             done.map(|()| member.name.clone()).map_err(|error| error.to_string())

@@ -1,7 +1,7 @@
-//! Keeps this server on D-Bus, and answers SIGHUP.
+//! Connects the server to its host: D-Bus, logind, SIGHUP and the wall clock.
 //!
-//! Runs beside everything else, from before the start to the end of the process. That there is no
-//! bus, that its policy refuses us, that the bus is restarted: none of it matters to the datastore.
+//! These tasks run for the whole life of the process. The datastore keeps working if there is no
+//! system bus, if the bus policy denies access, or if the bus restarts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ pub(super) mod reload;
 pub(super) mod status_text;
 pub(super) mod upstream;
 
-/// Before a bus that was there and is gone is looked for again.
+/// The delay before reconnecting to a system bus that has gone away.
 const AGAIN: Duration = Duration::from_secs(30);
 
-/// Runs until it is dropped.
+/// Runs the host integration until the future is dropped.
 pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
     tokio::join!(
         reload_on_hangup(&dbus_state),
@@ -37,7 +37,8 @@ pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
     );
 }
 
-/// Says what the kernel lacks, once: what K3s needs as a warning, what spares the card as a note.
+/// Logs missing kernel features once: as a warning if K3s needs them, and as information if they
+/// only reduce SD card wear.
 async fn look_at_the_board(dbus_state: &DbusState) {
     let directory = dbus_state.db_dir.clone();
     let looked = tokio::task::spawn_blocking(move || hardware::look(Path::new("/"), &directory));
@@ -60,7 +61,7 @@ async fn reload_on_hangup(dbus_state: &DbusState) {
         if let Err(problems) = dbus_state.read_again() {
             announce!(
                 EventId::ConfigurationError,
-                "nothing was reloaded, the configuration has errors: {problems}"
+                "the configuration has errors and was not reloaded: {problems}"
             );
         }
     }
@@ -70,14 +71,14 @@ async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
     while let Some(bus) = connect().await {
         let all = async {
             tokio::join!(answer(&bus, dbus_state), guard(&bus, dbus_state));
-            // Nothing is left to do on a bus that let us do nothing.
+            // Both services have failed on this bus, so wait until it closes.
             std::future::pending::<()>().await;
         };
         tokio::select! {
             () = all => {}
             () = bus.closed() => {}
         }
-        tracing::debug!("the system bus is gone");
+        tracing::debug!("the connection to the system bus was closed");
         env.clock.sleep(AGAIN).await;
     }
 }
@@ -85,7 +86,7 @@ async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
 async fn answer(bus: &Connection, dbus_state: &Arc<DbusState>) {
     let error = server1::serve(bus, Arc::<DbusState>::clone(dbus_state)).await;
     if !bus.is_closed() {
-        tracing::info!("not on D-Bus as {}: {error}", server1::NAME);
+        tracing::info!("cannot provide {} on D-Bus: {error}", server1::NAME);
     }
 }
 
@@ -97,14 +98,16 @@ async fn guard(bus: &Connection, dbus_state: &Arc<DbusState>) {
     let done = |prepared| {
         if prepared == Prepared::OutOfTime {
             tracing::warn!(
-                "the machine goes down before everything was done; the stop of the service does the rest"
+                "the system is shutting down before the preparations finished; the remaining \
+                 steps run when the service stops"
             );
         }
     };
     let error = logind::guard(bus, work, done, || dbus_state.shutdown_cancelled()).await;
     if !bus.is_closed() {
         tracing::info!(
-            "no delay lock from logind ({error}); leadership is handed over when the service stops"
+            "cannot get a delay lock from logind ({error}); leadership will be transferred when \
+             the service stops"
         );
     }
 }

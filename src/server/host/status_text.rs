@@ -1,5 +1,5 @@
-//! The sentence in `systemctl status`, and what is looked at every few seconds for the journal:
-//! alarms, lines left out.
+//! Periodic reporting: the status line in `systemctl status`, and log entries for leadership,
+//! alarms and suppressed messages.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use k3s_server_cluster::status::{self, NodeStatus, Outage, WriteStatus, written_
 use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_raft::{Node, Status};
 
-/// How often numbers in the sentence are renewed.
+/// The interval at which the status line and the alarms are refreshed.
 const RENEW: Duration = Duration::from_secs(10);
 
-/// `systemctl status`: this node's role at the moment, and how its card does.
+/// Formats the status line for `systemctl status`, with the node's role, lag and fsync latency.
 fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     let status = &node_status.status;
     let voters = status.voters();
@@ -27,7 +27,7 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     if let Some(outage) = &node_status.outage {
         said.push_str(&format!(", {}", outage.sentence(clock)));
     } else if node_status.writes() == WriteStatus::Wait {
-        said.push_str(", no leader: writes wait");
+        said.push_str(", no leader: writes are blocked");
     } else if status.leader != Some(status.node) {
         let leader = status.leader_name().unwrap_or_default();
         said.push_str(&format!(", leader is {leader}"));
@@ -40,7 +40,7 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     }
     if 0 < node_status.log.barrier_micros.count {
         let millis = node_status.barrier_seconds(0.99) * 1e3;
-        said.push_str(&format!(", card p99 {millis:.0} ms"));
+        said.push_str(&format!(", fsync p99 {millis:.0} ms"));
     }
     for broken in node_status.broken_links.iter().filter(|broken| broken.last_seen.is_none()) {
         said.push_str(&format!("; {}", broken.link.sentence(status)));
@@ -51,7 +51,7 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     said
 }
 
-/// Keeps STATUS= and the journal up with leadership.
+/// Keeps systemd's `STATUS=` up to date, and logs changes of leader and quorum.
 pub(crate) async fn report_status(node: Node, notifier: Notifier) {
     let (mut status, mut silence) = (node.watch_status(), node.silence());
     let (mut said, mut told, mut missed) = (String::new(), None, None);
@@ -78,8 +78,8 @@ pub(crate) async fn report_status(node: Node, notifier: Notifier) {
     }
 }
 
-/// Whether the leader has to be written to the journal. A server that is being resynchronised knows
-/// its leader's id before it has the list of members, and the journal waits for the name.
+/// Returns whether the current leader still has to be logged. A resyncing server learns its
+/// leader's id before it has the member list, so logging waits until the name is known.
 fn is_news(status: &Status, told: Option<Option<NodeId>>) -> bool {
     let is_member = |leader| status.members.iter().any(|member| member.id == leader);
     told != Some(status.leader) && status.leader.is_none_or(is_member)
@@ -94,19 +94,19 @@ fn announce_leader(status: &Status, had_one: bool) {
             "leader is {name}, term {}",
             status.term
         ),
-        None if had_one => announce!(EventId::LeaderLost, "no leader; writes wait"),
+        None if had_one => announce!(EventId::LeaderLost, "no leader; writes are blocked"),
         None => {}
     }
 }
 
-/// For which servers writes wait, as often as that changes, and that they go on.
+/// Logs the loss of quorum whenever the set of unreachable servers changes, and logs the recovery.
 fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
     match (before, now) {
         (None, None) => {}
         (Some(_), None) if status::status(node).leader.is_some() => {
             tracing::info!(
                 { fields::CODE } = "quorum-restored",
-                "a majority of the servers answers again: writes go on"
+                "a majority of the servers is reachable again; writes have resumed"
             );
         }
         (Some(_), None) => {}
@@ -120,11 +120,11 @@ fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
     }
 }
 
-/// Tells of alarms that are raised or cleared anywhere in the cluster.
+/// Logs the alarms that are raised or cleared anywhere in the cluster.
 pub(crate) async fn report_alarms(node: Node) {
     let mut known: BTreeSet<(NodeId, AlarmType)> = BTreeSet::new();
     loop {
-        // A store that cannot be read tells it elsewhere.
+        // A store read failure is reported elsewhere.
         if let Ok(alarms) = node.store().read().and_then(|view| view.alarms()) {
             let now = alarms
                 .into_iter()
@@ -157,12 +157,13 @@ fn announce_alarms(
             EventId::AlarmCleared,
             { fields::ALARM } = alarm,
             { fields::PEER } = member.as_str(),
-            "the alarm {alarm} of {member} is cleared"
+            "the alarm {alarm} of {member} was cleared"
         );
     }
 }
 
-/// Says how often lines were left out, and keeps the day's count of bytes.
+/// Periodically logs the number of suppressed log entries, and updates the daily count of written
+/// bytes.
 pub(crate) async fn keep_count(env: Env, repeats: Repeats) {
     loop {
         task_health::rest(&*env.clock, RENEW).await;

@@ -1,7 +1,7 @@
-//! Finds out whether K3s' embedded etcd holds a port, or another program.
+//! Determines whether a port conflict is caused by K3s' embedded etcd.
 //!
-//! Beside that etcd there is nothing to start, and trying again every few seconds only fills the
-//! journal: the operator has to decide which of the two is the datastore.
+//! In that case the server cannot start, and retrying every few seconds would only fill the
+//! journal. The operator has to choose one of the two datastores.
 
 use crate::server::error::RunError;
 use k3s_server_base::env::threads::blocking;
@@ -11,7 +11,8 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::detect::Installation;
 use k3s_server_k3s::existing_config::effective::Effective;
 
-/// The better error, if K3s is behind this one: then starting again is of no use.
+/// Converts a listen error into [`RunError::Upstream`] if K3s is the likely cause, which stops
+/// systemd from restarting the service.
 pub(crate) fn explain(error: ListenError) -> RunError {
     match blocking(conflict) {
         Some(unit) => RunError::Upstream { unit, source: error },
@@ -19,8 +20,8 @@ pub(crate) fn explain(error: ListenError) -> RunError {
     }
 }
 
-/// How to name K3s' unit, if it may be the holder of one of our ports. The package's own unit
-/// starts no K3s without our datastore.
+/// Describes K3s' unit if it may be using one of our ports. The package's own K3s unit is excluded,
+/// because it never starts without our datastore.
 fn conflict() -> Option<String> {
     let name = Installation::of_host(false).filter(|found| found.is_foreign)?.unit;
     let unit = UnitState::of(&name).filter(UnitState::is_running)?;

@@ -1,8 +1,8 @@
-//! The steps between taking part and being ready: admission, and recording this start and this
-//! address in the cluster.
+//! The startup steps between starting Raft and being ready: admission to the cluster, and recording
+//! this start and this node's addresses.
 //!
-//! Runs beside everything else: other nodes and clients are answered meanwhile. Each step is tried
-//! until it is done; what cannot be done ends the server with the reason.
+//! Peers and clients are already served while these steps run. Each step is retried until it
+//! succeeds, and a permanent failure stops the server.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -36,47 +36,47 @@ use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
 
-/// Between two attempts.
+/// The initial retry delay, which doubles up to `PAUSE_LAST`.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_LAST: Duration = Duration::from_secs(5);
-/// Attempts between two lines of the journal that say the same.
+/// The number of attempts between log entries about a step that is still failing.
 const MENTION_EVERY: u32 = 8;
-/// Attempts to be admitted before it is said that no leader can be elected: others may still be
-/// starting.
+/// The time to keep requesting admission before reporting that no leader can be elected. Other
+/// servers may still be starting.
 const STRANDED_AFTER: Duration = Duration::from_secs(5);
-/// How long one proposal may take.
+/// The timeout for one proposal.
 const PROPOSAL: Duration = Duration::from_secs(10);
-/// How often the journal hears how far a joiner is.
+/// The interval at which a joining server logs its progress.
 const WRITTEN_EVERY: Duration = Duration::from_secs(10);
 
-/// A node on its last steps.
+/// A node that is running its final startup steps.
 pub(crate) struct Settling {
     pub(crate) node: Node,
     pub(crate) identity: Identity,
     pub(crate) member: Member,
-    /// Members as they were named to a joiner.
+    /// The members that a joining server was told about.
     pub(crate) contacts: Vec<Member>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) flags: Arc<CriticalFlags>,
     pub(crate) path: PathBuf,
     /// Gives the node a new id.
     pub(crate) rejoin: Rejoin,
-    /// Hears how far a joiner is.
+    /// Receives a joining server's progress, for systemd's status line.
     pub(crate) notifier: Notifier,
 }
 
-/// What an attempt came to.
+/// The outcome of one admission attempt.
 enum Step {
     Done,
-    /// Not now; why.
+    /// The attempt should be retried, for the given reason.
     Backoff(String),
 }
 
-/// Why a node stops settling.
+/// The reason why a node abandons its startup steps.
 enum Stop {
-    /// It has forgotten something, and goes on as another one.
+    /// The node has lost acknowledged state and must rejoin with a new id.
     Forgot,
-    /// It was retired, for this reason.
+    /// The node was removed from the cluster, for the given reason.
     Retired(String),
     Failed(RunError),
 }
@@ -88,8 +88,8 @@ impl From<RunError> for Stop {
 }
 
 impl Settling {
-    /// Takes all steps, opens the latch, and then rests until the server stops: a service that ends
-    /// is taken for a failure.
+    /// Runs all steps, sets the latch, and then waits until the server stops, because a service
+    /// that returns counts as failed.
     pub(crate) async fn run(
         self,
         settled: Latch,
@@ -111,7 +111,7 @@ impl Settling {
         Ok(Next::Stop)
     }
 
-    /// Takes all steps, unless this node has to become another one.
+    /// Runs all steps. Returns `Break` if the node must restart with a new id.
     pub(crate) async fn settle(mut self) -> Result<ControlFlow<Next>, RunError> {
         let joins = self.identity.phase.joins();
         match self.steps().await {
@@ -155,7 +155,7 @@ impl Settling {
         self.node.env().clock.sleep(pause).await;
     }
 
-    /// Asks the leader to make this node a member, until it does.
+    /// Requests membership from the leader until it is granted.
     async fn admitted(&self) -> Result<(), Stop> {
         let own = self.flags.encode(&self.member.name);
         let mut request = admission::request(&self.member, own, self.identity.phase.replaces());
@@ -172,8 +172,8 @@ impl Settling {
                     }
                     why
                 }
-                // It is let in as the member that it was, with the flags that it has to have from
-                // now on.
+                // A former member with outdated flags is readmitted, by sending the cluster's
+                // current flags.
                 AdmissionAttempt::Answered(reply)
                     if self.is_outdated(&reply) && request.flags != reply.flags =>
                 {
@@ -190,8 +190,8 @@ impl Settling {
         Ok(())
     }
 
-    /// Says so, once, if no leader can be elected any more because too many have forgotten what
-    /// they promised.
+    /// Logs, once, that no leader can be elected because too many servers have lost acknowledged
+    /// state.
     fn tell_if_stranded(&self, there: &BTreeSet<NodeId>, told: &mut Option<String>) {
         let namesake = self.contacts.iter().find(|member| member.name == self.member.name);
         let forgot: BTreeSet<NodeId> =
@@ -205,7 +205,8 @@ impl Settling {
         }
     }
 
-    /// Whether a former member is refused for what the cluster had before a change on purpose.
+    /// Returns whether a former member was rejected only for having flag values that the cluster
+    /// used before an operator changed them.
     fn is_outdated(&self, reply: &AdmitReply) -> bool {
         reply.result() == Answer::FlagsDiffer
             && self.identity.phase.replaces().is_some()
@@ -215,7 +216,10 @@ impl Settling {
     fn judge(&self, reply: AdmitReply) -> Result<Step, Stop> {
         match reply.result() {
             Answer::Admitted => {
-                announce!(EventId::Admitted, "admitted by the leader; being filled with its data");
+                announce!(
+                    EventId::Admitted,
+                    "admitted by the leader; receiving the cluster's data"
+                );
                 Ok(Step::Done)
             }
             Answer::FlagsDiffer => match matching::against(&self.flags, &reply.flags) {
@@ -232,23 +236,24 @@ impl Settling {
         }
     }
 
-    /// Waits until this node's own store says that it is a member, and there is a leader. The log
-    /// may say so by an entry that the leader's card has lost again.
+    /// Waits until there is a leader and this node's own store lists it as a member. The log is not
+    /// enough, because it may contain an entry that the leader's disk has since lost.
     async fn is_member(&self) {
         let mut status = self.node.watch_status();
         let settled = status
             .wait_for(|status| status.leader.is_some() && status.has_admitted(self.member.id));
-        // A node that is gone needs no more steps.
+        // The wait fails only if the node has stopped, and then no further steps are needed.
         drop(settled.await);
     }
 
-    /// Compares with the record as the leader has it, and makes the record if this node bootstraps
-    /// the cluster.
+    /// Compares the critical flags with the leader's record, or creates the record if this node is
+    /// bootstrapping the cluster.
     async fn flags_match(&self) -> Result<(), Stop> {
         for attempt in 0_u32.. {
             let deadline = self.node.env().clock.now() + PROPOSAL;
             let why = match self.node.read_barrier(deadline).await {
-                // A learner may not ask for fsyncs everywhere; what it has been sent is compared.
+                // A learner may be unable to run a read barrier. It compares the record that it has
+                // received.
                 Err(error) => error.to_string(),
                 Ok(_barrier) => {
                     let name = &self.member.name;
@@ -271,8 +276,8 @@ impl Settling {
         Ok(())
     }
 
-    /// Tells the cluster that this start has happened. One that is known already came from another
-    /// card.
+    /// Records this start in the cluster. If the start number is already recorded, another copy of
+    /// this card used it.
     async fn known_as_started(&self) -> Result<(), Stop> {
         let boot = Boot {
             node: self.identity.node.get(),
@@ -288,7 +293,7 @@ impl Settling {
             let deadline = self.node.env().clock.now() + PROPOSAL;
             let why = match self.node.propose(command.clone(), deadline).await {
                 Err(error) => {
-                    // The first one may have been written after all.
+                    // The failed proposal may have been committed after all.
                     unsure = true;
                     error.to_string()
                 }
@@ -301,33 +306,35 @@ impl Settling {
                         Recorded::StaleEpoch => {
                             announce!(
                                 EventId::Quarantined,
-                                "this is start number {} of the card, but number {} is known already",
+                                "this card is at start number {}, but the cluster has already \
+                                 recorded number {}",
                                 self.identity.epoch,
                                 reply.epoch
                             );
                             return Err(Stop::Forgot);
                         }
                         Recorded::Retired => return Err(Stop::Retired(self.retired_because()?)),
-                        Recorded::Conflict => "the leader runs another release".to_owned(),
+                        Recorded::Conflict => "the leader runs a different release".to_owned(),
                     },
-                    Ok(other) => format!("an answer to something else: {other:?}"),
+                    Ok(other) => format!("unexpected reply: {other:?}"),
                     Err(refusal) => format!("{refusal:?}"),
                 },
             };
-            self.pause(attempt, "telling the cluster of this start", &why).await;
+            self.pause(attempt, "recording this start in the cluster", &why).await;
         }
         Ok(())
     }
 
-    /// The words of this node's record, which says that it is retired.
+    /// Returns the reason for this node's removal from its record.
     fn retired_because(&self) -> Result<String, Stop> {
         let view = self.node.store().read().map_err(RunError::from)?;
         let record = apply::node(&view, self.member.id).map_err(RunError::from)?;
         Ok(record.unwrap_or_default().retired_reason)
     }
 
-    /// The name by which the cluster is to know this node: a new one that another member has is
-    /// left to that one. A member is never kept from serving by it: host names come and go.
+    /// Returns the name to record for this node. If another member already has the configured name,
+    /// the previous name is kept. A name conflict never stops a member from serving, because host
+    /// names can change by accident.
     fn name_beside<'a>(&'a self, members: &[Member], known: &'a Member) -> &'a str {
         let wanted = &self.member.name;
         let namesake = members.iter().find(|one| one.name == *wanted && one.id != known.id);
@@ -335,7 +342,8 @@ impl Settling {
             Some(namesake) if known.name != *wanted => {
                 tracing::warn!(
                     { fields::CODE } = "rename-refused",
-                    "{wanted} is the name of node {} at {} already, so the cluster goes on calling this server {}: K3s needs a name of its own for each board",
+                    "node {} at {} already has the name {wanted}, so the cluster keeps calling \
+                     this server {}; K3s needs a unique name for each board",
                     namesake.id,
                     namesake.peer_urls.join(", "),
                     known.name
@@ -346,7 +354,7 @@ impl Settling {
         }
     }
 
-    /// Has the cluster's record of this node's name and addresses corrected, if they have changed.
+    /// Updates the cluster's record of this node's name and addresses, if they have changed.
     async fn found_here(&self) -> Result<(), Stop> {
         for attempt in 0_u32.. {
             let members = self.node.status().members;
@@ -368,13 +376,17 @@ impl Settling {
                     let addresses = self.member.peer_urls.join(", ");
                     announce!(
                         EventId::MembersChanged,
-                        "the cluster knows this node at {addresses}"
+                        "the cluster now lists this node at {addresses}"
                     );
                     return Ok(());
                 }
                 Err(error) => {
-                    self.pause(attempt, "telling the cluster of new addresses", &error.to_string())
-                        .await;
+                    self.pause(
+                        attempt,
+                        "recording the new addresses in the cluster",
+                        &error.to_string(),
+                    )
+                    .await;
                 }
             }
         }
@@ -382,7 +394,8 @@ impl Settling {
     }
 }
 
-/// Waits until a joiner has everything and its vote; says how far it is, to the journal less often.
+/// Waits until a joining node has all data and is a voter. Reports the progress through `say`, and
+/// less often to the journal.
 async fn filled(node: &Node, say: impl Fn(&str)) {
     let mut status = node.watch_status();
     let mut written: Option<Instant> = None;
@@ -390,7 +403,7 @@ async fn filled(node: &Node, say: impl Fn(&str)) {
         {
             let now = status.borrow_and_update();
             let own = now.members.iter().find(|one| one.id == now.node && !one.learner);
-            // For a moment both vote: this one, and the one whose place it takes.
+            // This node and the one that it replaces are briefly both voters.
             let is_alone = |own: &Member| {
                 own.replaces.is_none_or(|old| now.members.iter().all(|one| one.id != old))
             };
@@ -419,7 +432,7 @@ async fn filled(node: &Node, say: impl Fn(&str)) {
 
 fn how_far(progress: &SnapshotProgress, left: Duration) -> String {
     let (percent, rate) = (progress.percent(), progress.bytes_per_second() / 1024);
-    format!("joining: {percent} % of the data is here, {rate} KiB/s, {} s left", left.as_secs())
+    format!("joining: {percent} % of the data received, {rate} KiB/s, {} s left", left.as_secs())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The checks before a bootstrap: the token, and a K3s that may have data on this board.
+//! The checks before a bootstrap: the token must be usable, and existing K3s data must not be
+//! ignored.
 
 use std::path::Path;
 
@@ -11,17 +12,17 @@ use k3s_server_data::import::bootstrap_guard;
 use k3s_server_data::import::stage::{self, Converted, ImportStage};
 use k3s_server_settings::config::Config;
 
-/// Refuses to bootstrap a cluster with a token that cannot, or an empty one beside a datastore of
-/// K3s.
+/// Fails if the token cannot bootstrap a cluster, or if the new cluster would be empty although K3s
+/// has a datastore on this host.
 pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
     check_token(config, env).await?;
     Ok(bootstrap_guard::may_bootstrap(config, env, path)?)
 }
 
-/// Refuses a first start for as long as K3s has the datastore open that this cluster begins with.
+/// Fails a first start while K3s still has the datastore open that is to be imported.
 pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
     let path = &config.db_dir;
-    // What cannot be read is reported when the directory is opened.
+    // An unreadable file is reported when the data directory is opened.
     let begins = matches!(Identity::load(env, path), Ok(None))
         && matches!(start_plan(None, config), Ok(StartPlan::Found))
         && !config.boolean(bootstrap_guard::EMPTY);
@@ -45,8 +46,8 @@ async fn check_token(config: &Config, env: &Env) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Makes this node of what an import has left in the data directory, or lets that go. The first
-/// thing a start does there, after it has undone an unfinished join.
+/// Installs or discards the data that an import has staged in the data directory. A start does this
+/// first, right after undoing an unfinished join.
 pub(super) async fn take_up_import(
     config: &Config,
     env: &Env,
@@ -57,12 +58,12 @@ pub(super) async fn take_up_import(
     }
     if Identity::load(env, path)?.is_none() {
         match start_plan(None, config)? {
-            // The owner wants none of it.
+            // The operator asked for an empty cluster.
             StartPlan::Found if config.boolean(bootstrap_guard::EMPTY) => {
                 return Ok(stage::abandon(env, path)?);
             }
             StartPlan::Found => check_token(config, env).await?,
-            // The cluster's data counts, not that of this board.
+            // A joining server takes the cluster's data, not this board's.
             StartPlan::Join(_) => return Ok(stage::abandon(env, path)?),
             StartPlan::Continue { .. } | StartPlan::Reset { .. } => return Ok(()),
         }
@@ -76,7 +77,8 @@ pub(super) async fn take_up_import(
 fn tell(imported: &Converted) {
     let summary = &imported.summary;
     tracing::info!(
-        "going on with the data of K3s: {} keys and {} leases from the {} in {}, at revision {}",
+        "continuing with the data imported from K3s: {} keys and {} leases from the {} in {}, \
+         at revision {}",
         summary.keys,
         summary.leases,
         imported.offer.kind.words(),

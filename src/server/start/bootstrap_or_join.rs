@@ -1,19 +1,18 @@
-//! How a start becomes a node that may take part: bootstrap, join or go on; then prove to the other
-//! members that it has forgotten nothing.
+//! The startup steps before Raft runs: bootstrap, join or resume, and then confirm with the other
+//! members that this node has lost no acknowledged state.
 //!
 //! ```text
-//! ports ─> lock ─> who am I ─┬─ none: bootstrap, or join with the token ─┐
-//!                            └─ a node: go on, or reset ───────────────┴─> count this start ─> log and state
-//!   ─> certificates ─> port 2380 answers hellos ─> hello to a quorum ─> Raft may run
+//! bind ports ─> lock ─> identity ─┬─ none: bootstrap, or join with the token ─┐
+//!                                 └─ exists: resume, or reset ────────────────┴─> count this start
+//!   ─> open log and state ─> certificates ─> serve port 2380 ─> startup check ─> Raft may run
 //! ```
 //!
 //! # Invariants
 //!
-//! - Nothing is written before the configuration is known to fit: a joiner compares its critical
-//!   flags first.
-//! - Raft does not run before a quorum has said that this node has forgotten nothing.
-//! - A node that has forgotten does not go on: its data is set aside, and it starts over as another
-//!   one.
+//! - Nothing is written until the configuration is known to fit: a joining server compares its
+//!   critical flags first.
+//! - Raft does not run until a quorum has confirmed that this node has lost no acknowledged state.
+//! - A node that has lost such state quarantines its data and restarts with a new id.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -78,11 +77,11 @@ use k3s_server_raft::{Member, reset};
 use k3s_server_settings::config::{Config, Listen, ServerUrl, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
-/// A node that may take part, and everything it holds.
+/// A node that has passed the startup check and may start Raft, with all its resources.
 pub(crate) struct Entered {
-    /// What this node had when the others were asked.
+    /// This node's state at the time of the startup check.
     pub(crate) own: LocalState,
-    /// What the directory lives on has decided these.
+    /// The settings derived from the storage medium of the data directory.
     pub(crate) tuning: Tuning,
     pub(crate) dir: DataDir,
     pub(crate) pki: Pki,
@@ -94,17 +93,17 @@ pub(crate) struct Entered {
     pub(crate) contacts: Vec<Member>,
     pub(crate) flags: Arc<CriticalFlags>,
     pub(crate) clients: Listeners,
-    /// What lets others in; changes when the cluster gets another token.
+    /// The password that admits joining servers. It changes when the token is rotated.
     pub(crate) password: Current,
-    /// Takes what answers workers.
+    /// The slot for the worker endpoint, which is filled once the node is running.
     pub(crate) desk: DeskSlot,
-    /// Answers other nodes already.
+    /// The tasks that are already serving other nodes.
     pub(crate) serving: JoinSet<Result<Next, RunError>>,
 }
 
 impl Entered {
-    /// Raft did not start: if that was for damage that the others make good, another instance
-    /// follows.
+    /// Handles a failure to start Raft. If the cause is damage that a resync can repair, another
+    /// instance follows.
     pub(crate) async fn refill_after(self, env: &Env, error: RunError) -> Result<Next, RunError> {
         let Self { dir, mut serving, .. } = self;
         serving.shutdown().await;
@@ -113,7 +112,8 @@ impl Entered {
     }
 }
 
-/// The ports, taken before anything is touched: one in use is a mistake to report first.
+/// The listening sockets. They are bound before any file is touched, so that a port conflict is
+/// reported first.
 struct Ports {
     clients: Listeners,
     peers: Listeners,
@@ -121,8 +121,8 @@ struct Ports {
 
 impl Ports {
     fn bind(config: &Config, context: &ProcessContext) -> Result<Self, RunError> {
-        // One that is found on the host is there; one that is written may come later, as when a
-        // router starts slower than the boards.
+        // A detected address exists already. A configured one may appear later, for example if the
+        // router boots more slowly than the boards.
         let presence = if address::is_found(config) { Presence::Now } else { Presence::Later };
         let addresses = config.client_listen.addresses(&config.node_ips);
         let security =
@@ -146,8 +146,8 @@ impl Ports {
     }
 }
 
-/// Bootstraps, joins or goes on, and proves to the others that this node has forgotten nothing.
-/// Breaks off where another instance has to follow, or none.
+/// Bootstraps, joins or resumes, and runs the startup check. Returns `Break` if this instance must
+/// end without starting Raft.
 pub(crate) async fn enter(
     config: &Config,
     context: &ProcessContext,
@@ -157,7 +157,7 @@ pub(crate) async fn enter(
     if let StartMode::Reset { restore: Some(backup) } = &config.start {
         return Ok(ControlFlow::Break(Next::Done(restore::as_reset(config, env, backup).await?)));
     }
-    // Before the ports: they may be those of a K3s whose data is to be imported.
+    // Check this before binding, because the K3s whose data is to be imported may hold the ports.
     bootstrap_checks::wait_for_k3s(config, env)?;
     let flags = Arc::new(CriticalFlags::of(config));
     let ports = Ports::bind(config, context)?;
@@ -192,7 +192,8 @@ pub(crate) async fn enter(
     }
 }
 
-/// With everything of its own in order: certificates, the port for the others, and their word.
+/// Loads the certificates, starts serving the peer port, and runs the startup check with the other
+/// members.
 async fn meet(
     config: &Config,
     context: &ProcessContext,
@@ -225,13 +226,13 @@ async fn meet(
     let placed = CopiedCardCheck::of(config, env, &dir, alone);
     serving.spawn(copied_card::watch(placed, follower.stopping.clone()).err_into());
     context.metrics_server.meets(&ties.peers);
-    let doing = "asking the other servers whether this one has forgotten anything";
+    let doing = "checking with the other servers that this one has lost no data";
     context.phases.set(StartupPhase::Meeting, doing);
     let greeted = ties.greet(context, follower, &dir, &member, contacts.clone(), served).await?;
     let own = match ties.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
-            // The next instance opens the same files.
+            // Close the files, because the next instance opens them again.
             serving.shutdown().await;
             let _closed = (dir.wal.close().await, dir.store.close().await);
             return Ok(ControlFlow::Break(next));
@@ -257,7 +258,7 @@ async fn meet(
     }))
 }
 
-/// This server's certificates, made where there are none.
+/// Loads this server's certificates, and issues any that are missing.
 async fn establish_pki(
     names: &Names,
     env: &Env,
@@ -270,7 +271,7 @@ async fn establish_pki(
     Ok(pki)
 }
 
-/// The client port, behind TLS unless the configuration file says otherwise.
+/// Enables TLS on the client port, unless `insecure-http` is set.
 fn secure(config: &Config, pki: &Pki, clients: Listeners) -> Result<Listeners, RunError> {
     if config.insecure_http {
         return Ok(clients);
@@ -278,30 +279,33 @@ fn secure(config: &Config, pki: &Pki, clients: Listeners) -> Result<Listeners, R
     Ok(clients.with_tls(pki.accept(Port::Clients)?))
 }
 
-/// Whether this server is about to bootstrap a cluster for others, with a token that others may
-/// know.
+/// Returns whether this server is about to bootstrap a cluster with a configured token, which an
+/// existing cluster may also know.
 fn founds_with_a_known_token(config: &Config, own: &LocalState) -> bool {
     let is_new = !own.joining && own.voters.members.is_empty();
     is_new && matches!(config.start, StartMode::Found) && config.token.is_some()
 }
 
-/// If this card takes the place of the first server's, its cluster lives, and this server joins it
-/// instead.
+/// Listens for an existing cluster that is looking for this server. If there is one, this card
+/// replaces that cluster's first server and must join it instead of bootstrapping.
 async fn join_former(env: &Env, path: &Path, book: &PeerRecords) -> Result<Option<Next>, RunError> {
     let Some(former) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
     let Some(server) = former.server() else { return Ok(None) };
     announce!(
         EventId::Joining,
-        "a server of the cluster {} looks for this one and knows its token: this card takes the place of the first server's, so this server joins through {server} and does not bootstrap. Write `server: {server}` instead of `cluster-init` into its configuration file",
+        "a server of the cluster {} is looking for this server and has the same token, so this \
+         card replaces that cluster's first server. Joining through {server} instead of \
+         bootstrapping. Replace `cluster-init` with `server: {server}` in the configuration \
+         file",
         former.seeker.cluster
     );
     leave_cluster::ask(env, path).await?;
     Ok(Some(Next::JoinThrough(server)))
 }
 
-/// Compares critical flags with the record on this card, if no other node can have a newer one:
-/// then this node does not begin to take part. Where others vote, what a quorum has is compared
-/// once this node has it, too (`settle`). Returns whether no other node votes.
+/// Compares the critical flags with the record on disk if this node is the only voter, and fails
+/// before Raft starts if they differ. With other voters the local record may be out of date, so
+/// `admission` compares them later. Returns whether this node is the only voter.
 fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError> {
     let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
     let sets = tail.membership.membership.unwrap_or_default().configs;
@@ -313,12 +317,12 @@ fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError>
             error.announce();
             Err(RunError::Flags(error))
         }
-        // What cannot be read is reported when it is used.
+        // An unreadable record is reported when it is used.
         Ok(_) | Err(_) => Ok(alone),
     }
 }
 
-/// This node's identity, this start counted.
+/// Loads or creates this node's identity, and increments its start counter.
 async fn identify(
     config: &Config,
     context: &ProcessContext,
@@ -335,12 +339,12 @@ async fn identify(
     if let Some(aside) = k3s_server_data::restore::replace_files::finish(env, path).await? {
         announce!(
             EventId::SetAside,
-            "a restore was finished; the old data is in {}",
+            "finished an interrupted restore; the old data is in {}",
             aside.display()
         );
     }
     if join::undo_unfinished(env, path).await? {
-        tracing::info!("undid a join that was interrupted");
+        tracing::info!("rolled back an interrupted join");
     }
     if leave_cluster::is_asked(env, path)? {
         leave(config, env, path).await?;
@@ -357,10 +361,10 @@ async fn identify(
     let identity = match (found, plan) {
         (Some(identity), _) => identity,
         (None, StartPlan::Join(server)) => {
-            phases.set(StartupPhase::Joining, format!("asking {server} to be let in"));
+            phases.set(StartupPhase::Joining, format!("requesting to join through {server}"));
             let joined = enrol_and_adopt(config, context, follower, locked, flags, server).await?;
             let ControlFlow::Continue(identity) = joined else { return Ok(joined) };
-            phases.set(StartupPhase::Opening, "opening its log and state");
+            phases.set(StartupPhase::Opening, "opening the log and the state");
             identity
         }
         (None, _) => {
@@ -378,14 +382,14 @@ async fn identify(
     Ok(ControlFlow::Continue(identity))
 }
 
-/// `k3s-server join`, or a copied card: the old data is set aside if the configuration leads to
-/// another cluster.
+/// Quarantines the old data after `k3s-server join` or on a copied card. Fails if the configuration
+/// names no server to join.
 async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
     if !matches!(start_plan(None, config)?, StartPlan::Join(_)) {
         return Err(RunError::NowhereToJoin(path.join(leave_cluster::REQUEST)));
     }
     let aside = leave_cluster::leave(env, path, leave_cluster::Successor::Cluster).await?;
-    announce!(EventId::SetAside, "the data of the former cluster is in {}", aside.display());
+    announce!(EventId::SetAside, "the data of the previous cluster is in {}", aside.display());
     Ok(())
 }
 
@@ -397,7 +401,7 @@ async fn enrol_and_adopt(
     flags: &CriticalFlags,
     server: ServerUrl,
 ) -> Result<ControlFlow<Next, Identity>, RunError> {
-    let Some(source) = &config.token else { unreachable!("a plan to join was made with a token") };
+    let Some(source) = &config.token else { unreachable!("a plan to join always has a token") };
     let token = token::obtain(env, source).await?;
     announce!(EventId::Joining, "joining through {server}");
     let listens = config.peer_listen.addresses(&config.node_ips);
@@ -420,8 +424,9 @@ async fn enrol_and_adopt(
     Ok(ControlFlow::Continue(join::adopt(env, &locked.path, &enrolled, matched).await?))
 }
 
-/// The token that lets others in. What is kept counts; a configured one that differs is refused, as
-/// in K3s, unless the others may have rotated it while this server was off: then they tell.
+/// Loads or stores the join token. The stored token takes precedence. As in K3s, a different
+/// configured token is an error, unless the cluster may have rotated the token while this server
+/// was down; this server then learns it from the others.
 async fn establish_token(
     config: &Config,
     env: &Env,
@@ -430,7 +435,7 @@ async fn establish_token(
 ) -> Result<Token, RunError> {
     let kept = token::load(env, &dir.path)?;
     let configured = match (&config.token, &kept) {
-        // Not waited for: with a token of its own a node needs no file.
+        // A node that has a stored token does not wait for the token file.
         (None, _) | (Some(TokenSource::File(_) | TokenSource::Credential(_)), Some(_)) => None,
         (Some(source), _) => Some(token::obtain(env, source).await?),
     };
@@ -444,7 +449,8 @@ async fn establish_token(
             if has_others(env, &dir.path, dir.identity.node) =>
         {
             tracing::warn!(
-                "the configured token is not the one in {}; if the cluster has got that one meanwhile, this server learns it from the others",
+                "the configured token differs from the one in {}; if the cluster has rotated to \
+                 the configured token, this server will learn that from the other servers",
                 path.display()
             );
             token::establish(env, &dir.path, None, authority).await?
@@ -453,12 +459,17 @@ async fn establish_token(
     };
     if kept.is_none() {
         let path = dir.path.join(TOKEN);
-        announce!(EventId::TokenKept, "other servers join with the token in {}", path.display());
+        announce!(
+            EventId::TokenKept,
+            "other servers can join with the token in {}",
+            path.display()
+        );
     }
     Ok(token)
 }
 
-/// Places where members were heard before the cluster could agree on them (`upkeep::contacts`).
+/// Returns the addresses at which members were seen but which the cluster has not recorded yet (see
+/// `upkeep::contacts`).
 fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec<Location> {
     let urls: BTreeSet<&String> = known.iter().flat_map(|member| &member.peer_urls).collect();
     let heard =
@@ -467,8 +478,8 @@ fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec
     heard.filter(|url| !urls.contains(url)).filter_map(|url| Location::of_url(url)).collect()
 }
 
-/// What binds a node to the others: how it reaches them, what it remembers of them, what it answers
-/// them.
+/// A node's links to its peers: the transport, the records about them, and the handlers for their
+/// requests.
 struct Ties {
     peers: Peers,
     book: Arc<PeerRecords>,
@@ -518,7 +529,7 @@ impl Ties {
         Ok(Self { peers, book, transport, dispatch, desk: DeskSlot::default() })
     }
 
-    /// Answers on port 2380: other nodes, and newcomers that have only the token.
+    /// Serves port 2380, for members and for joining servers that have only the token.
     fn serve(
         &self,
         env: &Env,
@@ -555,7 +566,7 @@ impl Ties {
         serving
     }
 
-    /// A reset is for a server whose others are lost.
+    /// Refuses a reset if the other members are still reachable.
     async fn refuse_needless_reset(&self, dir: &DataDir) -> Result<(), RunError> {
         let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
         let members = start_check::members(&tail.membership);
@@ -573,7 +584,8 @@ impl Ties {
         )?)
     }
 
-    /// A card in the place of the first server's bootstraps nothing while its cluster looks for it.
+    /// Joins an existing cluster instead of bootstrapping, if that cluster is looking for this
+    /// server.
     async fn unless_former(
         &self,
         config: &Config,
@@ -585,14 +597,16 @@ impl Ties {
         if !founds_with_a_known_token(config, own) {
             return Ok(greeted);
         }
-        context
-            .phases
-            .set(StartupPhase::Meeting, "listening whether a cluster looks for this server");
+        context.phases.set(
+            StartupPhase::Meeting,
+            "checking whether an existing cluster is looking for this server",
+        );
         let joins = join_former(&context.env, path, &self.book).await?;
         Ok(joins.map_or(greeted, ControlFlow::Break))
     }
 
-    /// Asks the others whether this still is the node they remember.
+    /// Runs the startup check, which compares this node's state with the other members' records of
+    /// it.
     async fn greet(
         &self,
         context: &ProcessContext,
@@ -615,8 +629,8 @@ impl Ties {
             wal: &dir.wal,
             contacts,
             served,
-            // What they have may be from before a change that others know of. Compared once a
-            // quorum has spoken: see `settle`.
+            // A single peer's record may be out of date, so the flags are compared later, with a
+            // quorum. See `admission`.
             compare: Arc::new(|_record| None),
         };
         let hello = StartupCheck::new(asked).map_err(RunError::Hello)?;
@@ -660,7 +674,7 @@ impl Ties {
     }
 }
 
-/// `cluster-reset`. The process ends either way, as in K3s.
+/// Carries out `cluster-reset`. The process then exits whether or not it succeeded, as in K3s.
 async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<Next, RunError> {
     let left = reset::only_member(&dir.wal, &dir.store, member, env.clock.wall());
     let left = left.await.map_err(RunError::Reset)?;

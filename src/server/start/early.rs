@@ -1,14 +1,14 @@
-//! Refuses a start whose critical flags certainly differ from the cluster's, before anything is
-//! opened.
+//! Fails a start whose critical flags certainly differ from the cluster's, before any file is
+//! opened for writing.
 //!
-//! | the record that was seen last | then |
+//! | the last record that this server saw | action |
 //! |---|---|
-//! | agrees, or there is none | go on: the comparison with the cluster follows |
-//! | differs, and there are no others | what the datastore itself has decides |
-//! | differs | it may be old, so another server is asked what a quorum has; if none can say, go on |
+//! | matches, or does not exist | continue; the flags are compared with the cluster later |
+//! | differs, and there are no other members | compare with the record in the datastore |
+//! | differs, and there are other members | query them, because the record may be old; continue if none responds |
 //!
-//! After a power cut no peer may answer. What is on this card may then be from before a change that
-//! the others have.
+//! After a power cut, no peer may be reachable yet, and the local record may predate a change that
+//! the peers know of.
 
 use std::path::Path;
 
@@ -21,13 +21,13 @@ use k3s_server_data::data_dir;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
-/// Refuses if the start is sure to be refused. Reads only.
+/// Fails if the critical flags would certainly be rejected later. Writes nothing.
 pub(crate) async fn refuse_early(
     config: &Config,
     env: &Env,
     own: &CriticalFlags,
 ) -> Result<(), FlagsError> {
-    // A record that cannot be read is reported where it is opened.
+    // An unreadable record is reported when it is opened later.
     let Ok(Some(cluster)) = seen(env, &config.db_dir) else { return Ok(()) };
     if !differs(own, &cluster.flags) {
         return Ok(());
@@ -42,7 +42,7 @@ pub(crate) async fn refuse_early(
     matching::start(own, &record).map(drop).inspect_err(FlagsError::announce)
 }
 
-/// The record in the datastore, read from a copy.
+/// Reads the record from a copy of the datastore.
 async fn on_disk(dir: &Path) -> Option<Bytes> {
     let dir = dir.to_owned();
     let read = tokio::task::spawn_blocking(move || data_dir::recorded_flags(&dir)).await;

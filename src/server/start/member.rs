@@ -1,4 +1,4 @@
-//! This node as a member: its name, and where other servers and clients reach it.
+//! Builds this node's member record: its name, and the URLs at which peers and clients reach it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
-/// What the cluster records of this node, given where it listens.
+/// Returns the member record for a node with these listen addresses.
 pub(crate) fn of(
     config: &Config,
     identity: Identity,
@@ -27,12 +27,12 @@ pub(crate) fn of(
     }
 }
 
-/// The addresses at which others reach these listeners. A listener on all addresses is reached at
-/// the node's own; loopback is of no use to others, and named only where there is nothing else.
+/// Returns the addresses at which other hosts reach these listeners. A wildcard listener is reached
+/// at the node's addresses. Loopback is included only if there is nothing else.
 fn reachable(listens: &[SocketAddr], node_ips: &[IpAddr]) -> Vec<SocketAddr> {
     let mut all = Vec::with_capacity(listens.len());
     for listen in listens {
-        // A listener on `[::]` takes IPv4, too.
+        // A listener on `[::]` also accepts IPv4.
         let own = node_ips.iter().filter(|ip| listen.is_ipv6() || ip.is_ipv4());
         let own: Vec<_> = own.map(|ip| SocketAddr::new(*ip, listen.port())).collect();
         if listen.ip().is_unspecified() && !own.is_empty() {

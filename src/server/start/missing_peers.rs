@@ -1,7 +1,7 @@
-//! Reports which peers a starting server waits for.
+//! Reports which peers a starting server is waiting for.
 //!
-//! After a power cut that may last for hours, and what helps is a matter of seconds if the operator
-//! is told.
+//! After a power cut the wait may last for hours, although the operator could often fix the cause
+//! in seconds.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -24,15 +24,16 @@ use k3s_server_data::data_dir::DataDir;
 use k3s_server_raft::Member;
 use k3s_server_raft::storage::stored;
 
-/// Servers that boot together find each other within this.
+/// The delay before missing peers are reported. Servers that boot together find each other within
+/// this time.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How often it is checked which peers answer.
+/// The interval at which the peers' reachability is checked.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Those with a vote, and the way to them.
+/// The voters that a starting server may be waiting for, and its connections to them.
 pub(crate) struct Missed {
-    /// With this server, unless there are none.
+    /// The voters, plus this server. Empty if no voters are known.
     members: Vec<Member>,
     own: NodeId,
     peers: Peers,
@@ -40,8 +41,8 @@ pub(crate) struct Missed {
 }
 
 impl Missed {
-    /// By what this server knows of its cluster. A new one that joins misses no member. One that
-    /// has set its data aside misses those that it was told of.
+    /// Determines the voters from what this server knows of its cluster. A new joining server knows
+    /// none. A server that has quarantined its data uses the members that it was told about.
     pub(crate) fn of(
         dir: &DataDir,
         own: &Member,
@@ -69,8 +70,8 @@ impl Missed {
         Self { members, own: own.id, peers: peers.clone(), book: Arc::clone(book) }
     }
 
-    /// Tells the journal, systemd's status line, `status`, the health port and the owner, for as
-    /// long as it is polled.
+    /// Reports the wait to the journal, systemd, `status`, the health endpoint and the notifier,
+    /// until the future is dropped.
     pub(crate) async fn tell(&self, context: &ProcessContext) -> Infallible {
         let clock = &context.env.clock;
         let since = clock.now();
@@ -82,7 +83,9 @@ impl Missed {
             if let Some(LackOfSpace { needed, free }) = lack {
                 let (needed, free) = (needed >> 20, free >> 20);
                 let sentence = format!(
-                    "waiting for room: the cluster's data needs {needed} MiB, and {free} MiB are free; `k3s-server aside list` shows old data"
+                    "waiting for disk space: the cluster's data needs {needed} MiB, but only \
+                     {free} MiB are free; `k3s-server quarantine list` shows old data that \
+                     you can delete"
                 );
                 if said.is_empty() {
                     tracing::warn!("{sentence}");

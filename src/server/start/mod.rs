@@ -1,9 +1,9 @@
-//! How a start becomes a node that takes part: from the ports to the cluster's record of it.
+//! The startup sequence of a node, from binding its ports to recording the start in the cluster.
 //!
-//! [`bootstrap_or_join`] finds out this node's identity and proves it to the others; [`admission`] takes the steps
-//! that need a running node; [`ready`] is the last of them. [`early`] refuses before anything is
-//! touched, [`bootstrap_checks`] has what stands before a new cluster, and [`missing_peers`] says for which peers
-//! a server waits.
+//! [`bootstrap_or_join`] establishes the node's identity and confirms it with the other members.
+//! [`admission`] has the steps that need a running Raft node, and [`ready`] is the last of them.
+//! [`early`] rejects mismatched flags before anything is written, [`bootstrap_checks`] guards the
+//! creation of a new cluster, and [`missing_peers`] reports which peers the server is waiting for.
 
 pub(super) mod admission;
 pub(super) mod bootstrap_or_join;

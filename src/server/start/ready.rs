@@ -1,11 +1,11 @@
-//! The last step of a start: telling systemd and the journal that clients are served.
+//! The last startup step, which reports to systemd and the journal that the server is ready.
 
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::systemd::{Notifier, Phases, Readiness, StartupPhase};
 use k3s_server_raft::Node;
 
-/// READY=1 once every part has reported in and there is a leader.
+/// Sends `READY=1` once every component is ready and the cluster has a leader.
 pub(crate) async fn announce_ready(
     readiness: Readiness,
     notifier: Notifier,

@@ -1,29 +1,29 @@
-//! Decides how long a server waits before it starts over in the same process.
+//! Decides how long a server waits before it restarts its node within the same process.
 //!
-//! Once is nothing. A card or a link that fails again and again must not keep the others busy with
-//! filling this one, nor break its clients' connections every few seconds; so pauses double, and
-//! are forgotten after a quiet time.
+//! The first restart is immediate. A card or a link that fails repeatedly must not keep the other
+//! servers busy with resyncs, or break client connections every few seconds. The delay therefore
+//! doubles, and resets after a quiet period.
 
 use std::time::{Duration, Instant};
 
-/// The growing pause before a server starts over.
+/// An exponential backoff for node restarts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     first: Duration,
     last: Duration,
     quiet: Duration,
-    /// How often lately, and when it was the last time.
+    /// The number of recent restarts. `at` is the time of the last one.
     counted: u32,
     at: Option<Instant>,
 }
 
 impl Backoff {
-    /// For a node that comes back as another one.
+    /// Returns the backoff for a node that rejoins with a new id.
     pub(crate) const fn rejoining() -> Self {
         Self::new(Duration::from_secs(5), Duration::from_secs(600), Duration::from_secs(3_600))
     }
 
-    /// For a host that gets another address.
+    /// Returns the backoff for a host whose address changes.
     pub(crate) const fn moving() -> Self {
         Self::new(Duration::from_secs(15), Duration::from_secs(600), Duration::from_secs(1_800))
     }
@@ -32,13 +32,13 @@ impl Backoff {
         Self { first, last, quiet, counted: 0, at: None }
     }
 
-    /// It happens now.
+    /// Records a restart at `now`.
     pub(crate) fn count(&mut self, now: Instant) {
         self.counted = if self.is_quiet(now) { 1 } else { self.counted.saturating_add(1) };
         self.at = Some(now);
     }
 
-    /// How long to wait, if it has to be done now: not at all for the first time in a while.
+    /// Returns the delay before a restart at `now`, which is zero after a quiet period.
     pub(crate) fn pause(&self, now: Instant) -> Duration {
         if self.is_quiet(now) {
             return Duration::ZERO;
@@ -48,7 +48,8 @@ impl Backoff {
         self.first.saturating_mul(factor).min(self.last)
     }
 
-    /// The time since the last one counts from the end of its pause.
+    /// Returns whether the quiet period has passed. It is counted from the end of the longest
+    /// possible delay.
     fn is_quiet(&self, now: Instant) -> bool {
         self.at.is_none_or(|at| self.quiet + self.last <= now.saturating_duration_since(at))
     }

@@ -1,4 +1,4 @@
-//! Renews this node's certificates, and tells where clients find theirs.
+//! Renews this node's certificates, and logs where clients find theirs.
 
 use std::net::IpAddr;
 
@@ -8,8 +8,8 @@ use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::pki::{CertificateRole, IssuedCertificate, Names, Pki};
 
-/// Renews certificates before they end, when `names` is told again, and when the cluster address
-/// changes.
+/// Renews the certificates before they expire, when `names` is notified, and when the cluster
+/// address changes.
 pub(crate) async fn keep_certificates(
     pki: Pki,
     mut names: watch::Receiver<Names>,
@@ -35,19 +35,20 @@ pub(crate) async fn keep_certificates(
     tokio::join!(renews, follows);
 }
 
-/// The names and the cluster address, if a certificate has room for it.
+/// Adds the cluster address to the certificate names, or logs an error if the certificate has no
+/// space for it.
 pub(crate) fn with_address(mut names: Names, address: Option<IpAddr>) -> Names {
     if let Some(Err(error)) = address.map(|address| names.add_address(address)) {
         announce!(
             EventId::CertificateProblem,
             { fields::REASON } = %error,
-            "this server's certificate lacks the cluster address: {error}"
+            "cannot add the cluster address to this server's certificate: {error}"
         );
     }
     names
 }
 
-/// Tells of a certificate.
+/// Logs that a certificate was issued.
 pub(crate) fn announce_issued(issued: &IssuedCertificate) {
     announce!(
         EventId::CertificateRenewed,
@@ -59,7 +60,7 @@ pub(crate) fn announce_issued(issued: &IssuedCertificate) {
     );
 }
 
-/// Where clients find their certificates, for people.
+/// Logs the etcdctl flags that select the client certificate.
 pub(crate) fn announce_client_files(pki: &Pki) {
     let client = pki.paths(CertificateRole::Client);
     tracing::info!(

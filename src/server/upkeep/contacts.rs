@@ -1,6 +1,7 @@
-//! Writes the members and their last known addresses to a file beside the data: a server with a
-//! damaged state has to find the peers that resynchronise it, and one that was switched off has to
-//! find those that moved before the cluster could record it.
+//! Saves the members and their last known addresses to a file in the data directory.
+//!
+//! A server with a damaged state needs the file to find the peers to resync from. A server that was
+//! off needs it to find peers whose new addresses the cluster has not recorded yet.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::{Member, Node};
 
-/// How often is looked where the others are. It costs a look at a few addresses in memory.
+/// The interval at which the peers' addresses are checked, which only reads memory.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Runs beside the node, and writes when something changes: a few times in a cluster's life.
+/// Rewrites the file whenever the members or their addresses change, which is rare.
 pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
     let mut status = node.watch_status();
     let mut kept: Option<(Arc<[Member]>, Vec<Member>)> = None;
@@ -25,12 +26,12 @@ pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
         let moved = moved(&members, book.seen());
         let now = (members, moved);
         if !now.0.is_empty() && kept.as_ref() != Some(&now) {
-            // A store that cannot be read is told by its own channel.
+            // A store read failure is reported through the store's own failure channel.
             let stored = node.store().read().ok().and_then(|view| stored::membership(&view).ok());
             if let Some(mut stored) = stored.filter(|stored| stored.log_id.is_some()) {
                 add(&mut stored, &now.1);
                 if let Err(error) = join::keep_contacts(node.env(), &dir, &stored).await {
-                    tracing::debug!(%error, "the members were not written down");
+                    tracing::debug!(%error, "cannot save the member list");
                 }
                 kept = Some(now);
             }
@@ -42,7 +43,8 @@ pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
     }
 }
 
-/// Members that were heard at other addresses than the cluster knows, with those addresses only.
+/// Returns the members that were seen at addresses which the cluster has not recorded, with only
+/// those addresses.
 fn moved(members: &[Member], seen: Vec<Member>) -> Vec<Member> {
     let is_new = |mut seen: Member| {
         let known = members.iter().find(|member| member.id == seen.id)?;

@@ -1,5 +1,4 @@
-//! Ends the process when a running node cannot go on: its log, its state, its card or Raft has
-//! failed.
+//! Shuts the process down when the log, the state, the disk or Raft has failed.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -13,13 +12,13 @@ use k3s_server_data::recovery::resync;
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::{BackendFailure, FailureKind};
 
-/// How often the log is looked at and the pulse is taken.
+/// The interval at which the log is checked for a stalled fsync.
 const TICK: Duration = Duration::from_secs(1);
 
-/// An fsync that takes longer is worth a line.
+/// The fsync duration above which a warning is logged.
 const SLOW_BARRIER: Duration = Duration::from_secs(3);
 
-/// Ends the process when the node cannot go on.
+/// Waits for a fatal failure of the node, logs it, and begins the shutdown.
 pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
     let mut raft = node.failure();
     let store = node.store().failed();
@@ -27,7 +26,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
     let mut slow = false;
     loop {
         tokio::select! {
-            // What the state has lost ends Raft, too.
+            // Check the store first, because a store failure also stops Raft.
             biased;
             failure = &mut store => {
                 if resync::is_made_good(&node, &failure) {
@@ -53,7 +52,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                 let stalled = node.wal().stats().stalled_for.unwrap_or_default();
                 if limits::CARD_HUNG_EXIT <= stalled {
                     let seconds = stalled.as_secs();
-                    let reason = format!("the card has not answered an fsync for {seconds} s");
+                    let reason = format!("an fsync has not completed for {seconds} s");
                     announce_barrier(&node, &reason);
                     shutdown.begin(StopReason::Failed(reason));
                     return;

@@ -1,12 +1,12 @@
-//! Feeds systemd's watchdog for as long as the process makes progress, from its start to its end.
+//! Notifies systemd's watchdog for as long as the process makes progress.
 //!
-//! | there is | then |
+//! | state | sign of progress |
 //! |---|---|
-//! | a node | Raft's loop has to answer |
-//! | none: a start that waits or replays, a pause, the end of an instance | the runtime has to turn, or files have to be read or written |
+//! | a node is running | the Raft loop responds |
+//! | no node is running (startup, log replay, backoff, shutdown) | the runtime runs tasks, or the process reads or writes files |
 //!
-//! Hours may pass without a node while the others are away, and minutes in one step of a start on a
-//! slow card. Neither is a hang.
+//! A server may have no node for hours while its peers are down, and one startup step may take
+//! minutes on a slow card. Neither counts as a hang.
 
 use std::fs;
 use std::io;
@@ -21,13 +21,13 @@ use k3s_server_base::systemd::{LoopHeartbeat, Watchdog};
 use k3s_server_cluster::client;
 use k3s_server_raft::Node;
 
-/// Between two looks.
+/// The interval between progress checks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Begins, if systemd has a watchdog for this process.
+/// Starts notifying the watchdog, if systemd has enabled one for this process.
 pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
     let Some(watchdog) = Watchdog::from_environment() else { return Ok(()) };
-    tracing::debug!(?watchdog, "feeding the watchdog");
+    tracing::debug!(?watchdog, "notifying the systemd watchdog");
     let pulse = LoopHeartbeat::new(Arc::clone(&context.env.clock));
     tokio::spawn(answer(Arc::clone(&context.dbus_state), pulse.clone()));
     let feeding = watchdog.feed(context.notifier, pulse.clone(), context.shutdown.clone());
@@ -38,16 +38,16 @@ pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
             () = moving => {}
         }
     };
-    // On a thread of its own: one that hangs inside a task can keep the whole runtime from seeing
-    // its timers, and then nothing would say what hangs. It is never joined: it ends with the
-    // process.
+    // Use a dedicated thread, because one blocked task can stop the whole runtime's timers, and the
+    // hang would then go unreported. The thread is never joined and ends with the process.
     std::thread::Builder::new()
         .name("watchdog".to_owned())
         .spawn(move || client::block_on(life).unwrap_or_default())
         .map(drop)
 }
 
-/// Ticks while Raft answers; without a node, while there is a runtime to do it.
+/// Records progress while the Raft loop responds or, without a node, while the runtime runs this
+/// task.
 async fn answer(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
     loop {
         let is_alive = match dbus_state.node() {
@@ -61,8 +61,8 @@ async fn answer(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
     }
 }
 
-/// Ticks while files are read or written, as long as there is no node: a step of a start may hold
-/// every thread of the runtime.
+/// Records progress while no node is running and the process does disk I/O, because a startup step
+/// may block every thread of the runtime.
 async fn move_on(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
     let mut before = moved_bytes();
     loop {
@@ -75,32 +75,33 @@ async fn move_on(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
     }
 }
 
-/// What the kernel has counted for this process; `None` where it does not say.
+/// Returns the bytes that this process has read from and written to storage, if the kernel reports
+/// them.
 fn moved_bytes() -> Option<u64> {
     let text = fs::read_to_string("/proc/self/io").ok()?;
     moved(&text)
 }
 
 fn moved(io: &str) -> Option<u64> {
-    // Not `rchar`: this look itself is counted there.
+    // Do not use `rchar`, which also counts the read of this file.
     let count = |name: &str| {
         io.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
     };
     Some(count("read_bytes:")? + count("write_bytes:")?)
 }
 
-/// Set by the test of the watchdog: then SIGUSR2 hangs Raft's loop.
+/// The environment variable with which the watchdog test makes SIGUSR2 hang the Raft loop.
 const TEST_HANG: &str = "K3S_SERVER_TEST_HANG";
 
-/// Lets a test see what the watchdog does when Raft hangs. Does nothing unless the environment asks
-/// for it.
+/// Hangs the Raft loop on SIGUSR2, for testing the watchdog. Does nothing unless [`TEST_HANG`] is
+/// set.
 pub(crate) async fn hang_on_signal(node: Node) {
     if std::env::var_os(TEST_HANG).is_none_or(|value| value != "raft") {
         return;
     }
     let Ok(mut asked) = signal(SignalKind::user_defined2()) else { return };
     asked.recv().await;
-    tracing::warn!("hanging the Raft loop, because {TEST_HANG} and SIGUSR2 ask for it");
+    tracing::warn!("hanging the Raft loop, as requested by {TEST_HANG} and SIGUSR2");
     node.hang().await;
 }
 

@@ -1,4 +1,5 @@
-//! Ends connections to members that have left, and finds members whose address has changed.
+//! Disconnects removed members, and looks for members that were reinstalled or have changed their
+//! address.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,11 +20,11 @@ use k3s_server_cluster::token::rotation::Current;
 use k3s_server_data::recovery::former_cluster;
 use k3s_server_raft::Node;
 
-/// Between two rounds of asking for members that cannot be found.
+/// The interval at which the peers are queried for the addresses of unreachable members.
 const FIND_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Ends the connections of members that leave. One that was let in and taken back never was one,
-/// and comes again under the same id.
+/// Closes the connections to removed members. A node whose admission was rolled back never was a
+/// member, and may return with the same id.
 pub(crate) async fn forget_removed(node: Node, peers: Peers) {
     let mut status = node.watch_status();
     let mut known = BTreeSet::new();
@@ -42,9 +43,9 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
     }
 }
 
-/// Calls members that do not answer under their old identity: one that has a new card bootstraps a
-/// second cluster otherwise. Its file may have a token from before a rotation, so each has its
-/// turn.
+/// Contacts members that no longer respond under their old identity, so that one with a new card
+/// joins this cluster instead of bootstrapping a second one. Its configuration may have a token
+/// from before a rotation, so the current and previous tokens are tried in turn.
 pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
     let dial: Arc<dyn Dial> = Arc::new(NetworkDialer);
     for round in 0_usize.. {
@@ -67,7 +68,7 @@ pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: 
     }
 }
 
-/// Asks others where members are that this node cannot find.
+/// Queries the reachable peers for the addresses of members that this node cannot reach.
 pub(crate) async fn find_lost(node: Node, peers: Peers, finder: Finder) {
     loop {
         task_health::rest(&*node.env().clock, Timings::of_process().pause(FIND_INTERVAL)).await;

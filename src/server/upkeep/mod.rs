@@ -1,4 +1,4 @@
-//! The tasks that keep a running node fit, and those that end its instance when it cannot go on.
+//! The maintenance tasks of a running node, and the tasks that stop it after a fatal failure.
 
 pub(super) mod backoff;
 pub(super) mod certificates;

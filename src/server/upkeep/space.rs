@@ -1,17 +1,17 @@
-//! Raises the cluster's NOSPACE alarm for this node's card, if too many cards are full, and clears
-//! it when there is room.
+//! Raises the NOSPACE alarm for this node if too many servers are out of disk space, and clears it
+//! when there is space again.
 //!
-//! One full card does not stop the others: while a quorum has room, writes go on, and this server
-//! catches up when it has room again (`raft::storage::room`). The alarm stands in the replicated
-//! state, so it outlives the process that raised it, and the card.
+//! One full disk does not stop the cluster. While a quorum has space, writes continue, and this
+//! server catches up once it has space again. The alarm is part of the replicated state, so it
+//! outlives the process and the card that raised it.
 //!
 //! # Invariants
 //!
-//! - An alarm that a quota raised while this process runs stays until an operator clears it, as in
-//!   etcd.
-//! - Any other alarm of this node is cleared when there is room, whichever process has raised it,
-//!   and however late it is applied.
-//! - The leader clears the alarms of members that cannot: they have left, or are off.
+//! - An alarm that the quota raised while this process is running stays until an operator clears
+//!   it, as in etcd.
+//! - Any other alarm of this node is cleared when there is space, whichever process raised it and
+//!   however late its log entry is applied.
+//! - The leader clears the alarms of members that were removed or are down.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -28,45 +28,46 @@ use k3s_server_cluster::identity;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::command::Command;
 
-/// How long changing an alarm may take.
+/// The timeout for raising or clearing an alarm.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long one attempt to apply the whole log may take.
+/// The timeout for one attempt to apply the whole log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often the room is looked at. It costs a look at two flags.
+/// The interval at which free space is checked, which only reads two flags.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// How long the leader has to say whether the others have room.
+/// The time that the leader gets to report that the other servers have space, before the alarm is
+/// raised.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How often the leader looks for alarms of absent members.
+/// The interval at which the leader checks for alarms of absent members.
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What this server's card means for the cluster.
+/// The state of this server's disk space, and its effect on the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
-    /// It has room.
+    /// The disk has free space.
     Room,
-    /// It is full, and a quorum has room.
+    /// The disk is full, but a quorum still has space.
     Full,
-    /// It is full, and so are too many others.
+    /// The disk is full and no quorum has space, so writes must stop.
     Stops,
 }
 
-/// What is known of the alarm for this node's card.
+/// The known state of this node's NOSPACE alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Alarm {
-    /// An earlier process may have raised it, in an entry that is not applied yet.
+    /// An earlier process may have raised the alarm, in an entry that is not applied yet.
     Inherited,
-    /// The last proposal had no outcome.
+    /// The outcome of the last proposal is unknown.
     Unknown,
     Raised,
     Clear,
 }
 
 impl Alarm {
-    /// Whether it has to be proposed to make it as wanted.
+    /// Returns whether a proposal is needed to bring the alarm into the wanted state.
     fn differs_from(self, raised: bool) -> bool {
         match self {
             Self::Inherited | Self::Clear => raised,
@@ -76,10 +77,10 @@ impl Alarm {
     }
 }
 
-/// Runs for as long as the node does.
+/// Keeps this node's NOSPACE alarm in line with its disk space, for as long as the node runs.
 pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
     keep_room_for_starts(&node).await;
-    // Before that the leader cannot say whether the others have room.
+    // Without a leader it is unknown whether the other servers have space.
     if task_health::idle(node.watch_status().wait_for(|status| status.leader.is_some()))
         .await
         .is_err()
@@ -111,7 +112,7 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
         if standing == Standing::Room {
             trouble::end(EventId::DiskFull);
         }
-        // Until the patience is over, an alarm from before the start is left as it is.
+        // An alarm from before this start is left unchanged until the grace period has ended.
         if alarm == Alarm::Inherited && short_since.is_none() {
             alarm = inherited(&node, quota_bytes).await;
         }
@@ -127,12 +128,12 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
     }
 }
 
-/// What the process before has left, once all of it is applied here.
+/// Determines the alarm state that the previous process left, after applying the whole log.
 async fn inherited(node: &Node, quota_bytes: Option<u64>) -> Alarm {
     if node.catch_up(node.env().clock.now() + CATCH_UP_TIMEOUT).await.is_err() {
         return Alarm::Inherited;
     }
-    // An alarm of a quota is still needed if the quota is used up.
+    // An alarm raised by the quota must stay while the quota is exceeded.
     let is_over =
         quota_bytes.is_some_and(|quota| node.store().size().is_ok_and(|size| quota <= size.total));
     if !is_over && alarmed(node).contains(&node.status().node) {
@@ -142,35 +143,37 @@ async fn inherited(node: &Node, quota_bytes: Option<u64>) -> Alarm {
     }
 }
 
-/// A start counts itself in `node.json`, which takes a block.
+/// Reserves a spare block for `node.json`, which every start rewrites to count itself.
 async fn keep_room_for_starts(node: &Node) {
     let path = node.store().path().with_file_name(identity::FILE);
     if let Err(error) = small_file::keep_spare(node.env(), &path).await {
-        tracing::debug!(%error, "no spare for {}; tried again when there is room", path.display());
+        tracing::debug!(%error, "cannot reserve a spare block for {}; retrying when there is free space", path.display());
     }
 }
 
 fn tell(node: &Node, standing: Standing) {
     let path = node.store().path().display();
     match standing {
-        Standing::Room => tracing::info!("there is room on the card again"),
+        Standing::Room => tracing::info!("the disk has free space again"),
         Standing::Full => announce!(
             EventId::DiskFull,
             { fields::CODE } = "writes-continue",
             { fields::PATH } = %path,
-            "the card is nearly full; the other servers have room, so writes go on. This server falls behind when the rest is used up, and catches up by itself when there is room"
+            "the disk is nearly full, but the other servers have space, so writes continue. \
+             This server will fall behind when its remaining space is used up, and will \
+             catch up automatically once there is free space"
         ),
         Standing::Stops => announce!(
             EventId::DiskFull,
             { fields::CODE } = "writes-refused",
             { fields::PATH } = %path,
-            "the card is nearly full; writes are refused until there is room"
+            "the disk is nearly full; writes are rejected until there is free space"
         ),
     }
 }
 
-/// Clears the alarms of members that have left, or have not answered at two looks. If writes still
-/// have to stop, the members that run have alarms of their own.
+/// Clears, on the leader, the alarms of members that were removed or were unreachable at two
+/// consecutive checks. If writes must still be stopped, the running members have their own alarms.
 pub(crate) async fn clear_alarms_of_former_members(node: Node) {
     let mut absent_before = BTreeSet::new();
     loop {
@@ -190,14 +193,15 @@ pub(crate) async fn clear_alarms_of_former_members(node: Node) {
     }
 }
 
-/// What has raised the alarm. A store that cannot be read tells it elsewhere.
+/// Returns the members that have raised the NOSPACE alarm. A store read failure is reported
+/// elsewhere.
 fn alarmed(node: &Node) -> BTreeSet<NodeId> {
     let no_space = i32::from(AlarmType::Nospace);
     let alarms = node.store().read().and_then(|view| view.alarms()).unwrap_or_default();
     alarms.into_iter().filter(|(_, kind)| *kind == no_space).map(|(member, _)| member).collect()
 }
 
-/// Whether the alarm is now as wanted.
+/// Proposes to raise or clear a member's alarm, and returns whether that succeeded.
 async fn propose_alarm(node: &Node, member: NodeId, raise: bool) -> bool {
     let action = if raise { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let request = AlarmRequest {
@@ -208,7 +212,7 @@ async fn propose_alarm(node: &Node, member: NodeId, raise: bool) -> bool {
     let deadline = node.env().clock.now() + ALARM_TIMEOUT;
     let proposed = node.propose(Command::Alarm(request), deadline).await;
     if let Err(error) = &proposed {
-        tracing::warn!(%error, raise, "the NOSPACE alarm could not be changed; it is tried again");
+        tracing::warn!(%error, raise, "cannot change the NOSPACE alarm; retrying");
     }
     proposed.is_ok()
 }

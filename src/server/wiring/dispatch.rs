@@ -1,7 +1,7 @@
-//! Dispatches the requests of other nodes to the modules that answer them.
+//! Dispatches requests from other nodes to the modules that handle them.
 //!
-//! Hello is answered as soon as log and state are open, because a whole cluster may be starting;
-//! everything else when this node takes part.
+//! The startup check is served as soon as the log and the state are open, because the whole cluster
+//! may be starting. All other requests are served once Raft is running.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,7 +21,7 @@ use k3s_server_raft::{Leaving, Node};
 use k3s_server_store::apply::KnownNodes;
 use k3s_server_store::mvcc::Store;
 
-/// A node that takes part.
+/// The components of a running node that handle peer requests.
 #[derive(Clone)]
 pub(crate) struct RunningNode {
     pub(crate) node: Node,
@@ -29,7 +29,7 @@ pub(crate) struct RunningNode {
     pub(crate) boards: Boards,
 }
 
-/// Passes each request of another node to the module that answers it.
+/// Passes each request from another node to the module that handles it.
 pub(crate) struct Dispatch {
     hello: Arc<CheckResponder>,
     taking: OnceLock<RunningNode>,
@@ -41,14 +41,14 @@ fn starting() -> Refused {
 }
 
 impl Dispatch {
-    /// Answers hellos only.
+    /// Creates a dispatcher that serves only the startup check.
     pub(crate) fn new(hello: Arc<CheckResponder>) -> Self {
         Self { hello, taking: OnceLock::new(), waiting: Arc::default() }
     }
 
-    /// Answers everything from here on.
+    /// Starts serving all requests.
     pub(crate) fn takes_part(&self, taking: RunningNode) {
-        // A second time there is nothing to change.
+        // A second call has no effect.
         drop(self.taking.set(taking));
     }
 }
@@ -106,7 +106,8 @@ impl Answer for Dispatch {
     }
 }
 
-/// What this node knows of a caller.
+/// Classifies a calling peer as a member, removed, unknown or a duplicate, from this node's
+/// records.
 pub(crate) struct Doorman {
     nodes: KnownNodes,
     book: Arc<PeerRecords>,
@@ -120,20 +121,20 @@ impl Doorman {
 
 impl PeerStatuses for Doorman {
     fn standing(&self, visitor: &CallingPeer) -> PeerStatus {
-        // A store that cannot be read stops the node by its own channel.
+        // A store read failure stops the node through the store's own failure channel.
         let record = self.nodes.node(visitor.node).ok().flatten();
         if let Some(record) = record.as_ref().filter(|record| record.retired) {
             return PeerStatus::Removed(record.retired_reason.clone());
         }
-        // Its card is an old image: it has started more often than it knows.
+        // The caller runs from an old disk image: its start counter is lower than the recorded one.
         if record.is_some_and(|record| visitor.call_metadata.epoch < record.epoch) {
             self.book.note_caller(visitor.node);
             return PeerStatus::Stranger;
         }
         let known = self.book.known(visitor.node);
         match known.incarnation {
-            // A start that we have not heard of yet has a higher number; a copy of the card, or
-            // what is left of an earlier start, has not.
+            // A new start has a higher start counter. A copy of the card, or a process left over
+            // from an earlier start, does not.
             Some(known_one)
                 if known_one.number != visitor.call_metadata.incarnation
                     && visitor.call_metadata.epoch <= known.epoch =>

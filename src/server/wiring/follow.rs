@@ -1,4 +1,4 @@
-//! Passes applied entries on to the watch hub, the lease clocks, and the read-ahead.
+//! Passes applied entries to the watch hub, the lease timers, and the compaction read-ahead.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use k3s_server_raft::{AppliedBatch, Follow};
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::watch::Hub;
 
-/// Feeds watchers.
+/// Publishes applied changes to the watch hub.
 pub(crate) struct Watchers(pub(crate) Hub);
 
 impl Follow for Watchers {
@@ -22,7 +22,7 @@ impl Follow for Watchers {
     }
 }
 
-/// Feeds the lease clocks.
+/// Updates the lease timers from applied changes.
 pub(crate) struct LeaseClocks {
     pub(crate) leases: Arc<Leases>,
     pub(crate) store: Store,
@@ -34,16 +34,16 @@ impl Follow for LeaseClocks {
     }
 
     fn restored(&self, _revision: Revision) {
-        // A store that cannot be read stops the node by its own channel; until then old leases
-        // stay, which is late and never early.
+        // A store read failure stops the node through the store's own failure channel. Until then
+        // the old leases remain, so a lease may expire late but never early.
         if let Err(error) = self.leases.restored(&self.store) {
-            tracing::error!(%error, "leases could not be read from the new state");
+            tracing::error!(%error, "cannot read the leases from the restored state");
         }
     }
 }
 
-/// Reads what the next step of a compaction will need, because no entry is applied while a step
-/// reads. There is always another one as far as it knows.
+/// Prefetches the data for the next compaction step, because no entry can be applied while a step
+/// is reading. It assumes that another step always follows.
 pub(crate) struct NextStep {
     pub(crate) store: Store,
     pub(crate) clock: Arc<dyn Clock>,

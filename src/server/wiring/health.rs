@@ -1,5 +1,5 @@
-//! Answers the questions of the health endpoints from the running node, and before there is one
-//! from how far the start is.
+//! Provides the data for the health endpoints, from the running node or, before there is one, from
+//! the startup phase.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -12,7 +12,7 @@ use k3s_server_cluster::status::{self, Outage};
 use k3s_server_host::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
 use k3s_server_raft::{Node, Role};
 
-/// Answers the health endpoints.
+/// The data source of the health endpoints.
 pub(crate) struct Health {
     node: Mutex<Option<Node>>,
     phase: watch::Receiver<PhaseReport>,
@@ -27,12 +27,12 @@ fn read(node: &Node) -> Result<(), String> {
 }
 
 impl Health {
-    /// Of a server that has no node yet.
+    /// Creates the source for a server that has no node yet.
     pub(crate) fn new(phase: watch::Receiver<PhaseReport>) -> Self {
         Self { node: Mutex::default(), phase }
     }
 
-    /// This node takes part now, or none does any more.
+    /// Sets or clears the running node.
     pub(crate) fn show(&self, node: Option<Node>) {
         *self.node.lock().unwrap_or_else(PoisonError::into_inner) = node;
     }
@@ -41,7 +41,7 @@ impl Health {
         self.node.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Why this server does not take part yet.
+    /// Describes the startup phase, as the reason why the server is not ready.
     fn reason(&self) -> String {
         let PhaseReport { phase, detail, .. } = &*self.phase.borrow();
         format!("{}: {detail}", phase.word())
@@ -59,7 +59,7 @@ impl HealthSource for Health {
 
     fn alarms(&self) -> Vec<Alarm> {
         let Some(node) = self.node() else { return Vec::new() };
-        // A store that cannot be read fails the read checks; here it has no alarms.
+        // An unreadable store already fails the read checks, so it reports no alarms here.
         let alarms = node.store().read().and_then(|view| view.alarms()).unwrap_or_default();
         alarms
             .into_iter()
@@ -74,7 +74,8 @@ impl HealthSource for Health {
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
             let Some(node) = self.node() else { return Err(self.reason()) };
-            // It is known already: the probe need not wait for the timeout to hear it.
+            // Fail immediately if the quorum is known to be lost, instead of waiting for the
+            // timeout.
             if let Some(outage) = Outage::of(&node) {
                 return Err(outage.sentence(&*node.env().clock));
             }
@@ -84,7 +85,7 @@ impl HealthSource for Health {
         })
     }
 
-    /// A server that starts is alive: to start it again would not help.
+    /// Succeeds while the server is starting, because restarting it would not help.
     fn serializable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { self.node().map_or(Ok(()), |node| read(&node)) })
     }

@@ -1,5 +1,5 @@
-//! Carries questions about leases between the member a client talks to and the leader, which alone
-//! knows how long they have left.
+//! Forwards lease requests from the member that a client is connected to, to the leader. Only the
+//! leader knows the remaining time of a lease.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,11 +19,10 @@ use k3s_server_base::types::{LeaseId, NodeId};
 use k3s_server_raft::Node;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 
-/// How long the leader may take for an answer, whatever the client is ready to wait: clients ask
-/// again.
+/// The longest wait for the leader's response, whatever the client's deadline. Clients retry.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The asking side.
+/// Sends lease requests to the leader.
 pub(crate) struct LeasesOfLeader {
     pub(crate) node: Node,
     pub(crate) transport: Arc<dyn Transport>,
@@ -57,7 +56,8 @@ impl LeasesOfLeader {
     }
 }
 
-/// A renewal may be asked for again, so an unknown outcome is no worse than none.
+/// Converts a transport error to an etcd status. A renewal is safe to retry, so an unknown outcome
+/// is treated as a plain failure.
 fn status_of(error: &CallError) -> Status {
     match error {
         CallError::Interrupted(_) => EtcdError::TimedOut.into(),
@@ -96,14 +96,12 @@ impl LeaderLeases for LeasesOfLeader {
     }
 }
 
-/// The answering side: what another member's client asked.
+/// Handles, on the leader, a lease request that another member has forwarded.
 pub(crate) async fn answer(api: &Api, request: Bytes) -> Result<Bytes, Refused> {
     let request = LeaseRequest::decode(request)
         .map_err(|error| Refused::Malformed(error.to_string()))?
         .request
-        .ok_or_else(|| {
-            Refused::Malformed("a question about leases without a question".to_owned())
-        })?;
+        .ok_or_else(|| Refused::Malformed("the lease request is empty".to_owned()))?;
     let deadline = api.now() + ANSWER_TIMEOUT;
     let answer = match request {
         Request::Renew(id) => api.renew_here(LeaseId::new(id), deadline).await.map(Reply::Renewed),

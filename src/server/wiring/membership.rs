@@ -1,4 +1,4 @@
-//! Changes of members, as clients of the etcd API ask for them.
+//! Connects the membership requests of the etcd API to the Raft node.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::{ChangeError, Member, Node};
 
-/// Changes the members for clients of the etcd API.
+/// Carries out membership changes for clients of the etcd API.
 pub(crate) struct NodeMembership(pub(crate) Node);
 
 fn translate(error: ChangeError) -> MembershipError {
@@ -33,8 +33,8 @@ impl Membership for NodeMembership {
     ) -> BoxFuture<'_, Result<Member, MembershipError>> {
         Box::pin(async move {
             if !learner {
-                // A voter counts towards the quorum before it runs: with one member that stops all
-                // writes.
+                // A new voter counts towards the quorum before it runs, which would block all
+                // writes in a single-member cluster.
                 return Err(MembershipError::JoinsByItself);
             }
             let id = NodeId::new(self.0.env().entropy.next_u64());

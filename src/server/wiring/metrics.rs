@@ -1,13 +1,12 @@
-//! Puts on the metrics page what the parts of a running node know of themselves, when the page is
-//! requested.
+//! Collects the statistics of a running node's components when the metrics page is requested.
 //!
-//! The names are etcd's where its dashboards and alerts use them, and ours for what etcd does not
-//! have: above all what the log does to the card. Where a name means something slightly different
-//! here, its help text says so.
+//! Metrics have etcd's names where its dashboards and alerts use them. Metrics that etcd lacks,
+//! mainly those about the log's disk writes, have our own names. If an etcd name has a slightly
+//! different meaning here, its help text says so.
 //!
 //! # Not here
 //!
-//! What is counted where it happens: calls, connections, health checks (`metrics`).
+//! Metrics that are counted as events occur: requests, connections and health checks (`metrics`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,16 +26,16 @@ use k3s_server_raft::{self as raft, Node, Role};
 use k3s_server_store::wal;
 use k3s_server_store::watch::{self, Hub};
 
-/// The lowest bound of etcd's disk histograms, in microseconds. Below it no card plays.
+/// The lowest bucket bound of etcd's disk histograms, in microseconds. No SD card is faster.
 const ETCD_FIRST_MICROS: u64 = 1_000;
 
-/// A running node, as the metrics page sees it.
+/// The metrics collector of a running node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeMetrics {
     pub(crate) node: Node,
     pub(crate) hub: Hub,
     pub(crate) leases: Arc<Leases>,
-    /// `quota-backend-bytes`; `None` is no quota.
+    /// The value of `quota-backend-bytes`, or `None` if there is no quota.
     pub(crate) quota_bytes: Option<u64>,
 }
 
@@ -54,7 +53,8 @@ impl Collector for NodeMetrics {
         apply(&mut page, &node_status.raft)?;
         page.gauges(&[(
             "k3s_server_cluster_format",
-            "Format in which the cluster's data is written: raised when every server reads it",
+            "Version of the cluster's data format, which is raised once every server supports a \
+             newer one",
             u64::from(self.node.format()),
         )])?;
         page.gauges(&[(
@@ -62,8 +62,8 @@ impl Collector for NodeMetrics {
             "Current backend storage quota size in bytes, 0 without a quota",
             self.quota_bytes.unwrap_or(0),
         )])?;
-        // A store that cannot be read says so elsewhere; its numbers are left out rather than made
-        // up.
+        // A store read failure is reported elsewhere. Omit its metrics rather than report false
+        // values.
         if let Ok(stored) = &stored {
             store(&mut page, stored)?;
         }
@@ -81,7 +81,7 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
             "Bytes of log records before compression and padding",
             stats.record_bytes,
         ),
-        ("k3s_server_wal_barriers", "Fsyncs of the log that returned, one per frame", stats.barriers),
+        ("k3s_server_wal_barriers", "Completed fsyncs of the log, one per frame", stats.barriers),
         (
             "k3s_server_wal_written_bytes",
             "Bytes of frames and segment headers written by the log, padding included",
@@ -89,12 +89,12 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
         ),
         (
             "k3s_server_wal_fill_bytes",
-            "Bytes written to fill log segments ahead of use",
+            "Bytes written to preallocate log segments",
             stats.fill_bytes,
         ),
         (
             "k3s_server_wal_fill_failures",
-            "Attempts to fill a log segment ahead of use that failed, most likely for want of space",
+            "Failed attempts to preallocate a log segment, most likely for lack of disk space",
             stats.fill_failures,
         ),
         (
@@ -107,7 +107,7 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
     page.gauges(&[
         (
             "k3s_server_wal_segments_live",
-            "Log segments that hold what may still be needed",
+            "Log segments that contain entries which may still be needed",
             stats.live_segments,
         ),
         ("k3s_server_wal_segments_spare", "Log segments ready for use", stats.spare_slots),
@@ -115,7 +115,7 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
     let stalled = stats.stalled_for.unwrap_or_default();
     page.gauges(&[(
         "k3s_server_wal_stalled_seconds",
-        "How long the running fsync of the log has kept writes waiting, 0 if none runs",
+        "Duration so far of the log fsync in progress, or 0 if there is none",
         stalled.as_secs_f64(),
     )])?;
     page.counts((
@@ -135,7 +135,8 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
     ))
 }
 
-/// What alerts look at first, of a server that takes no part.
+/// Writes the leadership metrics for a server that has no running node, because alerts depend on
+/// them.
 pub(crate) fn nobody_leads(page: &mut Page<'_>) -> fmt::Result {
     leadership(page, &raft::Status::default())
 }
@@ -237,11 +238,7 @@ fn apply(page: &mut Page<'_>, stats: &raft::NodeStats) -> fmt::Result {
             "Log index that the last checkpoint covers",
             stats.checkpoint_index.get(),
         ),
-        (
-            "k3s_server_replayed_entries",
-            "Entries of the log that the start applied again",
-            stats.replayed_entries,
-        ),
+        ("k3s_server_replayed_entries", "Log entries replayed at startup", stats.replayed_entries),
     ])?;
     page.counts((
         "k3s_server_apply_batch_entries",
@@ -281,7 +278,7 @@ fn store(page: &mut Page<'_>, stored: &StoreStatus) -> fmt::Result {
         ),
         (
             "k3s_server_store_changes",
-            "Changes of keys that are kept: the history that compaction has left",
+            "Key changes retained in the history since the last compaction",
             stored.counts.changes,
         ),
         (
@@ -297,7 +294,7 @@ fn store(page: &mut Page<'_>, stored: &StoreStatus) -> fmt::Result {
     ])?;
     page.gauges(&[(
         "k3s_server_store_starved",
-        "Whether writes to the state file wait for room on a full card. 1 is yes, 0 is no",
+        "Whether writes to the state file are blocked by a full disk. 1 is yes, 0 is no",
         u64::from(stored.starved),
     )])?;
     page.labelled(
@@ -310,7 +307,7 @@ fn backups(page: &mut Page<'_>, seen: &BackupsSeen) -> fmt::Result {
     let newest = seen.newest.as_ref().and_then(|one| one.made.duration_since(UNIX_EPOCH).ok());
     page.counters(&[
         ("k3s_server_backups", "Backups that this server has made", seen.made),
-        ("k3s_server_backups_failed", "Backups that this server could not make", seen.failed),
+        ("k3s_server_backups_failed", "Backups that failed on this server", seen.failed),
     ])?;
     page.gauges(&[
         (
@@ -320,7 +317,7 @@ fn backups(page: &mut Page<'_>, seen: &BackupsSeen) -> fmt::Result {
         ),
         (
             "k3s_server_backup_overdue_seconds",
-            "How long the schedule has been waiting for a backup, 0 if it has not",
+            "Time by which the scheduled backup is overdue, or 0 if it is not",
             seen.overdue.as_secs(),
         ),
     ])
@@ -353,7 +350,7 @@ fn watchers(page: &mut Page<'_>, watch: &watch::Statistics) -> fmt::Result {
 }
 
 fn leases(page: &mut Page<'_>, leases: &LeaseStatistics) -> fmt::Result {
-    page.gauges(&[("k3s_server_leases", "Leases alive", leases.alive)])?;
+    page.gauges(&[("k3s_server_leases", "Active leases", leases.alive)])?;
     page.counters(&[
         ("etcd_debugging_lease_granted", "The total number of granted leases", leases.granted),
         ("etcd_debugging_lease_revoked", "The total number of revoked leases", leases.revoked),

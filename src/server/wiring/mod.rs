@@ -1,5 +1,5 @@
-//! Implements the traits by which one module asks for the work of others, with the parts of a
-//! running node: one trait to a file.
+//! Implements the traits through which modules call each other, using the components of a running
+//! node. Each file implements one trait.
 
 pub(super) mod defragment;
 pub(super) mod dispatch;

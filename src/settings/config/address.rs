@@ -1,5 +1,5 @@
-//! Chooses this server's addresses as K3s chooses those of its node: `node-ip`, else the address of
-//! `flannel-iface`, else that of the default route.
+//! Chooses this server's addresses as K3s chooses its node's: `node-ip` if set, or else the address
+//! of `flannel-iface`, or else the address of the default route's interface.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,16 +8,16 @@ use super::check::Check;
 use super::problem::Problem;
 use super::{Host, kinds};
 
-/// The addresses of each interface that is up, by its name.
+/// The addresses of each interface that is up, by interface name.
 pub type Interfaces = BTreeMap<String, Vec<IpAddr>>;
 
-/// Whether an address means something only together with an interface: no port can be opened there,
-/// and no other server can be told of it.
+/// Returns whether an address is IPv6 link-local. Such an address needs an interface scope, so it
+/// can be neither bound nor advertised to other servers.
 pub const fn needs_scope(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(six) if six.is_unicast_link_local())
 }
 
-/// The addresses of an interface that K3s considers, IPv4 first.
+/// Returns the addresses of an interface that K3s would consider, IPv4 first.
 pub fn global_addresses(interfaces: &Interfaces, name: &str) -> Vec<IpAddr> {
     let is_global = |address: &IpAddr| {
         let is_link_local = matches!(address, IpAddr::V4(four) if four.is_link_local());
@@ -29,13 +29,13 @@ pub fn global_addresses(interfaces: &Interfaces, name: &str) -> Vec<IpAddr> {
     global
 }
 
-/// The address that K3s gives its etcd for this `flannel-iface`.
+/// Returns the address that K3s would give its etcd for this `flannel-iface`.
 pub fn address_of_interface(interfaces: &Interfaces, name: &str) -> Option<IpAddr> {
     global_addresses(interfaces, name).first().copied()
 }
 
 impl Check<'_> {
-    /// Configured, else detected.
+    /// Returns the configured node addresses, or else the detected one.
     pub(super) fn node_ips(&self, host: &Host) -> Vec<IpAddr> {
         let mut written = self.addresses("node-ip");
         if written.is_empty() {
@@ -45,7 +45,8 @@ impl Check<'_> {
         written
     }
 
-    /// Never by the default route while the interface has no address: that network was not meant.
+    /// Detects the node address. If `flannel-iface` is set but has no address, the default route is
+    /// not used instead, because it leads to a different network.
     pub(super) fn found_address(&self, host: &Host) -> Option<IpAddr> {
         match self.text("flannel-iface") {
             "" => host.address,
@@ -53,7 +54,7 @@ impl Check<'_> {
         }
     }
 
-    /// Says what keeps the settings from giving this server its address.
+    /// Reports settings that prevent this server from getting a usable address.
     pub(super) fn own_address(&mut self, host: &Host) {
         self.link_local_addresses();
         let name = self.text("flannel-iface").to_owned();
@@ -66,24 +67,36 @@ impl Check<'_> {
         let origin = self.settings.origin("flannel-iface");
         let problem = match global_addresses(&host.interfaces, &name)[..] {
             [] => {
-                let has_one = |name: &&String| address_of_interface(&host.interfaces, name).is_some();
-                let usable: Vec<&str> = host.interfaces.keys().filter(has_one).map(String::as_str).collect();
-                Problem::warning(origin, "flannel-iface has no address yet; other servers reach this one when it has")
-                    .found(name)
-                    .expected(format!("an interface that is up and has an address ({})", usable.join(", ")))
-                    .fix("correct `flannel-iface`, or bring the interface up")
+                let has_one =
+                    |name: &&String| address_of_interface(&host.interfaces, name).is_some();
+                let usable: Vec<&str> =
+                    host.interfaces.keys().filter(has_one).map(String::as_str).collect();
+                Problem::warning(
+                    origin,
+                    "flannel-iface has no address yet; other servers cannot reach this one \
+                     until it does",
+                )
+                .found(name)
+                .expected(format!(
+                    "an interface that is up and has an address ({})",
+                    usable.join(", ")
+                ))
+                .fix("correct `flannel-iface`, or bring the interface up")
             }
-            [first, second @ IpAddr::V4(_), ..] => {
-                Problem::warning(origin, "flannel-iface has several IPv4 addresses; this server takes the first, and K3s does not start")
-                    .found(format!("{first} and {second}"))
-                    .fix(format!("write `node-ip: {first}`, or the other one"))
-            }
+            [first, second @ IpAddr::V4(_), ..] => Problem::warning(
+                origin,
+                "flannel-iface has several IPv4 addresses; this server uses the first, but \
+                     K3s will not start",
+            )
+            .found(format!("{first} and {second}"))
+            .fix(format!("write `node-ip: {first}`, or the other one")),
             _ => return,
         };
         self.problems.push(problem);
     }
 
-    /// K3s' etcd uses the first address only, so a second one may be of any kind there.
+    /// Reports link-local addresses in `node-ip`. Only the first is an error, because K3s' etcd
+    /// uses only the first address.
     fn link_local_addresses(&mut self) {
         for (index, item) in self.settings.items("node-ip").iter().enumerate() {
             if !kinds::address(&item.text).is_ok_and(|address| needs_scope(&address)) {
@@ -92,12 +105,13 @@ impl Check<'_> {
             let origin = item.origin.clone();
             let problem = if index == 0 {
                 Problem::error(origin, "node-ip begins with a link-local address")
-                    .expected("an address at which other servers reach this one")
+                    .expected("an address at which other servers can reach this one")
                     .fix("write such an address first in `node-ip`; `ip address` lists them")
             } else {
                 Problem::note(
                     origin,
-                    "node-ip has a link-local address; K3s gets it, and the datastore does not listen there",
+                    "node-ip has a link-local address; it is passed to K3s, but the datastore \
+                     does not listen on it",
                 )
             };
             self.problems.push(problem.found(&item.text));
@@ -112,7 +126,7 @@ mod tests {
         ConfigPaths, ConfigSources, ProblemSeverity, Problems, SourceFile, Variables, resolve,
     };
 
-    /// This server's addresses, and the severity of what is said of them.
+    /// Returns the chosen addresses, and the severities of the problems reported about them.
     fn chosen(file: &str) -> (String, Vec<ProblemSeverity>) {
         let ips = |ips: &[&str]| ips.iter().map(|ip| ip.parse().unwrap()).collect();
         let interfaces = [
@@ -152,7 +166,8 @@ mod tests {
             ("flannel-iface: absent", "", &[Warning]),
             ("node-ip: 192.0.2.10,fe80::10", "192.0.2.10", &[Note]),
             ("node-ip: 192.0.2.10,fd08::1", "192.0.2.10,fd08::1", &[]),
-            // The warning: the default networks are IPv6 then, and the usable address is not.
+            // The warning arises because the default networks are then IPv6, but the usable address
+            // is not.
             ("node-ip: fe80::10,192.0.2.10", "", &[Error, Warning]),
         ] {
             assert_eq!(chosen(file), (addresses.to_owned(), said.to_vec()), "{file}");

@@ -1,4 +1,4 @@
-//! The keys about backups, as typed values (`etcd-snapshot-*`).
+//! Parses the backup keys (`etcd-snapshot-*`) into typed values.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,31 +12,32 @@ use super::schedule::CronSchedule;
 
 const SCHEDULE: &str = "etcd-snapshot-schedule-cron";
 
-/// Longest name; server, time and ending are added to it.
+/// The maximum length of a backup name, before the server name, time and extension are appended.
 const NAME_BYTES_MAX: usize = 128;
 
-/// When backups are made, and where they are kept.
+/// The schedule, location and retention of backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupSettings {
-    /// `etcd-snapshot-schedule-cron`; `None` with `etcd-disable-snapshots`.
+    /// The schedule (`etcd-snapshot-schedule-cron`), or `None` if `etcd-disable-snapshots` is set.
     pub schedule: Option<CronSchedule>,
-    /// `etcd-snapshot-name`
+    /// The file name prefix of scheduled backups (`etcd-snapshot-name`).
     pub name: String,
-    /// `etcd-snapshot-retention`; 0 keeps all.
+    /// The number of scheduled backups to keep (`etcd-snapshot-retention`); 0 keeps all.
     pub retention: usize,
-    /// `etcd-snapshot-dir`; `None`: below the data directory.
+    /// The backup directory (`etcd-snapshot-dir`), or `None` for the default in the data directory.
     pub dir: Option<PathBuf>,
-    /// `etcd-snapshot-compress`
+    /// Whether backups are compressed (`etcd-snapshot-compress`).
     pub compress: bool,
-    /// `backup-copies`, in bytes.
+    /// The disk space in bytes for copies of other servers' backups (`backup-copies`).
     pub copies_room: u64,
-    /// `etcd-snapshot-reconcile-interval`
+    /// The interval at which servers compare their backups (`etcd-snapshot-reconcile-interval`).
     pub compare_every: Duration,
-    /// `etcd-s3*`
+    /// The S3 settings (`etcd-s3*`).
     pub s3: S3Texts,
 }
 
-/// Whether a file can have this name on every card, and no other place is meant by it.
+/// Returns whether the text is a file name that is valid on any file system and cannot refer to
+/// another directory.
 pub fn is_file_name(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     (1..=NAME_BYTES_MAX).contains(&text.len())
@@ -46,7 +47,7 @@ pub fn is_file_name(text: &str) -> bool {
 
 impl Check<'_> {
     pub(super) fn backups(&mut self) -> BackupSettings {
-        // A wrong one has had its warning.
+        // An invalid schedule was already reported, so fall back to the default.
         let texts = [Some(self.text(SCHEDULE)), find(SCHEDULE).map(|key| key.default)];
         let schedule = texts.into_iter().flatten().find_map(|text| CronSchedule::parse(text).ok());
         let name = self.text("etcd-snapshot-name").to_owned();
@@ -54,7 +55,7 @@ impl Check<'_> {
             self.problems.push(
                 Problem::error(
                     self.settings.origin("etcd-snapshot-name"),
-                    "etcd-snapshot-name cannot begin a file's name",
+                    "etcd-snapshot-name is not a valid file name prefix",
                 )
                 .found(&name)
                 .expected("letters, digits, `.`, `-` and `_`, not beginning with `.` or `-`")

@@ -1,4 +1,4 @@
-//! The settings while they are validated: typed access, and the problems found so far.
+//! The state of a validation run: typed access to the settings, and the problems found so far.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,16 +12,17 @@ use super::merge::Settings;
 use super::origin::Origin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 
-/// What is being checked. Rules between values are in `network` and `datastore`.
+/// A validation in progress. The individual rules are methods in the sibling modules, such as
+/// `network` and `datastore`.
 pub(super) struct Check<'a> {
     pub(super) settings: &'a Settings,
     pub(super) problems: Problems,
-    /// Keys with an error of their own.
+    /// The keys whose own value is invalid.
     pub(super) wrong: BTreeSet<&'static str>,
 }
 
 impl Check<'_> {
-    /// The text of a key that has a default.
+    /// Returns a key's value, or its default if the key is unset or invalid.
     pub(super) fn text(&self, name: &'static str) -> &str {
         self.settings
             .one(name)
@@ -29,7 +30,7 @@ impl Check<'_> {
             .map_or_else(|| find(name).map_or("", |key| key.default), |item| &item.text)
     }
 
-    /// The keys whose names begin like this, if their values are right.
+    /// Returns the keys with this prefix that are set to a valid value, with their values.
     pub(super) fn right(&self, prefix: &str) -> Vec<(&'static str, String)> {
         let right = |(key, _): &(&'static ConfigKey, &[Item])| {
             key.name.starts_with(prefix) && !self.wrong.contains(key.name)
@@ -50,16 +51,18 @@ impl Check<'_> {
             .collect()
     }
 
-    /// A directory; relative ones would depend on where the daemon was started.
+    /// Returns a directory setting, and reports a relative path, which would depend on the daemon's
+    /// working directory.
     pub(super) fn directory(&mut self, name: &'static str) -> PathBuf {
         let path = PathBuf::from(self.text(name));
         if !path.is_absolute() {
             let shown = path.display().to_string();
             if self.settings.origin(name) == Origin::CommandLine {
-                // Typed by the operator, who sees the working directory it is relative to.
+                // On the command line, the operator knows the working directory.
                 return path;
             }
-            // K3s is at home in data-dir, this daemon is not.
+            // A relative `data-dir` is only a warning, because K3s accepts it and this daemon does
+            // not store data there.
             let severity =
                 if name == "data-dir" { ProblemSeverity::Warning } else { ProblemSeverity::Error };
             self.problems.push(

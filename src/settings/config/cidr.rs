@@ -5,17 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::primitives::{ParseProblem, without_zeros};
 
-/// IP version.
+/// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// The version of an address.
+    /// Returns the family of an address.
     pub const fn of(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
@@ -23,7 +21,7 @@ impl Family {
         }
     }
 
-    /// Bits in an address.
+    /// Returns the length of an address in bits.
     pub const fn bits(self) -> u8 {
         match self {
             Self::V4 => 32,
@@ -41,26 +39,26 @@ impl fmt::Display for Family {
     }
 }
 
-/// A network. The host bits of its address are zero.
+/// An IP network, whose address has all host bits set to zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cidr {
     address: IpAddr,
     prefix: u8,
 }
 
-/// The DNS address of a cluster that names none: the tenth of each service network.
+/// Returns the default DNS addresses: the tenth address of each service network.
 pub fn default_dns(services: &[Cidr]) -> Vec<IpAddr> {
     services.iter().filter_map(|network| network.nth(10)).collect()
 }
 
 impl Cidr {
-    /// Makes a network, unless host bits are set or the prefix is too long.
+    /// Creates a network. Returns `None` if host bits are set or the prefix is too long.
     pub fn new(address: IpAddr, prefix: u8) -> Option<Self> {
         let network = Self { address, prefix };
         (prefix <= Family::of(address).bits() && network.masked() == address).then_some(network)
     }
 
-    /// Reads `10.42.0.0/16`; `10.42.0.1/16` is the same network, as in K3s.
+    /// Parses a network such as `10.42.0.0/16`. As in K3s, `10.42.0.1/16` means the same network.
     pub fn parse(text: &str) -> Result<Self, ParseProblem> {
         let wrong = || {
             ParseProblem::new("is not a network", "a network such as 10.42.0.0/16 or fd00:42::/56")
@@ -84,32 +82,32 @@ impl Cidr {
         Ok(Self { address: Self { address, prefix }.masked(), prefix })
     }
 
-    /// The network's own address.
+    /// Returns the network address.
     pub const fn address(self) -> IpAddr {
         self.address
     }
 
-    /// Length of the network part in bits.
+    /// Returns the prefix length in bits.
     pub const fn prefix(self) -> u8 {
         self.prefix
     }
 
-    /// IP version.
+    /// Returns the network's address family.
     pub const fn family(self) -> Family {
         Family::of(self.address)
     }
 
-    /// Whether an address lies inside.
+    /// Returns whether the network contains an address.
     pub fn contains(self, address: IpAddr) -> bool {
         Family::of(address) == self.family() && Self { address, ..self }.masked() == self.address
     }
 
-    /// Whether two networks share an address.
+    /// Returns whether two networks have an address in common.
     pub fn overlaps(self, other: Self) -> bool {
         self.contains(other.address) || other.contains(self.address)
     }
 
-    /// The address `offset` after the network's own, if it is inside.
+    /// Returns the address at `offset` from the network address, if the network contains it.
     pub fn nth(self, offset: u32) -> Option<IpAddr> {
         let address = match self.address {
             IpAddr::V4(base) => {

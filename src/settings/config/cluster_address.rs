@@ -1,4 +1,4 @@
-//! Checks `cluster-address`, as far as that needs no look at the network.
+//! Validates `cluster-address`, as far as that is possible without probing the network.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,7 +8,8 @@ use super::values::ClusterNetworks;
 
 const KEY: &str = "cluster-address";
 
-/// The address if servers can hold it in turn; else what it is instead.
+/// Returns the address if it can be the cluster address. Otherwise returns the reason, as a
+/// predicate such as "is an IPv6 address".
 pub fn usable_as_cluster_address(
     address: IpAddr,
     node_ips: &[IpAddr],
@@ -17,20 +18,21 @@ pub fn usable_as_cluster_address(
     let IpAddr::V4(four) = address else { return Err("is an IPv6 address".to_owned()) };
     let [first, ..] = four.octets();
     if first == 0 || 224 <= first || four.is_loopback() {
-        return Err("is not the address of a device".to_owned());
+        return Err("is not a unicast address that a device can have".to_owned());
     }
     if node_ips.contains(&address) {
         return Err("is this server's own address".to_owned());
     }
     let mut inner = network.cluster_cidrs.iter().chain(&network.service_cidrs);
     match inner.find(|cidr| cidr.contains(address)) {
-        Some(cidr) => Err(format!("is in {cidr}, the network of pods or services")),
+        Some(cidr) => Err(format!("is inside {cidr}, the pod or service network")),
         None => Ok(four),
     }
 }
 
 impl Check<'_> {
-    /// Only a written `node-ip` is compared: an address from the router must not prevent a start.
+    /// Validates `cluster-address`. It is compared only with a configured `node-ip`, because an
+    /// address from DHCP must not prevent a start.
     pub(super) fn cluster_address(&mut self, network: &ClusterNetworks) -> Option<Ipv4Addr> {
         let address = *self.addresses(KEY).last()?;
         let origin = self.settings.origin(KEY);

@@ -1,5 +1,5 @@
-//! Tells a `datastore-endpoint` that names this store, as K3s needs it to use this daemon, from one
-//! that names another.
+//! Distinguishes a `datastore-endpoint` that points at this daemon, as K3s needs it to, from one
+//! that points at another datastore.
 
 use std::net::IpAddr;
 
@@ -9,13 +9,14 @@ use super::problem::Problem;
 use super::url::{CLIENT_PORT, ServerUrl, split_authority};
 use super::values::DatastoreArgument;
 
-/// Keys that come with an endpoint.
+/// The TLS keys that accompany `datastore-endpoint`.
 const CERTIFICATES: [&str; 3] = ["datastore-cafile", "datastore-certfile", "datastore-keyfile"];
 
 impl Check<'_> {
-    /// This daemon is the datastore, so another one is a contradiction, except where it was only
-    /// meant for a first start that is past. One file for K3s and this daemon names this store,
-    /// with the certificates that K3s shows here: nothing is wrong with that.
+    /// Returns the settings that refer to another datastore. They contradict running this daemon,
+    /// unless they were meant only for a first start that has already happened. A file shared by
+    /// K3s and this daemon may point at this daemon and name K3s' client certificates; that is
+    /// accepted.
     pub(super) fn datastore(&mut self, host: &Host) -> Vec<DatastoreArgument> {
         let mut arguments = Vec::new();
         let endpoint = self.settings.one("datastore-endpoint");
@@ -37,8 +38,8 @@ impl Check<'_> {
         arguments
     }
 
-    /// Whether a list of endpoints has this server in it, or the one through which it joins. The
-    /// others are then its cluster.
+    /// Returns whether the endpoints include this server or the server that it joins. Any other
+    /// endpoints are then assumed to be in the same cluster.
     fn is_this_store(&self, endpoints: &str, host: &Host) -> bool {
         endpoints.split(',').map(str::trim).any(|endpoint| {
             let secure = endpoint.strip_prefix("https://");
@@ -64,7 +65,7 @@ impl Check<'_> {
         matches!(server, Some(Ok(url)) if url.host().eq_ignore_ascii_case(name))
     }
 
-    /// Any address or name of this server.
+    /// Returns whether `name` is one of this server's addresses or host names.
     fn is_this_host(&self, name: &str, host: &Host) -> bool {
         let sans = self.settings.items("tls-san");
         if sans.iter().any(|item| item.text.eq_ignore_ascii_case(name)) {
@@ -77,7 +78,7 @@ impl Check<'_> {
                 || host.address == Some(address)
                 || host.addresses.contains(&address);
         }
-        // `pi-1` is `pi-1.local` to its neighbours, and its own name may be the longer one.
+        // Compare only the first label, because `pi-1` and `pi-1.local` are the same host.
         let short = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
         let node_name = self.settings.one("node-name").map(|item| item.text.as_str());
         let mut own = node_name.into_iter().chain(host.name.as_deref()).chain(["localhost"]);

@@ -1,9 +1,9 @@
-//! Chooses and reads the files: the main one, then its drop-ins in byte order.
+//! Selects and reads the configuration files: the main file, then its drop-ins in byte order.
 //!
-//! The rules are K3s': `K3S_CONFIG_FILE` wins over `--config`, an empty `--config=` means no file,
-//! drop-ins are the `.yaml` and `.yml` files of `<file>.d/`, and the main file may be missing where
-//! there are drop-ins. Two rules are ours: a file that was named must exist, and [`CARRIED`] is
-//! read first.
+//! The rules are those of K3s: `K3S_CONFIG_FILE` overrides `--config`, an empty `--config=` means
+//! no file, drop-ins are the `.yaml` and `.yml` files in `<file>.d/`, and the main file may be
+//! missing if there are drop-ins. Two rules are added: an explicitly named file must exist, and
+//! [`CARRIED`] is read first.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -18,41 +18,41 @@ use super::problem::{Problem, Problems};
 use super::yaml::FILE_BYTES_MAX;
 use k3s_server_base::env::account;
 
-/// Environment variable that names the file.
+/// The environment variable that names the configuration file.
 const VARIABLE: &str = "K3S_CONFIG_FILE";
 
-/// The drop-in with what the first start has carried over from K3s. It is read before the main
-/// file: a line that the owner writes there later must count.
+/// The drop-in with the settings that the first start carried over from K3s. It is read before the
+/// main file, so that the operator can override those settings there.
 const CARRIED: &str = "00-from-k3s.yaml";
 
-/// Where files are looked for when the command line and the environment name none.
+/// The default locations of the configuration files.
 #[derive(Clone, Debug)]
 pub struct ConfigPaths {
-    /// Ours.
+    /// The file of k3s-server, used if neither the command line nor the environment names one.
     pub default_file: PathBuf,
-    /// K3s', which we do not read but may mention.
+    /// The file of K3s, which is not read here but may be mentioned in messages.
     pub upstream_file: PathBuf,
 }
 
-/// A file as read.
+/// The contents of one configuration file.
 #[derive(Clone)]
 pub struct SourceFile {
-    /// Its path, for messages.
+    /// The file's path, for messages.
     pub name: String,
-    /// Its content, at most one byte more than is allowed.
+    /// The file's contents, truncated to one byte more than the size limit.
     pub bytes: Vec<u8>,
-    /// Permission bits.
+    /// The file's permission bits.
     pub mode: u32,
 }
 
 impl fmt::Debug for SourceFile {
-    /// Without the content, which may hold secrets.
+    /// Omits the contents, which may include secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Source({}, {} bytes)", self.name, self.bytes.len())
     }
 }
 
-/// The file to read and what chose it.
+/// The main file to read, and the setting that selected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Choice {
     Nothing,
@@ -96,7 +96,7 @@ pub fn read(
     (sources, problems)
 }
 
-/// Where [`CARRIED`] belongs; `None` if no files are read.
+/// Returns the path of the [`CARRIED`] drop-in, or `None` if no files are read.
 pub fn carried(
     command_line: &[CommandLineArgument],
     environment: &Variables,
@@ -130,11 +130,11 @@ fn choose(
                 problems.push(
                     Problem::warning(
                         Origin::CommandLine,
-                        "config is overruled by K3S_CONFIG_FILE, as in K3s",
+                        "config is overridden by K3S_CONFIG_FILE, as in K3s",
                     )
                     .found(if other.is_empty() { "no file" } else { other })
                     .expected(path)
-                    .fix("unset K3S_CONFIG_FILE or leave --config out"),
+                    .fix("unset K3S_CONFIG_FILE or omit --config"),
                 );
             }
             Choice::Named(PathBuf::from(path), Origin::Environment(VARIABLE))
@@ -145,7 +145,7 @@ fn choose(
     }
 }
 
-/// What to say when there is no file at all.
+/// Returns the problem to report if neither the main file nor a drop-in exists.
 fn missing(path: &Path, named_by: Option<Origin>, paths: &ConfigPaths) -> Problems {
     let mut problems = Problems::default();
     if let Some(origin) = named_by {
@@ -160,7 +160,7 @@ fn missing(path: &Path, named_by: Option<Origin>, paths: &ConfigPaths) -> Proble
             Problem::warning(Origin::Default, format!("{upstream} is not read: it belongs to K3s"))
                 .found(format!("no {}", path.display()))
                 .fix(format!(
-                    "copy the settings that shall apply here: cp {upstream} {}",
+                    "copy the settings that should apply here: cp {upstream} {}",
                     path.display()
                 )),
         );
@@ -171,7 +171,7 @@ fn missing(path: &Path, named_by: Option<Origin>, paths: &ConfigPaths) -> Proble
     problems
 }
 
-/// Reads one file; false if there is none.
+/// Reads one file into `sources`. Returns false if it does not exist.
 fn collect(path: &Path, sources: &mut Vec<SourceFile>, problems: &mut Problems) -> bool {
     let name = path.display().to_string();
     match read_bounded(path) {
@@ -205,7 +205,7 @@ fn read_bounded(path: &Path) -> io::Result<(Vec<u8>, u32)> {
     Ok((bytes, metadata.permissions().mode()))
 }
 
-/// Drop-in files in byte order of their names.
+/// Returns the drop-in files of a directory, in byte order of their names.
 fn list(directory: &Path, problems: &mut Problems) -> Vec<PathBuf> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,

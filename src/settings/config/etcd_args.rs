@@ -1,12 +1,11 @@
-//! Reads `etcd-arg`: settings by the names etcd gives them.
+//! Parses `etcd-arg`, which holds settings under their etcd names.
 //!
-//! Names that mean something here are checked and honoured. Names of things that do not exist here
-//! (bbolt tuning, snapshot counts) are accepted with a warning, so that a K3s file works unchanged;
-//! names that would move what this daemon decides itself (addresses, certificates) point to the key
-//! that does.
+//! Settings that apply to this daemon are validated and honoured. Settings for features that it
+//! lacks (bbolt tuning, snapshot counts) are accepted with a warning, so that a K3s file works
+//! unchanged. For settings that have their own key here, such as addresses, the warning names that
+//! key.
 //!
-//! A number beyond what this daemon can do is no reason not to start: the nearest that it can do
-//! holds, and is named.
+//! A number outside the supported range does not prevent a start. It is clamped, with a warning.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -19,62 +18,58 @@ use super::layer::Item;
 use super::problem::{Problem, Problems};
 use super::suggest;
 
-/// How large the datastore may grow.
+/// The size limit of the datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
-    /// Above this, only reads, deletes and compactions work.
+    /// A limit in bytes, above which only reads, deletes and compactions work.
     Bytes(u64),
-    /// Until the card is full.
+    /// No limit other than the disk's capacity.
     Unlimited,
 }
 
-/// When old revisions are dropped by the server itself. Kubernetes compacts on its own, so: off by
-/// default.
+/// The server's own compaction of old revisions. It is off by default, because Kubernetes requests
+/// compactions itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Only on request.
+    /// Compact only on request.
     Off,
-    /// Keep this much time.
+    /// Keep the revisions of this period.
     Periodic(Duration),
     /// Keep this many revisions.
     Revisions(i64),
 }
 
-/// What etcd's own flags say.
+/// The settings given in `etcd-arg`, with defaults filled in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EtcdOptions {
-    /// `quota-backend-bytes`.
+    /// The size limit of the datastore (`quota-backend-bytes`).
     pub quota: Quota,
-    /// `heartbeat-interval`.
+    /// The interval between the leader's heartbeats (`heartbeat-interval`).
     pub heartbeat_interval: Duration,
-    /// `election-timeout`.
+    /// The minimum time without a heartbeat before an election starts (`election-timeout`).
     pub election_timeout: Duration,
-    /// `watch-progress-notify-interval`.
+    /// The interval between progress notifications to watchers (`watch-progress-notify-interval`).
     pub watch_progress_notify_interval: Duration,
-    /// `max-request-bytes`.
+    /// The maximum size of a client request (`max-request-bytes`).
     pub max_request_bytes: u64,
-    /// `max-txn-ops`.
+    /// The maximum number of operations in a transaction (`max-txn-ops`).
     pub max_txn_ops: usize,
-    /// `max-concurrent-streams`.
+    /// The maximum number of streams per client connection (`max-concurrent-streams`).
     pub max_concurrent_streams: u32,
-    /// `auto-compaction-mode` and `auto-compaction-retention`.
+    /// The automatic compaction (`auto-compaction-mode` and `auto-compaction-retention`).
     pub auto_compaction: AutoCompaction,
-    /// `log-level`, as etcd names it.
+    /// The log level (`log-level`).
     pub log_level: LogLevel,
-    /// `metrics=extensive`.
+    /// Whether `metrics=extensive` is set.
     pub extensive_metrics: bool,
 }
 
 /// etcd's log levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
-    /// Everything.
     Debug,
-    /// State changes.
     Info,
-    /// Trouble.
     Warn,
-    /// Failures.
     Error,
 }
 
@@ -84,8 +79,8 @@ impl Default for EtcdOptions {
             quota: Quota::Bytes(limits::QUOTA_BACKEND_BYTES),
             heartbeat_interval: limits::HEARTBEAT,
             election_timeout: limits::ELECTION_MIN,
-            // K3s' setting; etcd's own default of 10 min delays the API server's consistent reads
-            // from cache.
+            // This is K3s' value. etcd's own default of 10 minutes delays the API server's
+            // consistent reads from its cache.
             watch_progress_notify_interval: Duration::from_secs(5),
             max_request_bytes: limits::REQUEST_BYTES_MAX,
             max_txn_ops: limits::TXN_OPS_MAX,
@@ -97,54 +92,57 @@ impl Default for EtcdOptions {
     }
 }
 
-/// Names that are known but do nothing here, with the reason.
+/// The etcd settings that have no effect here, each with the reason.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
-    ("snapshot-count", "the log is purged by size here"),
-    ("snapshot-catchup-entries", "the log is purged by size here"),
-    ("max-snapshots", "there are no snapshot files here"),
-    ("max-wals", "log files are recycled here"),
-    ("backend-batch-interval", "there is no bbolt backend here"),
-    ("backend-batch-limit", "there is no bbolt backend here"),
-    ("backend-bbolt-freelist-type", "there is no bbolt backend here"),
-    ("bootstrap-defrag-threshold-megabytes", "space is reused without it here"),
-    ("compaction-batch-limit", "compaction walks only what changed here"),
-    ("compaction-sleep-interval", "compaction walks only what changed here"),
-    ("initial-corrupt-check", "values are always checked here"),
-    ("corrupt-check-time", "values are always checked here"),
-    ("compact-hash-check-enabled", "values are always checked here"),
-    ("compact-hash-check-time", "values are always checked here"),
-    ("enable-lease-checkpoint", "leases are always checkpointed here"),
-    ("enable-lease-checkpoint-persist", "leases are always checkpointed here"),
-    ("pre-vote", "it is always on here"),
-    ("strict-reconfig-check", "it is always on here"),
-    ("initial-election-tick-advance", "elections are timed differently here"),
-    ("unsafe-no-fsync", "this daemon never acknowledges what is not on the card"),
+    ("snapshot-count", "k3s-server truncates its log by size"),
+    ("snapshot-catchup-entries", "k3s-server truncates its log by size"),
+    ("max-snapshots", "k3s-server keeps no Raft snapshot files"),
+    ("max-wals", "k3s-server recycles its log files"),
+    ("backend-batch-interval", "k3s-server does not use bbolt"),
+    ("backend-batch-limit", "k3s-server does not use bbolt"),
+    ("backend-bbolt-freelist-type", "k3s-server does not use bbolt"),
+    (
+        "bootstrap-defrag-threshold-megabytes",
+        "k3s-server reuses free space without defragmentation",
+    ),
+    ("compaction-batch-limit", "k3s-server compacts only the keys that changed"),
+    ("compaction-sleep-interval", "k3s-server compacts only the keys that changed"),
+    ("initial-corrupt-check", "k3s-server always verifies checksums"),
+    ("corrupt-check-time", "k3s-server always verifies checksums"),
+    ("compact-hash-check-enabled", "k3s-server always verifies checksums"),
+    ("compact-hash-check-time", "k3s-server always verifies checksums"),
+    ("enable-lease-checkpoint", "k3s-server always checkpoints leases"),
+    ("enable-lease-checkpoint-persist", "k3s-server always checkpoints leases"),
+    ("pre-vote", "it is always enabled"),
+    ("strict-reconfig-check", "it is always enabled"),
+    ("initial-election-tick-advance", "k3s-server times elections differently"),
+    ("unsafe-no-fsync", "k3s-server never acknowledges a write before it is on disk"),
     ("logger", "logs go to the journal"),
     ("log-outputs", "logs go to the journal"),
     ("log-format", "logs go to the journal"),
-    ("enable-pprof", "there is no Go runtime here"),
-    ("enable-v2", "the v2 API does not exist here"),
-    ("socket-reuse-port", "not needed here"),
-    ("socket-reuse-address", "not needed here"),
-    ("warning-apply-duration", "not used here"),
-    ("warning-unary-request-duration", "not used here"),
-    ("max-learners", "the number of learners is not limited by a flag here"),
-    ("grpc-keepalive-min-time", "not used here"),
-    ("grpc-keepalive-interval", "not used here"),
-    ("grpc-keepalive-timeout", "not used here"),
-    ("auth-token", "authentication is by certificate here"),
-    ("bcrypt-cost", "authentication is by certificate here"),
-    ("cert-file", "certificates are made by k3s-server"),
-    ("key-file", "certificates are made by k3s-server"),
-    ("trusted-ca-file", "certificates are made by k3s-server"),
-    ("client-cert-auth", "it is always on here"),
-    ("peer-cert-file", "certificates are made by k3s-server"),
-    ("peer-key-file", "certificates are made by k3s-server"),
-    ("peer-trusted-ca-file", "certificates are made by k3s-server"),
-    ("peer-client-cert-auth", "it is always on here"),
+    ("enable-pprof", "k3s-server has no Go runtime"),
+    ("enable-v2", "k3s-server has no v2 API"),
+    ("socket-reuse-port", "k3s-server does not need it"),
+    ("socket-reuse-address", "k3s-server does not need it"),
+    ("warning-apply-duration", "k3s-server does not use it"),
+    ("warning-unary-request-duration", "k3s-server does not use it"),
+    ("max-learners", "the limit on learners is not configurable"),
+    ("grpc-keepalive-min-time", "k3s-server does not use it"),
+    ("grpc-keepalive-interval", "k3s-server does not use it"),
+    ("grpc-keepalive-timeout", "k3s-server does not use it"),
+    ("auth-token", "k3s-server authenticates clients by certificate"),
+    ("bcrypt-cost", "k3s-server authenticates clients by certificate"),
+    ("cert-file", "k3s-server issues its own certificates"),
+    ("key-file", "k3s-server issues its own certificates"),
+    ("trusted-ca-file", "k3s-server issues its own certificates"),
+    ("client-cert-auth", "it is always enabled"),
+    ("peer-cert-file", "k3s-server issues its own certificates"),
+    ("peer-key-file", "k3s-server issues its own certificates"),
+    ("peer-trusted-ca-file", "k3s-server issues its own certificates"),
+    ("peer-client-cert-auth", "it is always enabled"),
 ];
 
-/// Names of things that have their own key, or that this daemon decides.
+/// The etcd settings that are replaced by a configuration key, each with the fix to suggest.
 const ELSEWHERE: &[(&str, &str)] = &[
     ("listen-client-urls", "use `client-listen`"),
     ("advertise-client-urls", "use `node-ip`"),
@@ -161,7 +159,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("force-new-cluster", "use `cluster-reset`"),
 ];
 
-/// Names that mean something here.
+/// The etcd settings that this daemon honours.
 const HONOURED: &[&str] = &[
     "quota-backend-bytes",
     "heartbeat-interval",
@@ -176,11 +174,11 @@ const HONOURED: &[&str] = &[
     "metrics",
 ];
 
-/// etcd elects in at most this many milliseconds.
+/// The longest election timeout that etcd accepts, in milliseconds.
 const ELECTION_MILLIS_MAX: i64 = 50_000;
 
-/// Reads all items, later ones winning. Problems are complete; wrong items leave the default in
-/// place.
+/// Parses all items; a later item overrides an earlier one. Every invalid item is reported and
+/// leaves the default in place.
 pub fn read(items: &[Item], problems: &mut Problems) -> EtcdOptions {
     let mut reading = Reading::default();
     for item in items {
@@ -230,7 +228,7 @@ fn without_effect(item: &Item, name: &str) -> Problem {
             .fix(format!("remove `{name}`"));
     }
     let shown: String = name.chars().take(64).collect();
-    let unknown = problem(format!("etcd-arg {shown} is ignored: it has no meaning here"));
+    let unknown = problem(format!("etcd-arg {shown} is ignored: k3s-server does not know it"));
     match suggest::nearest(name, HONOURED.iter().copied()) {
         Some(near) => unknown.fix(format!("write `{near}=...` if that is what you mean")),
         None => unknown.fix("remove it"),
@@ -240,7 +238,7 @@ fn without_effect(item: &Item, name: &str) -> Problem {
 #[derive(Default)]
 struct Reading<'a> {
     options: EtcdOptions,
-    /// Numbers beyond what this daemon can do.
+    /// The warnings about numbers that were clamped.
     beyond: Vec<Problem>,
     compaction_by_revision: bool,
     retention: Option<(&'a str, &'a Item)>,
@@ -291,12 +289,12 @@ impl<'a> Reading<'a> {
                 kinds::check(ValueKind::OneOf(&["basic", "extensive"]), value)?;
                 self.options.extensive_metrics = value == "extensive";
             }
-            _ => unreachable!("{name} is listed as honoured and is not"),
+            _ => unreachable!("{name} is listed as honoured but has no parser"),
         }
         Ok(())
     }
 
-    /// A number above 0. Beyond the limits the nearest one holds.
+    /// Parses a positive number and clamps it to the limits, with a warning if that changes it.
     fn limited(
         &mut self,
         name: &str,
@@ -314,8 +312,10 @@ impl<'a> Reading<'a> {
         let holds = asked.clamp(min, max);
         if holds != asked {
             let beyond = if holds == max { "at most" } else { "at least" };
-            let what =
-                format!("etcd-arg {name} is beyond a limit of k3s-server, which holds instead");
+            let what = format!(
+                "etcd-arg {name} is outside the range that k3s-server supports, so the \
+                     nearest limit is used"
+            );
             self.beyond.push(
                 Problem::warning(item.origin.clone(), what)
                     .found(value)
@@ -327,7 +327,7 @@ impl<'a> Reading<'a> {
     }
 
     fn quota(&mut self, value: &str, item: &Item) -> Result<Quota, ParseProblem> {
-        /// Room for the tables themselves.
+        /// The smallest quota, which leaves space for the database's own tables.
         const BYTES_MIN: u64 = 16 << 20;
         let bytes = kinds::integer(value, i64::MIN, i64::MAX).map_err(|wrong| {
             let expected = "a number of bytes, 0 for the default, below 0 for no quota".to_owned();
@@ -343,7 +343,7 @@ impl<'a> Reading<'a> {
         })
     }
 
-    /// Settles what depends on more than one name.
+    /// Resolves the options that depend on more than one setting.
     fn finish(mut self, problems: &mut Problems) -> EtcdOptions {
         problems.extend(std::mem::take(&mut self.beyond));
         if let Some((value, item)) = self.retention {
@@ -357,7 +357,7 @@ impl<'a> Reading<'a> {
         let (heartbeat, election) =
             (self.options.heartbeat_interval, self.options.election_timeout);
         match self.election {
-            // A slower leader is trusted for longer, in the same proportion.
+            // A longer heartbeat interval raises the default election timeout in proportion.
             None => self.options.election_timeout = election.max(limits::election_min(heartbeat)),
             Some(item) if election < heartbeat * 5 => problems.push(
                 Problem::error(
@@ -374,7 +374,8 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// `8GB` as the number that it stands for. Memory and cards are counted in powers of two.
+/// Adds the number of bytes to suggest for a value such as `8GB`. The units are taken as powers of
+/// two.
 fn in_bytes(wrong: ParseProblem, value: &str) -> ParseProblem {
     let digits = value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len());
     let (number, unit) = value.split_at(digits);
@@ -400,7 +401,7 @@ fn millis(value: &str, min: i64, max: i64) -> Result<Duration, ParseProblem> {
     Ok(Duration::from_millis(millis.unsigned_abs()))
 }
 
-/// A bare number means hours in periodic mode, as in etcd.
+/// Parses `auto-compaction-retention`. In periodic mode a bare number means hours, as in etcd.
 fn retention(value: &str, by_revision: bool) -> Result<AutoCompaction, ParseProblem> {
     if by_revision {
         return Ok(match kinds::integer(value, 0, i64::MAX)? {

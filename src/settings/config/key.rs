@@ -1,59 +1,59 @@
-//! What one row of the table of keys says.
+//! The types that describe one configuration key.
 
 use std::ops::RangeInclusive;
 
-/// What a key's value must look like.
+/// The syntax of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueKind {
-    /// What Go's `strconv.ParseBool` accepts.
+    /// A boolean, as Go's `strconv.ParseBool` accepts it.
     Bool,
-    /// A decimal number in these bounds.
+    /// A decimal number within these inclusive bounds.
     Int(i64, i64),
-    /// Text as Go's `time.ParseDuration` reads it, not negative.
+    /// A non-negative duration, as Go's `time.ParseDuration` accepts it.
     Duration,
     /// Any text.
     Text,
     /// One of these words.
     OneOf(&'static [&'static str]),
-    /// Network in CIDR notation, host bits zero.
+    /// A network in CIDR notation.
     Cidr,
     /// An IP address.
     Address,
     /// An IP address and a port.
     SocketAddress,
-    /// `first-last`.
+    /// A port range, written `first-last`.
     PortRange,
     /// A lower-case DNS name.
     Domain,
-    /// What a certificate can be valid for: a host name, a wildcard or an address.
+    /// A name that a certificate can contain: a host name, a wildcard or an address.
     Host,
     /// A name of a Kubernetes object: one lower-case DNS label.
     Label,
-    /// Host and path of a registry, without a scheme.
+    /// The host and path of an image registry, without a scheme.
     Registry,
     /// One component of the `disable` list.
     Component,
-    /// `https://host[:port]`.
+    /// A URL of the form `https://host[:port]`.
     ServerUrl,
-    /// `name=value`, handed to a component.
+    /// An argument for a component, written `name=value`.
     Argument,
     /// A path.
     Path,
-    /// When something is done, as in cron.
+    /// A schedule in cron syntax.
     Schedule,
     /// Days of the week and a time.
     Window,
-    /// A directory on a web server.
+    /// The URL of a directory on a web server.
     Mirror,
-    /// Anything, never to be shown.
+    /// Any text that must never be printed.
     Secret,
 }
 
 impl ValueKind {
-    /// Bounds of a port that a server listens on.
+    /// A port on which a server can listen.
     pub const PORT: Self = Self::Int(1, 65_535);
 
-    /// What to call a value in help text.
+    /// Returns the placeholder for a value of this kind in help text.
     pub const fn placeholder(self) -> &'static str {
         match self {
             Self::Bool => "BOOL",
@@ -77,46 +77,46 @@ impl ValueKind {
         }
     }
 
-    /// Bounds of a number.
+    /// Returns the allowed range, if this kind is a number.
     pub const fn bounds(self) -> Option<RangeInclusive<i64>> {
         if let Self::Int(min, max) = self { Some(min..=max) } else { None }
     }
 }
 
-/// Whether a key may be given more than once.
+/// The way in which repeated values of a key are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeat {
-    /// The last value counts.
+    /// The last value is used.
     Once,
-    /// All values count.
+    /// All values are used.
     Many,
-    /// All values count, and each may hold several, separated by commas.
+    /// All values are used, and each is also split at commas.
     Split,
 }
 
-/// Which program acts on a key.
+/// The program that uses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyRole {
-    /// This daemon only.
+    /// Only this daemon uses the key.
     Ours,
-    /// This daemon and K3s.
+    /// Both this daemon and K3s use the key.
     Both,
-    /// K3s only: checked here, kept, passed on.
+    /// Only K3s uses the key. This daemon validates it and passes it on.
     Upstream,
-    /// An old name of another key.
+    /// The key is a deprecated name of the given key.
     Renamed(&'static str),
 }
 
-/// Sections of the help text, in its order. Names are those a K3s user knows.
+/// The sections of the help text, in order. They match the sections of K3s' help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Group {
-    /// Keys K3s does not have.
+    /// Keys that K3s does not have.
     Store,
     /// Bootstrap, joining, secrets.
     Cluster,
     /// Pod and service networks.
     Networking,
-    /// What is deployed.
+    /// Packaged components and controllers.
     Components,
     /// Snapshots, external datastores.
     Database,
@@ -124,7 +124,7 @@ pub enum Group {
     Data,
     /// The API server's address.
     Listener,
-    /// kubeconfig.
+    /// The administrator's kubeconfig.
     Client,
     /// Local storage.
     Storage,
@@ -132,7 +132,7 @@ pub enum Group {
     Flags,
     /// The node object.
     AgentNode,
-    /// containerd.
+    /// The container runtime.
     AgentRuntime,
     /// Addresses of the node, flannel.
     AgentNetworking,
@@ -140,12 +140,12 @@ pub enum Group {
     AgentFlags,
     /// Configuration file and logging.
     Logging,
-    /// Not stable in K3s.
+    /// Features that K3s marks as experimental.
     Experimental,
 }
 
 impl Group {
-    /// Heading in the help text.
+    /// Returns the section's heading in the help text.
     pub const fn heading(self) -> &'static str {
         match self {
             Self::Store => "Store (k3s-server only)",
@@ -168,39 +168,40 @@ impl Group {
     }
 }
 
-/// One row.
+/// The definition of one configuration key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ConfigKey {
-    /// Long flag and key in the file.
+    /// The key's name in a file, which is also its long flag.
     pub name: &'static str,
-    /// One-letter flag.
+    /// The one-letter flag, if there is one.
     pub short: Option<char>,
-    /// Environment variables, the strongest first.
+    /// The environment variables that set the key, in order of precedence.
     pub environment: &'static [&'static str],
-    /// Form of a value.
+    /// The syntax of a value.
     pub kind: ValueKind,
-    /// Whether there may be several.
+    /// The way in which repeated values are combined.
     pub repeat: Repeat,
-    /// Default as it would be written, items separated by commas; empty: none.
+    /// The default as it would be written, with list items separated by commas. Empty if there is
+    /// none.
     pub default: &'static str,
-    /// Says what the default is when it depends on other things.
+    /// A description of the default, if it depends on other settings or on the host.
     pub default_note: &'static str,
-    /// Section of the help.
+    /// The section of the help that lists the key.
     pub group: Group,
-    /// Must be equal on all servers.
+    /// Whether the value must be equal on all servers.
     pub critical: bool,
-    /// Which program acts on it.
+    /// The program that uses the key.
     pub role: KeyRole,
-    /// Whether `k3s agent` takes it, too.
+    /// Whether `k3s agent` also accepts the key.
     pub agent: bool,
-    /// Left out of `--help`.
+    /// Whether the key is omitted from `--help`.
     pub hidden: bool,
-    /// What it does, in our words.
+    /// The description for the help, the man page and the example file.
     pub help: &'static str,
 }
 
 impl ConfigKey {
-    /// A key with the commonest attributes: once, visible, for K3s.
+    /// Creates a key with the most common attributes: single-valued, visible, and used only by K3s.
     pub const fn new(
         name: &'static str,
         kind: ValueKind,
@@ -224,77 +225,77 @@ impl ConfigKey {
         }
     }
 
-    /// With a one-letter flag.
+    /// Sets the one-letter flag.
     #[must_use]
     pub const fn short(mut self, short: char) -> Self {
         self.short = Some(short);
         self
     }
 
-    /// With environment variables.
+    /// Sets the environment variables.
     #[must_use]
     pub const fn env(mut self, names: &'static [&'static str]) -> Self {
         self.environment = names;
         self
     }
 
-    /// With a fixed default.
+    /// Sets a fixed default.
     #[must_use]
     pub const fn default(mut self, text: &'static str) -> Self {
         self.default = text;
         self
     }
 
-    /// With a default that depends on other things.
+    /// Describes a default that depends on other settings or on the host.
     #[must_use]
     pub const fn default_note(mut self, text: &'static str) -> Self {
         self.default_note = text;
         self
     }
 
-    /// May be repeated.
+    /// Makes the key a list.
     #[must_use]
     pub const fn many(mut self) -> Self {
         self.repeat = Repeat::Many;
         self
     }
 
-    /// May be repeated and split at commas.
+    /// Makes the key a list whose values are also split at commas.
     #[must_use]
     pub const fn split(mut self) -> Self {
         self.repeat = Repeat::Split;
         self
     }
 
-    /// Taken by `k3s agent`, too.
+    /// Marks the key as also accepted by `k3s agent`.
     #[must_use]
     pub const fn agent(mut self) -> Self {
         self.agent = true;
         self
     }
 
-    /// Must be equal on all servers.
+    /// Marks the key as one that must be equal on all servers.
     #[must_use]
     pub const fn critical(mut self) -> Self {
         self.critical = true;
         self
     }
 
-    /// Acted on by this daemon only.
+    /// Marks the key as used only by this daemon.
     #[must_use]
     pub const fn ours(mut self) -> Self {
         self.role = KeyRole::Ours;
         self
     }
 
-    /// Acted on here and in K3s.
+    /// Marks the key as used by both this daemon and K3s.
     #[must_use]
     pub const fn both(mut self) -> Self {
         self.role = KeyRole::Both;
         self
     }
 
-    /// An old name.
+    /// Marks the key as a deprecated name of `new`, and hides it.
     #[must_use]
     pub const fn renamed(mut self, new: &'static str) -> Self {
         self.role = KeyRole::Renamed(new);
@@ -302,26 +303,27 @@ impl ConfigKey {
         self
     }
 
-    /// Not in `--help`.
+    /// Omits the key from `--help`.
     #[must_use]
     pub const fn hidden(mut self) -> Self {
         self.hidden = true;
         self
     }
 
-    /// Whether several values count.
+    /// Returns whether the key can have several values.
     pub const fn is_list(&self) -> bool {
         !matches!(self.repeat, Repeat::Once)
     }
 
-    /// Whether this daemon needs it. What it does not need never keeps it from starting.
+    /// Returns whether this daemon depends on the key. An invalid value of any other key never
+    /// prevents a start.
     pub fn is_used(&self) -> bool {
-        // As in K3s, a datastore starts without its place in S3.
+        // As in K3s, the datastore starts even if its S3 settings are invalid.
         let is_needed = !self.name.starts_with("etcd-s3");
         is_needed && (self.critical || !matches!(self.role, KeyRole::Upstream))
     }
 
-    /// Whether its value may not be shown.
+    /// Returns whether the value must never be printed.
     pub const fn is_secret(&self) -> bool {
         matches!(self.kind, ValueKind::Secret)
     }

@@ -1,8 +1,8 @@
-//! Reads one value: text in, typed value or "found, expected" out.
+//! Parses a single value into its type, or describes what was expected instead.
 //!
-//! Accepts what Go's standard library accepts where K3s uses it (booleans, durations). What K3s
-//! takes and has trouble with later (an upper-case domain, a component that does not exist) is
-//! wrong here too, but does not prevent a start.
+//! Booleans and durations are parsed as Go's standard library parses them, because K3s uses that. A
+//! value that K3s accepts but later has trouble with, such as an upper-case domain or an unknown
+//! component, is reported but does not prevent a start.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,7 +18,7 @@ use super::url::ServerUrl;
 
 pub use super::primitives::{ParseProblem, boolean, duration, integer};
 
-/// Checks one item of a value.
+/// Validates one value, or one item of a list, against its kind.
 pub fn check(kind: ValueKind, text: &str) -> Result<(), ParseProblem> {
     match kind {
         ValueKind::Bool => boolean(text).map(drop),
@@ -44,8 +44,7 @@ pub fn check(kind: ValueKind, text: &str) -> Result<(), ParseProblem> {
     }
 }
 
-/// An IP address in its usual form. Not one with zeros before its numbers, which some programs take
-/// as octal.
+/// Parses an IP address. Leading zeros are rejected, because some programs read them as octal.
 pub fn address(text: &str) -> Result<IpAddr, ParseProblem> {
     text.parse().map_err(|_| {
         let expected = "an address such as 192.168.1.10 or fd00::10";
@@ -54,7 +53,7 @@ pub fn address(text: &str) -> Result<IpAddr, ParseProblem> {
     })
 }
 
-/// The host that a URL, an address with a port or one with the length of its network is about.
+/// Extracts the host from a URL, an address with a port, or an address with a prefix length.
 fn host_in(text: &str) -> Option<String> {
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
     let authority = rest.split('/').next()?;
@@ -68,8 +67,8 @@ fn host_in(text: &str) -> Option<String> {
     Some(without_zeros(host.trim_end_matches('.')))
 }
 
-/// What `tls-san` takes and a certificate can hold: an address, a name, or `*.` and a name.
-/// Something of digits and dots only is a mistyped address, not a name.
+/// Validates a `tls-san` entry: an address, a name, or `*.` followed by a name. Text that has only
+/// digits and dots is treated as a mistyped address, not as a name.
 fn host(text: &str) -> Result<(), ParseProblem> {
     let is_part = |part: &str| {
         (1..=63).contains(&part.len())
@@ -87,12 +86,12 @@ fn host(text: &str) -> Result<(), ParseProblem> {
     if is_host(text) {
         return Ok(());
     }
-    let expected = "a name or an address alone, such as pi.example.net or 192.168.1.10";
+    let expected = "only a host name or an address, such as pi.example.net or 192.168.1.10";
     let meant = host_in(text).filter(|host| is_host(host));
-    Err(ParseProblem::new("is not a name that a certificate can have", expected).maybe(meant))
+    Err(ParseProblem::new("is not a valid name for a certificate", expected).maybe(meant))
 }
 
-/// A network in CIDR notation.
+/// Validates a network in CIDR notation, and adds a note if host bits are set.
 fn network(text: &str) -> Result<(), ParseProblem> {
     let network = Cidr::parse(text)?;
     let written = text.split('/').next().and_then(|address| address.parse::<IpAddr>().ok());
@@ -100,12 +99,12 @@ fn network(text: &str) -> Result<(), ParseProblem> {
         return Ok(());
     }
     let right = network.to_string();
-    Err(ParseProblem::new("names its network by an address inside of it", right.clone())
+    Err(ParseProblem::new("has host bits set, which are ignored", right.clone())
         .value(right)
         .tolerated(ProblemSeverity::Note))
 }
 
-/// An IP address with a port; port 0 lets the kernel choose.
+/// Parses an IP address with a port. Port 0 lets the kernel choose.
 pub fn socket_address(text: &str) -> Result<SocketAddr, ParseProblem> {
     text.parse().map_err(|_| {
         let bare = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
@@ -122,7 +121,7 @@ pub fn socket_address(text: &str) -> Result<SocketAddr, ParseProblem> {
     })
 }
 
-/// `first-last`, `first+more` or one port, as Kubernetes reads it.
+/// Parses `first-last`, `first+count` or a single port, as Kubernetes does.
 pub fn port_range(text: &str) -> Result<(u16, u16), ParseProblem> {
     parse_port_range(text).ok_or_else(|| {
         let digits = |c: char| !c.is_ascii_digit();
@@ -160,7 +159,7 @@ fn one_of(text: &str, words: &[&str]) -> Result<(), ParseProblem> {
     })
 }
 
-/// Names people put into `disable` that have a switch of their own, or another name.
+/// Names that users put into `disable` by mistake, each with the setting to use instead.
 const NOT_COMPONENTS: &[(&str, &str)] = &[
     ("network-policy", "use `disable-network-policy: true` (--disable-network-policy)"),
     ("kube-proxy", "use `disable-kube-proxy: true` (--disable-kube-proxy)"),
@@ -175,8 +174,8 @@ const NOT_COMPONENTS: &[(&str, &str)] = &[
     ("dns", "use `coredns`"),
 ];
 
-/// Besides the packaged components K3s takes the names of one's own files in its manifests, so
-/// hardly anything is surely wrong.
+/// Validates an item of `disable`. K3s also accepts the names of the user's own manifests, so only
+/// likely mistakes are reported.
 fn component(text: &str) -> Result<(), ParseProblem> {
     if COMPONENTS.contains(&text) {
         return Ok(());
@@ -189,7 +188,7 @@ fn component(text: &str) -> Result<(), ParseProblem> {
         return Err(wrong("names an unknown component").advice(advice));
     }
     if text.contains(|c: char| c.is_whitespace() || matches!(c, ';' | '|' | '"' | '\'')) {
-        return Err(wrong("takes this as one name, and disables nothing"));
+        return Err(wrong("treats this as a single name, so nothing is disabled"));
     }
     match suggest::nearest(text, COMPONENTS.iter().copied()) {
         Some(word) => Err(wrong("names an unknown component").value(word)),
@@ -197,7 +196,7 @@ fn component(text: &str) -> Result<(), ParseProblem> {
     }
 }
 
-/// One part of a name, by RFC 1123: lower case, as Kubernetes wants it.
+/// Returns whether the text is a lower-case RFC 1123 label, as Kubernetes requires.
 fn is_label(text: &str) -> bool {
     (1..=63).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
@@ -223,13 +222,13 @@ fn label(text: &str) -> Result<(), ParseProblem> {
     if is_label(text) {
         return Ok(());
     }
-    let wrong = ParseProblem::new("is not a name", "lower-case letters, digits and `-`")
+    let wrong = ParseProblem::new("is not a valid name", "lower-case letters, digits and `-`")
         .tolerated(ProblemSeverity::Warning);
     let lower = text.to_ascii_lowercase();
     Err(if is_label(&lower) { wrong.value(lower) } else { wrong })
 }
 
-/// What may stand before the name of an image.
+/// Validates a registry prefix for image names.
 fn registry(text: &str) -> Result<(), ParseProblem> {
     let wrong = || {
         ParseProblem::new("is not a registry", "HOST[:PORT][/PATH], such as registry.example:5000")
@@ -250,7 +249,7 @@ fn registry(text: &str) -> Result<(), ParseProblem> {
     Err(wrong())
 }
 
-/// `name=value`; the value may be empty or missing, as for a switch.
+/// Splits `name=value`. The value may be empty, or missing as for a boolean flag.
 pub fn argument(text: &str) -> Result<(&str, Option<&str>), ParseProblem> {
     let text = text.trim_start_matches('-');
     let (name, value) = match text.split_once('=') {
@@ -267,7 +266,7 @@ pub fn argument(text: &str) -> Result<(&str, Option<&str>), ParseProblem> {
 fn secret(text: &str) -> Result<(), ParseProblem> {
     if text.contains(char::is_control) {
         let wrong =
-            ParseProblem::new("holds a line break or control character", "one line of text");
+            ParseProblem::new("contains a line break or control character", "one line of text");
         return Err(wrong.advice("write it on one line, in quotes"));
     }
     Ok(())
@@ -275,7 +274,7 @@ fn secret(text: &str) -> Result<(), ParseProblem> {
 
 fn plain(text: &str) -> Result<(), ParseProblem> {
     if text.contains('\0') {
-        return Err(ParseProblem::new("holds a zero byte", "text"));
+        return Err(ParseProblem::new("contains a zero byte", "text"));
     }
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! Turns the entries of one file into values of known keys, as K3s would understand them.
+//! Converts the entries of one file into values of known keys, interpreting them as K3s would.
 //!
 //! # Invariants
 //!
-//! - A word that K3s reads as another text is that text here too, and said ([`super::scalar`]); a
-//!   secret is refused.
-//! - Unknown keys are reported and dropped; nothing that is wrong with one key hides what is wrong
-//!   with the next.
-//! - No message carries the text of a secret.
+//! - If K3s reads an unquoted word as different text, that text is used here too, with a warning
+//!   ([`super::scalar`]). For a secret this is an error.
+//! - Unknown keys are reported and dropped. A problem with one key never hides a problem with
+//!   another.
+//! - No message contains a secret.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,46 +19,45 @@ use super::scalar;
 use super::unknown::Said;
 use super::yaml::{self, Scalar, YamlEntry, YamlValue};
 
-/// One value with the place it came from.
+/// One value and its origin.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Item {
-    /// Text as K3s would pass it on.
+    /// The text as K3s would use it.
     pub text: String,
-    /// Where it was written.
+    /// The place where the value was set.
     pub origin: Origin,
 }
 
 impl fmt::Debug for Item {
-    /// Without the text, which may be a secret.
+    /// Omits the text, which may be a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Item({})", self.origin)
     }
 }
 
-/// What one line of a file does to one key.
+/// One entry of a file, which sets a key or appends to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// The key, old names already followed.
+    /// The key, with deprecated names resolved.
     pub key: &'static ConfigKey,
-    /// Whether earlier values stay (`key+`).
+    /// Whether the values are appended to earlier ones (`key+`).
     pub append: bool,
-    /// The values.
     pub items: Vec<Item>,
-    /// Where the key stands.
+    /// The position of the key in the file.
     pub position: TextPosition,
 }
 
-/// A file that could be read: its assignments in order.
+/// The parsed contents of one configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Layer {
-    /// In the order of the file.
+    /// The assignments, in file order.
     pub assignments: Vec<Assignment>,
-    /// Lines without effect that may have been meant to decide which server bootstraps a cluster.
+    /// Problems about ignored lines that may have been meant to choose between bootstrap and join.
     pub doubts: Problems,
 }
 
 impl Layer {
-    /// Whether the file holds a secret in plain text.
+    /// Returns the first assignment that contains a secret in plain text.
     pub fn first_secret(&self) -> Option<&Assignment> {
         self.assignments.iter().find(|assignment| {
             assignment.key.is_secret() && assignment.items.iter().any(|item| !item.text.is_empty())
@@ -66,7 +65,7 @@ impl Layer {
     }
 }
 
-/// Reads a file's text. Problems may be warnings only; the caller looks at their severity.
+/// Parses a file. The problems may be only warnings, so the caller must check their severity.
 pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
     let content = match yaml::parse(name, bytes) {
         Ok(content) => content,
@@ -93,7 +92,7 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
             problems.push(
                 Problem::warning(origin, format!("{} is set twice", key.name))
                     .found(format!("lines {line} and {}", entry.position.line))
-                    .expected("one of them; the later one counts, as in K3s")
+                    .expected("only one; the later line is used, as in K3s")
                     .fix(fix),
             );
         }
@@ -112,7 +111,7 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
     (layer, problems)
 }
 
-/// The row of an entry's key, or a warning.
+/// Returns the key that an entry sets, or reports a warning if it sets none.
 fn known(entry: &YamlEntry, said: &mut Said) -> Option<&'static ConfigKey> {
     let origin = Origin::File(entry.position.clone());
     let Some(key) = keys::find_any(&entry.name) else {
@@ -129,14 +128,14 @@ fn known(entry: &YamlEntry, said: &mut Said) -> Option<&'static ConfigKey> {
     let target = keys::resolve(key);
     if let KeyRole::Renamed(new) = key.role {
         said.warnings.push(
-            Problem::warning(origin, format!("{} is an old name", key.name))
+            Problem::warning(origin, format!("{} is a deprecated name", key.name))
                 .fix(format!("write `{new}`")),
         );
     }
     Some(target)
 }
 
-/// The values of an entry; `None` when there is an error among them.
+/// Returns the values of an entry, or `None` if any of them has an error.
 fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) -> Option<Vec<Item>> {
     let at_key = Origin::File(entry.position.clone());
     let scalars = match &entry.value {
@@ -155,7 +154,7 @@ fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) ->
         problems.push(
             Problem::warning(at_key, format!("{} takes one value", key.name))
                 .found(format!("a list of {}", scalars.len()))
-                .expected("one value; the last one counts, as in K3s")
+                .expected("one value; the last one is used, as in K3s")
                 .fix(format!("write one value for `{}`", key.name)),
         );
     }
@@ -172,7 +171,7 @@ fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) ->
     all_right.then_some(items)
 }
 
-/// Splits a value where the key says so; empty pieces of lists mean nothing.
+/// Splits a value into list items, if the key requires that. Empty list items are dropped.
 pub fn split(key: &ConfigKey, text: &str) -> impl Iterator<Item = String> {
     let pieces: Vec<String> = match key.repeat {
         Repeat::Once => vec![text.to_owned()],
@@ -188,7 +187,8 @@ pub fn split(key: &ConfigKey, text: &str) -> impl Iterator<Item = String> {
     pieces.into_iter()
 }
 
-/// Something where values should be. K3s makes nonsense of it and hands that on.
+/// Reports a mapping or a nested list where values are expected. K3s would pass it on as garbled
+/// text.
 fn wrong_form(key: &ConfigKey, origin: Origin, form: &str) -> Problem {
     let severity = if key.is_used() { ProblemSeverity::Error } else { ProblemSeverity::Warning };
     let (expected, fix) = match (key.is_list(), key.kind) {
@@ -199,14 +199,15 @@ fn wrong_form(key: &ConfigKey, origin: Origin, form: &str) -> Problem {
         ),
         (true, _) => ("a value or a list of values", "write each as `- VALUE`".to_owned()),
     };
-    Problem::error(origin, format!("{} has a value of the wrong form", key.name))
+    Problem::error(origin, format!("{} has a value of the wrong type", key.name))
         .at(severity)
         .found(form)
         .expected(expected)
         .fix(fix)
 }
 
-/// The text that K3s would work with, and what is to be said about it.
+/// Returns the text that K3s would use for a scalar, and a problem if that differs from what was
+/// written.
 fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
     if scalar.quoted {
         return (scalar.text.trim().to_owned(), None);
@@ -219,7 +220,7 @@ fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
     {
         return (value.to_string(), None);
     }
-    // Numbers are checked digit by digit later, with a message of their own.
+    // Numbers are validated later, with a more specific message.
     if matches!(key.kind, ValueKind::Bool | ValueKind::Int(..)) {
         return (scalar.text.clone(), None);
     }
@@ -229,14 +230,12 @@ fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
     let origin = Origin::File(scalar.position.clone());
     let problem = Problem::error(origin, format!("{} is ambiguous without quotes", key.name));
     let problem = if key.is_secret() {
-        // A wrong guess would be another secret than that of the other servers.
+        // A wrong guess would give this server a different secret from the other servers.
         let severity =
             if key.is_used() { ProblemSeverity::Error } else { ProblemSeverity::Warning };
         problem
             .at(severity)
-            .found(
-                "a word that K3s reads as a number, a boolean or nothing, and so as another secret",
-            )
+            .found("a word that K3s reads as a number, a boolean or null, which changes the secret")
             .expected("text in quotes")
             .fix(format!("put the value of `{}` in double quotes", key.name))
     } else {

@@ -1,9 +1,10 @@
-//! Merges files, command line and environment as K3s does, keeping the origin of every value.
+//! Merges the files, the command line and the environment as K3s does, and keeps the origin of
+//! every value.
 //!
-//! Command line over files over environment: K3s puts the file's values in front of the user's
-//! arguments and lets its flag library decide, which means that a single value is replaced by the
-//! later one, while lists of file and command line are joined. A list from the environment is used
-//! only if neither gave one.
+//! The command line overrides files, and files override the environment. K3s puts the file's values
+//! in front of the command-line arguments and parses them together. As a result, a later single
+//! value replaces an earlier one, while lists from a file and the command line are concatenated. A
+//! list from the environment is used only if neither sets one.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +13,16 @@ use super::keys::KEYS;
 use super::layer::{self, Item, Layer};
 use super::origin::Origin;
 
-/// One argument of the command line.
+/// One configuration key given as a flag.
 #[derive(Clone, Debug)]
 pub struct CommandLineArgument {
-    /// Which key.
     pub key: &'static ConfigKey,
-    /// Its values, in order.
+    /// The values, in order.
     pub items: Vec<Item>,
 }
 
 impl CommandLineArgument {
-    /// An argument as typed.
+    /// Creates an argument from its text, splitting it if the key is a list.
     pub fn new(key: &'static ConfigKey, text: &str) -> Self {
         let items = layer::split(key, text)
             .map(|text| Item { text, origin: Origin::CommandLine })
@@ -31,17 +31,17 @@ impl CommandLineArgument {
     }
 }
 
-/// Environment variables.
+/// Environment variables by name.
 pub type Variables = BTreeMap<String, String>;
 
-/// All values that the configuration sets.
+/// The merged values of all keys that are set, without defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     items: BTreeMap<&'static str, Vec<Item>>,
 }
 
 impl Settings {
-    /// Merges. Later files win over earlier ones.
+    /// Merges all sources. Later files override earlier ones.
     pub fn merge(
         files: &[Layer],
         command_line: &[CommandLineArgument],
@@ -71,27 +71,27 @@ impl Settings {
         Self { items }
     }
 
-    /// The values of a key; none if it is not set.
+    /// Returns the values of a key, which are empty if it is not set.
     pub fn items(&self, name: &str) -> &[Item] {
         self.items.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The value of a key that has one, unless it is empty.
+    /// Returns the value of a single-valued key, unless it is unset or empty.
     pub fn one(&self, name: &str) -> Option<&Item> {
         self.items(name).last().filter(|item| !item.text.is_empty())
     }
 
-    /// Where the key was set; the last one of several.
+    /// Returns the origin of the key's last value.
     pub fn origin(&self, name: &str) -> Origin {
         self.items(name).last().map_or(Origin::Default, |item| item.origin.clone())
     }
 
-    /// As if the key had not been set.
+    /// Removes a key, as if it had not been set.
     pub(super) fn unset(&mut self, name: &str) {
         self.items.remove(name);
     }
 
-    /// Rows that the configuration sets, in the order of the table.
+    /// Returns the keys that are set and their values, in the order of the key table.
     pub fn set(&self) -> impl Iterator<Item = (&'static ConfigKey, &[Item])> {
         KEYS.iter().map(|key| (key, self.items(key.name))).filter(|(_, items)| !items.is_empty())
     }
@@ -102,7 +102,7 @@ fn from_environment(key: &'static ConfigKey, environment: &Variables) -> Vec<Ite
         let Some(text) = environment.get(*name).filter(|text| !text.is_empty()) else {
             continue;
         };
-        // systemd lists several state directories with colons; ours is the first.
+        // systemd separates several state directories with colons, and ours is the first.
         let text =
             if *name == "STATE_DIRECTORY" { text.split(':').next().unwrap_or(text) } else { text };
         return layer::split(key, text)

@@ -1,14 +1,15 @@
-//! Recognises unknown names that are probably misspellings of a key that decides between bootstrap
+//! Recognizes unknown names that are probably misspellings of a key that chooses between bootstrap
 //! and join.
 //!
-//! K3s skips what it does not know. Where that is `sever: https://pi-1:6443`, the server begins a
-//! cluster of its own, which shows only when pods are missing. So a first start waits until such a
-//! name is mended; later ones only warn.
+//! K3s ignores unknown keys. With `sever: https://pi-1:6443`, the server would bootstrap its own
+//! cluster, and the mistake would show only when pods are missing. Such a name therefore blocks the
+//! first start until it is corrected. Later starts only warn.
 
-/// Most letters that a slip gets wrong.
+/// The largest edit distance that counts as a typo.
 const SLIPS_MAX: usize = 2;
 
-/// Keys that decide it, and other names under which people and tools know them.
+/// The keys that choose between bootstrap and join, each with other names that users and tools give
+/// it.
 const FOUNDING: &[(&str, &[&str])] = &[
     (
         "server",
@@ -52,9 +53,9 @@ const FOUNDING: &[(&str, &[&str])] = &[
     ("token-file", &["token-path", "token-from-file", "server-token-file", "cluster-token-file"]),
 ];
 
-/// The bootstrap key that this name may be a misspelling of. The name itself is no key.
+/// Returns the bootstrap key that an unknown name may be a misspelling of.
 pub fn meant(name: &str) -> Option<&'static str> {
-    // By convention such a key holds what other lines refer to.
+    // By convention, `x-` keys hold YAML anchors for other lines.
     if name.starts_with("x-") {
         return None;
     }
@@ -71,12 +72,13 @@ pub fn meant(name: &str) -> Option<&'static str> {
     known.or_else(near).map(|(key, _)| *key)
 }
 
-/// Whether a key itself is one of them.
+/// Returns whether a key chooses between bootstrap and join.
 pub fn decides(key: &str) -> bool {
     FOUNDING.iter().any(|(name, _)| *name == key)
 }
 
-/// `serverURL`, `Server_Url`, `--server-url` and `"server url"` are one name.
+/// Normalizes a name, so that `serverURL`, `Server_Url`, `--server-url` and `"server url"` are
+/// equal.
 fn plain(name: &str) -> String {
     let mut plain = String::with_capacity(name.len());
     let mut after_small = false;

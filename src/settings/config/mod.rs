@@ -1,23 +1,24 @@
-//! Turns a K3s configuration into a checked [`Config`], or into everything that is wrong with it.
+//! Turns a K3s-style configuration into a validated [`Config`], or into a list of all its problems.
 //!
-//! A configuration error on a Raspberry Pi in a cupboard costs an afternoon; K3s reports one at a
-//! time, without a line, or not at all. Here every value keeps the place it came from, every check
-//! runs, and each message says what was found, what was expected and what to write.
+//! Configuration errors are costly on a headless board, and K3s reports them one at a time, without
+//! a line number, or not at all. Here every value keeps its origin, every check runs, and each
+//! message says what was found, what was expected and how to fix it.
 //!
 //! # Shape
 //!
-//! [`load`] reads files and calls [`resolve`], which is pure: texts, arguments, variables in,
-//! [`Loaded`] or [`Problems`] out. The table [`keys::KEYS`] drives all of it.
+//! [`load`] reads the files and calls [`resolve`], a pure function from file contents, arguments
+//! and variables to [`Loaded`] or [`Problems`]. The table [`keys::KEYS`] drives all of it.
 //!
 //! # Invariants
 //!
-//! - A [`Config`] exists only if no problem is an error: this module alone can make one.
-//! - The text of a secret is in no message and no `Debug` output.
+//! - A [`Config`] exists only if no problem is an error. Only this module can create one.
+//! - No message and no `Debug` output contains a secret.
 //! - No input makes this module panic ([`parse_text`] and [`resolve`] are fuzzed).
 //!
 //! # Not here
 //!
-//! Comparison with the other servers (`critical_flags`), the meaning of a token (`join`).
+//! The comparison with other servers (`critical_flags`), and the interpretation of a token
+//! (`join`).
 
 mod address;
 mod backups;
@@ -85,36 +86,35 @@ pub use values::{
     Values,
 };
 
-/// What was found out about this host, for defaults.
+/// The facts about this host from which defaults are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
-    /// Host name.
+    /// The host name.
     pub name: Option<String>,
-    /// Address of the interface with the default route.
+    /// The address of the interface that has the default route.
     pub address: Option<IpAddr>,
-    /// Addresses of all interfaces; none if they are not known.
+    /// The addresses of all interfaces, or empty if they are unknown.
     pub addresses: Vec<IpAddr>,
-    /// Those of the interfaces that are up; none if they are not known.
+    /// The addresses of each interface that is up, or empty if they are unknown.
     pub interfaces: Interfaces,
-    /// The file in which systemd hands the token over (`LoadCredential=`), if it does.
+    /// The file in which systemd provides the token (`LoadCredential=`), if it does.
     pub token_credential: Option<PathBuf>,
 }
 
-/// Everything a configuration is made of. Not `Debug`: variables and arguments may be secret.
+/// All inputs from which a configuration is loaded. Its `Debug` output is empty, because variables
+/// and arguments may be secret.
 #[derive(Clone)]
 pub struct ConfigSources {
-    /// Arguments, in order.
+    /// The keys given as flags, in order.
     pub command_line: Vec<CommandLineArgument>,
-    /// Environment.
     pub environment: Variables,
-    /// Host.
     pub host: Host,
-    /// Where files are looked for.
+    /// The default locations of the files.
     pub paths: ConfigPaths,
 }
 
 impl Default for ConfigPaths {
-    /// The paths of an installed system.
+    /// Returns the paths on an installed system.
     fn default() -> Self {
         Self {
             default_file: PathBuf::from(keys::DEFAULT_FILE),
@@ -123,7 +123,8 @@ impl Default for ConfigPaths {
     }
 }
 
-/// A checked configuration. Read-only: its values are those that were checked.
+/// A validated configuration. It is read-only, so its values are always the ones that were
+/// validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     values: Values,
@@ -142,7 +143,7 @@ impl Deref for Config {
 }
 
 impl Config {
-    /// The text of every value of a key: what was set, or the default.
+    /// Returns all values of a key as text, or its default if it is not set.
     pub fn texts(&self, name: &str) -> Vec<&str> {
         let items = self.settings.items(name);
         if !items.is_empty() {
@@ -152,7 +153,7 @@ impl Config {
         default.split(',').filter(|piece| !piece.is_empty()).collect()
     }
 
-    /// The text of a key with one value; empty if it has none.
+    /// Returns the value of a single-valued key as text, or its default, which may be empty.
     pub fn text(&self, name: &str) -> &str {
         match self.settings.one(name) {
             Some(item) => &item.text,
@@ -160,28 +161,28 @@ impl Config {
         }
     }
 
-    /// The value of a switch.
+    /// Returns the value of a boolean key.
     pub fn boolean(&self, name: &str) -> bool {
         kinds::boolean(self.text(name)).unwrap_or(false)
     }
 
-    /// Where messages go, if anywhere.
+    /// Returns the receiver of notifications, if `notify-url` is set.
     pub fn receiver(&self) -> Option<Receiver> {
         Receiver::of(self.text("notify-url"), self.text("notify-format"))
     }
 
-    /// What is called while all is well, if anything.
+    /// Returns the URL that is requested while the cluster is healthy, if one is set.
     pub fn heartbeat_url(&self) -> Option<Secret> {
         Some(self.text("heartbeat-url")).filter(|url| !url.is_empty()).map(Secret::new)
     }
 
-    /// Where a key was set.
+    /// Returns the place where a key was set.
     pub fn origin(&self, name: &str) -> Origin {
         self.settings.origin(name)
     }
 
-    /// The same, on a host that has got another address, or lost the one it had. One that is
-    /// written stays.
+    /// Returns this configuration for a host whose detected address has changed or disappeared. A
+    /// configured `node-ip` is kept.
     #[must_use]
     pub fn at_address(&self, found: Option<IpAddr>) -> Self {
         let mut moved = self.clone();
@@ -191,8 +192,8 @@ impl Config {
         moved
     }
 
-    /// This configuration with `server` instead of `cluster-init`, for a first server that finds
-    /// its old cluster.
+    /// Returns this configuration with `server` instead of `cluster-init`, for a first server that
+    /// has found its previous cluster.
     #[must_use]
     pub fn joining(&self, server: ServerUrl) -> Self {
         let mut joining = self.clone();
@@ -201,36 +202,39 @@ impl Config {
         joining
     }
 
-    /// The same, for a K3s that keeps its data in this directory.
+    /// Returns this configuration with a different K3s data directory.
     #[must_use]
     pub fn with_data_dir(&self, data_dir: PathBuf) -> Self {
         Self { values: Values { data_dir, ..self.values.clone() }, ..self.clone() }
     }
 
-    /// What was set, with origins, before defaults.
+    /// Returns the values that were set, with their origins and without defaults.
     pub const fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// What keeps a server from its first start, and only is a warning later: lines that may have
-    /// been meant to decide which server bootstraps a cluster, and do not.
+    /// Returns the problems that block a first start but are only warnings later: ignored lines
+    /// that may have been meant to choose between bootstrap and join.
     pub const fn doubts(&self) -> &Problems {
         &self.doubts
     }
 
-    /// The keys whose values are wrong, and were left out by [`load_to_run`].
+    /// Returns the keys that [`load_to_run`] ignored because their values are invalid.
     pub fn unread(&self) -> &[&'static str] {
         &self.unread
     }
 
-    /// Files that were read, in order.
+    /// Returns the files that were read, in order.
     pub fn files(&self) -> &[String] {
         &self.files
     }
 }
 
-/// What to do on a server where nothing is configured.
-pub const FIRST_STEPS: &str = "nothing is configured yet. In /etc/k3s/config.yaml write, on the first server, `cluster-init: true`; on every other one `server: https://ADDRESS:6443` with the first one's address, and `token: TEXT` with what `k3s-server token --show` prints there. Then run `systemctl start k3s-server`";
+/// The instructions shown on a server that has no configuration.
+pub const FIRST_STEPS: &str = "nothing is configured yet. On the first server, write `cluster-init: true` into \
+     /etc/k3s/config.yaml. On every other server, write `server: https://ADDRESS:6443` with the \
+     first server's address, and `token: TEXT` with the output of `k3s-server token --show` on \
+     the first server. Then run `systemctl start k3s-server`";
 
 impl fmt::Debug for ConfigSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -238,30 +242,29 @@ impl fmt::Debug for ConfigSources {
     }
 }
 
-/// A configuration and what is worth saying about it: warnings and notes, no errors.
+/// A valid configuration, with its warnings and notes.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// The configuration.
     pub config: Config,
-    /// Sorted.
+    /// The warnings and notes, sorted for display.
     pub problems: Problems,
-    /// What it was made of, to make it again.
+    /// The sources, kept so that the configuration can be reloaded.
     pub request: ConfigSources,
 }
 
-/// Reads the files that apply and checks everything.
+/// Reads the configuration files and validates the result.
 pub fn load(request: &ConfigSources) -> Result<Loaded, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     resolve(&sources, problems, request)
 }
 
-/// The file for the settings that are carried over from K3s; `None` if no files are read.
+/// Returns the drop-in for settings carried over from K3s, or `None` if no files are read.
 pub fn carried_file(request: &ConfigSources) -> Option<PathBuf> {
     dropins::carried(&request.command_line, &request.environment, &request.paths)
 }
 
-/// As [`load`], with this text in the place of the [`carried_file`].
+/// Loads the configuration like [`load`], but with `text` as the contents of the [`carried_file`].
 pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<Loaded, Problems> {
     let (mut sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
@@ -273,14 +276,14 @@ pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<Loaded, Prob
     resolve(&sources, problems, request)
 }
 
-/// What is written, without a check: also of K3s' own files.
+/// Reads and merges the settings without validating them. This also works for K3s' own files.
 pub fn written(request: &ConfigSources) -> Settings {
     let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
     let layers: Vec<_> = sources.iter().map(|one| read_layer(&one.name, &one.bytes).0).collect();
     Settings::merge(&layers, &request.command_line, &request.environment)
 }
 
-/// Checks texts that were already read. Pure.
+/// Validates files that were already read. Performs no I/O.
 pub fn resolve(
     sources: &[SourceFile],
     problems: Problems,
@@ -289,8 +292,9 @@ pub fn resolve(
     resolve_sparing(sources, problems, request, false)
 }
 
-/// As [`load`], for the daemon and the commands that work on a running cluster: a wrong value of a
-/// key that cannot endanger data is a warning. [`Config::unread`] names those keys.
+/// Loads the configuration like [`load`], but downgrades an invalid value to a warning if its key
+/// cannot endanger data. The daemon and the commands that work on a running cluster use this.
+/// [`Config::unread`] lists the ignored keys.
 pub fn load_to_run(request: &ConfigSources) -> Result<Loaded, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
@@ -342,15 +346,15 @@ fn resolve_sparing(
     }
 }
 
-/// Reads the text of one file as far as it can be judged alone. Never panics; the entry point of
-/// the fuzzer.
+/// Parses one file, and runs the checks that need no other source. Never panics; this is the
+/// fuzzer's entry point.
 pub fn parse_text(name: &str, bytes: &[u8]) -> Result<(Layer, Problems), Problems> {
     let (layer, problems) = layer::read(name, bytes);
     let problems = problems.sorted();
     if problems.has_errors() { Err(problems) } else { Ok((layer, problems)) }
 }
 
-/// A secret in a file that every user of the host can read.
+/// Warns about a secret in a file that every user of the host can read.
 fn readable_secret(source: &SourceFile, layer: &Layer) -> Option<Problem> {
     const READABLE_BY_OTHERS: u32 = 0o004;
     const PERMISSIONS: u32 = 0o7777;
@@ -366,7 +370,7 @@ fn readable_secret(source: &SourceFile, layer: &Layer) -> Option<Problem> {
         )
         .found(format!("mode {mode:04o}"))
         .expected(format!("mode {:04o}", mode & 0o770))
-        // With nothing but `chmod` the service could not read it either, where root owns it.
+        // With `chmod` alone, the service could no longer read a file that root owns.
         .fix(format!("chgrp k3s-server {0} && chmod 640 {0}", source.name)),
     )
 }

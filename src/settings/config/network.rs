@@ -1,7 +1,7 @@
-//! The networks of a cluster: their defaults, and the rules between them.
+//! The defaults of the cluster's networks, and the rules that relate them to each other.
 //!
-//! K3s uses them, this daemon only has all servers agree on them. So what K3s starts with is
-//! accepted here; where it would have trouble, there is a warning.
+//! K3s uses the networks; this daemon only ensures that all servers agree on them. Anything that
+//! K3s starts with is therefore accepted, with a warning if K3s would have trouble later.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use super::values::ClusterNetworks;
 use super::{Host, kinds};
 
 impl Check<'_> {
-    /// Networks with their defaults, and the rules between them.
+    /// Fills in the default networks and validates the networks against each other.
     pub(super) fn network(&mut self, host: &Host) -> ClusterNetworks {
         let first = self.node_ips(host).first().copied();
         let six = self.addresses("node-ip").first().is_some_and(IpAddr::is_ipv6);
@@ -39,9 +39,9 @@ impl Check<'_> {
         ClusterNetworks { cluster_cidrs, service_cidrs, cluster_dns }
     }
 
-    /// K3s would choose IPv6 networks on such a host. Here only what is written decides: the
-    /// cluster's networks may not depend on which of the host's addresses came up first at this
-    /// boot.
+    /// Warns if the host has only an IPv6 address, where K3s would default to IPv6 networks. Here
+    /// only the configuration decides, because the cluster's networks must not depend on which
+    /// address came up first at boot.
     fn networks_of_ipv6_host(&mut self, host: &Host) {
         let said = ["node-ip", "cluster-cidr", "service-cidr"];
         let silent = said.iter().all(|name| self.settings.items(name).is_empty());
@@ -51,10 +51,14 @@ impl Check<'_> {
             self.problems.push(
                 Problem::warning(
                     Origin::Default,
-                    "cluster-cidr and service-cidr are IPv4 by default, and this host has only an IPv6 address now",
+                    "cluster-cidr and service-cidr default to IPv4, but this host currently has \
+                     only an IPv6 address",
                 )
                 .found(address.to_string())
-                .fix(format!("if that is meant to be, write `node-ip: \"{address}\"`; the networks follow it")),
+                .fix(format!(
+                    "for an IPv6 cluster, write `node-ip: \"{address}\"`; the default networks \
+                     are then IPv6"
+                )),
             );
         }
     }
@@ -107,14 +111,14 @@ impl Check<'_> {
         self.problems.push(
             Problem::warning(self.written_network(), what)
                 .found(format!("{} for services", name(&services)))
-                .expected(format!("{}, as cluster-cidr", name(&pods)))
+                .expected(format!("{}, as in cluster-cidr", name(&pods)))
                 .fix("write both lists with the same families in the same order"),
         );
     }
 
-    /// Kubernetes gives no node a part of the pods' network that services have, so such a cluster
-    /// works until it is large. K3s' own instructions had a service network inside that of the pods
-    /// for years.
+    /// Warns if the pod and service networks overlap. Kubernetes gives no node a pod range that
+    /// services use, so such a cluster works until it grows large. For years, K3s' own instructions
+    /// put the service network inside the pod network.
     fn no_overlap(&mut self, cluster: &[Cidr], service: &[Cidr]) {
         for pods in cluster {
             for services in service.iter().filter(|services| services.overlaps(*pods)) {
@@ -124,14 +128,17 @@ impl Check<'_> {
                         "service-cidr and cluster-cidr overlap",
                     )
                     .found(format!("{services} and {pods}"))
-                    .expected("networks without a common address")
-                    .fix("choose another network for one of them; a cluster that runs with them keeps both"),
+                    .expected("networks that do not overlap")
+                    .fix(
+                        "choose another network for one of them; an existing cluster cannot \
+                         change either",
+                    ),
                 );
             }
         }
     }
 
-    /// The place to change when the two networks do not fit.
+    /// Returns the origin to report when the two networks conflict.
     fn written_network(&self) -> Origin {
         let is_default = self.settings.items("service-cidr").is_empty();
         self.settings.origin(if is_default { "cluster-cidr" } else { "service-cidr" })
@@ -147,7 +154,7 @@ impl Check<'_> {
             self.problems.push(
                 Problem::warning(
                     self.settings.origin("cluster-cidr"),
-                    "cluster-cidr begins with another IP family than node-ip",
+                    "cluster-cidr begins with a different IP family than node-ip",
                 )
                 .found(format!("{network} for pods and {address} for the node"))
                 .expected(format!("an {} network first", Family::of(address)))
@@ -156,8 +163,8 @@ impl Check<'_> {
         }
     }
 
-    /// Only the packaged CoreDNS asks for these addresses. An owner who runs another DNS knows
-    /// where it is.
+    /// Returns the DNS addresses, and validates them unless CoreDNS is disabled. Only the packaged
+    /// CoreDNS requests these addresses; another DNS server may be anywhere.
     fn cluster_dns(&mut self, services: &[Cidr]) -> Vec<IpAddr> {
         let given = self.addresses("cluster-dns");
         if given.is_empty() {
@@ -174,7 +181,7 @@ impl Check<'_> {
                 |network: &Cidr| network.nth(1) == Some(address) || network.address() == address;
             let problem = Problem::warning(
                 item.origin.clone(),
-                "CoreDNS cannot have the address in cluster-dns",
+                "CoreDNS cannot use the address in cluster-dns",
             )
             .found(&item.text)
             .fix("remove `cluster-dns` to get the tenth address");
@@ -183,9 +190,9 @@ impl Check<'_> {
                     "an address inside service-cidr ({}), unless `disable` names coredns",
                     networks.join(", ")
                 ))),
-                Some(network) if is_first(network) => self
-                    .problems
-                    .push(problem.expected("another address: the API server takes this one")),
+                Some(network) if is_first(network) => self.problems.push(
+                    problem.expected("another address, because the API server uses this one"),
+                ),
                 Some(_) => {}
             }
         }
@@ -200,7 +207,9 @@ impl Check<'_> {
                 self.problems.push(
                     Problem::warning(
                         self.settings.origin("cluster-dns"),
-                        format!("cluster-dns has two {family} addresses, and CoreDNS takes one"),
+                        format!(
+                            "cluster-dns has two {family} addresses, but CoreDNS uses only one"
+                        ),
                     )
                     .found(format!("{earlier} and {address}"))
                     .fix("remove one of them from `cluster-dns`")

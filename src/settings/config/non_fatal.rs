@@ -1,13 +1,13 @@
-//! Decides which wrong values must not stop the datastore. A line that was edited months ago counts
-//! at the next boot, on every server that has it.
+//! Decides which invalid values must not prevent the datastore from starting. A line edited months
+//! ago takes effect at the next boot, possibly on every server at once.
 
 use super::key::{ConfigKey, KeyRole};
 use super::merge::Settings;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::{keys, kinds};
 
-/// Keys that this program reads, and whose defaults harm no data. Not among them: whatever says who
-/// this server is and where its data lies, and what decides which backups are deleted.
+/// The keys of this daemon whose defaults cannot harm data. Keys that determine this server's
+/// identity, the location of its data, or which backups are deleted are deliberately absent.
 const HARMLESS: [&str; 16] = [
     "auto-upgrade",
     "backup-copies",
@@ -27,11 +27,12 @@ const HARMLESS: [&str; 16] = [
     "wal-linger",
 ];
 
-/// Half of a place in S3 would be another place, so these go together.
+/// The prefix of the S3 keys. They are ignored together, because a partial set would point at a
+/// different location.
 const S3: &str = "etcd-s3";
 
-/// The key that an error is about, if the datastore can do without it. K3s still gets its own keys
-/// as they are written, and judges them itself.
+/// Returns the key that an error concerns, if the datastore can run without it. K3s still receives
+/// its own keys as written, and validates them itself.
 fn harmless(problem: &Problem, written: &Settings) -> Option<&'static ConfigKey> {
     let named = problem.what.split([' ', ':']).next().and_then(keys::find);
     let placed =
@@ -43,8 +44,8 @@ fn harmless(problem: &Problem, written: &Settings) -> Option<&'static ConfigKey>
     (is_theirs || HARMLESS.contains(&key.name) || key.name.starts_with(S3)).then_some(key)
 }
 
-/// The `wanted` problems, with warnings for the errors of harmless keys. Those keys are taken from
-/// `settings`, and added to `unread`.
+/// Returns the `wanted` problems, with errors about harmless keys downgraded to warnings. Those
+/// keys are removed from `settings` and added to `unread`.
 pub(super) fn leave_out(
     problems: &Problems,
     written: &Settings,
@@ -62,7 +63,7 @@ pub(super) fn leave_out(
             keys::KEYS.iter().filter(|it| goes(it.name)).for_each(|it| settings.unset(it.name));
             unread.extend((!unread.contains(&key.name)).then_some(key.name));
             problem.severity = ProblemSeverity::Warning;
-            problem.what.push_str("; k3s-server runs without it");
+            problem.what.push_str("; k3s-server ignores this setting");
         }
         left.push(problem);
     }

@@ -1,16 +1,14 @@
-//! Remembers where a value was written, so that every message can point at the line to change.
+//! Records where a value was set, so that every message can point at the line to change.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// A place in a file, counted from 1 as editors do. Columns count characters, not bytes.
+/// A position in a file. Lines and columns start at 1, and columns count characters, not bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TextPosition {
-    /// The file as it was named when it was opened.
+    /// The path with which the file was opened.
     pub file: Arc<str>,
-    /// Line.
     pub line: usize,
-    /// Column.
     pub column: usize,
 }
 
@@ -20,12 +18,13 @@ impl fmt::Display for TextPosition {
     }
 }
 
-/// Where a value was set. Ordered as messages are sorted: files by line, then the rest.
+/// The place where a value was set. The order is the one in which messages are sorted: files by
+/// line, then the other sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
     /// A line of a configuration file.
     File(TextPosition),
-    /// An argument.
+    /// A command-line argument.
     CommandLine,
     /// An environment variable.
     Environment(&'static str),

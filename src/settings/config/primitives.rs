@@ -1,21 +1,21 @@
-//! Reads booleans, numbers and durations as Go does, and says why a text is not one.
+//! Parses booleans, numbers and durations as Go does, and explains why a text is invalid.
 
 use std::time::Duration;
 
 use super::problem::ProblemSeverity;
 
-/// Why a text is not a value of its kind. Completed by the caller with key and place.
+/// The reason why a text is not a valid value. The caller adds the key and the origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseProblem {
-    /// Predicate to follow the key: "is not a number".
+    /// The predicate that follows the key in the message, such as "is not a number".
     pub what: &'static str,
-    /// What would have been right.
+    /// A description of a valid value.
     pub expected: String,
-    /// The value to write instead, when it is known.
+    /// The value that was probably intended, if it can be guessed.
     pub value: Option<String>,
-    /// What else to do, when it is not a value.
+    /// A suggested fix other than a replacement value.
     pub advice: Option<&'static str>,
-    /// An error, unless K3s starts with it.
+    /// The severity, which is an error unless K3s would start with this value.
     pub severity: ProblemSeverity,
 }
 
@@ -25,13 +25,13 @@ impl ParseProblem {
         Self { what, expected: expected.into(), value: None, advice: None, severity }
     }
 
-    /// K3s starts with it, and this daemon does too.
+    /// Lowers the severity, for a value with which K3s starts.
     pub(super) const fn tolerated(mut self, severity: ProblemSeverity) -> Self {
         self.severity = severity;
         self
     }
 
-    /// With a value to write, if there is one.
+    /// Sets the suggested value, if there is one.
     pub(super) fn maybe(mut self, value: Option<String>) -> Self {
         self.value = value;
         self
@@ -48,7 +48,7 @@ impl ParseProblem {
     }
 }
 
-/// As Go's `strconv.ParseBool`.
+/// Parses a boolean as Go's `strconv.ParseBool` does.
 pub fn boolean(text: &str) -> Result<bool, ParseProblem> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -64,12 +64,12 @@ pub fn boolean(text: &str) -> Result<bool, ParseProblem> {
     }
 }
 
-/// A decimal number.
+/// Parses a decimal number within inclusive bounds.
 pub fn integer(text: &str, min: i64, max: i64) -> Result<i64, ParseProblem> {
     let range = min..=max;
     let wrong = |what| ParseProblem::new(what, format!("a decimal number from {min} to {max}"));
     let Some(number) = decimal(text) else {
-        // `06443` and `1_000` are numbers to people.
+        // Suggest the intended number for `06443` or `1_000`.
         let digits = text.replace(['_', ' ', ','], "");
         let meant = decimal(digits.trim_start_matches('0')).filter(|number| range.contains(number));
         return Err(wrong("is not a number").maybe(meant.map(|number| number.to_string())));
@@ -84,7 +84,7 @@ pub(super) fn decimal(text: &str) -> Option<i64> {
     text.parse().ok().filter(|_| is_plain)
 }
 
-/// As Go's `time.ParseDuration`, without a sign: `250ms`, `1.5h`, `1h30m`, `0`.
+/// Parses an unsigned duration as Go's `time.ParseDuration` does: `250ms`, `1.5h`, `1h30m`, `0`.
 pub fn duration(text: &str) -> Result<Duration, ParseProblem> {
     parse_duration(text).ok_or_else(|| {
         let expected = "a number with a unit, such as 250ms, 30s, 5m or 1h30m";
@@ -130,7 +130,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     Some(Duration::from_nanos(u64::try_from(total).ok()?))
 }
 
-/// `number` times `nanos`, cut to whole nanoseconds.
+/// Multiplies the decimal `number` by `nanos`, truncating to whole nanoseconds.
 fn scaled(number: &str, nanos: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') || 20 < whole.len() {
@@ -146,7 +146,7 @@ fn scaled(number: &str, nanos: u128) -> Option<u128> {
     Some(total)
 }
 
-/// `192.168.001.010` as people mean it.
+/// Removes leading zeros from an IPv4 address such as `192.168.001.010`.
 pub(super) fn without_zeros(host: &str) -> String {
     let parts: Vec<&str> = host.split('.').collect();
     let is_number = |part: &&str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());

@@ -1,8 +1,8 @@
-//! What is wrong with a configuration, said in full: place, key, what was found, what was expected,
-//! the fix.
+//! Configuration problems, each with its origin, its key, the value found, the value expected and a
+//! fix.
 //!
-//! A configuration is checked to its end, so one run shows every problem. Problems carry data, not
-//! finished sentences; [`fmt::Display`] is the only place that makes text of them.
+//! Validation always runs to the end, so one run shows every problem. A problem holds structured
+//! data, and only its [`fmt::Display`] implementation assembles the text.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -10,19 +10,19 @@ use std::fmt;
 use super::origin::Origin;
 use super::secret::REDACTED;
 
-/// What a problem means for the start.
+/// The effect that a problem has on the server's start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemSeverity {
     /// The server does not start.
     Error,
-    /// The server starts; the operator should look.
+    /// The server starts, but the operator should check the setting.
     Warning,
-    /// Worth knowing.
+    /// The message is only informational.
     Note,
 }
 
 impl ProblemSeverity {
-    /// Lower-case name, as printed and as in JSON.
+    /// Returns the lower-case name used in text and JSON output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -32,35 +32,34 @@ impl ProblemSeverity {
     }
 }
 
-/// One thing to say about the configuration.
+/// One error, warning or note about the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// What it means.
     pub severity: ProblemSeverity,
-    /// Where.
+    /// The place where the offending value was set.
     pub origin: Origin,
-    /// What is wrong, beginning with the key where there is one.
+    /// The description of the problem, which begins with the key if there is one.
     pub what: String,
     /// The offending text, never a secret.
     pub found: Option<String>,
-    /// What would have been right.
+    /// A description of a valid value.
     pub expected: Option<String>,
-    /// What to do.
+    /// The suggested fix.
     pub fix: Option<String>,
 }
 
 impl Problem {
-    /// A problem that stops the start.
+    /// Creates an error, which prevents a start.
     pub fn error(origin: Origin, what: impl Into<String>) -> Self {
         Self::new(ProblemSeverity::Error, origin, what)
     }
 
-    /// A problem that does not.
+    /// Creates a warning, which does not prevent a start.
     pub fn warning(origin: Origin, what: impl Into<String>) -> Self {
         Self::new(ProblemSeverity::Warning, origin, what)
     }
 
-    /// Something worth knowing.
+    /// Creates an informational note.
     pub fn note(origin: Origin, what: impl Into<String>) -> Self {
         Self::new(ProblemSeverity::Note, origin, what)
     }
@@ -69,7 +68,7 @@ impl Problem {
         Self { severity, origin, what: what.into(), found: None, expected: None, fix: None }
     }
 
-    /// The same, meaning something else for the start.
+    /// Changes the severity.
     #[must_use]
     pub fn at(mut self, severity: ProblemSeverity) -> Self {
         self.severity = severity;
@@ -83,14 +82,14 @@ impl Problem {
         self
     }
 
-    /// Adds what would have been right.
+    /// Adds a description of a valid value.
     #[must_use]
     pub fn expected(mut self, expected: impl Into<String>) -> Self {
         self.expected = Some(expected.into());
         self
     }
 
-    /// Adds what to do.
+    /// Adds the suggested fix.
     #[must_use]
     pub fn fix(mut self, fix: impl Into<String>) -> Self {
         self.fix = Some(printable(&fix.into(), FIX_CHARS_MAX));
@@ -98,20 +97,20 @@ impl Problem {
     }
 }
 
-/// Longest stretch of user text repeated in a message.
+/// The maximum length of user text that a message repeats.
 const FOUND_CHARS_MAX: usize = 200;
 
-/// Longest remedy: what is cut off cannot be followed.
+/// The maximum length of a fix. It is generous, because a truncated fix cannot be followed.
 const FIX_CHARS_MAX: usize = 1000;
 
-/// The text, with what stands before `@` in a URL as dots: a password, or part of one.
+/// Redacts the user information before `@` in any URL, because it may contain a password.
 fn without_passwords(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
         shown.push_str(before);
         shown.push_str("://");
-        // Of several `@` the last one counts; a password may hold the others.
+        // Use the last `@`, because a password may contain others.
         let end = after.find(['/', ' ', '"', '\'']).unwrap_or(after.len());
         rest = match after[..end].rfind('@') {
             Some(at) => {
@@ -124,7 +123,8 @@ fn without_passwords(text: &str) -> String {
     shown + rest
 }
 
-/// One line, bounded, nothing a terminal would act on, and no password of a URL.
+/// Makes text safe to print: one line of bounded length, without control characters or URL
+/// passwords.
 fn printable(text: &str, chars_max: usize) -> String {
     let text = without_passwords(text);
     let mut shown: String = text
@@ -160,43 +160,43 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Every problem of one load, in the order in which they should be read.
+/// All problems found while loading a configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problems(Vec<Problem>);
 
 impl Problems {
-    /// Adds one.
+    /// Adds one problem.
     pub fn push(&mut self, problem: Problem) {
         self.0.push(problem);
     }
 
-    /// Adds those that there are.
+    /// Adds several problems.
     pub fn extend(&mut self, problems: impl IntoIterator<Item = Problem>) {
         self.0.extend(problems);
     }
 
-    /// Adds all of another's.
+    /// Adds all problems from another list.
     pub fn append(&mut self, mut other: Self) {
         self.0.append(&mut other.0);
     }
 
-    /// Whether the server must not start.
+    /// Returns whether any problem prevents a start.
     pub fn has_errors(&self) -> bool {
         self.0.iter().any(|problem| problem.severity == ProblemSeverity::Error)
     }
 
-    /// Whether there is nothing to say.
+    /// Returns whether there are no problems at all.
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// In reading order.
+    /// Iterates over the problems in their current order.
     pub fn iter(&self) -> std::slice::Iter<'_, Problem> {
         self.0.iter()
     }
 
-    /// Errors first, then by place; problems of one place stay in the order in which they were
-    /// found. What is an error is not said again as a warning.
+    /// Sorts by severity and then by origin, keeping the order of problems with the same origin. A
+    /// problem that was reported as an error is not repeated as a warning.
     #[must_use]
     pub fn sorted(mut self) -> Self {
         self.0.sort_by(|a, b| (a.severity, &a.origin).cmp(&(b.severity, &b.origin)));

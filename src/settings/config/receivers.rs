@@ -1,4 +1,5 @@
-//! Where messages and the heartbeat go. These URLs are secrets: no problem shows one.
+//! Parses the URLs for notifications and heartbeats. They are secrets, so no problem message
+//! contains them.
 
 use http::Uri;
 
@@ -6,55 +7,55 @@ use super::check::Check;
 use super::problem::Problem;
 use super::secret::Secret;
 
-/// How a message is written.
+/// The request format of a notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageFormat {
-    /// Text, with ntfy's headers.
+    /// Plain text, with ntfy's headers.
     Ntfy,
     /// JSON, with the fields that Gotify and Home Assistant read.
     Json,
-    /// JSON with `content`, for a webhook of Discord.
+    /// JSON with `content`, for a Discord webhook.
     Discord,
-    /// JSON with `text`, for an incoming webhook of Slack or Mattermost.
+    /// JSON with `text`, for a Slack or Mattermost incoming webhook.
     Slack,
-    /// JSON with `text`, for `sendMessage` of a bot whose URL names the chat.
+    /// JSON with `text`, for a Telegram bot's `sendMessage` URL that names the chat.
     Telegram,
 }
 
-/// Where messages go.
+/// The destination of notifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receiver {
-    /// `notify-url`.
+    /// The value of `notify-url`.
     pub url: Secret,
-    /// `notify-format`, decided.
+    /// The value of `notify-format`, with `auto` resolved.
     pub format: MessageFormat,
 }
 
-/// The host of a URL that can be called, or what is wrong with it.
+/// Returns the host of an HTTP URL, or a description of what is wrong with the URL.
 fn host(text: &str) -> Result<String, &'static str> {
     let scheme = text.split_once("://").map(|(scheme, _)| scheme.to_lowercase());
     match scheme.as_deref() {
         Some("http" | "https") => {}
         Some(_) => return Err("a URL with another scheme"),
-        None => return Err("text without http:// or https:// in front"),
+        None => return Err("text without http:// or https:// at the start"),
     }
     if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("a URL with a space, or with a character that has to be written as %XX");
+        return Err("a URL with a space, or with a character that must be percent-encoded");
     }
     if text.contains('#') {
-        return Err("a URL with #, behind which nothing would be sent; write it as %23");
+        return Err("a URL with #, after which nothing would be sent; write it as %23");
     }
-    let url = text.parse::<Uri>().map_err(|_| "text that is no URL")?;
+    let url = text.parse::<Uri>().map_err(|_| "text that is not a URL")?;
     let authority = url.authority().ok_or("a URL without a host")?;
     let has_more = !authority.as_str().ends_with(authority.host());
     if authority.host().is_empty() || (has_more && authority.port_u16().is_none()) {
-        return Err("a URL with a wrong host or port");
+        return Err("a URL with an invalid host or port");
     }
     Ok(authority.host().to_lowercase())
 }
 
 impl Receiver {
-    /// From the values of `notify-url` and `notify-format`.
+    /// Creates the receiver from the values of `notify-url` and `notify-format`.
     pub(super) fn of(url: &str, format: &str) -> Option<Self> {
         let host = host(url).ok()?;
         let is_at = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
@@ -64,7 +65,7 @@ impl Receiver {
             "slack" => MessageFormat::Slack,
             "telegram" => MessageFormat::Telegram,
             "auto" if host.contains("ntfy") => MessageFormat::Ntfy,
-            // Discord takes Slack's form at a URL of its own.
+            // Discord accepts Slack's format at URLs that end in `/slack`.
             "auto" if is_at("slack.com") || url.ends_with("/slack") => MessageFormat::Slack,
             "auto" if is_at("discord.com") || is_at("discordapp.com") => MessageFormat::Discord,
             "auto" if is_at("telegram.org") => MessageFormat::Telegram,
@@ -82,11 +83,13 @@ impl Check<'_> {
         ] {
             let text = self.text(name);
             if let (false, Err(found)) = (text.is_empty(), host(text)) {
-                let problem =
-                    Problem::error(self.settings.origin(name), format!("{name} is wrong"))
-                        .found(found)
-                        .expected(format!("a URL such as {example}"))
-                        .fix("copy the whole URL from the receiver, and put it in quotes");
+                let problem = Problem::error(
+                    self.settings.origin(name),
+                    format!("{name} is not a valid URL"),
+                )
+                .found(found)
+                .expected(format!("a URL such as {example}"))
+                .fix("copy the whole URL from the receiving service, and put it in quotes");
                 self.problems.push(problem);
             }
         }

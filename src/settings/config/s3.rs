@@ -1,8 +1,9 @@
-//! S3-compatible storage for backups (`etcd-s3*`), with K3s' keys and their meaning.
+//! The settings for S3-compatible backup storage (`etcd-s3*`), with the same keys and meaning as in
+//! K3s.
 //!
-//! What is set comes from three places: the configuration, the flags of a command, and a Secret of
-//! the cluster. So it stays text ([`S3Texts`]) until the storage is asked; [`S3Texts::read`]
-//! makes an [`S3`] of it.
+//! The settings can come from the configuration, a command's flags, or a Kubernetes Secret. They
+//! therefore stay unparsed ([`S3Texts`]) until the storage is used, when [`S3Texts::read`] turns
+//! them into an [`S3`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,93 +17,90 @@ use super::origin::Origin;
 use super::problem::Problem;
 use super::secret::Secret;
 
-/// The key that switches it on, and what the names of the others begin with.
+/// The key that enables S3, which is also the prefix of all other S3 keys.
 pub const SWITCH: &str = "etcd-s3";
 
-/// Names the Secret that has the others.
+/// The key that names a Secret with the other settings.
 const CONFIG_SECRET: &str = "etcd-s3-config-secret";
 const RETENTION: &str = "etcd-s3-retention";
 
-/// The keys without a default.
+/// The required keys, which have no default.
 const NEEDED: [&str; 3] = ["etcd-s3-bucket", "etcd-s3-access-key", "etcd-s3-secret-key"];
 
-/// Where Amazon's storage is; its regions have hosts of their own.
+/// Amazon's default endpoint. Other regions have their own host names.
 const AMAZON: &str = "s3.amazonaws.com";
 const AMAZON_REGION: &str = "us-east-1";
 
-/// Services whose buckets have names of their own in DNS.
+/// The services that give each bucket its own DNS name.
 const HOSTS_WITH_BUCKETS: [&str; 3] = [".amazonaws.com", ".googleapis.com", ".aliyuncs.com"];
 
-/// The keys that are set, and their values. An empty one stands for its default.
+/// The S3 keys that are set, with their unparsed values. An empty value stands for the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct S3Texts(BTreeMap<String, Secret>);
 
-/// Storage that can be asked.
+/// The complete, validated settings for connecting to S3 storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct S3 {
-    /// URL of the service.
+    /// The URL of the service.
     pub endpoint: String,
-    /// Whether the bucket is a part of the host's name, and not of the path.
+    /// Whether the bucket is part of the host name rather than the path.
     pub in_host: bool,
-    /// `etcd-s3-bucket`
     pub bucket: String,
-    /// `etcd-s3-region`
     pub region: String,
-    /// `etcd-s3-folder`, as a clean path without slashes around it.
+    /// The folder in the bucket, normalized and without leading or trailing slashes.
     pub folder: String,
-    /// `etcd-s3-access-key`
     pub access_key: Secret,
-    /// `etcd-s3-secret-key`
     pub secret_key: Secret,
-    /// `etcd-s3-session-token`
     pub session_token: Option<Secret>,
-    /// `etcd-s3-endpoint-ca`: files, or PEM in base64, between blanks.
+    /// The CA certificates from `etcd-s3-endpoint-ca`, each a file path or base64-encoded PEM.
     pub authorities: Vec<String>,
-    /// Not with `etcd-s3-skip-ssl-verify`.
+    /// Whether the service's certificate is verified, which `etcd-s3-skip-ssl-verify` disables.
     pub verify: bool,
-    /// `etcd-s3-proxy`; `None`: as the environment says.
+    /// The proxy, or `None` to use the one from the environment.
     pub proxy: Option<Secret>,
-    /// `etcd-s3-timeout`, for each request.
+    /// The timeout for each request.
     pub timeout: Duration,
-    /// `etcd-s3-retention`; 0 keeps all.
+    /// The number of scheduled backups to keep in S3; 0 keeps all.
     pub retention: usize,
 }
 
-/// Why storage cannot be asked.
+/// The reason why the S3 settings cannot be used.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum S3Error {
-    /// Keys that have no default.
-    #[error("it needs {0}")]
+    /// The listed required keys are not set.
+    #[error("missing {0}")]
     Missing(String),
-    /// A value that only a command or a Secret can have: the configuration's are checked before.
+    /// A value is invalid. It came from a flag or a Secret, because the configuration was validated
+    /// earlier.
     #[error("{key} {what}: expected {expected}")]
     Wrong {
-        /// Which one.
         key: String,
-        /// What is wrong with it.
+        /// The predicate that follows the key in the message.
         what: &'static str,
-        /// What would be right.
+        /// A description of a valid value.
         expected: String,
     },
 }
 
 impl S3Texts {
-    /// Takes what belongs to S3. Values are trimmed: a file that became a Secret ends with a new
-    /// line.
+    /// Collects the non-empty S3 settings. Values are trimmed, because a Secret created from a file
+    /// ends with a newline.
     pub fn new<K: Into<String>, V: AsRef<str>>(texts: impl IntoIterator<Item = (K, V)>) -> Self {
         let mut texts = Self::given(texts);
         texts.0.retain(|_, text| !text.expose().is_empty());
         texts
     }
 
-    /// The same for a command's flags, where an empty value overrides the configuration's.
+    /// Collects the S3 settings from a command's flags. Empty values are kept, because they
+    /// override the configuration.
     pub fn given<K: Into<String>, V: AsRef<str>>(texts: impl IntoIterator<Item = (K, V)>) -> Self {
         let texts =
             texts.into_iter().map(|(name, text)| (name.into(), Secret::new(text.as_ref().trim())));
         Self(texts.filter(|(name, _): &(String, Secret)| name.starts_with(SWITCH)).collect())
     }
 
-    /// Why one of these flags, which are among the texts, would have no effect.
+    /// Returns an explanation if one of `flags`, whose values are among these settings, would have
+    /// no effect.
     pub fn unused(&self, flags: &[String]) -> Option<String> {
         let has = |name: &str| flags.iter().any(|flag| flag == name);
         let flag = flags.iter().find(|flag| *flag != SWITCH)?;
@@ -111,11 +109,12 @@ impl S3Texts {
             return (!has(SWITCH)).then_some(text);
         }
         (has(CONFIG_SECRET) && !self.text(CONFIG_SECRET).is_empty() && self.has_others()).then(|| {
-            format!("--{CONFIG_SECRET} has no effect beside other settings of S3: remove it, or those")
+            format!("--{CONFIG_SECRET} has no effect together with other S3 settings: remove either \
+                 it or them")
         })
     }
 
-    /// These, where `over` has no others.
+    /// Returns these settings, overridden by those in `over`.
     #[must_use]
     pub fn under(&self, over: &Self) -> Self {
         let mut texts = self.0.clone();
@@ -123,17 +122,18 @@ impl S3Texts {
         Self(texts)
     }
 
-    /// Names and values, secrets among them: for the server that is to use them.
+    /// Returns all names and values, including secrets, for sending to the server that uses them.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, text)| (name.as_str(), text.expose()))
     }
 
-    /// Whether backups go there.
+    /// Returns whether backups to S3 are enabled.
     pub fn is_on(&self) -> bool {
         kinds::boolean(self.text(SWITCH)).unwrap_or(false)
     }
 
-    /// The Secret that has everything else, unless something else is set; as in K3s.
+    /// Returns the name of the Secret with the settings. As in K3s, it is used only if no other S3
+    /// setting is given.
     pub fn secret(&self) -> Option<&str> {
         let secret = Some(self.text(CONFIG_SECRET)).filter(|name| !name.is_empty())?;
         (!self.has_others()).then_some(secret)
@@ -160,7 +160,7 @@ impl S3Texts {
         Err(S3Error::Missing(missing.join(", ")))
     }
 
-    /// What they mean.
+    /// Parses and validates the settings.
     pub fn read(&self) -> Result<S3, S3Error> {
         for (name, text) in &self.0 {
             let Some(key) = find(name).filter(|_| !text.expose().is_empty()) else { continue };
@@ -179,7 +179,7 @@ impl S3Texts {
         let in_host = match self.text("etcd-s3-bucket-lookup-type").to_ascii_lowercase().as_str() {
             "dns" => true,
             "path" => false,
-            // A certificate for all buckets does not cover a name with dots.
+            // A wildcard certificate does not cover a bucket name that contains dots.
             _ => {
                 HOSTS_WITH_BUCKETS.iter().any(|host| endpoint.ends_with(host))
                     && !bucket.contains('.')
@@ -208,7 +208,8 @@ impl S3Texts {
     }
 }
 
-/// Resolves `.`, `..` and double slashes, as K3s does. A URL does that, too, but a listing not.
+/// Resolves `.`, `..` and double slashes, as K3s does. URLs are normalized in this way too, but the
+/// prefix of a listing is not.
 fn folder(text: &str) -> String {
     let mut parts = Vec::new();
     for part in text.split('/') {
@@ -221,8 +222,8 @@ fn folder(text: &str) -> String {
     parts.join("/")
 }
 
-/// K3s takes a host and a port. People also paste what their storage shows them: a URL, with the
-/// bucket at its end.
+/// Builds the service URL. K3s expects a host and a port, but users also paste the URL that their
+/// storage service shows, with the bucket at the end.
 fn url(endpoint: &str, insecure: bool, region: &str, bucket: &str) -> String {
     let (scheme, host) =
         endpoint.split_once("://").unwrap_or((if insecure { "http" } else { "https" }, endpoint));
@@ -236,41 +237,46 @@ fn url(endpoint: &str, insecure: bool, region: &str, bucket: &str) -> String {
 }
 
 impl Check<'_> {
-    /// What is wrong with it never keeps the datastore from starting, as in K3s.
+    /// Validates the S3 settings. As in K3s, a problem with them never prevents the datastore from
+    /// starting.
     pub(super) fn s3(&mut self) -> S3Texts {
         let mut texts = S3Texts::new(self.right(SWITCH));
         let common = self.settings.one("etcd-snapshot-retention");
         if let Some(common) = common.filter(|_| !texts.0.contains_key(RETENTION)) {
             texts.0.insert(RETENTION.to_owned(), Secret::new(&common.text));
         }
-        // A default that is written down says nothing; the example file has them all.
+        // Ignore values that equal the default, because the example file sets all of them.
         texts.0.retain(|name, text| find(name).is_none_or(|key| key.default != text.expose()));
         let origin = self.settings.origin(SWITCH);
         if texts.is_on() && texts.secret().is_none() {
             if let Err(error) = texts.read() {
-                let text = format!("no backup goes to S3: {error}");
-                let fix = "add that, or remove `etcd-s3`";
+                let text = format!("backups are not uploaded to S3: {error}");
+                let fix = "add the missing settings, or remove `etcd-s3`";
                 self.problems.push(Problem::warning(origin, text).fix(fix));
             } else if !texts.text(CONFIG_SECRET).is_empty() {
                 let text =
-                    format!("{CONFIG_SECRET} is not used, because other settings of S3 are there");
-                self.problems.push(Problem::warning(origin, text).fix("remove it, or the others"));
+                    format!("{CONFIG_SECRET} is ignored, because other S3 settings are given");
+                self.problems.push(
+                    Problem::warning(origin, text)
+                        .fix("remove either this key or the other S3 settings"),
+                );
             }
         } else if texts.is_on() && self.boolean("secrets-encryption") {
             let text = format!(
-                "no backup goes to S3: with secrets-encryption only K3s can read the Secret that {CONFIG_SECRET} names"
+                "backups are not uploaded to S3: with secrets-encryption, only K3s can read the \
+                 Secret that {CONFIG_SECRET} names"
             );
-            let fix = "write the Secret's settings into this file instead of that line";
+            let fix = "replace that line with the settings from the Secret";
             self.problems
                 .push(Problem::warning(self.settings.origin(CONFIG_SECRET), text).fix(fix));
         } else if self.settings.one(SWITCH).is_none() && texts.has_others() {
-            let text = "S3 is off, so this has no effect";
-            // Other programs have variables of the same names.
+            let text = "S3 is off, so this setting has no effect";
+            // Ignore environment variables, because other programs use the same names.
             let written =
                 |origin: &Origin| matches!(origin, Origin::File(..) | Origin::CommandLine);
             let names = texts.0.keys().filter(|name| *name != RETENTION);
             if let Some(origin) = names.map(|name| self.settings.origin(name)).find(written) {
-                let fix = "write `etcd-s3: true`, or remove the settings of S3";
+                let fix = "write `etcd-s3: true`, or remove the S3 settings";
                 self.problems.push(Problem::warning(origin, text).fix(fix));
             }
         }

@@ -1,15 +1,15 @@
-//! Knows how K3s' YAML reader (YAML 1.1) understands an unquoted word.
+//! Reproduces how K3s' YAML 1.1 parser interprets an unquoted word.
 //!
-//! K3s reads its file with a YAML 1.1 library and turns every value back into text. `0644` becomes
-//! 420, `yes` becomes true, a token of digits with an `e` becomes a power of ten. Our parser would
-//! keep the words as they are, so the same file would mean two things to two servers of one
-//! cluster. Where that is so, the word is refused and the remedy is a pair of quotes.
+//! K3s parses its file with a YAML 1.1 library and converts every value back to text. `0644`
+//! becomes 420, `yes` becomes true, and a token of digits with an `e` becomes a power of ten. Our
+//! parser keeps the words as written, so the same file could mean different things to two servers
+//! of one cluster. Such words are reported, and the fix is to quote them.
 //!
 //! # Invariants
 //!
-//! - [`upstream_reading`] is `None` exactly where both readers see the same text.
+//! - [`upstream_reading`] returns `None` exactly when both parsers produce the same text.
 
-/// The text K3s would work with, where it differs from what is written.
+/// Returns the text that K3s would use for an unquoted word, if it differs from the word.
 pub fn upstream_reading(word: &str) -> Option<String> {
     let reading = if let Some(value) = boolean(word) {
         value.to_string()
@@ -21,7 +21,7 @@ pub fn upstream_reading(word: &str) -> Option<String> {
     (reading != word).then_some(reading)
 }
 
-/// YAML 1.1 booleans, as the library spells them.
+/// Parses a YAML 1.1 boolean, with the spellings that K3s' library accepts.
 pub fn boolean(word: &str) -> Option<bool> {
     match word {
         "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
@@ -34,7 +34,7 @@ pub fn boolean(word: &str) -> Option<bool> {
     }
 }
 
-/// Whether the word means "nothing".
+/// Returns whether the word is a YAML null.
 pub fn is_null(word: &str) -> bool {
     matches!(word, "" | "~" | "null" | "Null" | "NULL")
 }
@@ -59,8 +59,8 @@ fn number(word: &str) -> Option<String> {
     is_float(&digits).then(|| digits.parse::<f64>().ok()).flatten().map(go_float)
 }
 
-/// As Go's `ParseInt` and `ParseUint` with base 0: `0x`, `0b`, `0o` and a leading 0 choose the
-/// base.
+/// Parses an integer like Go's `ParseInt` and `ParseUint` with base 0, where `0x`, `0b`, `0o` or a
+/// leading 0 selects the base.
 fn integer(digits: &str) -> Option<String> {
     let (negative, unsigned) = match digits.as_bytes().first()? {
         b'-' => (true, &digits[1..]),
@@ -87,7 +87,8 @@ fn integer(digits: &str) -> Option<String> {
     (i128::from(i64::MIN) <= value && value <= i128::from(u64::MAX)).then(|| value.to_string())
 }
 
-/// The library's pattern: optional sign, digits with at most one point, optional exponent.
+/// Returns whether the text matches the library's float pattern: an optional sign, digits with at
+/// most one point, and an optional exponent.
 fn is_float(text: &str) -> bool {
     let text = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (mantissa, exponent) = match text.find(['e', 'E']) {
@@ -104,8 +105,8 @@ fn is_float(text: &str) -> bool {
         && whole.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit())
 }
 
-/// As Go prints a `float64` with `%v`: shortest digits; an exponent, of at least two digits, from
-/// 1e+06 on and below 1e-04.
+/// Formats a number like Go's `%v`: the shortest digits, with an exponent of at least two digits
+/// from 1e+06 upwards and below 1e-04.
 fn go_float(value: f64) -> String {
     const EXPONENT_MAX: i32 = 6;
     if value.is_infinite() {

@@ -1,11 +1,13 @@
-//! Reads a schedule as K3s does (`etcd-snapshot-schedule-cron`), and says when it is due next.
+//! Parses a cron schedule as K3s does (`etcd-snapshot-schedule-cron`), and computes when it is next
+//! due.
 //!
-//! Five fields: minute, hour, day of the month, month, day of the week; or a word such as `@daily`,
-//! or `@every 6h`. Times are this host's, unless the schedule begins with `CRON_TZ=Europe/Berlin `.
+//! A schedule has five fields (minute, hour, day of the month, month, day of the week), or is a
+//! descriptor such as `@daily` or `@every 6h`. Times are local, unless the schedule begins with a
+//! zone such as `CRON_TZ=Europe/Berlin `.
 //!
-//! K3s takes no backups at all if it cannot read the schedule, and does not say so. Here that is a
-//! warning with the field that is wrong, and the default schedule counts. A time that a change to
-//! summer time skips is made up for an hour later, where K3s leaves it out.
+//! If K3s cannot parse the schedule, it silently takes no backups. Here a warning names the invalid
+//! field, and the default schedule is used. A time that daylight saving skips runs an hour later,
+//! whereas K3s omits it.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,14 +18,14 @@ use jiff::{Timestamp, ToSpan};
 use super::primitives::{self, ParseProblem};
 use super::problem::ProblemSeverity;
 
-/// 29 February comes every four years, but for most turns of a century.
+/// The number of days to search. 29 February can be eight years away at the turn of a century.
 const DAYS_MAX: u32 = 366 * 8;
 
 const MONTHS: &[&str] =
     &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// Words for whole schedules.
+/// The descriptors that stand for whole schedules.
 const WORDS: &[(&str, &str)] = &[
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),
@@ -34,19 +36,19 @@ const WORDS: &[(&str, &str)] = &[
     ("@hourly", "0 * * * *"),
 ];
 
-const WRONG: &str = "is not a schedule, so the default counts: every noon and midnight";
+const WRONG: &str = "is not a valid schedule, so the default (every noon and midnight) is used";
 
 const EXPECTED: &str = "minute, hour, day of the month, month and day of the week, such as \"0 */12 * * *\", or a word such as @daily";
 
-/// When backups are due.
+/// A parsed cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CronSchedule(Kind);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
-    /// So long after the last time.
+    /// Due this long after the previous time.
     Every(Duration),
-    /// At these times, in this zone; `None` is the host's.
+    /// Due at these times in this zone, or in the host's zone if it is `None`.
     At(Fields, Option<TimeZone>),
 }
 
@@ -57,11 +59,12 @@ struct Fields {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// One of the two day fields is `*`: then both must match, else one is enough. As in cron.
+    /// Whether both day fields must match, which is the case if one of them is `*`. Otherwise
+    /// either is enough, as in cron.
     both: bool,
 }
 
-/// What a field may hold.
+/// The values that one field allows.
 struct Bounds {
     what: &'static str,
     min: u8,
@@ -88,7 +91,7 @@ const BOUNDS: [Bounds; 5] = [
 ];
 
 impl CronSchedule {
-    /// Reads one.
+    /// Parses a schedule.
     pub fn parse(text: &str) -> Result<Self, ParseProblem> {
         parse(text).map_err(|expected| {
             let wrong = ParseProblem::new(WRONG, expected).tolerated(ProblemSeverity::Warning);
@@ -99,7 +102,7 @@ impl CronSchedule {
         })
     }
 
-    /// The first moment of the schedule after this one. `None` only beyond the end of the calendar.
+    /// Returns the first scheduled time after `time`, or `None` beyond the end of the calendar.
     pub fn after(&self, time: SystemTime) -> Option<SystemTime> {
         match &self.0 {
             Kind::Every(pause) => time.checked_add(*pause),
@@ -110,7 +113,7 @@ impl CronSchedule {
                 loop {
                     from = fields.after(from)?;
                     let found = zone.to_zoned_datetime(from).ok()?.timestamp();
-                    // An hour that is there twice in autumn counts once.
+                    // An hour that is repeated when daylight saving ends is due only once.
                     if time < found {
                         return SystemTime::try_from(found).ok();
                     }
@@ -126,7 +129,8 @@ fn parse(text: &str) -> Result<CronSchedule, String> {
         Some(rest) => {
             let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
             let zone = TimeZone::get(name).map_err(|_| {
-                "the name of a time zone that this host knows, such as Europe/Berlin, behind `CRON_TZ=`"
+                "the name of a time zone that this host knows, such as Europe/Berlin, after \
+                 `CRON_TZ=`"
             })?;
             (Some(zone), rest)
         }
@@ -134,7 +138,7 @@ fn parse(text: &str) -> Result<CronSchedule, String> {
     let text = text.trim();
     if let Some(pause) = text.strip_prefix("@every ") {
         let pause = primitives::duration(pause.trim()).map_err(|wrong| wrong.expected)?;
-        // As K3s: whole seconds, and at least one.
+        // As in K3s, round down to whole seconds, but to at least one.
         return Ok(CronSchedule(Kind::Every(Duration::from_secs(pause.as_secs().max(1)))));
     }
     let text = match WORDS.iter().find(|(word, _)| *word == text) {
@@ -148,12 +152,13 @@ fn parse(text: &str) -> Result<CronSchedule, String> {
     let fields = Fields::parse(text)?;
     let begin = DateTime::constant(2024, 1, 1, 0, 0, 0, 0);
     if fields.after(begin).is_none() {
-        return Err("a day that there is, unlike 31 February".to_owned());
+        return Err("a date that exists, unlike 31 February".to_owned());
     }
     Ok(CronSchedule(Kind::At(fields, zone)))
 }
 
-/// What is meant by a schedule of another kind, or by one whose stars a shell script has escaped.
+/// Guesses the intended schedule for one in another cron dialect, or one whose asterisks a shell
+/// script has escaped.
 fn meant(text: &str) -> Option<String> {
     let lower = text.trim().to_ascii_lowercase();
     let fields: Vec<&str> = lower.split_whitespace().collect();
@@ -192,7 +197,7 @@ impl Fields {
         has(self.months, date.month()) && if self.both { day && weekday } else { day || weekday }
     }
 
-    /// The first time of a day that is not before this one.
+    /// Returns the first scheduled time of day at or after `from`.
     fn time_from(&self, from: Time) -> Option<Time> {
         (from.hour()..24).find_map(|hour| {
             let first = if hour == from.hour() { from.minute() } else { 0 };
@@ -216,7 +221,7 @@ impl Fields {
     }
 }
 
-/// A list of `*`, `n`, `n-m`, each perhaps with `/step`, as bits.
+/// Parses a list of `*`, `n` and `n-m`, each with an optional `/step`, into a bit set.
 fn field(text: &str, bounds: &Bounds) -> Option<u64> {
     let number = |text: &str| -> Option<u8> {
         let named = bounds.names.iter().position(|name| text.eq_ignore_ascii_case(name));
@@ -236,7 +241,7 @@ fn field(text: &str, bounds: &Bounds) -> Option<u64> {
         let (first, last) = match range.split_once('-') {
             _ if matches!(range, "*" | "?") => (bounds.min, bounds.max),
             Some((first, last)) => (number(first)?, number(last)?),
-            // `5/15` is from 5 to the end.
+            // `5/15` runs from 5 to the field's maximum.
             None if step.is_some() => (number(range)?, bounds.max),
             None => (number(range)?, number(range)?),
         };
@@ -291,7 +296,7 @@ mod tests {
                 "2026-01-01T00:00:00Z",
                 ["2028-02-29T00:00:00Z", "2032-02-29T00:00:00Z"],
             ),
-            // Two day fields: either is enough. With a star in one of them, both must match.
+            // If both day fields are restricted, either is enough. If one is `*`, both must match.
             (
                 "0 0 13 * fri",
                 "2026-02-01T00:00:00Z",

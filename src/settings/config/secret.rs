@@ -1,13 +1,13 @@
-//! Keeps secrets out of logs: a [`Secret`] prints as dots, in every format.
+//! Keeps secrets out of logs: a [`Secret`] prints as asterisks in every format.
 
 use std::fmt;
 
-/// A token, password or key. Only [`Secret::expose`] gives the text, so its uses can be found by
-/// name.
+/// A token, password or key. Only [`Secret::expose`] returns the text, so every use is easy to
+/// find.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
-/// What stands in the place of a secret wherever one would be printed.
+/// The placeholder that is printed instead of a secret.
 pub const REDACTED: &str = "********";
 
 impl Secret {
@@ -16,8 +16,8 @@ impl Secret {
         Self(text.into())
     }
 
-    /// The text itself. Never to be logged, put into an error or passed as an argument of a
-    /// process.
+    /// Returns the secret text. Never log it, put it into an error, or pass it as a process
+    /// argument.
     pub fn expose(&self) -> &str {
         &self.0
     }

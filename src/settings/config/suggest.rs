@@ -1,8 +1,10 @@
 //! Finds the known name nearest to a mistyped one.
 
-/// The candidate with the fewest edits, if few enough that it is probably what was meant.
+/// Returns the candidate with the smallest edit distance, if that is small enough to suggest a
+/// typo.
 pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    /// A longer word is not a mistyped name, and comparing would cost its length squared.
+    /// The longest word that is compared. A longer one is not a typo, and comparing it takes
+    /// quadratic time.
     const WORD_CHARS_MAX: usize = 64;
     let typed: String = word.chars().take(WORD_CHARS_MAX + 1).map(plain).collect();
     let length = typed.chars().count();
@@ -17,7 +19,7 @@ pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
         .map(|(_, candidate)| candidate)
 }
 
-/// `Cluster_CIDR` and `cluster-cidr` are the same slip.
+/// Normalizes a character, so that `Cluster_CIDR` matches `cluster-cidr`.
 fn plain(c: char) -> char {
     if c == '_' { '-' } else { c.to_ascii_lowercase() }
 }

@@ -1,11 +1,10 @@
-//! Notices what a value holds that its writer did not see or did not mean: typographic quotes,
-//! invisible characters, variables that were not expanded.
+//! Detects text in a value that the author probably did not notice or intend: typographic quotes,
+//! invisible characters and unexpanded variables.
 
 use super::syntax_hints::look_alike;
 
-/// Whether something was to be put in the place of the value, or of a part of it, and was not:
-/// `${TOKEN}`, `{{ token }}`,
-/// `$(cat token)`, `$TOKEN`, `<token>`.
+/// Returns whether the value contains an unexpanded placeholder, such as `${TOKEN}`, `{{ token }}`,
+/// `$(cat token)`, `$TOKEN` or `<token>`.
 pub fn is_unfilled(text: &str) -> bool {
     let holds = |open: &str, close: &str| {
         text.split_once(open).is_some_and(|(_, rest)| rest.contains(close))
@@ -21,12 +20,13 @@ pub fn is_unfilled(text: &str) -> bool {
         || (text.starts_with('<') && text.ends_with('>'))
 }
 
-/// The first character that looks like another one or like nothing, by its name.
+/// Returns the name of the first character that is invisible or looks like another one.
 pub fn disguised(text: &str) -> Option<&'static str> {
     text.chars().find_map(look_alike).map(|(name, _)| name)
 }
 
-/// The value without what people add by mistake around it, if there is any of that.
+/// Returns the value without look-alike characters and stray surrounding punctuation, if that
+/// changes it.
 pub(super) fn cleaned(text: &str) -> Option<String> {
     let seen: String = text
         .chars()

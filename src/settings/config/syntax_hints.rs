@@ -1,36 +1,35 @@
-//! Explains YAML syntax errors by the typing mistake that probably caused them.
+//! Explains a YAML syntax error in terms of the mistake that probably caused it.
 //!
-//! A YAML reader complains about the line where it gave up, in words about its own insides. What
-//! people got wrong is usually one of a few things, on that line or where the reader began to go
-//! astray: a line of an environment file, a space that is none, a code fence that came along with
-//! the text from a page.
+//! A YAML parser reports the line where it gave up, in terms of its own internals. The actual
+//! mistake is usually one of a few common ones, on that line or where the failed construct began: a
+//! line in environment file syntax, a non-breaking space, or a code fence copied from a web page.
 //!
 //! # Shape
 //!
-//! [`explain`] looks for a known slip on the lines between the two places of a [`Complaint`], then
-//! takes the complaint at its word.
+//! [`explain`] looks for a known mistake on the lines between the two positions of a
+//! [`ParserError`], and otherwise translates the parser's message.
 //!
 //! # Invariants
 //!
-//! - Nothing from behind a key is repeated: it may be a secret.
+//! - No message repeats the text after a key, because it may be a secret.
 
 use super::key::ConfigKey;
 use super::keys::{KEYS, find_any};
 
-/// What the YAML reader said. Lines and columns count from 1.
+/// An error from the YAML parser. Lines and columns start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Complaint {
-    /// Its words, without places.
+    /// The parser's message, without positions.
     reason: String,
-    /// Where it gave up.
+    /// The line and column at which the parser gave up.
     at: (usize, usize),
-    /// Where the thing began that it could not finish.
+    /// The line and column at which the unfinished construct began.
     since: (usize, usize),
 }
 
 impl Complaint {
-    /// Takes the places out of a message such as `no ':' at line 4 column 1, while scanning a key
-    /// at line 3 column 1`.
+    /// Extracts the positions from a message such as `no ':' at line 4 column 1, while scanning a
+    /// key at line 3 column 1`.
     pub(super) fn new(message: &str, at: Option<(usize, usize)>) -> Self {
         let mut reason = String::new();
         let mut places = Vec::new();
@@ -47,7 +46,7 @@ impl Complaint {
         }
         reason.push_str(rest);
         let at = at.or_else(|| places.first().copied()).unwrap_or((1, 1));
-        // The very beginning of a file is a place that the reader does not mention.
+        // The parser omits the position if the construct began at the very start of the file.
         let began_before = ["simple key", "quoted scalar", "while parsing"];
         let since = match places.last() {
             Some(last) if *last != at => *last,
@@ -58,34 +57,34 @@ impl Complaint {
     }
 }
 
-/// What is wrong, where, and how to write it.
+/// A syntax mistake, with its position and a fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Slip {
-    /// Line, from 1.
+    /// The line, starting at 1.
     pub(super) line: usize,
-    /// Column, from 1, in characters.
+    /// The column in characters, starting at 1.
     pub(super) column: usize,
-    /// What stands there.
+    /// A description of the mistake.
     pub(super) what: String,
-    /// What to do.
+    /// The suggested fix.
     pub(super) fix: String,
 }
 
-/// A slip on one line: column, what, fix.
+/// A mistake within one line: its column, description and fix.
 type Found = (usize, String, String);
 
-/// Each knows one. The first that finds something is right.
+/// The detectors for known mistakes. The first one that matches is used.
 const KNOWN: &[fn(&str) -> Option<Found>] =
     &[fence, template, tab, odd_character, flag, comment, section, assignment, narrow, no_colon];
 
-/// Turns a complaint into what to do about it.
+/// Turns a parser error into a description of the mistake and its fix.
 pub(super) fn explain(text: &str, complaint: &Complaint) -> Slip {
     let lines: Vec<&str> = text.lines().collect();
     let (first, last) = (complaint.since.0.min(complaint.at.0), complaint.at.0);
     let before = lines.iter().take(last - 1).rposition(|line| has_content(line));
     let before = before.map(|index| index + 1);
-    // A key without a colon swallows what follows; everything else goes wrong where the reader
-    // notices, or just before.
+    // A key without a colon swallows the following lines. Every other mistake is on the line that
+    // the parser reports, or just before it.
     let suspects: Vec<usize> = if complaint.reason.contains("simple key") {
         (first..=last).chain(before).collect()
     } else {
@@ -100,7 +99,7 @@ pub(super) fn explain(text: &str, complaint: &Complaint) -> Slip {
     by_reason(&lines, complaint)
 }
 
-/// What one line alone is guilty of.
+/// Returns the known mistake on a single line, if there is one.
 pub(super) fn on_line(line: usize, typed: &str) -> Option<Slip> {
     let (column, what, fix) = KNOWN.iter().find_map(|slip| slip(typed))?;
     Some(Slip { line, column, what, fix })
@@ -111,7 +110,7 @@ fn has_content(line: &str) -> bool {
     !line.is_empty() && !line.starts_with('#')
 }
 
-/// Column of the first thing on a line.
+/// Returns the column of the first non-blank character on a line.
 fn indent(line: &str) -> usize {
     line.chars().take_while(|c| c.is_whitespace()).count() + 1
 }
@@ -119,7 +118,7 @@ fn indent(line: &str) -> usize {
 fn fence(line: &str) -> Option<Found> {
     let is_fence = ["```", "~~~"].iter().any(|mark| line.trim_start().starts_with(mark));
     is_fence.then(|| {
-        let what = "a code fence came along from the page that this was copied from";
+        let what = "this line is a Markdown code fence, probably copied from a web page";
         (indent(line), what.to_owned(), "remove this line".to_owned())
     })
 }
@@ -127,8 +126,12 @@ fn fence(line: &str) -> Option<Found> {
 fn template(line: &str) -> Option<Found> {
     let is_template = ["{%", "{{"].iter().any(|mark| line.trim_start().starts_with(mark));
     is_template.then(|| {
-        let what = "a line of a template that was not filled in";
-        (indent(line), what.to_owned(), "write what the template stands for".to_owned())
+        let what = "this line is a template expression that was not expanded";
+        (
+            indent(line),
+            what.to_owned(),
+            "replace the template expression with its result".to_owned(),
+        )
     })
 }
 
@@ -136,12 +139,12 @@ fn tab(line: &str) -> Option<Found> {
     let blank = line.len() - line.trim_start_matches([' ', '\t']).len();
     let at = line[..blank].find('\t')?;
     let fix = "indent with spaces, not with tabs";
-    Some((at + 1, "a tab stands before the text of this line".to_owned(), fix.to_owned()))
+    Some((at + 1, "this line is indented with a tab".to_owned(), fix.to_owned()))
 }
 
-/// Characters that look like others, or like nothing.
+/// Returns the name of a character that is invisible or looks like another one, and the fix for it.
 pub(super) fn look_alike(c: char) -> Option<(&'static str, &'static str)> {
-    const SPACE: &str = "put an ordinary space in its place";
+    const SPACE: &str = "replace it with an ordinary space";
     Some(match c {
         '\u{a0}' | '\u{202f}' | '\u{2007}' => ("a non-breaking space", SPACE),
         '\u{1680}' | '\u{2000}'..='\u{200a}' | '\u{205f}' | '\u{3000}' => {
@@ -163,11 +166,14 @@ fn odd_character(line: &str) -> Option<Found> {
     let code = line.split(" #").next().unwrap_or(line);
     let (index, c) = code.chars().enumerate().find(|(_, c)| look_alike(*c).is_some())?;
     let (name, fix) = look_alike(c)?;
-    let what = format!("{name} (U+{:04X}), which means something else to YAML", u32::from(c));
+    let what = format!(
+        "{name} (U+{:04X}), which YAML does not treat like the character that it resembles",
+        u32::from(c)
+    );
     Some((index + 1, what, fix.to_owned()))
 }
 
-/// The row of a key, as it is or as its environment variable.
+/// Returns the key with this name or this environment variable.
 fn key_of(name: &str) -> Option<&'static ConfigKey> {
     let variable = || KEYS.iter().find(|key| key.environment.contains(&name));
     find_any(name).or_else(variable)
@@ -177,14 +183,14 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
-/// `--server https://pi-1:6443`, with or without the dash of a list.
+/// Detects a command-line flag such as `--server https://pi-1:6443`, with or without a list dash.
 fn flag(line: &str) -> Option<Found> {
     let typed = line.trim_start().trim_start_matches("- ").trim_start_matches(['"', '\'']);
     let rest = typed.strip_prefix("--")?;
     let end = rest.find(['=', ' ', ':']).unwrap_or(rest.len());
     let name = &rest[..end];
     is_name(name).then(|| {
-        let what = format!("`--{name}` is written as on a command line");
+        let what = format!("`--{name}` is written like a command-line flag");
         (indent(line), what, format!("write `{name}: VALUE` in the first column"))
     })
 }
@@ -192,19 +198,19 @@ fn flag(line: &str) -> Option<Found> {
 fn comment(line: &str) -> Option<Found> {
     let typed = line.trim_start();
     let mark = ["//", ";", "/*"].iter().find(|mark| typed.starts_with(*mark))?;
-    let what = format!("`{mark}` begins no comment here");
+    let what = format!("`{mark}` does not start a comment in YAML");
     Some((indent(line), what, "begin comments with `#`".to_owned()))
 }
 
 fn section(line: &str) -> Option<Found> {
     let name = line.trim().strip_prefix('[')?.strip_suffix(']')?;
     is_name(name).then(|| {
-        let what = format!("`[{name}]` is a heading of another kind of file");
-        (indent(line), what, "remove this line: keys have no sections here".to_owned())
+        let what = format!("`[{name}]` is an INI-style section header");
+        (indent(line), what, "remove this line; the configuration has no sections".to_owned())
     })
 }
 
-/// `token=…`, as in an environment file.
+/// Detects `token=…`, as written in an environment file.
 fn assignment(line: &str) -> Option<Found> {
     let typed = line.trim_start();
     let typed = typed.strip_prefix("export ").unwrap_or(typed);
@@ -213,12 +219,12 @@ fn assignment(line: &str) -> Option<Found> {
     is_name(name).then(|| {
         let key = key_of(name).map_or(name, |key| key.name);
         let value = if value.trim().is_empty() { "" } else { "…" };
-        let what = format!("`{name}={value}` is no line of YAML");
+        let what = format!("`{name}={value}` is not YAML syntax");
         (indent(line), what, format!("write `{key}: VALUE`, with a colon and a space"))
     })
 }
 
-/// `token:secret`.
+/// Detects a missing space after the colon, as in `token:secret`.
 fn narrow(line: &str) -> Option<Found> {
     let (name, value) = line.trim().split_once(':')?;
     let is_right = value.is_empty() || value.starts_with([' ', '\t', '/']) || !is_name(name);
@@ -229,7 +235,7 @@ fn narrow(line: &str) -> Option<Found> {
     })
 }
 
-/// `cluster-init true`.
+/// Detects a missing colon, as in `cluster-init true`.
 fn no_colon(line: &str) -> Option<Found> {
     let typed = line.trim();
     let end = typed.find(char::is_whitespace).unwrap_or(typed.len());
@@ -239,13 +245,13 @@ fn no_colon(line: &str) -> Option<Found> {
     Some((indent(line), what, format!("write `{}: VALUE`", key.name)))
 }
 
-/// The reader's words for what people get wrong, whether the beginning of the thing is the place to
-/// name, what it is and what to do.
+/// Translations of parser messages. Each row has the text to look for, whether to report the start
+/// of the construct, the description, and the fix.
 const REASONS: &[(&str, bool, &str, &str)] = &[
     (
         "unknown escape character",
         false,
-        "a backslash in double quotes begins an escape, and this is none",
+        "a backslash in double quotes starts an escape sequence, and this one is invalid",
         "use single quotes, or write each backslash twice",
     ),
     (
@@ -257,7 +263,7 @@ const REASONS: &[(&str, bool, &str, &str)] = &[
     (
         "while parsing a flow",
         true,
-        "the bracket that opens here is not closed, or a comma is missing in between",
+        "the bracket that opens here is not closed, or a comma is missing between items",
         "close it, and separate the items by commas",
     ),
     (
@@ -269,61 +275,61 @@ const REASONS: &[(&str, bool, &str, &str)] = &[
     (
         "while scanning an alias",
         false,
-        "`*` at the beginning of a value refers to another line",
+        "`*` at the start of a value is a YAML alias",
         "put the whole value in double quotes",
     ),
     (
         "unknown anchor",
         false,
-        "`*` at the beginning of a value refers to another line, and there is none of that name",
+        "`*` at the start of a value is a YAML alias, and no anchor has that name",
         "put the whole value in double quotes",
     ),
     (
         "while scanning an anchor",
         false,
-        "`&` at the beginning of a value names it for other lines",
+        "`&` at the start of a value defines a YAML anchor",
         "put the whole value in double quotes",
     ),
     (
         "tag",
         false,
-        "`!` at the beginning of a value says of what type it is",
+        "`!` at the start of a value is a YAML type tag",
         "put the whole value in double quotes",
     ),
     (
         "aliases expanded",
         false,
-        "the lines that refer to each other make more text than a file may hold",
-        "write the values themselves",
+        "the aliases expand to more text than a file may contain",
+        "write the values out instead of using aliases",
     ),
     (
         "aliases followed",
         false,
-        "the lines that refer to each other make thousands of values",
-        "write the values themselves",
+        "the aliases expand to thousands of values",
+        "write the values out instead of using aliases",
     ),
     (
         "limit exceeded",
         false,
-        "lines refer to each other without end",
-        "write the values themselves",
+        "the aliases are recursive",
+        "write the values out instead of using aliases",
     ),
     (
         "a key is not a single word",
         false,
-        "a key is no word",
-        "write one `key: value` in each line",
+        "a key is not a single word",
+        "write one `key: value` on each line",
     ),
     (
         "did not find expected '-' indicator",
         false,
-        "this line stands in a list and is no item of it",
+        "this line is inside a list but is not a list item",
         "begin an item with `- `, and a key in the first column",
     ),
     (
         "could not find expected ':'",
         true,
-        "this line is no `key: value`",
+        "this line is not of the form `key: value`",
         "write a key, a colon, a space and the value; begin an item of a list with `- `",
     ),
 ];
@@ -357,7 +363,7 @@ fn by_reason(lines: &[&str], complaint: &Complaint) -> Slip {
     if indent(typed) != 1 && typed.contains(':') {
         return slip(
             (at.0, indent(typed)),
-            "this line is indented, and no list or text goes on here".to_owned(),
+            "this line is indented, but does not continue a list or a text".to_owned(),
             COLUMN,
         );
     }

@@ -1,30 +1,31 @@
-//! Turns the bytes of a small file into text, however an editor saved it.
+//! Decodes the bytes of a small text file, in whichever encoding an editor saved it.
 //!
-//! K3s' reader takes UTF-8 and UTF-16 with a byte order mark, and the line ends of every system, so
-//! a file from Windows works there and has to work here.
+//! K3s accepts UTF-8, UTF-16 with a byte order mark, and all kinds of line endings. A file from
+//! Windows works there, so it must work here too.
 //!
 //! # Invariants
 //!
-//! - The text has no byte order mark at its beginning, no zero byte, and `\n` only as a line end.
+//! - The decoded text has no leading byte order mark and no zero byte, and all its lines end in
+//!   `\n`.
 
 use std::borrow::Cow;
 
-/// Why the bytes are no text. Lines and columns count from 1.
+/// The reason why a file cannot be decoded as text. Lines and columns start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoText {
-    /// Line of the first byte that does not fit.
+    /// The line of the first invalid byte.
     pub line: usize,
-    /// Its column, in characters.
+    /// The column of the first invalid byte, in characters.
     pub column: usize,
-    /// What is there.
+    /// A description of what was found.
     pub found: String,
-    /// What to do.
+    /// The suggested fix.
     pub fix: &'static str,
 }
 
 const SAVE: &str = "save the file as UTF-8";
 
-/// The text of a file.
+/// Decodes a file and normalizes its line endings.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     const MARK: char = '\u{feff}';
     let text = match bytes {
@@ -69,7 +70,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NoText> {
 fn zero_byte(text: &str, at: usize) -> NoText {
     let (line, column) = line_and_column(text, at);
     let (found, fix) = if text.bytes().all(|byte| byte == 0) {
-        ("nothing but zero bytes, as a power cut may leave a file", "write the file again")
+        ("only zero bytes, which can result from a power cut", "write the file again")
     } else if at < 2 && text.len() / 3 < text.matches('\0').count() {
         ("UTF-16 without a byte order mark", SAVE)
     } else {
@@ -78,7 +79,7 @@ fn zero_byte(text: &str, at: usize) -> NoText {
     NoText { line, column, found: found.to_owned(), fix }
 }
 
-/// Line and column of a byte offset, from 1, columns in characters.
+/// Converts a byte offset to a line and a column in characters, both starting at 1.
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);
     let line_start = before.rfind('\n').map_or(0, |at| at + 1);

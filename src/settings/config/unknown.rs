@@ -1,11 +1,10 @@
-//! Says what lines without effect were probably meant to do: names that are no keys, and keys in
-//! places where they are not read.
+//! Reports ignored lines and guesses what they were meant to do: unknown keys, and keys in places
+//! where they are not read.
 //!
 //! # Invariants
 //!
-//! - Such a line is a warning, as in K3s, unless it may have been meant to decide which server
-//!   bootstraps a cluster ([`misspelled_roles`]). Then it is also among the doubts that keep a server from
-//!   its first start.
+//! - An ignored line is a warning, as in K3s. If it may have been meant to choose between bootstrap
+//!   and join ([`misspelled_roles`]), it also blocks the server's first start.
 
 use super::keys::{KEYS, RETIRED, find_any};
 use super::misspelled_roles;
@@ -14,12 +13,12 @@ use super::problem::{Problem, ProblemSeverity, Problems};
 use super::suggest;
 use super::yaml::{Scalar, YamlEntry, YamlValue};
 
-/// What was said about lines without effect.
+/// The problems reported about ignored lines.
 #[derive(Debug, Default)]
 pub(super) struct Said {
-    /// Everything, as warnings.
+    /// A warning for every ignored line.
     pub(super) warnings: Problems,
-    /// What keeps a server from its first start, as errors.
+    /// An error for each ignored line that blocks the first start.
     pub(super) doubts: Problems,
 }
 
@@ -31,13 +30,13 @@ impl Said {
         self.warnings.push(problem);
     }
 
-    /// An entry whose name is no key.
+    /// Reports an entry whose name is not a known key.
     pub(super) fn no_key(&mut self, entry: &YamlEntry) {
         let origin = Origin::File(entry.position.clone());
         if entry.name == "<<" {
             return self.merge(origin, &entry.value);
         }
-        // By convention such a key holds what other lines refer to.
+        // By convention, `x-` keys hold YAML anchors for other lines.
         if entry.name.starts_with("x-") {
             return;
         }
@@ -47,32 +46,33 @@ impl Said {
         }
     }
 
-    /// Keys of a mapping below a name that means nothing: `k3s:` and then everything indented.
+    /// Reports bootstrap keys that are nested under an unknown key, such as `k3s:` followed by
+    /// indented lines.
     fn inside(&mut self, name: &str, keys: &[Scalar]) {
         for key in keys.iter().filter(|key| decides(&key.text)) {
-            let what = format!("`{}` inside of `{}` has no effect", shown(&key.text), shown(name));
+            let what = format!("`{}` has no effect inside `{}`", shown(&key.text), shown(name));
             let problem = Problem::warning(Origin::File(key.position.clone()), what);
             let fix = format!("write `{}` in the first column", meant(&key.text));
             self.say(problem.fix(fix), true);
         }
     }
 
-    /// `<<: *common`. K3s' reader forgets what it merges.
+    /// Reports a merge key (`<<: *common`). K3s' parser discards the merged entries.
     fn merge(&mut self, origin: Origin, value: &YamlValue) {
         let keys = if let YamlValue::Mapping(keys) = value { keys.as_slice() } else { &[] };
         let names: Vec<_> = keys.iter().map(|key| format!("`{}`", shown(&key.text))).collect();
         let fix = match names.as_slice() {
-            [] => "write the lines that it refers to themselves".to_owned(),
-            _ => format!("write the lines for {} here themselves", names.join(", ")),
+            [] => "write out the entries that it refers to".to_owned(),
+            _ => format!("write out the entries for {} here", names.join(", ")),
         };
-        let problem = Problem::warning(origin, "`<<` takes nothing over, as in K3s").fix(fix);
+        let problem = Problem::warning(origin, "the merge key `<<` is ignored, as in K3s").fix(fix);
         self.say(problem, keys.iter().any(|key| decides(&key.text)));
     }
 
-    /// What stands behind a line `---`.
+    /// Reports entries in a second YAML document, after a `---` line.
     pub(super) fn behind(&mut self, entries: &[YamlEntry]) {
         let Some(first) = entries.first() else { return };
-        let what = "what stands behind the line `---` is not read, as in K3s";
+        let what = "everything after the line `---` is ignored, as in K3s";
         let problem = Problem::warning(Origin::File(first.position.clone()), what)
             .found(format!("`{}`", shown(&first.name)))
             .fix("remove the line `---` before it");
@@ -93,7 +93,7 @@ fn shown(name: &str) -> String {
     name.chars().take(64).collect::<String>().escape_debug().to_string()
 }
 
-/// The warning for a name that is no key.
+/// Returns the warning for an unknown key, with a suggestion if there is one.
 fn of_name(origin: Origin, name: &str) -> Problem {
     if let Some(key) = misspelled_roles::meant(name) {
         let what = format!("unknown key `{}`", shown(name));
@@ -102,7 +102,7 @@ fn of_name(origin: Origin, name: &str) -> Problem {
             .fix(format!("write `{key}`, or remove the line"));
     }
     if let Some((_, advice)) = RETIRED.iter().find(|(retired, _)| *retired == name) {
-        let what = format!("{name} is not an option of k3s server any more and is ignored");
+        let what = format!("{name} is no longer an option of k3s server and is ignored");
         return Problem::warning(origin, what).fix(*advice);
     }
     let problem = Problem::warning(origin, format!("unknown key `{}` is ignored", shown(name)));

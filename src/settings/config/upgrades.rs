@@ -1,4 +1,4 @@
-//! The keys about upgrades: the window of `auto-upgrade`, and `k3s-mirror`.
+//! Parses the upgrade keys: the window of `auto-upgrade`, and `k3s-mirror`.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,18 +13,18 @@ const EXPECTED: &str = "days and a time, such as \"Sun 03:00\", \"Mon-Fri 4:30\"
 pub struct Window(CronSchedule);
 
 impl Window {
-    /// Reads `[DAYS] HH:MM [ZONE]`.
+    /// Parses `[DAYS] HH:MM [ZONE]`.
     pub fn parse(text: &str) -> Result<Self, ParseProblem> {
         let schedule = as_cron(text).and_then(|cron| CronSchedule::parse(&cron).ok());
         schedule.map(Self).ok_or_else(|| ParseProblem::new("is not a time of the week", EXPECTED))
     }
 
-    /// When it has opened, if that was less than `length` ago.
+    /// Returns the time at which the window last opened, if that was less than `length` ago.
     pub fn opened(&self, now: SystemTime, length: Duration) -> Option<SystemTime> {
         self.next(now.checked_sub(length)?).filter(|opened| *opened <= now)
     }
 
-    /// When it opens next.
+    /// Returns the time at which the window next opens.
     pub fn next(&self, now: SystemTime) -> Option<SystemTime> {
         self.0.after(now)
     }
@@ -50,7 +50,7 @@ fn as_cron(text: &str) -> Option<String> {
     is_time.then(|| format!("{zone}{minute} {hour} * * {days}"))
 }
 
-/// cron's week begins on Sunday, and its ranges do not wrap.
+/// Splits a range of days that wraps past Saturday, because cron's ranges cannot wrap.
 fn across_sunday(days: &str) -> String {
     const WEEK: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
     let place = |day: &str| WEEK.iter().position(|name| name.eq_ignore_ascii_case(day));
@@ -60,13 +60,14 @@ fn across_sunday(days: &str) -> String {
     }
 }
 
-/// Checks a value of `auto-upgrade`: a window, or a word for none.
+/// Validates `auto-upgrade`, which is a window or a word such as `never`.
 pub(super) fn window_or_never(text: &str) -> Result<(), ParseProblem> {
     let is_off = ["never", "false", "no", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_off { Ok(()) } else { Window::parse(text).map(drop) }
 }
 
-/// A web server's directory. Without a password: the value is shown like any other.
+/// Validates a mirror URL. It must not contain a password, because the value is not treated as a
+/// secret.
 pub(super) fn mirror(text: &str) -> Result<(), ParseProblem> {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     let is_plain = |c: char| c.is_ascii_graphic() && !"@?#".contains(c);
@@ -84,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    /// Minutes after the beginning of Sunday, 4 January 1970.
+    /// Returns the time that is `minutes` after the start of Sunday, 4 January 1970.
     fn at(minutes: u64) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(60 * (3 * 24 * 60 + minutes))
     }

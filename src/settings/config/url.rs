@@ -1,20 +1,20 @@
-//! The address of a server to join.
+//! The URL of a server to join.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
 use super::primitives::{ParseProblem, integer, without_zeros};
 
-/// Port of the K3s supervisor. In a `server` URL it only says "this is a K3s server".
+/// The port of K3s' supervisor. In a `server` URL it stands for the default peer port.
 pub const SUPERVISOR_PORT: u16 = 6443;
 
-/// Port on which our servers talk to each other and let new ones join.
+/// The port on which servers talk to each other and accept joins.
 pub const PEER_PORT: u16 = 2380;
 
-/// Port on which our servers answer etcd's clients.
+/// The port of the etcd client API.
 pub const CLIENT_PORT: u16 = 2379;
 
-/// `https://host[:port]`.
+/// A URL of the form `https://host[:port]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerUrl {
     host: String,
@@ -22,7 +22,8 @@ pub struct ServerUrl {
 }
 
 impl ServerUrl {
-    /// Reads the URL. Only HTTPS, because the token's pin of the certificate authority needs it.
+    /// Parses the URL. Only HTTPS is allowed, because the token pins the server's certificate
+    /// authority.
     pub fn parse(text: &str) -> Result<Self, ParseProblem> {
         let wrong = || ParseProblem::new("is not the URL of a server", "https://HOST:6443");
         let Some((scheme, rest)) = text.split_once("://") else {
@@ -49,11 +50,11 @@ impl ServerUrl {
         };
         let url = Self { host: host.to_ascii_lowercase(), port };
         if url.address().is_none() && ends_in_number(&url.host) {
-            // The resolver takes `192.168.001.010` as octal and `10.1` as 10.0.0.1.
+            // The resolver would read `192.168.001.010` as octal and `10.1` as 10.0.0.1.
             let meant = Self { host: without_zeros(&url.host), port };
             let wrong = ParseProblem::new(
-                "names no address",
-                "four numbers from 0 to 255, without zeros before them",
+                "has an invalid IPv4 address",
+                "four numbers from 0 to 255, without leading zeros",
             );
             return Err(match meant.address() {
                 Some(_) => wrong.value(meant.to_string()),
@@ -63,13 +64,13 @@ impl ServerUrl {
         Ok(url)
     }
 
-    /// Host name or IP address, an IPv6 one without brackets.
+    /// Returns the host name or IP address. An IPv6 address has no brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Where to ask for joining. The supervisor's port names the host only: joining uses our own
-    /// port there.
+    /// Returns the port for join requests. The supervisor's port, or none, means the default peer
+    /// port.
     pub fn join_port(&self) -> u16 {
         match self.port {
             None | Some(SUPERVISOR_PORT) => PEER_PORT,
@@ -77,18 +78,19 @@ impl ServerUrl {
         }
     }
 
-    /// Whether the port is where etcd's clients are served, as a rule: no server joins there.
+    /// Returns whether the URL has the default port of the etcd client API, which does not accept
+    /// joins.
     pub fn is_for_clients(&self) -> bool {
         self.port == Some(CLIENT_PORT)
     }
 
-    /// The host if it is an address.
+    /// Returns the host as an IP address, if it is one.
     pub fn address(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
 }
 
-/// Whether programs take a host for an address, however it is written.
+/// Returns whether a resolver would treat the host as a numeric address, in any notation.
 fn ends_in_number(host: &str) -> bool {
     let last = host.trim_end_matches('.').rsplit('.').next().unwrap_or(host);
     let digits = last.strip_prefix("0x").unwrap_or(last);
@@ -96,7 +98,7 @@ fn ends_in_number(host: &str) -> bool {
     !last.is_empty() && digits.bytes().all(is_digit)
 }
 
-/// Host and port text; `None` for anything that is more than that.
+/// Splits an authority into host and port. Returns `None` if it contains anything else.
 pub(super) fn split_authority(authority: &str) -> Option<(&str, Option<&str>)> {
     if let Some(rest) = authority.strip_prefix('[') {
         let (host, tail) = rest.split_once(']')?;

@@ -1,11 +1,11 @@
-//! Checks merged settings and turns them into [`Values`]: first each value alone, then values
-//! against others.
+//! Validates the merged settings and converts them into [`Values`]. Each value is checked on its
+//! own first, and then against the others.
 //!
 //! # Invariants
 //!
-//! - All problems are reported, not only the first; a rule that needs a value which is itself wrong
-//!   is silent.
-//! - `Values` exist only for settings without an error.
+//! - All problems are reported, not only the first. A rule that depends on an invalid value is
+//!   skipped.
+//! - `Values` are created only from settings without an error.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -25,13 +25,13 @@ use super::url::{CLIENT_PORT, ServerUrl};
 use super::values::{Listen, Passthrough, StartMode, StorageMedium, TokenSource, Values};
 use super::{Host, etcd_args};
 
-/// Longest linger: lease clients give up after 5 to 10 s.
+/// The maximum `wal-linger`. Lease clients time out after 5 to 10 s.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
-/// Most names in this server's certificates, its own included.
+/// The maximum number of names in this server's certificates, including its own.
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
-/// What k3s-server reads on a worker, beside the keys that `k3s agent` knows.
+/// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
 const OF_A_WORKER: [&str; 9] = [
     "agent",
     "config",
@@ -44,7 +44,7 @@ const OF_A_WORKER: [&str; 9] = [
     "token-file",
 ];
 
-/// Checks everything. `None` exactly if there is an error among the problems.
+/// Runs all checks. The values are `None` exactly if one of the problems is an error.
 pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) {
     let mut check = Check { settings, problems: Problems::default(), wrong: BTreeSet::new() };
     check.each_alone();
@@ -113,12 +113,12 @@ impl Check<'_> {
         let keys = self.settings.set().map(|(key, _)| key);
         for key in keys.filter(|key| !key.agent && !OF_A_WORKER.contains(&key.name)) {
             let (name, origin) = (key.name, self.settings.origin(key.name));
-            let what = format!("{name} has no effect on a worker: the servers' setting counts");
+            let what = format!("{name} has no effect on a worker, which uses the servers' setting");
             self.problems.push(Problem::warning(origin, what).fix(format!("remove `{name}` here")));
         }
     }
 
-    /// Every value against the kind of its key.
+    /// Validates every value against its key's kind.
     fn each_alone(&mut self) {
         for (key, items) in self.settings.set() {
             for item in items {
@@ -151,8 +151,7 @@ impl Check<'_> {
         }
     }
 
-    /// Addresses that are written and that this host does not have: the ports there cannot be
-    /// opened.
+    /// Warns about configured addresses that this host does not have, because they cannot be bound.
     fn absent_addresses(&mut self, host: &Host) {
         if host.addresses.is_empty() {
             return;
@@ -189,7 +188,7 @@ impl Check<'_> {
         }
     }
 
-    /// A certificate holds so many names.
+    /// Checks that the names fit into one certificate.
     fn certificate_names(&mut self, host: &Host, node_name: &str) {
         let mut names: BTreeSet<String> =
             ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into();
@@ -203,14 +202,14 @@ impl Check<'_> {
                     self.settings.origin("tls-san"),
                     "tls-san has too many names for a certificate",
                 )
-                .found(format!("{} names, those of this server among them", names.len()))
+                .found(format!("{} names, including this server's own", names.len()))
                 .expected(format!("at most {CERTIFICATE_NAMES_MAX}"))
                 .fix("use a wildcard such as `*.example.net`"),
             );
         }
     }
 
-    /// As K3s: the configured name or the host's, lower case.
+    /// Returns the configured node name or else the host name, in lower case, as K3s does.
     fn node_name(&mut self, host: &Host) -> String {
         let configured = self.settings.one("node-name").map(|item| item.text.to_lowercase());
         let Some(name) = configured.or_else(|| host.name.as_ref().map(|name| name.to_lowercase()))
@@ -238,7 +237,7 @@ impl Check<'_> {
             self.problems.push(
                 Problem::error(self.settings.origin("wal-linger"), "wal-linger is too long")
                     .found(self.text("wal-linger").to_owned())
-                    .expected("at most 1s, because lease holders give up after a few seconds")
+                    .expected("at most 1s, because lease holders time out after a few seconds")
                     .fix("write `wal-linger: 1s` or less"),
             );
         }
@@ -273,8 +272,8 @@ impl Check<'_> {
         listen
     }
 
-    /// Which of the ways to begin was asked for. What contradicts it may be ignored: that depends
-    /// on the disk.
+    /// Determines the requested start mode. Whether a contradicting setting is ignored is decided
+    /// later, because that depends on the data on disk.
     fn start(&mut self) -> StartMode {
         let init = self.boolean("cluster-init");
         let reset = self.boolean("cluster-reset");
@@ -293,7 +292,7 @@ impl Check<'_> {
         if let Some((url, origin)) = &server
             && url.is_for_clients()
         {
-            let text = "server names the port where etcd's clients are served";
+            let text = "server has the port of the etcd client API, which does not accept joins";
             self.problems.push(
                 Problem::warning(origin.clone(), text)
                     .found(url.to_string())
@@ -315,7 +314,8 @@ impl Check<'_> {
         }
     }
 
-    /// `token-file` wins over `token`, and both over a credential of the unit.
+    /// Selects the token source. `token-file` overrides `token`, and both override the unit's
+    /// credential.
     fn token(&mut self, host: &Host) -> Option<TokenSource> {
         let inline = self.settings.one("token");
         let file = self.settings.one("token-file");
@@ -323,8 +323,11 @@ impl Check<'_> {
             && let Some(file) = file
         {
             self.problems.push(
-                Problem::warning(file.origin.clone(), "token-file wins over token, as in K3s")
-                    .fix("remove `token`"),
+                Problem::warning(
+                    file.origin.clone(),
+                    "token-file takes precedence over token, as in K3s",
+                )
+                .fix("remove `token`"),
             );
         }
         match (file, inline) {
@@ -334,15 +337,19 @@ impl Check<'_> {
         }
     }
 
-    /// Switches that leave nothing to do, or much to fear.
+    /// Reports `disable-etcd`, which leaves this daemon without a purpose, and the unsafe
+    /// `insecure-http`.
     fn contradictions(&mut self) {
         if self.boolean("disable-etcd") {
             self.problems.push(
                 Problem::error(
                     self.settings.origin("disable-etcd"),
-                    "disable-etcd leaves k3s-server nothing to do",
+                    "disable-etcd is not supported, because k3s-server is the datastore",
                 )
-                .fix("run K3s alone on this server, with `datastore-endpoint` naming the others"),
+                .fix(
+                    "run K3s without k3s-server on this server, with `datastore-endpoint` \
+                     pointing at the other servers",
+                ),
             );
         }
         if self.boolean("insecure-http") {
@@ -352,8 +359,8 @@ impl Check<'_> {
     }
 }
 
-/// An empty value means "not set" where there is nothing to fall back to. K3s cannot begin with an
-/// empty number or switch.
+/// Validates an empty value. For a key without a default it means "not set". An empty number,
+/// boolean or duration is an error, because K3s does not start with one.
 fn empty(key: &ConfigKey) -> Result<(), ParseProblem> {
     if key.default.is_empty() {
         return Ok(());
@@ -388,9 +395,10 @@ fn problem(key: &ConfigKey, item: &Item, wrong: ParseProblem) -> Problem {
     }
 }
 
-const UNFILLED: &str = "write the value itself: nothing fills in variables here";
+const UNFILLED: &str = "write the actual value; variables are not expanded in this file";
 
-/// The right value inside of a wrong one: without quotes that are none, or several in one.
+/// Guesses the intended value by removing stray quotes, or by splitting several values that were
+/// written as one.
 fn meant(key: &ConfigKey, text: &str) -> Option<String> {
     let is_right = |text: &str| kinds::check(key.kind, text).is_ok();
     let clean = suspicious_text::cleaned(text);
@@ -407,25 +415,25 @@ fn meant(key: &ConfigKey, text: &str) -> Option<String> {
     clean.filter(|clean| !key.is_secret() && is_right(clean))
 }
 
-/// Something in a value that is right as far as its kind goes, and that its writer did not see or
-/// did not mean. What is wrong with a token is said where it is used.
+/// Warns about unexpanded variables and look-alike characters in an otherwise valid value. Problems
+/// with the token are reported where it is used.
 fn unseen(key: &ConfigKey, item: &Item) -> Option<Problem> {
     if key.name == "token" || key.name == "datastore-endpoint" {
         return None;
     }
     let problem = |what| Problem::warning(item.origin.clone(), format!("{} {what}", key.name));
     if suspicious_text::is_unfilled(&item.text) {
-        return Some(problem("holds a variable that was not expanded").fix(UNFILLED));
+        return Some(problem("contains a variable that was not expanded").fix(UNFILLED));
     }
     let name = suspicious_text::disguised(&item.text)?;
-    let problem = problem("holds a character that looks like another").found(name);
+    let problem = problem("contains a character that looks like another").found(name);
     Some(match suspicious_text::cleaned(&item.text).filter(|_| !key.is_secret()) {
         Some(clean) => problem.fix(written(key, item, &clean)),
         None => problem.fix(format!("type the value of `{}` again", key.name)),
     })
 }
 
-/// How to write the right value in the place of the wrong one.
+/// Formats the fix that sets `value`, in the syntax of the item's origin.
 fn written(key: &ConfigKey, item: &Item, value: &str) -> String {
     match &item.origin {
         Origin::File(_) if key.is_list() && value.contains(',') => {

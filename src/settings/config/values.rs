@@ -13,29 +13,29 @@ use super::origin::Origin;
 use super::secret::Secret;
 use super::url::ServerUrl;
 
-/// What this server shall be at its first start. Later starts continue what is on disk.
+/// The action requested for this server's first start. Later starts resume from the data on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartMode {
-    /// Nothing said: continue, or bootstrap a cluster of one.
+    /// No mode is configured: resume, or bootstrap a single-server cluster.
     Standalone,
-    /// `cluster-init`: continue, or bootstrap a cluster that others may join.
+    /// `cluster-init` is set: resume, or bootstrap a cluster that other servers can join.
     Found,
-    /// `server`: continue, or join through it. Whether that can be meant is decided where the disk
-    /// is known.
+    /// `server` is set: resume, or join through that server. Whether this fits the data on disk is
+    /// decided later.
     Join(ServerUrl),
-    /// `cluster-reset`: become the only member, from this backup if one is named.
+    /// `cluster-reset` is set: become the only member, optionally from a backup.
     Reset {
-        /// `cluster-reset-restore-path`.
+        /// The backup to restore (`cluster-reset-restore-path`).
         restore: Option<PathBuf>,
     },
 }
 
-/// An argument about where the datastore is, which only a first start heeds.
+/// A setting that refers to another datastore, which matters only for a first start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatastoreArgument {
-    /// Its key.
+    /// The name of the key.
     pub name: &'static str,
-    /// Where it was written.
+    /// The place where the key was set.
     pub origin: Origin,
 }
 
@@ -45,33 +45,32 @@ impl fmt::Display for DatastoreArgument {
     }
 }
 
-/// Where the token is.
+/// The source of the token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenSource {
-    /// In the configuration.
+    /// The token is written in the configuration.
     Inline(Secret),
-    /// In a file, which may appear later.
+    /// The token is in a file, which may not exist yet.
     File(PathBuf),
-    /// In a file that systemd made for this service.
+    /// The token is in a credential file that systemd provides.
     Credential(PathBuf),
 }
 
-/// Where one of our ports is served.
+/// The addresses on which one of this daemon's services listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listen {
-    /// Exactly here. Port 0 lets the kernel choose.
+    /// Exactly these addresses. Port 0 lets the kernel choose.
     At(Vec<SocketAddr>),
-    /// On loopback, and on the node's addresses where wanted.
+    /// One port on loopback, and optionally on the node's addresses.
     Port {
-        /// The port.
         port: u16,
-        /// Whether the node's addresses are served too.
+        /// Whether to listen on the node's addresses too.
         node_addresses: bool,
     },
 }
 
 impl Listen {
-    /// The addresses to bind, given those of this node.
+    /// Returns the socket addresses to bind, given the node's addresses.
     pub fn addresses(&self, node: &[IpAddr]) -> Vec<SocketAddr> {
         match self {
             Self::At(addresses) => addresses.clone(),
@@ -86,34 +85,34 @@ impl Listen {
     }
 }
 
-/// What the datastore lives on.
+/// The type of storage that holds the datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorageMedium {
-    /// To be found out.
+    /// Detect the type.
     Auto,
-    /// SD card or eMMC.
+    /// An SD card or eMMC.
     Sd,
-    /// SSD or better.
+    /// An SSD or faster storage.
     Ssd,
 }
 
-/// Networks of the cluster, defaults filled in.
+/// The cluster's networks, with defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNetworks {
-    /// `cluster-cidr`, in order.
+    /// The pod networks (`cluster-cidr`), in order.
     pub cluster_cidrs: Vec<Cidr>,
-    /// `service-cidr`, in order.
+    /// The service networks (`service-cidr`), in order.
     pub service_cidrs: Vec<Cidr>,
-    /// `cluster-dns`, in order.
+    /// The DNS service addresses (`cluster-dns`), in order.
     pub cluster_dns: Vec<IpAddr>,
 }
 
-/// Keys of K3s that the configuration sets, in the order of the table.
+/// The configured keys that are passed to K3s, in the order of the key table.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Passthrough(pub(super) Vec<(&'static ConfigKey, Vec<String>)>);
 
 impl Passthrough {
-    /// Key and values. The values may be secret: [`ConfigKey::is_secret`].
+    /// Iterates over the keys and their values, which may be secret ([`ConfigKey::is_secret`]).
     pub fn iter(&self) -> impl Iterator<Item = (&'static ConfigKey, &[String])> {
         self.0.iter().map(|(key, values)| (*key, values.as_slice()))
     }
@@ -125,50 +124,49 @@ impl fmt::Debug for Passthrough {
     }
 }
 
-/// Everything the daemon needs to know, checked.
+/// The validated settings that the daemon uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Values {
-    /// State of this daemon.
+    /// The data directory of this daemon.
     pub db_dir: PathBuf,
-    /// State of K3s.
+    /// The data directory of K3s.
     pub data_dir: PathBuf,
-    /// Name of this node, lower case.
+    /// The name of this node, in lower case.
     pub node_name: String,
-    /// Addresses of this node: `node-ip`, else the one detected on the host, else none.
+    /// The addresses of this node: `node-ip`, or else the detected address, if there is one.
     pub node_ips: Vec<IpAddr>,
-    /// Addresses at which others reach this node.
+    /// The external addresses of this node.
     pub node_external_ips: Vec<IpAddr>,
-    /// `cluster-address`: for a cluster that has never had one.
+    /// The value of `cluster-address`, which applies only to a cluster that has never had an
+    /// address.
     pub cluster_address: Option<Ipv4Addr>,
-    /// More names for certificates.
+    /// Additional names for the certificates.
     pub tls_sans: Vec<String>,
-    /// What to be.
+    /// The action requested for the first start.
     pub start: StartMode,
-    /// That the data is or was elsewhere: `datastore-endpoint`, unless it names this daemon, and
-    /// what belongs to it.
+    /// The settings which show that the data is or was in another datastore: `datastore-endpoint`,
+    /// unless it points at this daemon, and its related keys.
     pub datastore_arguments: Vec<DatastoreArgument>,
-    /// The token, if one was given.
+    /// The source of the token, if one is configured.
     pub token: Option<TokenSource>,
-    /// etcd client API.
+    /// The listen addresses of the etcd client API.
     pub client_listen: Listen,
-    /// Other servers.
+    /// The listen addresses for other servers.
     pub peer_listen: Listen,
-    /// Metrics, health, status.
+    /// The listen addresses for metrics, health checks and the status page.
     pub metrics_listen: Listen,
-    /// Whether the client API is served without TLS. Then all its addresses are loopback.
+    /// Whether the client API is served without TLS. If so, all its addresses are loopback.
     pub insecure_http: bool,
-    /// Settings by etcd's names.
+    /// The settings from `etcd-arg`.
     pub etcd: EtcdOptions,
-    /// How long a lease renewal may wait to be batched with other writes, if that is configured.
+    /// The time that a lease renewal may wait to be batched with other writes, if configured.
     pub wal_linger: Option<Duration>,
-    /// What the datastore lives on.
+    /// The type of storage that holds the datastore.
     pub storage_medium: StorageMedium,
-    /// Networks.
     pub network: ClusterNetworks,
-    /// Backups.
     pub backups: BackupSettings,
-    /// Log more.
+    /// Whether debug logging is enabled.
     pub debug: bool,
-    /// What K3s is to be told.
+    /// The settings to pass to K3s.
     pub passthrough: Passthrough,
 }

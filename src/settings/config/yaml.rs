@@ -1,19 +1,19 @@
-//! Reads one configuration file: bytes in, keys and values with their places out. Never panics.
+//! Parses one configuration file into keys and values with their positions. Never panics.
 //!
-//! The only file that names `serde_yaml`. Its values do not carry places, but the text of a scalar
-//! is a borrowed slice of the input, and where a slice lies inside the input *is* its place. The
-//! document is walked twice: once to learn its form, once to borrow each scalar's text as it was
-//! written.
+//! This is the only configuration module that uses `serde_yaml`. That library does not report
+//! positions, but it borrows each scalar's text from the input, and the slice's offset in the input
+//! gives the position. The document is parsed twice: once to learn its structure, and once to
+//! borrow each scalar's text as it was written.
 //!
 //! # Invariants
 //!
-//! - Size and depth are bounded before anything is built from them, and so are the number of nodes
-//!   and the bytes of their texts, aliases followed.
-//! - Scalars keep the text that was typed: `0644` is `0644` here. What it means is for the key to
-//!   say.
-//! - Keys come out in the order of the file, repeated ones too.
-//! - Only the first document counts, as in K3s; the keys of a later one are told apart, so that the
-//!   operator does not believe them in force.
+//! - The file's size and nesting depth are limited before anything is built from it. So are the
+//!   number of nodes and the total text size, with aliases expanded.
+//! - Scalars keep the text that was typed, so `0644` stays `0644`. The key's kind determines its
+//!   meaning.
+//! - Keys are returned in file order, including repeated ones.
+//! - Only the first document is used, as in K3s. The keys of a second one are returned separately,
+//!   so that the operator can be warned about them.
 
 use std::cell::Cell;
 use std::fmt;
@@ -29,73 +29,72 @@ use super::problem::{Problem, Problems};
 use super::syntax_hints::{self, Complaint};
 use super::text;
 
-/// Largest file that is read. K3s configurations are a few KiB.
+/// The maximum file size. K3s configurations are a few KiB.
 pub const FILE_BYTES_MAX: usize = 256 * 1024;
 
-/// Most nodes of a document, aliases followed.
+/// The maximum number of nodes in a document, with aliases expanded.
 const NODES_MAX: usize = 20_000;
 
-/// Most bytes of the scalars of a document, aliases followed. No file has as many without aliases:
-/// an escape gives three bytes for two.
+/// The maximum total size of a document's scalars, with aliases expanded. No file reaches it
+/// without aliases, because an escape expands two bytes to at most three.
 const TEXT_BYTES_MAX: usize = 2 * FILE_BYTES_MAX;
 
-/// Deepest flow nesting given to the parser, whose work grows with depth times length.
+/// The maximum bracket nesting passed to the parser, whose run time grows with depth times length.
 const FLOW_DEPTH_MAX: usize = 256;
 
 /// A scalar as it was typed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Scalar {
-    /// Its text, without quotes.
+    /// The text, without quotes.
     pub text: String,
-    /// Whether it stood in quotes or in a block.
+    /// Whether the scalar was quoted or written as a block.
     pub quoted: bool,
-    /// Where it begins.
+    /// The position at which the scalar begins.
     pub position: TextPosition,
 }
 
 impl fmt::Debug for Scalar {
-    /// Without the text, which may be a secret.
+    /// Omits the text, which may be a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Scalar({})", self.position)
     }
 }
 
-/// What a key was given.
+/// The value of one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum YamlValue {
-    /// One scalar; an empty one for "nothing".
+    /// One scalar, which is empty if the entry has no value.
     One(Scalar),
     /// A list of scalars.
     List(Vec<Scalar>),
-    /// Keys of a mapping inside the file's own. No key takes one.
+    /// The keys of a nested mapping, which no configuration key accepts.
     Mapping(Vec<Scalar>),
-    /// Something no key takes, named for the message.
+    /// Any other structure that no key accepts, with a description for the error message.
     Unusable(&'static str),
 }
 
 /// One `key: value` of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct YamlEntry {
-    /// The key without a `+` at its end.
+    /// The key, without a trailing `+`.
     pub name: String,
-    /// Whether there was one.
+    /// Whether the key had a trailing `+`, which appends to a list.
     pub append: bool,
-    /// Where the key begins.
+    /// The position at which the key begins.
     pub position: TextPosition,
-    /// What it was given.
     pub value: YamlValue,
 }
 
-/// A file that could be read.
+/// The entries of a parsed file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct YamlDocument {
-    /// What counts.
+    /// The entries of the first document.
     pub entries: Vec<YamlEntry>,
-    /// What stands behind a line `---` and does not count.
+    /// The entries of a second document after a `---` line, which are ignored.
     pub behind: Vec<YamlEntry>,
 }
 
-/// Reads the text of a file. The name is used in messages only.
+/// Parses a file. The name is used only in messages.
 pub fn parse(name: &str, bytes: &[u8]) -> Result<YamlDocument, Problems> {
     let file: Arc<str> = Arc::from(name);
     let at = |line, column| Origin::File(TextPosition { file: Arc::clone(&file), line, column });
@@ -103,7 +102,10 @@ pub fn parse(name: &str, bytes: &[u8]) -> Result<YamlDocument, Problems> {
         return Err(Problem::error(at(1, 1), "the file is too large")
             .found(format!("{} bytes", bytes.len()))
             .expected(format!("at most {FILE_BYTES_MAX}"))
-            .fix("name a configuration file; keep other things elsewhere")
+            .fix(
+                "check that this path is the configuration file, and move any other content \
+                 elsewhere",
+            )
             .into());
     }
     let text = text::decode(bytes).map_err(|wrong| {
@@ -114,7 +116,7 @@ pub fn parse(name: &str, bytes: &[u8]) -> Result<YamlDocument, Problems> {
     })?;
     let document = Document::new(&file, &text)?;
     let entries = document.entries(0)?;
-    // What K3s never reads cannot prevent a start.
+    // K3s never reads a second document, so an error in it must not prevent a start.
     let behind = document.entries(1).unwrap_or_default();
     Ok(YamlDocument { entries, behind })
 }
@@ -122,13 +124,14 @@ pub fn parse(name: &str, bytes: &[u8]) -> Result<YamlDocument, Problems> {
 struct Document<'a> {
     file: &'a Arc<str>,
     text: &'a str,
-    /// Where each line begins, so that finding the place of a scalar does not walk the whole text.
+    /// The offset of each line, so that a scalar's position is found without scanning the whole
+    /// text.
     line_starts: Vec<usize>,
-    /// Of the second walk.
+    /// The text size counted during the second pass.
     bytes: ByteCount,
 }
 
-/// Bytes of text that a walk has met.
+/// The total size of the scalars that one pass has seen.
 #[derive(Default)]
 struct ByteCount(Cell<usize>);
 
@@ -145,7 +148,7 @@ impl ByteCount {
 }
 
 impl<'a> Document<'a> {
-    /// Checks everything that must hold before the parser sees the text.
+    /// Creates a document, after the checks that must pass before the parser sees the text.
     fn new(file: &'a Arc<str>, text: &'a str) -> Result<Self, Problems> {
         let line_starts =
             std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
@@ -153,14 +156,14 @@ impl<'a> Document<'a> {
         if let Some(offset) = too_deep(text) {
             return Err(Problem::error(document.origin(offset), "brackets are nested too deeply")
                 .expected("a mapping of keys to values or lists")
-                .fix("write one `key: value` in each line")
+                .fix("write one `key: value` on each line")
                 .into());
         }
         Ok(document)
     }
 
-    /// The keys of one of the documents that lines of `---` make of a file; none if there are not
-    /// so many.
+    /// Returns the entries of the YAML document at `index`, or none if the file has fewer
+    /// documents.
     fn entries(&self, index: usize) -> Result<Vec<YamlEntry>, Problems> {
         let Some(form) =
             self.read(index, FormSeed { nodes: &mut 0, bytes: &ByteCount::default() })?
@@ -201,7 +204,7 @@ impl<'a> Document<'a> {
             .fix("write a key, a colon, a space and the value, each key in the first column")
     }
 
-    /// The parser's complaint in the words of the person who wrote the file.
+    /// Translates a parser error into a problem that the file's author can act on.
     fn problem(&self, error: &serde_yaml::Error) -> Problem {
         let at = error.location().map(|place| (place.line(), place.column()));
         self.slip(syntax_hints::explain(self.text, &Complaint::new(&error.to_string(), at)))
@@ -210,11 +213,10 @@ impl<'a> Document<'a> {
     fn slip(&self, slip: syntax_hints::Slip) -> Problem {
         let file = Arc::clone(self.file);
         let position = TextPosition { file, line: slip.line, column: slip.column };
-        Problem::error(Origin::File(position), format!("not readable as YAML: {}", slip.what))
-            .fix(slip.fix)
+        Problem::error(Origin::File(position), format!("invalid YAML: {}", slip.what)).fix(slip.fix)
     }
 
-    /// Byte offset of the first thing that is neither a comment nor blank.
+    /// Returns the byte offset of the first text that is neither blank nor a comment.
     fn first_content(&self) -> usize {
         let mut offset = 0;
         for line in self.text.split_inclusive('\n') {
@@ -237,14 +239,14 @@ impl<'a> Document<'a> {
         TextPosition { file: Arc::clone(self.file), line, column: before.chars().count() + 1 }
     }
 
-    /// Where a borrowed text lies in the input.
+    /// Returns the offset in the input of a slice that was borrowed from it.
     fn offset_of(&self, part: &str) -> Option<usize> {
         let offset = (part.as_ptr() as usize).checked_sub(self.text.as_ptr() as usize)?;
         (offset + part.len() <= self.text.len()).then_some(offset)
     }
 
-    /// A scalar from its text; one the parser had to rewrite (escapes, blocks) takes the place of
-    /// its key.
+    /// Creates a scalar with its position. A scalar that the parser had to rewrite (escapes,
+    /// blocks) gets the position of its key.
     fn scalar(&self, text: &Text<'_>, otherwise: &TextPosition) -> Scalar {
         let offset = match text {
             Text::Borrowed(part) => self.offset_of(part),
@@ -267,7 +269,7 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Where brackets, quoted ones included, open more often than they close by more than the bound.
+/// Returns the offset at which bracket nesting exceeds the limit. Brackets inside quotes count too.
 fn too_deep(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (offset, byte) in text.bytes().enumerate() {
@@ -283,7 +285,7 @@ fn too_deep(text: &str) -> Option<usize> {
     None
 }
 
-/// What a node is, learnt in the first walk.
+/// The structure of a node, as learned in the first pass.
 enum Form {
     Scalar(ScalarForm),
     List(Vec<Form>),
@@ -308,10 +310,11 @@ impl Form {
     }
 }
 
-/// First walk.
+/// The deserializer of the first pass, which records the structure.
 struct FormSeed<'n> {
     nodes: &'n mut usize,
-    /// Saves time only: this walk does not see the text of a number.
+    /// A size limit that only fails early. It undercounts, because this pass does not see the text
+    /// of numbers.
     bytes: &'n ByteCount,
 }
 
@@ -445,7 +448,7 @@ impl<'de> Visitor<'de> for TextSeed<'_> {
     }
 }
 
-/// Second walk over a mapping whose form is known.
+/// The deserializer of the second pass, for a mapping whose structure is known.
 struct TextsSeed<'a> {
     document: &'a Document<'a>,
     pairs: &'a [(Form, Form)],
@@ -496,7 +499,7 @@ impl<'de> Visitor<'de> for TextsSeed<'_> {
     }
 }
 
-/// Second walk over the value of one key.
+/// The deserializer of the second pass, for the value of one key.
 struct ValueSeed<'a> {
     document: &'a Document<'a>,
     form: &'a Form,
@@ -521,7 +524,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
             }
             Form::List(_) => {
                 IgnoredAny::deserialize(deserializer)?;
-                Ok(YamlValue::Unusable("a list inside a list, or a mapping"))
+                Ok(YamlValue::Unusable("a nested list or mapping inside a list"))
             }
             Form::Map(pairs) if pairs.iter().all(|(key, _)| matches!(key, Form::Scalar(_))) => {
                 let keys = deserializer.deserialize_map(TextsVisitor(seed))?;
@@ -530,7 +533,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
             }
             Form::Map(_) => {
                 IgnoredAny::deserialize(deserializer)?;
-                Ok(YamlValue::Unusable("the braces of a template that was not filled in"))
+                Ok(YamlValue::Unusable("the braces of a template that was not expanded"))
             }
             Form::Tagged => {
                 IgnoredAny::deserialize(deserializer)?;
@@ -540,7 +543,7 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
     }
 }
 
-/// The items of a list, or the keys of a mapping whose values do not matter.
+/// Collects the items of a list, or the keys of a mapping without its values.
 struct TextsVisitor<'a>(TextSeed<'a>);
 
 impl<'de> Visitor<'de> for TextsVisitor<'_> {

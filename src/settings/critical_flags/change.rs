@@ -1,7 +1,7 @@
-//! Gives one flag of a cluster another value, on purpose.
+//! Changes one critical flag in a cluster's record, at the operator's request.
 //!
-//! The value is checked by the rules of the configuration file, together with all others of the
-//! record: what this accepts, a server can be started with.
+//! The new value is validated by the rules of the configuration file, together with all other
+//! values in the record. A server can therefore start with any value that is accepted here.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -18,49 +18,39 @@ use super::compare::{ClusterFlags, CriticalFlags};
 use super::flag::{Changeability, Flag};
 use super::value::FlagValue;
 
-/// A record in which one flag has a new value.
+/// The result of changing one flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
     /// The new record.
     pub record: ClusterFlags,
-    /// Which flag.
+    /// The flag that was changed.
     pub flag: Flag,
-    /// What it was.
+    /// The flag's previous value.
     pub old: FlagValue,
-    /// What it is.
+    /// The flag's new value.
     pub new: FlagValue,
 }
 
-/// Why a flag keeps its value.
+/// The reason why a flag was not changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ChangeRefused {
-    /// No such flag.
-    #[error("{name} is no critical flag{}", suggestion(.nearest))]
+    /// No critical flag has this name.
+    #[error("{name} is not a critical flag{}", suggestion(.nearest))]
     Unknown {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// What may have been meant.
+        /// The most similar flag name, if there is one.
         nearest: Option<&'static str>,
     },
-    /// A living cluster cannot get another value.
-    #[error("{flag} of a living cluster cannot be changed: {reason}")]
-    Never {
-        /// The flag.
-        flag: Flag,
-        /// Why.
-        reason: &'static str,
-    },
-    /// The value is wrong, by itself or beside the others.
+    /// The flag cannot be changed in an existing cluster.
+    #[error("{flag} cannot be changed in an existing cluster: {reason}")]
+    Never { flag: Flag, reason: &'static str },
+    /// The value is invalid, on its own or together with the other flags.
     #[error("{0}")]
     Invalid(Problems),
-    /// It is that already.
-    #[error("{flag} is {value} already")]
-    Same {
-        /// The flag.
-        flag: Flag,
-        /// Its value.
-        value: FlagValue,
-    },
+    /// The flag already has this value.
+    #[error("{flag} is already {value}")]
+    Same { flag: Flag, value: FlagValue },
 }
 
 fn suggestion(nearest: &Option<&'static str>) -> String {
@@ -70,8 +60,8 @@ fn suggestion(nearest: &Option<&'static str>) -> String {
     }
 }
 
-/// Checks a wish and makes the record it leads to. `text` is as on a command line; empty: nothing,
-/// or the default.
+/// Validates a requested change and returns the new record. `text` is written as on a command line,
+/// and empty text selects the default.
 pub fn change(
     record: &ClusterFlags,
     name: &str,
@@ -98,7 +88,8 @@ pub fn change(
     Ok(Changed { record, flag, old, new })
 }
 
-/// The flags of a server whose configuration is the record, and `text` for this flag.
+/// Returns the flags of a server that is configured with the record's values, but with `text` for
+/// this flag.
 fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags, Problems> {
     let given = |(other, value): (Flag, String)| {
         let text = if other == flag { text.trim().to_owned() } else { value };
@@ -113,8 +104,8 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
         paths: ConfigPaths::default(),
     };
     let loaded = resolve(&[], Problems::default(), &request)?;
-    // A file with such a value starts a server, as in K3s. Here the operator sees the answer, and
-    // can write it right.
+    // In a file, such a value only causes a warning, as in K3s. Here the operator is present and
+    // can correct it, so it is an error.
     let own = format!("{flag} ");
     let doubtful = loaded.problems.iter().filter(|problem| {
         problem.severity == ProblemSeverity::Warning && problem.what.starts_with(&own)
@@ -124,7 +115,7 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
     if refused.is_empty() { Ok(CriticalFlags::of(&loaded.config)) } else { Err(refused) }
 }
 
-/// A name that the operator typed, for a message.
+/// Makes a name that the operator typed safe to print.
 fn printable(name: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 64;
     name.chars().filter(|c| !c.is_control()).take(SHOWN_CHARS_MAX).collect()

@@ -9,64 +9,65 @@ use super::flag::Flag;
 use super::value::FlagValue;
 use k3s_server_base::types::unix_seconds;
 
-/// Proof that a server's flags are those of its cluster. Made by [`CriticalFlags::found`],
-/// [`CriticalFlags::matches`] and [`ClusterFlags::agrees_with`] only; the code that adds or starts
-/// a member asks for it.
-#[must_use = "the right to become or to be a member"]
+/// Proof that a server's flags match its cluster's. Only [`CriticalFlags::found`],
+/// [`CriticalFlags::matches`] and [`ClusterFlags::agrees_with`] create it, and the code that adds
+/// or starts a member requires it.
+#[must_use = "adding or starting a member requires this proof"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MatchedFlags(());
 
-/// This server's flags, with the place each was written.
+/// This server's critical flags, each with the place where it was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CriticalFlags {
     entries: BTreeMap<Flag, (FlagValue, Origin)>,
 }
 
-/// One flag as the cluster has it.
+/// One flag in the cluster's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordedFlag {
-    /// The value.
     pub value: FlagValue,
-    /// When it was set, by the clock of the server that set it, in whole seconds.
+    /// The time at which the flag was set, in whole seconds, by the clock of the server that set
+    /// it.
     pub since: SystemTime,
-    /// Name of the server that set it.
+    /// The name of the server that set the flag.
     pub set_by: String,
 }
 
-/// Values that a flag had before it was changed on purpose. A server whose configuration still has
+/// The values that a flag had before an operator changed it. A member that is still configured with
 /// one of them may start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreviousValues {
-    /// When the value that replaced them was set. If the flag has a later one, a release that does
-    /// not know of former values has changed it, and these are not what it had before.
+    /// The time at which the replacing value was set. If the flag was set later than this, a
+    /// release that does not track previous values has changed it, and these values no longer
+    /// apply.
     pub(super) until: SystemTime,
-    /// Oldest first.
+    /// The previous values, oldest first.
     pub(super) values: Vec<FlagValue>,
 }
 
-/// Former values kept of one flag.
+/// The maximum number of previous values kept for one flag.
 const FORMER_MAX: usize = 8;
 
-/// The cluster's flags, as replicated.
+/// The replicated record of the cluster's critical flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterFlags {
     pub(super) entries: BTreeMap<Flag, RecordedFlag>,
     pub(super) former: BTreeMap<Flag, PreviousValues>,
-    /// Flags of a later version: number and bytes, kept as they are.
+    /// The flags of a newer release, by number, kept as undecoded bytes.
     pub(super) unknown: BTreeMap<u8, Vec<u8>>,
 }
 
-/// The cluster's side of a difference.
+/// The cluster's value of one flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterSide {
-    /// It was set.
+    /// The record contains the flag.
     Recorded(RecordedFlag),
-    /// The record is older than the flag, which was then at its default.
+    /// The record predates the flag, so its default applies.
     Default(FlagValue),
 }
 
 impl ClusterSide {
-    /// The value that this server must have.
+    /// Returns the value that this server must have.
     pub const fn value(&self) -> &FlagValue {
         match self {
             Self::Recorded(recorded) => &recorded.value,
@@ -74,7 +75,7 @@ impl ClusterSide {
         }
     }
 
-    /// Name of the server that set it, if one did.
+    /// Returns the name of the server that set the flag, unless the default applies.
     pub fn set_by(&self) -> Option<&str> {
         match self {
             Self::Recorded(recorded) => Some(&recorded.set_by),
@@ -83,24 +84,23 @@ impl ClusterSide {
     }
 }
 
-/// One flag that differs.
+/// One flag whose local value differs from the cluster's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlagMismatch {
-    /// Which.
     pub flag: Flag,
-    /// The value here.
+    /// The value on this server.
     pub here: FlagValue,
-    /// Where it was written here.
+    /// The place where the local value was set.
     pub origin: Origin,
-    /// The cluster's.
+    /// The cluster's value.
     pub cluster: ClusterSide,
-    /// The cluster had the value that is here, before the operator changed it on purpose.
+    /// Whether the cluster had the local value before an operator changed it.
     pub outdated: bool,
 }
 
 impl FlagMismatch {
-    /// Whether it is gone once another one is mended: a `cluster-dns` that is written on neither
-    /// side follows `service-cidr`, which then differs too.
+    /// Returns whether this mismatch only results from another one. A `cluster-dns` that neither
+    /// side sets is derived from `service-cidr`, which then differs too.
     fn follows(&self, cluster: &ClusterFlags) -> bool {
         let Some(FlagValue::Networks(services)) = cluster.value(Flag::ServiceCidr) else {
             return false;
@@ -111,17 +111,17 @@ impl FlagMismatch {
     }
 }
 
-/// All flags that differ; at least one.
+/// A non-empty list of the flags that differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mismatches(pub(super) Vec<FlagMismatch>);
 
 impl Mismatches {
-    /// In the order of [`Flag::ALL`].
+    /// Iterates over the mismatches in the order of [`Flag::ALL`].
     pub fn iter(&self) -> std::slice::Iter<'_, FlagMismatch> {
         self.0.iter()
     }
 
-    /// Whether all of them are values that the cluster had before.
+    /// Returns whether every differing value is one that the cluster had before.
     pub fn are_outdated(&self) -> bool {
         self.0.iter().all(|mismatch| mismatch.outdated)
     }
@@ -130,19 +130,19 @@ impl Mismatches {
 impl std::error::Error for Mismatches {}
 
 impl CriticalFlags {
-    /// The flags of a configuration, defaults filled in.
+    /// Extracts the critical flags from a configuration, with defaults filled in.
     pub fn of(config: &Config) -> Self {
         let entry = |flag: Flag| (flag, (FlagValue::of(flag, config), config.origin(flag.name())));
         Self { entries: Flag::ALL.into_iter().map(entry).collect() }
     }
 
-    /// The value of a flag.
+    /// Returns the value of a flag.
     pub fn value(&self, flag: Flag) -> Option<&FlagValue> {
         self.entries.get(&flag).map(|(value, _)| value)
     }
 
-    /// For the leader that is asked to admit this server: a record as if it had bootstrapped the
-    /// cluster.
+    /// Encodes the flags for an admission request, as the record that this server would create in a
+    /// bootstrap.
     pub fn encode(&self, node_name: &str) -> Vec<u8> {
         self.record(SystemTime::UNIX_EPOCH, node_name).encode()
     }
@@ -155,12 +155,12 @@ impl CriticalFlags {
         cluster
     }
 
-    /// Makes the record of a new cluster.
+    /// Creates the record for a new cluster.
     pub fn found(&self, since: SystemTime, node_name: &str) -> (ClusterFlags, MatchedFlags) {
         (self.record(since, node_name), MatchedFlags(()))
     }
 
-    /// Compares with the record of a cluster.
+    /// Compares the flags with a cluster's record.
     pub fn matches(&self, cluster: &ClusterFlags) -> Result<MatchedFlags, Mismatches> {
         let differs = |(flag, (here, origin)): (&Flag, &(FlagValue, Origin))| {
             let side = cluster.side(*flag)?;
@@ -183,14 +183,14 @@ impl CriticalFlags {
 }
 
 impl ClusterFlags {
-    /// Sets a flag. The time is kept in whole seconds, so that a record equals what was read back
-    /// from it.
+    /// Sets a flag. The time is truncated to whole seconds, so that a record equals its decoded
+    /// encoding.
     pub fn set(&mut self, flag: Flag, value: FlagValue, since: SystemTime, node_name: &str) {
         let since = whole_seconds(since);
         self.entries.insert(flag, RecordedFlag { value, since, set_by: node_name.to_owned() });
     }
 
-    /// Sets a flag on purpose, and remembers what it was.
+    /// Changes a flag at the operator's request, and remembers its previous value.
     pub fn change(&mut self, flag: Flag, value: FlagValue, since: SystemTime, node_name: &str) {
         let known = self.former.remove(&flag).filter(|former| self.is_known(flag, former));
         let mut values = known.map(|former| former.values).unwrap_or_default();
@@ -204,39 +204,41 @@ impl ClusterFlags {
         }
     }
 
-    /// Whether these were the values until the present one was set.
+    /// Returns whether these previous values were replaced by the flag's current value.
     fn is_known(&self, flag: Flag, former: &PreviousValues) -> bool {
         self.recorded(flag).is_some_and(|recorded| recorded.since == former.until)
     }
 
-    /// Whether a flag had this value before it was changed on purpose.
+    /// Returns whether a flag had this value before an operator changed it.
     fn had(&self, flag: Flag, value: &FlagValue) -> bool {
         let former = self.former.get(&flag).filter(|former| self.is_known(flag, former));
         former.is_some_and(|former| former.values.contains(value))
     }
 
-    /// A flag, if it was recorded.
+    /// Returns a flag's entry, if the record has one.
     pub fn recorded(&self, flag: Flag) -> Option<&RecordedFlag> {
         self.entries.get(&flag)
     }
 
-    /// The value of a flag, its default filled in. `None` only for a network that an incomplete
-    /// record lacks.
+    /// Returns the value of a flag, or its default. Returns `None` only for a network that is
+    /// missing from an incomplete record.
     pub fn value(&self, flag: Flag) -> Option<FlagValue> {
         self.side(flag).map(|side| side.value().clone())
     }
 
-    /// Flags in the record that only a later version knows, and which were therefore not compared.
+    /// Returns the number of flags that only a newer release knows, and which are therefore not
+    /// compared.
     pub fn unknown_count(&self) -> usize {
         self.unknown.len()
     }
 
-    /// Every flag with a value, defaults filled in, in the order of [`Flag::ALL`].
+    /// Iterates over all flags and their values, with defaults filled in, in the order of
+    /// [`Flag::ALL`].
     pub fn sides(&self) -> impl Iterator<Item = (Flag, ClusterSide)> + '_ {
         Flag::ALL.into_iter().filter_map(|flag| Some((flag, self.side(flag)?)))
     }
 
-    /// Compares with a server's flags as it sent them, or names the flags that differ.
+    /// Compares the record with the flags that a server has sent, and returns those that differ.
     pub fn agrees_with(&self, server: &Self) -> Result<MatchedFlags, Vec<Flag>> {
         let differs = |flag: &Flag| self.value(*flag) != server.value(*flag);
         let differing: Vec<Flag> = Flag::ALL.into_iter().filter(differs).collect();
@@ -251,7 +253,7 @@ impl ClusterFlags {
     }
 }
 
-/// A time as the record keeps it: whole seconds, not before 1970.
+/// Truncates a time as the record stores it: to whole seconds, and not before 1970.
 pub(super) fn whole_seconds(time: SystemTime) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(unix_seconds(time))
 }
@@ -274,7 +276,7 @@ mod tests {
         }
     }
 
-    /// Every flag with its default as a user would write it.
+    /// The default of every flag, as a user would write it.
     const DEFAULTS: &str = "cluster-cidr: 10.42.0.0/16\nservice-cidr: 10.43.0.0/16\ncluster-dns: 10.43.0.10\n\
         cluster-domain: cluster.local\ndisable: []\ndisable-cloud-controller: false\n\
         disable-helm-controller: no\ndisable-kube-proxy: \"F\"\ndisable-network-policy: off\n\
@@ -293,7 +295,7 @@ mod tests {
         assert_eq!(differing("", DEFAULTS), [""; 0]);
     }
 
-    /// One other value for every flag.
+    /// A non-default value for every flag.
     const OTHERS: [(&str, &str); 21] = [
         ("cluster-cidr", "10.44.0.0/16"),
         ("service-cidr", "10.45.0.0/16"),
@@ -408,7 +410,7 @@ mod tests {
         ] {
             assert_eq!(outdated(&record, text), expected, "{text:?}");
         }
-        // A release that knows nothing of former values leaves those that it finds.
+        // A release that does not track previous values leaves the existing ones in the record.
         record.set(Flag::Disable, set(&["coredns"]), at(120), "pi-3");
         assert_eq!(outdated(&record, "disable: traefik\n"), Some(false));
         record.change(Flag::Disable, set(&[]), at(150), "pi-3");

@@ -2,65 +2,44 @@
 
 use std::fmt;
 
-/// One flag. The number is its name in the replicated record and never changes its meaning.
+/// A critical flag. Its number identifies it in the replicated record and must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Flag {
-    /// `cluster-cidr`
     ClusterCidr = 1,
-    /// `service-cidr`
     ServiceCidr = 2,
-    /// `cluster-dns`
     ClusterDns = 3,
-    /// `cluster-domain`
     ClusterDomain = 4,
-    /// `disable`
     Disable = 5,
-    /// `disable-cloud-controller`
     DisableCloudController = 6,
-    /// `disable-helm-controller`
     DisableHelmController = 7,
-    /// `disable-kube-proxy`
     DisableKubeProxy = 8,
-    /// `disable-network-policy`
     DisableNetworkPolicy = 9,
-    /// `egress-selector-mode`
     EgressSelectorMode = 10,
-    /// `embedded-registry`
     EmbeddedRegistry = 11,
-    /// `flannel-backend`
     FlannelBackend = 12,
-    /// `flannel-external-ip`
     FlannelExternalIp = 13,
-    /// `flannel-ipv6-masq`
     FlannelIpv6Masq = 14,
-    /// `secrets-encryption`
     SecretsEncryption = 15,
-    /// `secrets-encryption-provider`
     SecretsEncryptionProvider = 16,
-    /// `service-node-port-range`
     ServiceNodePortRange = 17,
-    /// `servicelb-namespace`
     ServicelbNamespace = 18,
-    /// `supervisor-metrics`
     SupervisorMetrics = 19,
-    /// `system-default-registry`
     SystemDefaultRegistry = 20,
-    /// `critical-extra-config`
     CriticalExtraConfig = 21,
 }
 
-/// Whether a living cluster can get another value.
+/// Whether a flag can be changed in an existing cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changeability {
-    /// Yes, by a replicated operation and a restart of every server.
+    /// The flag can be changed in the record, followed by a restart of every server.
     WithRestart,
-    /// No, and why.
+    /// The flag cannot be changed, for the given reason.
     Never(&'static str),
 }
 
 impl Flag {
-    /// All of them, in the order of messages.
+    /// All critical flags, in the order in which messages list them.
     pub const ALL: [Self; 21] = [
         Self::ClusterCidr,
         Self::ServiceCidr,
@@ -85,7 +64,7 @@ impl Flag {
         Self::CriticalExtraConfig,
     ];
 
-    /// Their names, in the same order.
+    /// The names of the flags in [`Self::ALL`], in the same order.
     pub const NAMES: [&str; Self::ALL.len()] = {
         let mut names = [""; Self::ALL.len()];
         let mut at = 0;
@@ -96,7 +75,7 @@ impl Flag {
         names
     };
 
-    /// Its name in files and on the command line.
+    /// Returns the flag's name in files and on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::ClusterCidr => "cluster-cidr",
@@ -123,22 +102,22 @@ impl Flag {
         }
     }
 
-    /// The flag of a name.
+    /// Returns the flag with this name.
     pub fn of_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|flag| flag.name() == name)
     }
 
-    /// Its number in the record.
+    /// Returns the flag's number in the record.
     pub const fn number(self) -> u8 {
         self as u8
     }
 
-    /// The flag of a number.
+    /// Returns the flag with this number.
     pub fn of_number(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|flag| flag.number() == number)
     }
 
-    /// Whether a living cluster can get another value.
+    /// Returns whether the flag can be changed in an existing cluster.
     pub const fn change(self) -> Changeability {
         match self {
             Self::ClusterCidr => Changeability::Never(

@@ -1,4 +1,4 @@
-//! Bytes of the replicated record.
+//! The binary format of the replicated record of critical flags.
 //!
 //! ```text
 //! record  = version u8 (1), count u16, entry*          integers little-endian
@@ -12,17 +12,19 @@
 //!         | 5, count u16, text*                         set, ascending
 //! ```
 //!
-//! A value has one encoding. An entry with an unknown flag number is kept as bytes: its length says
-//! where the next one begins. The record as a whole is protected by the store that holds it.
+//! Each value has exactly one encoding. An entry with an unknown flag number is kept as bytes: its
+//! length says where the next one begins. The record as a whole is protected by the store that
+//! holds it.
 //!
-//! What a flag was before it was changed on purpose has an entry of its own, numbered 128 above the
-//! flag's:
+//! The values that a flag had before an operator changed it are in a separate entry, whose number
+//! is the flag's plus 128:
 //!
 //! ```text
 //! former  = until u64 (seconds since 1970), count u8 (not 0), value*
 //! ```
 //!
-//! Release 0.1.0 knows no such numbers, and keeps these entries as any that it does not know.
+//! Release 0.1.0 does not know these numbers, and preserves the entries like any other unknown
+//! ones.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -41,26 +43,26 @@ const TEXT: u8 = 2;
 const NETWORKS: u8 = 3;
 const ADDRESSES: u8 = 4;
 const SET: u8 = 5;
-/// Added to a flag's number for what it was before.
+/// The offset added to a flag's number for the entry with its previous values.
 const FORMER: u8 = 128;
 const FAMILY_V4: u8 = 4;
 const FAMILY_V6: u8 = 6;
 
-/// Why bytes are not a record.
+/// The reason why bytes cannot be decoded as a record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FlagsDecodeError {
-    /// Written by a later version.
+    /// The record was written by a newer release.
     #[error(
-        "record of the critical flags has an unknown version: found {found}, expected {VERSION}"
+        "the record of critical flags has an unknown version: found {found}, expected {VERSION}"
     )]
     Version {
-        /// What the first byte says.
+        /// The version in the record's first byte.
         found: u8,
     },
-    /// Not what [`ClusterFlags::encode`] writes.
-    #[error("record of the critical flags is damaged: {what}")]
+    /// The bytes are not a valid output of [`ClusterFlags::encode`].
+    #[error("the record of critical flags is damaged: {what}")]
     Damaged {
-        /// Which part.
+        /// A description of the invalid part.
         what: &'static str,
     },
 }
@@ -70,7 +72,7 @@ const fn damaged(what: &'static str) -> FlagsDecodeError {
 }
 
 impl ClusterFlags {
-    /// The record as bytes.
+    /// Encodes the record.
     pub fn encode(&self) -> Vec<u8> {
         let known =
             self.entries.iter().map(|(flag, recorded)| (flag.number(), encode_body(recorded)));
@@ -90,7 +92,7 @@ impl ClusterFlags {
         bytes
     }
 
-    /// Reads a record back.
+    /// Decodes a record.
     pub fn decode(bytes: &[u8]) -> Result<Self, FlagsDecodeError> {
         let mut rest = Rest(bytes);
         let version = rest.byte()?;
@@ -182,7 +184,8 @@ fn decode_former(bytes: &[u8]) -> Result<PreviousValues, FlagsDecodeError> {
     Ok(PreviousValues { until, values: values? })
 }
 
-/// Networks and addresses are at most a handful: validation allows two networks.
+/// Converts the length of a list of networks or addresses, which is always small: validation allows
+/// two networks.
 fn small_count(count: usize) -> u8 {
     assert!(count <= usize::from(u8::MAX), "{count} networks or addresses");
     u8::try_from(count).unwrap_or(u8::MAX)
@@ -207,7 +210,7 @@ fn put_address(bytes: &mut Vec<u8>, address: IpAddr) {
     }
 }
 
-/// What is left to read.
+/// The bytes that remain to be decoded.
 struct Rest<'a>(&'a [u8]);
 
 impl<'a> Rest<'a> {
@@ -292,7 +295,7 @@ impl<'a> Rest<'a> {
     }
 
     fn end(&self) -> Result<(), FlagsDecodeError> {
-        if self.0.is_empty() { Ok(()) } else { Err(damaged("it goes on after its end")) }
+        if self.0.is_empty() { Ok(()) } else { Err(damaged("it has trailing bytes")) }
     }
 }
 
@@ -384,7 +387,7 @@ mod tests {
         );
     }
 
-    /// Release 0.1.0 reads this, and writes it back as it is.
+    /// Release 0.1.0 can read this record, and writes it back unchanged.
     #[test]
     fn former_values_are_an_entry_that_older_releases_keep() {
         let at = UNIX_EPOCH + Duration::from_secs(0x0102_0304);
@@ -420,8 +423,8 @@ mod tests {
             for change in 1..=u8::MAX {
                 let mut changed = bytes.clone();
                 changed[at] ^= change;
-                // A change may hit a letter of a name, and then reads as another record; it never
-                // reads as this one, and what reads has one encoding only.
+                // A changed byte may fall inside a name and yield a different valid record. It
+                // never yields this record, and every valid record has only one encoding.
                 if let Ok(read) = ClusterFlags::decode(&changed) {
                     assert_ne!(read, record, "byte {at}");
                     assert_eq!(read.encode(), changed, "byte {at}");

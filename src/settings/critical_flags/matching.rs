@@ -1,22 +1,22 @@
 //! Compares a server's critical flags with the cluster's, at bootstrap, join and start.
 //!
-//! | when | compared | with |
+//! | when | flags | compared with |
 //! |---|---|---|
-//! | bootstrap | nothing: the flags become the record | |
-//! | a start | own configuration | the record as a quorum has it; while there is none, the start goes on |
-//! | joining | own configuration | the record in the credentials, before anything is written |
-//! | admission, on the leader | the joiner's flags | the leader's record |
+//! | bootstrap | the local configuration | nothing; the flags become the record |
+//! | start | the local configuration | the record that a quorum has; without a quorum, the start continues |
+//! | join | the local configuration | the record sent with the credentials, before anything is written |
+//! | admission, on the leader | the joining server's | the leader's record |
 //!
-//! A member whose configuration still has what the cluster had before a change on purpose starts,
-//! with a warning ([`start`]): the power may fail before the operator has written the new line
-//! everywhere. A server that joins needs the cluster's values.
+//! A member that still has a value from before an operator changed the flag starts with a warning
+//! ([`start`]), because the power may fail before every configuration is updated. A joining server
+//! needs the current values.
 //!
-//! Pure. A record is bytes to the code that carries it.
+//! This module performs no I/O. Its callers treat a record as opaque bytes.
 //!
 //! # Not here
 //!
-//! Changing a flag on purpose: [`super::change`]. Which node asks which, and when: `join` and
-//! `server`.
+//! Changing a flag ([`super::change`]), and which node queries which and when (`join` and
+//! `server`).
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -30,27 +30,29 @@ use super::compare::{ClusterFlags, CriticalFlags, MatchedFlags, Mismatches};
 use super::flag::Flag;
 use super::format::FlagsDecodeError;
 
-/// Why a server may not take part.
+/// The reason why a server's critical flags keep it out of the cluster.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum FlagsError {
-    /// Its settings differ from the cluster's.
+    /// The server's flags differ from the cluster's.
     #[error(transparent)]
     Differ(#[from] Mismatches),
     /// The cluster's record cannot be read.
     #[error(transparent)]
     Record(#[from] FlagsDecodeError),
-    /// The cluster is being bootstrapped, and its first server has not come to that yet.
+    /// The cluster is being bootstrapped, and its first server has not written the record yet.
     #[error("the cluster has not recorded its critical flags yet")]
     Unrecorded,
 }
 
 impl FlagsError {
-    /// Whether starting again changes nothing before the operator changes the configuration.
+    /// Returns whether a restart would fail in the same way until the operator changes the
+    /// configuration.
     pub const fn is_configuration(&self) -> bool {
         matches!(self, Self::Differ(_))
     }
 
-    /// What the operator can do. For differing flags, the text itself ends with it.
+    /// Returns the suggested fix. For differing flags there is none, because the message already
+    /// ends with it.
     pub const fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::Differ(_) => None,
@@ -58,14 +60,13 @@ impl FlagsError {
                 Some("the cluster runs a newer release; install it on this server too")
             }
             Self::Record(FlagsDecodeError::Damaged { .. }) => {
-                Some("with other servers running, remove this node and join it again")
+                Some("if other servers are running, remove this node and join it again")
             }
             Self::Unrecorded => Some("wait until the first server is ready, then start this one"),
         }
     }
 
-    /// Says it in the journal: one event for each flag, so that `journalctl K3S_FLAG=service-cidr`
-    /// finds it.
+    /// Logs the error, with one event per flag so that `journalctl K3S_FLAG=service-cidr` finds it.
     pub fn announce(&self) {
         let mismatches = match self {
             Self::Differ(mismatches) => mismatches,
@@ -91,11 +92,12 @@ impl FlagsError {
 }
 
 impl Mismatches {
-    /// Says that the cluster's flags were changed and this server runs with the old ones.
+    /// Logs that the cluster's flags were changed and that this server still uses the old values.
     pub fn announce_outdated(&self) {
         for mismatch in self.iter() {
-            // Changed through a server of a release that does not remember what was before.
-            let then = if mismatch.outdated { "" } else { ", and will not start again with it" };
+            // The value is not marked as outdated if a release that does not track previous values
+            // made the change.
+            let then = if mismatch.outdated { "" } else { " and will not restart with it" };
             announce!(
                 EventId::FlagsOutdated,
                 { fields::FLAG } = mismatch.flag.name(),
@@ -104,14 +106,15 @@ impl Mismatches {
                 { fields::PATH } = %mismatch.origin,
                 { fields::BY } = mismatch.cluster.set_by(),
                 { fields::SINCE } = mismatch.cluster.since().as_deref(),
-                "this server still runs with another value{then}: {}",
+                "this server still runs with an outdated value{then}: {}",
                 mismatch.sentence()
             );
         }
     }
 }
 
-/// Compares this server's flags with a record as it is carried. Empty: there is none yet.
+/// Compares this server's flags with an encoded record. An empty record means that the cluster has
+/// none yet.
 pub fn against(own: &CriticalFlags, record: &[u8]) -> Result<MatchedFlags, FlagsError> {
     if record.is_empty() {
         return Err(FlagsError::Unrecorded);
@@ -119,8 +122,8 @@ pub fn against(own: &CriticalFlags, record: &[u8]) -> Result<MatchedFlags, Flags
     Ok(own.matches(&ClusterFlags::decode(record)?)?)
 }
 
-/// Compares a member's flags with the record at its start. Returns how they are outdated, if it may
-/// start all the same.
+/// Compares a starting member's flags with the record. Returns the mismatches if they are only
+/// outdated values, with which the member may start.
 pub fn start(own: &CriticalFlags, record: &[u8]) -> Result<Option<Mismatches>, FlagsError> {
     match against(own, record) {
         Ok(_matched) => Ok(None),
@@ -129,18 +132,18 @@ pub fn start(own: &CriticalFlags, record: &[u8]) -> Result<Option<Mismatches>, F
     }
 }
 
-/// Why the leader does not admit a joiner.
+/// The reason why the leader does not admit a joining server.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NotAdmitted {
-    /// For the joiner, as it stands.
+    /// The rejection to send to the joining server.
     Answer(AdmitReply),
-    /// The joiner's flags cannot be read.
+    /// The joining server's flags cannot be decoded.
     Malformed(FlagsDecodeError),
-    /// Our own record cannot be read.
+    /// The leader's own record cannot be decoded.
     Damaged(FlagsDecodeError),
 }
 
-/// Compares a joiner's flags with the leader's record.
+/// Compares a joining server's flags with the leader's record.
 pub fn admission(record: &Bytes, joiner: &[u8]) -> Result<MatchedFlags, NotAdmitted> {
     let answer = |result: Answer, detail: String| {
         let flags = record.clone();

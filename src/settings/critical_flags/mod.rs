@@ -1,29 +1,31 @@
-//! Decides whether this server's settings fit the cluster, and says exactly where they do not.
+//! Checks that this server's cluster-wide settings match the cluster's, and reports exactly which
+//! ones differ.
 //!
-//! Some settings shape the whole cluster: two servers with different service networks or different
-//! component lists fight each other without a word. K3s compares some of them, once, at a server's
-//! first join, and names neither values nor servers. Here all of them are recorded with the cluster
-//! and compared at every join and every start, in a canonical form, so that a default and the same
-//! value written out are equal.
+//! Some settings affect the whole cluster. Two servers with different service networks or different
+//! component lists silently undo each other's work. K3s compares some of these settings once, when
+//! a server first joins, and its error names neither values nor servers. Here all of them are
+//! recorded in the cluster and compared at every join and start. The comparison uses a canonical
+//! form, so a default equals the same value written out.
 //!
 //! # Shape
 //!
-//! [`CriticalFlags::of`] takes a checked configuration. [`CriticalFlags::found`] makes the record
-//! of a new cluster; [`CriticalFlags::matches`] compares with an existing [`ClusterFlags`]. Both
-//! end in [`MatchedFlags`], the proof that bootstrap and joining ask for. Pure: the record is bytes
-//! to the store. [`matching`] says what is compared at which door; [`change`](change()) makes the
-//! record in which one flag has another value, on purpose.
+//! [`CriticalFlags::of`] extracts the flags from a validated configuration.
+//! [`CriticalFlags::found`] creates the record for a new cluster, and [`CriticalFlags::matches`]
+//! compares with an existing [`ClusterFlags`]. Both return [`MatchedFlags`], the proof that
+//! bootstrap and join require. [`matching`] defines what is compared when, and [`change`](change())
+//! changes one flag in the record. The module performs no I/O, and the store treats the record as
+//! opaque bytes.
 //!
 //! # Invariants
 //!
-//! - Only a comparison without a difference, or bootstrap, makes a [`MatchedFlags`].
-//! - [`Flag::ALL`] and the rows of the table marked critical are the same set.
-//! - Flags this version does not know stay in a record it rewrites.
+//! - Only a bootstrap, or a comparison without differences, creates a [`MatchedFlags`].
+//! - [`Flag::ALL`] contains exactly the keys that the key table marks as critical.
+//! - Flags that this release does not know are preserved when it rewrites a record.
 //!
 //! # Not here
 //!
-//! When to compare and which node to ask (`join`, `server`), the commands that show and change
-//! flags (`etcd`, `admin`).
+//! When to compare and which node to query (`join`, `server`), and the commands that show and
+//! change flags (`etcd`, `cli`).
 
 pub mod matching;
 
@@ -53,7 +55,7 @@ mod tests {
     use super::*;
     use crate::config::{ConfigPaths, ConfigSources, Host, Loaded, Problems, SourceFile, resolve};
 
-    /// A configuration file with this text.
+    /// Loads a configuration from the text of a file.
     pub(super) fn loaded(text: &str) -> Result<Loaded, Problems> {
         let request = ConfigSources {
             command_line: Vec::new(),
@@ -69,7 +71,7 @@ mod tests {
         resolve(&[source], Problems::default(), &request)
     }
 
-    /// Its flags.
+    /// Returns the critical flags of a configuration file with this text.
     pub(super) fn flags(text: &str) -> CriticalFlags {
         let loaded = loaded(text).unwrap_or_else(|problems| panic!("{text}\n{problems}"));
         CriticalFlags::of(&loaded.config)

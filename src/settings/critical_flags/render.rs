@@ -1,8 +1,8 @@
-//! Makes the text that a user sees when settings differ.
+//! Formats the message that a user sees when critical flags differ.
 //!
-//! One block per flag: the value here and where it is written, the cluster's value, since when and
-//! by whom; then the lines to write, ready to be copied. It fits a terminal, but for what is to be
-//! copied.
+//! Each flag gets a block with the local value and its origin, and the cluster's value with when
+//! and by which server it was set. The lines to write follow, ready to copy. Everything except
+//! those lines is wrapped to fit a terminal.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -17,12 +17,13 @@ use super::flag::Flag;
 use super::value::FlagValue;
 
 impl FlagMismatch {
-    /// The line to write into the configuration file, or what to do instead.
+    /// Returns the configuration line that fixes this mismatch, or a comment that says to remove
+    /// the key.
     pub fn line(&self) -> String {
         line(self.flag, self.cluster.value())
     }
 
-    /// All of it in one sentence, for the journal.
+    /// Describes the mismatch and its fix in one sentence, for the journal.
     pub fn sentence(&self) -> String {
         let Self { flag, here, origin, cluster, .. } = self;
         let place = self.place_there();
@@ -40,13 +41,13 @@ impl FlagMismatch {
             ClusterSide::Recorded(recorded) => {
                 format!("since {}, set by {}", date(recorded.since), recorded.set_by)
             }
-            ClusterSide::Default(_) => "default; recorded before this flag was known".to_owned(),
+            ClusterSide::Default(_) => "default; the record predates this flag".to_owned(),
         }
     }
 }
 
 impl ClusterSide {
-    /// Since when it has this value, for people.
+    /// Returns the formatted time at which the value was set, unless the default applies.
     pub fn since(&self) -> Option<String> {
         match self {
             Self::Recorded(recorded) => Some(date(recorded.since)),
@@ -55,7 +56,7 @@ impl ClusterSide {
     }
 }
 
-/// The line of a configuration file that gives a flag this value.
+/// Returns the configuration line that gives a flag this value.
 pub fn line(flag: Flag, value: &FlagValue) -> String {
     if value.is_empty() {
         return format!("# no `{flag}`: remove it");
@@ -77,8 +78,8 @@ pub fn line(flag: Flag, value: &FlagValue) -> String {
     }
 }
 
-/// Whether every YAML reader takes the word as it stands: a name, a network, a range. Not a number,
-/// a boolean or anything with a mark of YAML's own.
+/// Returns whether every YAML parser reads the unquoted text unchanged. That excludes numbers,
+/// booleans and text with YAML punctuation.
 fn is_plain(text: &str) -> bool {
     let harmless = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '/' | '_');
     let first = text.chars().next();
@@ -88,18 +89,18 @@ fn is_plain(text: &str) -> bool {
         && text.parse::<f64>().is_err()
 }
 
-/// In double quotes, as YAML reads them: JSON's escapes are among YAML's.
+/// Quotes text for YAML, whose escape sequences include JSON's.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// To the minute, which is what a record that people read needs.
+/// Formats a time in UTC, to the minute.
 pub fn date(time: SystemTime) -> String {
     let utc = OffsetDateTime::from(time);
     format!("{} {:02}:{:02} UTC", day(time), utc.hour(), utc.minute())
 }
 
-/// The day, where there is no room for more.
+/// Formats only the date of a time, in UTC.
 pub fn day(time: SystemTime) -> String {
     let time = OffsetDateTime::from(time);
     format!("{:04}-{:02}-{:02}", time.year(), u8::from(time.month()), time.day())
@@ -125,7 +126,7 @@ impl Mismatches {
         let in_files =
             |mismatch: &&FlagMismatch| matches!(mismatch.origin, Origin::File(_) | Origin::Default);
         if self.0.iter().any(|mismatch| in_files(&mismatch)) {
-            writeln!(f, "  fix: in the configuration file of this server write")?;
+            writeln!(f, "  fix: in this server's configuration file, write")?;
             for mismatch in self.0.iter().filter(in_files) {
                 writeln!(f, "         {}", mismatch.line())?;
             }
@@ -137,7 +138,7 @@ impl Mismatches {
                 (Origin::Environment(variable), false) => {
                     writeln!(f, "  fix: set {variable}={}", value.text())?;
                 }
-                (_, true) => writeln!(f, "  fix: leave --{name} out")?,
+                (_, true) => writeln!(f, "  fix: omit --{name}")?,
                 (_, false) => writeln!(f, "  fix: start with --{name}={}", value.text())?,
             }
         }

@@ -1,4 +1,5 @@
-//! Canonical values: two settings mean the same exactly if their values are equal.
+//! Canonical values of critical flags. Two settings mean the same exactly if their canonical values
+//! are equal.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,31 +10,32 @@ use crate::config::{Cidr, Config, kinds};
 
 use super::flag::Flag;
 
-/// What a flag is set to.
+/// The canonical value of a critical flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FlagValue {
-    /// On or off.
+    /// A boolean.
     Switch(bool),
-    /// A word. Empty: not set.
+    /// A single word, which is empty if the flag is not set.
     Text(String),
-    /// Networks, in an order that means something: the first family is the cluster's primary one.
+    /// A list of networks. The order matters, because the first one determines the cluster's
+    /// primary IP family.
     Networks(Vec<Cidr>),
     /// Addresses, in the order of the service networks.
     Addresses(Vec<IpAddr>),
-    /// Words without order.
+    /// An unordered set of words.
     Set(BTreeSet<String>),
 }
 
 impl FlagValue {
-    /// The value of a flag in a configuration, default filled in.
+    /// Returns the value of a flag in a configuration, or its default.
     pub fn of(flag: Flag, config: &Config) -> Self {
         match flag {
             Flag::ClusterCidr => Self::Networks(config.network.cluster_cidrs.clone()),
             Flag::ServiceCidr => Self::Networks(config.network.service_cidrs.clone()),
             Flag::ClusterDns => Self::Addresses(config.network.cluster_dns.clone()),
             Flag::Disable => {
-                // `traefik servicelb` is one name to K3s and two to people; once it is mended, it
-                // must not differ.
+                // K3s reads `traefik servicelb` as one name, but the user meant two. Split it, so
+                // that correcting the file later does not cause a mismatch.
                 let separator = |c: char| c.is_whitespace() || c == ';';
                 let texts = config.texts(flag.name()).into_iter();
                 let words = texts.flat_map(|text| text.split(separator));
@@ -63,8 +65,8 @@ impl FlagValue {
         }
     }
 
-    /// What an older record that does not name the flag is taken to mean. Networks have always been
-    /// recorded.
+    /// Returns the value to assume if an older record lacks the flag. Returns `None` for networks,
+    /// which have always been recorded.
     pub fn default_of(flag: Flag) -> Option<Self> {
         match flag {
             Flag::ClusterCidr | Flag::ServiceCidr | Flag::ClusterDns => None,
@@ -91,7 +93,7 @@ impl FlagValue {
         }
     }
 
-    /// Whether there is nothing to write.
+    /// Returns whether the value is empty, meaning that the flag is not set.
     pub fn is_empty(&self) -> bool {
         match self {
             Self::Switch(_) => false,
@@ -102,7 +104,7 @@ impl FlagValue {
         }
     }
 
-    /// As it is written after `--flag=`, and, in quotes where needed, in a file.
+    /// Returns the value as it is written after `--flag=` or, with quotes if needed, in a file.
     pub fn text(&self) -> String {
         fn joined<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
             items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")

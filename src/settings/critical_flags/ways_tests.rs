@@ -1,16 +1,16 @@
-//! Every critical flag, and every way in which two servers can or cannot differ in it.
+//! Tests every critical flag in every way in which two servers' values can be equal or differ.
 //!
-//! For each flag: groups of texts that mean the same. Within a group servers match, whichever of
-//! them bootstrapped the cluster; between groups they do not, exactly the flags named differ, and
-//! the lines that the message tells to write make them match.
+//! Each flag has groups of texts that mean the same. Servers within a group match, whichever of
+//! them bootstrapped the cluster. Servers from different groups differ in exactly the expected
+//! flags, and match after the fix from the message is applied.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::tests::flags;
 use super::{CriticalFlags, Flag, matching};
 
-/// Texts of a configuration file that mean the same. The first group of each flag holds the default
-/// and the empty text.
+/// Groups of configuration texts that mean the same. The first group of each flag contains the
+/// default and the empty text.
 type Group = &'static [&'static str];
 
 const SWITCH: &[&[&str]] = &[
@@ -56,7 +56,7 @@ const DUAL: &[Group] = &[
     &["cluster-cidr: 10.42.0.0/16,fd00:44::/56\nservice-cidr: 10.43.0.0/16,fd00:45::/112"],
 ];
 
-/// Flag, other flags that move with it, groups.
+/// Each flag, with the other flags that change along with it, and its groups.
 const WAYS: &[(&str, &[&str], &[Group])] = &[
     ("cluster-cidr", &["service-cidr", "cluster-dns"], CIDRS),
     ("service-cidr", &["cluster-dns"], SERVICES),
@@ -191,7 +191,7 @@ fn text(name: &str, form: &str) -> String {
     format!("{}\n", form.replace("{}", name))
 }
 
-/// The configuration with every line of these flags taken out and these lines put in.
+/// Returns the configuration with all lines for these flags replaced by `lines`.
 fn corrected(text: &str, names: &[&str], lines: &[String]) -> String {
     let key = |line: &str| line.split([':', '+']).next().unwrap_or_default().to_owned();
     let mut kept = String::new();
@@ -225,14 +225,14 @@ fn check(name: &str, moving: &[&str], here: &str, there: &str, same: bool) {
         names.iter().all(|found| *found == name || moving.contains(found)),
         "{names:?}: {pair}"
     );
-    // Long lists go on in the next line.
+    // Long lists wrap onto the next line.
     let shown = mismatches.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
     for mismatch in mismatches.iter() {
         assert!(shown.contains(&mismatch.here.to_string()), "{shown}");
         assert!(shown.contains(&mismatch.cluster.value().to_string()), "{shown}");
         assert!(mismatch.sentence().contains("set by pi-1"), "{shown}");
     }
-    // The family of the host's own address is the one thing a line about networks cannot change.
+    // A fix to the networks cannot change the family of the host's own address.
     let names: Vec<&str> = names.into_iter().chain(["node-ip"]).collect();
     let lines: Vec<String> = mismatches.iter().map(super::FlagMismatch::line).collect();
     let corrected = corrected(&here_text, &names, &lines);
@@ -261,7 +261,7 @@ fn every_flag_is_in_the_table() {
     }
 }
 
-/// One line each that starts nowhere, K3s included, and what the refusal must point at.
+/// Lines that K3s also rejects, each with the position that the error must point at.
 #[test]
 fn values_that_are_wrong_themselves_are_refused_with_line_and_column() {
     for (text, expected) in [
@@ -297,7 +297,7 @@ fn values_that_are_wrong_themselves_are_refused_with_line_and_column() {
     }
 }
 
-/// K3s starts with these and has trouble later, so a server starts here too.
+/// K3s starts with these values and has trouble later, so they are only warnings here.
 #[test]
 fn values_that_k3s_has_trouble_with_are_warnings_with_line_and_column() {
     for (text, expected) in [
