@@ -115,7 +115,7 @@ async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<()
         refuse_if_taken(address).await?;
         swap(&connection, found.revision, wanted).await?;
     }
-    tell_k3s(address, out)?;
+    add_to_k3s_certificate(address, out)?;
     let mut seen = None;
     for _ in 0..HOLDER_POLLS {
         seen = overview(&connection).await?;
@@ -153,7 +153,7 @@ async fn swap(
 
 /// Gets the address into K3s' certificate. K3s' servers share one certificate, which gains the
 /// address when any of them starts with it.
-fn tell_k3s(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), CommandFailure> {
+fn add_to_k3s_certificate(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), CommandFailure> {
     if !K3sPaths::default().is_handed_over() {
         writeln!(
             out,

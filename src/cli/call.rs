@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_to_a_server_know_the_way_from_the_configuration() {
+    fn connection_defaults_come_from_the_configuration() {
         let file = "db-dir: /d\nclient-listen: [0.0.0.0:7379, \"[::]:7379\"]\n";
         let lines = [
             "flags show",

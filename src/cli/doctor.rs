@@ -43,18 +43,18 @@ pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandF
         (db_dir.as_deref(), args.seconds.map_or(LENGTH_MAX, Duration::from_secs));
     let (format, out) = (args.format.output, &mut *call.out);
     let (mut findings, mut printed) = (Vec::new(), Ok(()));
-    let mut tell = |finding: doctor::DoctorFinding| {
+    let mut report = |finding: doctor::DoctorFinding| {
         if format == Format::Text && printed.is_ok() {
             printed = write!(out, "{finding}").and_then(|()| out.flush());
         }
         findings.push(finding);
     };
     let directory = db_dir.unwrap_or(Path::new(DEFAULT_DB_DIR));
-    doctor::run(&host::env(), directory, is_worker, length, &mut tell);
+    doctor::run(&host::env(), directory, is_worker, length, &mut report);
     if db_dir.is_none() {
         // The configuration errors are not shown, because they quote the file and the report must
         // be safe to share.
-        tell(doctor::DoctorFinding {
+        report(doctor::DoctorFinding {
             test: "settings",
             verdict: TestResult::Warning,
             found:

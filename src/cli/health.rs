@@ -37,8 +37,8 @@ const EXIT_STATUS: &str =
 /// the release itself is broken.
 pub(super) fn run(args: HealthArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let directory = args.runtime_dir.unwrap_or_else(|| run_dir::DAEMON.into());
-    let patience = args.timeout.map_or(health::PATIENCE, Duration::from_secs);
-    match block_on(health::watch(&directory, &*host::env().clock, patience))? {
+    let timeout = args.timeout.map_or(health::PATIENCE, Duration::from_secs);
+    match block_on(health::watch(&directory, &*host::env().clock, timeout))? {
         ReleaseHealth::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
         ReleaseHealth::Broken(why) => Err(CommandFailure::failed(format!("broken: {why}")).fix(
             "`journalctl -u k3s-server -b` has the details; an image with two slots rolls \

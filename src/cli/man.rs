@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn text_cannot_become_a_request() {
+    fn escaped_text_is_not_a_roff_request() {
         assert_eq!(escape(".SH x-y\\z"), "\\&.SH x\\-y\\ez");
     }
 

@@ -45,8 +45,9 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if worker::is_worker(&loaded.config) {
         return run_worker(&loaded);
     }
-    server::run(&loaded).map_err(|server::Ended { error, told }| {
-        let failure = CommandFailure::failed(if told { String::new() } else { error.to_string() });
+    server::run(&loaded).map_err(|server::Ended { error, logged }| {
+        let failure =
+            CommandFailure::failed(if logged { String::new() } else { error.to_string() });
         failure.of_configuration_if(error.is_configuration()).remedied(error.remedy())
     })
 }

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_wide_goes_on_in_the_next_line_and_the_first_column_stays() {
+    fn wide_cells_wrap_except_in_the_first_column() {
         let id = "8e9e05c52164694d";
         let long = "https://[fd00:42:1234:5678:9abc:def0:1234:5678]:2380, https://10.0.0.1:2380";
         let table = drawn(["ID", "ADDRESS", "SAID"], &[[id, long, "a few words, and then some"]]);

@@ -50,10 +50,10 @@ impl Background<'_> {
         stopping: watch::Receiver<bool>,
     ) -> Tasks {
         let mut tasks = Tasks::new(&self.context.duties, &self.context.env.clock);
-        self.keep_in_touch(&mut tasks);
-        self.look_after_the_cluster(&mut tasks);
-        self.look_after_the_data(&mut tasks, scrubbing, damaged, stopping);
-        self.tell(&mut tasks, scrubbing);
+        self.start_peer_tasks(&mut tasks);
+        self.start_cluster_tasks(&mut tasks);
+        self.start_data_tasks(&mut tasks, scrubbing, damaged, stopping);
+        self.start_reporting_tasks(&mut tasks, scrubbing);
         tasks
     }
 
@@ -63,7 +63,7 @@ impl Background<'_> {
 
     /// Starts the tasks that track the other servers and follow cluster-wide changes to flags,
     /// token and certificates.
-    fn keep_in_touch(&self, tasks: &mut Tasks) {
+    fn start_peer_tasks(&self, tasks: &mut Tasks) {
         let Entered { dir, peers, password, book, pki, transport, flags, .. } = self.entered;
         let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
         let incarnation = peers.call_metadata().incarnation;
@@ -92,7 +92,7 @@ impl Background<'_> {
     }
 
     /// Starts the tasks with which the servers jointly manage K3s and the boards.
-    fn look_after_the_cluster(&self, tasks: &mut Tasks) {
+    fn start_cluster_tasks(&self, tasks: &mut Tasks) {
         let (config, Live { node, boards, lifecycle, .. }) = (self.config, self.live);
         let Entered { transport, password, desk, .. } = self.entered;
         let rollouts = Coordinator::new(self.node(), boards.clone());
@@ -122,7 +122,7 @@ impl Background<'_> {
     }
 
     /// Starts the tasks that expire, compact, verify and back up the data.
-    fn look_after_the_data(
+    fn start_data_tasks(
         &self,
         tasks: &mut Tasks,
         scrubbing: &Arc<scrub::ScrubProgress>,
@@ -164,7 +164,7 @@ impl Background<'_> {
     }
 
     /// Starts the tasks that report to systemd, the journal and the operator.
-    fn tell(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
+    fn start_reporting_tasks(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, outlook, .. } = self.context;
         let (boards, book) = (&self.live.boards, &self.entered.book);
         let watched = IoCheckInputs {

@@ -29,14 +29,19 @@ struct Row {
     /// The number of the board that the action applies to. The other boards keep running.
     number: u8,
     card: fn(&Cards) -> FaultDisk,
-    founds: bool,
+    bootstraps: bool,
 }
 
 const ROWS: [Row; 4] = [
-    Row { what: "a new card takes a dead one's place", number: 3, card: new_card, founds: false },
-    Row { what: "a lone cluster is told to join", number: 3, card: lone_card, founds: false },
-    Row { what: "a copy of the first card joins", number: 3, card: first_alone, founds: false },
-    Row { what: "an old image of the first card", number: 1, card: first_alone, founds: true },
+    Row {
+        what: "a new card takes a dead one's place",
+        number: 3,
+        card: new_card,
+        bootstraps: false,
+    },
+    Row { what: "a lone cluster is told to join", number: 3, card: lone_card, bootstraps: false },
+    Row { what: "a copy of the first card joins", number: 3, card: first_alone, bootstraps: false },
+    Row { what: "an old image of the first card", number: 1, card: first_alone, bootstraps: true },
 ];
 
 fn new_card(_cards: &Cards) -> FaultDisk {
@@ -50,7 +55,7 @@ fn first_alone(cards: &Cards) -> FaultDisk {
 /// Returns a card that bootstrapped its own cluster by mistake, with the request file that
 /// `k3s-server join` writes.
 fn lone_card(_cards: &Cards) -> FaultDisk {
-    let (disk, _) = founded();
+    let (disk, _) = bootstrapped();
     let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
     runtime().block_on(leave_cluster::ask(&env, Path::new(DIR))).unwrap();
     disk
@@ -58,7 +63,7 @@ fn lone_card(_cards: &Cards) -> FaultDisk {
 
 /// The cards of a three-server cluster that is switched off.
 struct Cards {
-    street: [u8; 2],
+    subnet: [u8; 2],
     /// The first server's card from before the others joined.
     alone: FaultDisk,
     three: [FaultDisk; 3],
@@ -146,7 +151,7 @@ fn comes_to(most: Duration, mut holds: impl FnMut() -> bool) -> bool {
         if most < began.elapsed() {
             return false;
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
     true
 }
@@ -157,11 +162,11 @@ fn is_one_cluster(processes: &[Process], names: &[&str]) -> bool {
 
 impl Cards {
     fn of_a_cluster() -> Self {
-        let (street, (alone, _)) = (street(), founded());
+        let (subnet, (alone, _)) = (subnet(), bootstrapped());
         let mut servers = [
-            Server::founder(alone.fork(), street),
-            Server::new(new_disk(), street, 2, &joining_lines(&alone, street)),
-            Server::new(new_disk(), street, 3, &joining_lines(&alone, street)),
+            Server::first_server(alone.fork(), subnet),
+            Server::new(new_disk(), subnet, 2, &joining_lines(&alone, subnet)),
+            Server::new(new_disk(), subnet, 3, &joining_lines(&alone, subnet)),
         ];
         let processes: Vec<Process> = servers.iter_mut().map(Process::start).collect();
         assert!(comes_to(SETTLED_WITHIN, || is_one_cluster(&processes, &ALL)));
@@ -170,16 +175,16 @@ impl Cards {
             server.card.disk.restart();
             server.card.disk
         });
-        Self { street, alone, three, servers: Cell::new(0) }
+        Self { subnet, alone, three, servers: Cell::new(0) }
     }
 
-    fn server(&self, number: u8, disk: FaultDisk, founds: bool) -> Server {
-        let lines = if founds {
+    fn server(&self, number: u8, disk: FaultDisk, bootstraps: bool) -> Server {
+        let lines = if bootstraps {
             "cluster-init: true\n".to_owned()
         } else {
-            joining_lines(&self.alone, self.street)
+            joining_lines(&self.alone, self.subnet)
         };
-        let mut server = Server::new(disk, self.street, number, &lines);
+        let mut server = Server::new(disk, self.subnet, number, &lines);
         self.servers.set(self.servers.get() + 1);
         server.seed += self.servers.get() << 32;
         server
@@ -201,7 +206,7 @@ fn new_disk() -> FaultDisk {
 /// ran.
 fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) -> usize {
     let mut others = cards.others(row.number);
-    let mut board = cards.server(row.number, (row.card)(cards), row.founds);
+    let mut board = cards.server(row.number, (row.card)(cards), row.bootstraps);
     let on = if one_off { &mut others[..1] } else { &mut others[..] };
     let mut processes: Vec<Process> = on.iter_mut().map(Process::start).collect();
     board.card.arm(at);
@@ -246,7 +251,7 @@ fn chosen(steps: usize, random: &mut Random) -> Vec<usize> {
 }
 
 #[test]
-fn owners_action_cut_at_any_step_ends_in_one_cluster() {
+fn operator_action_interrupted_at_any_step_ends_in_one_cluster() {
     let (mut random, cards) = (chance(), Cards::of_a_cluster());
     for row in &ROWS {
         let steps = cut(&cards, row, None, false, KEPT);
@@ -262,9 +267,9 @@ fn owners_action_cut_at_any_step_ends_in_one_cluster() {
 /// The other two servers are permanently lost. However often the power fails, the last server's
 /// data must survive in a single-server cluster.
 #[test]
-fn reset_cut_at_any_step_is_finished_when_it_is_asked_again() {
+fn reset_interrupted_at_any_step_finishes_when_repeated() {
     let (mut random, cards) = (chance(), Cards::of_a_cluster());
-    let reset = |disk| Server::new(disk, cards.street, 1, "cluster-reset: true\n");
+    let reset = |disk| Server::new(disk, cards.subnet, 1, "cluster-reset: true\n");
     let mut board = reset(cards.three[0].fork());
     board.card.arm(None);
     let process = Process::start(&mut board);

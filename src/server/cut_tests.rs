@@ -46,7 +46,7 @@ const DIR: &str = "/db";
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The interval at which an instance checks whether the power was cut.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 // ---- The disk, which counts modifying steps and loses power at one of them. ----
 
@@ -130,7 +130,7 @@ impl Card {
 // ---- A server, with its disk, address and configuration. ----
 
 /// Returns a loopback subnet that no concurrent test uses.
-fn street() -> [u8; 2] {
+fn subnet() -> [u8; 2] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = std::process::id().wrapping_mul(37) + NEXT.fetch_add(1, Ordering::Relaxed);
     let [.., high, low] = (number % (200 * 250)).to_be_bytes();
@@ -170,13 +170,18 @@ impl Server {
         Self { card: Card::new(disk), loaded, seed, polls: Arc::default() }
     }
 
-    fn founder(disk: FaultDisk, street: [u8; 2]) -> Self {
-        Self::new(disk, street, 1, "cluster-init: true\n")
+    fn first_server(disk: FaultDisk, subnet: [u8; 2]) -> Self {
+        Self::new(disk, subnet, 1, "cluster-init: true\n")
     }
 
     /// Creates a server that joins the first server of this subnet, whose disk is given.
-    fn joiner(founder: &FaultDisk, street: [u8; 2]) -> Self {
-        Self::new(FaultDisk::with_dir(Path::new(DIR)), street, 2, &joining_lines(founder, street))
+    fn joiner(first_server: &FaultDisk, subnet: [u8; 2]) -> Self {
+        Self::new(
+            FaultDisk::with_dir(Path::new(DIR)),
+            subnet,
+            2,
+            &joining_lines(first_server, subnet),
+        )
     }
 
     fn env(&mut self) -> Env {
@@ -209,7 +214,7 @@ impl Server {
             // every open descriptor, including a port that this server has just closed.
             match lived {
                 Err(RunError::Listen(ListenError::InUse { .. })) => {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 lived => lived?,
             }
@@ -237,7 +242,7 @@ impl Server {
             }));
             let no_power = async {
                 while !self.card.disk.has_failed() {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
@@ -311,8 +316,8 @@ enum Cut {
 }
 
 /// Returns the configuration lines for joining the first server of this subnet.
-fn joining_lines(founder: &FaultDisk, [high, low]: [u8; 2]) -> String {
-    let token = founder.content(&Path::new(DIR).join(TOKEN)).unwrap();
+fn joining_lines(first_server: &FaultDisk, [high, low]: [u8; 2]) -> String {
+    let token = first_server.content(&Path::new(DIR).join(TOKEN)).unwrap();
     let token = String::from_utf8(token).unwrap();
     format!("server: https://127.{high}.{low}.1:6443\ntoken: {}\n", token.trim())
 }
@@ -359,7 +364,7 @@ async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// Restarts a first server after a crash, and checks that it keeps its identity, is the only
 /// member, and serves.
-fn founded_after(server: &mut Server, cut: Cut) {
+fn check_restart_after_bootstrap(server: &mut Server, cut: Cut) {
     let before = server.identity();
     let env = server.env();
     let runtime = runtime();
@@ -382,23 +387,23 @@ fn founded_after(server: &mut Server, cut: Cut) {
 
 /// Crashes a bootstrap and restarts it. Returns false if the bootstrap finished before the crash
 /// point.
-fn founding(street: [u8; 2], cut: Cut, fate: u64) -> bool {
-    let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street);
+fn crash_bootstrap(subnet: [u8; 2], cut: Cut, fate: u64) -> bool {
+    let mut server = Server::first_server(FaultDisk::with_dir(Path::new(DIR)), subnet);
     let settled = server.cut(cut);
     server.crash(fate);
-    founded_after(&mut server, cut);
+    check_restart_after_bootstrap(&mut server, cut);
     !settled
 }
 
 /// Starts a single-server cluster from an already bootstrapped disk.
-struct Founder {
+struct FirstServer {
     runtime: Option<Runtime>,
     running: Running,
 }
 
-impl Founder {
-    fn start(image: &FaultDisk, street: [u8; 2]) -> Self {
-        let mut server = Server::founder(image.fork(), street);
+impl FirstServer {
+    fn start(image: &FaultDisk, subnet: [u8; 2]) -> Self {
+        let mut server = Server::first_server(image.fork(), subnet);
         let env = server.env();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let running = runtime.block_on(within("founder", server.settled(&env)));
@@ -406,7 +411,7 @@ impl Founder {
     }
 }
 
-impl Drop for Founder {
+impl Drop for FirstServer {
     fn drop(&mut self) {
         // Wait until every task has ended and released its ports.
         self.runtime.take().unwrap().shutdown_timeout(SETTLED_WITHIN);
@@ -415,9 +420,9 @@ impl Drop for Founder {
 
 /// Crashes a join and restarts it, then checks that the server has exactly one vote. Returns false
 /// if the join finished before the crash point.
-fn joining(image: &FaultDisk, street: [u8; 2], cut: Cut, fate: u64) -> bool {
-    let founder = Founder::start(image, street);
-    let mut joiner = Server::joiner(image, street);
+fn joining(image: &FaultDisk, subnet: [u8; 2], cut: Cut, fate: u64) -> bool {
+    let first_server = FirstServer::start(image, subnet);
+    let mut joiner = Server::joiner(image, subnet);
     let settled = joiner.cut(cut);
     joiner.crash(fate);
     let before = joiner.identity();
@@ -427,9 +432,9 @@ fn joining(image: &FaultDisk, street: [u8; 2], cut: Cut, fate: u64) -> bool {
         let running = within(&format!("{cut:?}"), joiner.settled(&env)).await;
         let running = running.unwrap_or_else(|error| panic!("{cut:?}: {error}"));
         check_cluster(&running.node, &["pi-1", "pi-2"]).await;
-        check_cluster(&founder.running.node, &["pi-1", "pi-2"]).await;
+        check_cluster(&first_server.running.node, &["pi-1", "pi-2"]).await;
         write(&running.node, "joined").await.unwrap();
-        assert_eq!(running.node.status().cluster, founder.running.node.status().cluster);
+        assert_eq!(running.node.status().cluster, first_server.running.node.status().cluster);
     });
     runtime.shutdown_background();
     joiner.card.disk.restart();
@@ -443,12 +448,12 @@ fn joining(image: &FaultDisk, street: [u8; 2], cut: Cut, fate: u64) -> bool {
 }
 
 /// Returns a disk with a bootstrapped cluster, and the steps that the bootstrap took.
-fn founded() -> (FaultDisk, Vec<Step>) {
-    let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street());
+fn bootstrapped() -> (FaultDisk, Vec<Step>) {
+    let mut server = Server::first_server(FaultDisk::with_dir(Path::new(DIR)), subnet());
     assert!(server.cut(Cut::Never));
     let steps = server.card.steps();
     server.crash(KEPT);
-    founded_after(&mut server, Cut::Never);
+    check_restart_after_bootstrap(&mut server, Cut::Never);
     (server.card.disk, steps)
 }
 
@@ -474,11 +479,11 @@ fn all(cuts: &[(Cut, u64)], one: impl Fn([u8; 2], Cut, u64) -> bool + Sync) -> u
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let street = street();
+                let subnet = subnet();
                 loop {
                     let next = left.lock().unwrap().next();
                     let Some((cut, fate)) = next else { return };
-                    if one(street, cut, fate) {
+                    if one(subnet, cut, fate) {
                         struck.fetch_add(1, Ordering::Relaxed);
                     }
                 }
@@ -511,10 +516,10 @@ fn polls(server: &Server) -> usize {
 #[test]
 fn init_crashed_at_every_durable_step_is_finished_by_the_next_start() {
     let mut random = chance();
-    let (_, taken) = founded();
+    let (_, taken) = bootstrapped();
     assert!(60 < taken.len(), "{taken:?}");
     let cuts = share(steps(taken.len(), &mut random), &mut random);
-    let struck = all(&cuts, founding);
+    let struck = all(&cuts, crash_bootstrap);
     println!("{} steps, {struck} of {} cuts", taken.len(), cuts.len());
     assert!(cuts.len() * 9 / 10 <= struck, "{struck} of {}", cuts.len());
 }
@@ -522,12 +527,12 @@ fn init_crashed_at_every_durable_step_is_finished_by_the_next_start() {
 #[test]
 fn init_crashed_at_every_await_is_finished_by_the_next_start() {
     let mut random = chance();
-    let mut server = Server::founder(FaultDisk::with_dir(Path::new(DIR)), street());
+    let mut server = Server::first_server(FaultDisk::with_dir(Path::new(DIR)), subnet());
     assert!(server.cut(Cut::Never));
     let most = polls(&server);
     let cuts: Vec<_> = (1..=most).map(|poll| (Cut::Poll(poll), random.next_u64())).collect();
     let cuts = share(cuts, &mut random);
-    let struck = all(&cuts, founding);
+    let struck = all(&cuts, crash_bootstrap);
     println!("{most} polls, {struck} of {} cuts", cuts.len());
     assert!(5 < most && cuts.len() / 2 <= struck, "{struck} of {}", cuts.len());
 }
@@ -535,16 +540,16 @@ fn init_crashed_at_every_await_is_finished_by_the_next_start() {
 #[test]
 fn join_crashed_at_every_durable_step_is_finished_or_undone_by_the_next_start() {
     let mut random = chance();
-    let (image, _) = founded();
-    let street = street();
-    let founder = Founder::start(&image, street);
-    let mut joiner = Server::joiner(&image, street);
+    let (image, _) = bootstrapped();
+    let subnet = subnet();
+    let first_server = FirstServer::start(&image, subnet);
+    let mut joiner = Server::joiner(&image, subnet);
     assert!(joiner.cut(Cut::Never));
     let taken = joiner.card.steps();
-    drop(founder);
+    drop(first_server);
     assert!(60 < taken.len(), "{taken:?}");
     let cuts = share(steps(taken.len(), &mut random), &mut random);
-    let struck = all(&cuts, |street, cut, fate| joining(&image, street, cut, fate));
+    let struck = all(&cuts, |subnet, cut, fate| joining(&image, subnet, cut, fate));
     println!("{} steps, {struck} of {} cuts", taken.len(), cuts.len());
     assert!(cuts.len() * 9 / 10 <= struck, "{struck} of {}", cuts.len());
 }
@@ -554,12 +559,12 @@ fn join_crashed_at_every_await_is_finished_or_undone_by_the_next_start() {
     /// A join is woken about forty times, and more often only on a slow machine.
     const CUTS: usize = 80;
     let mut random = chance();
-    let (image, _) = founded();
-    let street = street();
-    let founder = Founder::start(&image, street);
-    let mut joiner = Server::joiner(&image, street);
+    let (image, _) = bootstrapped();
+    let subnet = subnet();
+    let first_server = FirstServer::start(&image, subnet);
+    let mut joiner = Server::joiner(&image, subnet);
     assert!(joiner.cut(Cut::Never));
-    drop(founder);
+    drop(first_server);
     let most = polls(&joiner);
     let mut at: Vec<usize> = (1..=most).collect();
     while CUTS < at.len() {
@@ -567,7 +572,7 @@ fn join_crashed_at_every_await_is_finished_or_undone_by_the_next_start() {
     }
     let cuts = at.into_iter().map(|poll| (Cut::Poll(poll), random.next_u64())).collect();
     let cuts = share(cuts, &mut random);
-    let struck = all(&cuts, |street, cut, fate| joining(&image, street, cut, fate));
+    let struck = all(&cuts, |subnet, cut, fate| joining(&image, subnet, cut, fate));
     println!("{most} polls, {struck} of {} cuts", cuts.len());
     assert!(5 < most && 0 < struck, "{struck} of {most}");
 }

@@ -273,7 +273,7 @@ pub struct Ended {
     pub error: RunError,
     /// Whether the error is already in the journal with its event id and fix, so that it need not
     /// be printed again.
-    pub told: bool,
+    pub logged: bool,
 }
 
 /// Logs configuration errors to the journal. Returns `false` if the output does not go to the
@@ -288,7 +288,7 @@ pub fn refuse(problems: &str) -> bool {
 }
 
 /// Logs an error with its event id. Returns `false` if the caller must still print the error.
-pub(super) fn tell(error: &RunError) -> bool {
+pub(super) fn log_error(error: &RunError) -> bool {
     let fix = || error.remedy().map_or_else(String::new, |fix| format!("\n  fix: {fix}"));
     if let RunError::Listen(listen) = error {
         announce!(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::context::ProcessContext;
-use super::error::{Ended, RunError, tell};
+use super::error::{Ended, RunError, log_error};
 use super::restart_loop::RestartLoop;
 use super::tasks::Tasks;
 use super::tasks::stop_at_a_panic;
@@ -30,7 +30,7 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     // This is dropped last, which flushes the log entries still queued for the journal.
     let logs = logging::init(&Logging { debug: config.debug, filter })
-        .map_err(|error| Ended { error: error.into(), told: false })?;
+        .map_err(|error| Ended { error: error.into(), logged: false })?;
     logging::announce_warnings(&loaded.problems);
     let ended = run_to_the_end(loaded, inherited, &logs);
     // Outside the journal the error is printed as plain text, which has no fields.
@@ -39,7 +39,10 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     {
         tracing::error!({ fields::CODE } = code, "the server exits because of the following error");
     }
-    ended.map_err(|error| Ended { told: logs.output == Output::Journal && tell(&error), error })
+    ended.map_err(|error| Ended {
+        logged: logs.output == Output::Journal && log_error(&error),
+        error,
+    })
 }
 
 fn run_to_the_end(loaded: &Loaded, inherited: Inherited, logs: &Logs) -> Result<(), RunError> {

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_and_errors_have_a_remedy_and_the_catalog_tells_the_same_one() {
+    fn warnings_and_errors_have_a_fix_that_matches_the_catalog() {
         let catalog = catalog();
         for event in EventId::ALL {
             let entry = &catalog[&event.number()];

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn error_that_is_over_makes_way_for_an_older_one_that_is_not() {
+    fn resolving_an_error_reveals_an_older_unresolved_one() {
         let (mut errors, clock) = (Errors::default(), ManualClock::new());
         errors.remember(Some(EventId::DiskFull), "full", &clock);
         errors.remember(Some(EventId::BackupFailed), "no backup", &clock);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_a_moment_expires_unless_it_is_repeated_and_a_state_never_does() {
+    fn transient_errors_expire_unless_repeated_and_lasting_ones_never_do() {
         let (mut errors, clock) = (Errors::default(), ManualClock::new());
         errors.remember(Some(EventId::SplitCluster), "split", &clock);
         for _ in 0..3 {

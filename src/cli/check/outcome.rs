@@ -190,12 +190,12 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let removed = if goes_on && runs.is_none() { (sources.removed)() } else { None };
     let flags = compare(config, sources, runs, plan.is_ok());
     let token = match plan {
-        Ok(StartPlan::Found) => founding_token(config),
+        Ok(StartPlan::Found) => bootstrap_token(config),
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) => kept_token(config),
         Ok(StartPlan::Join(_)) | Err(_) => None,
     };
     let (mut doubts, mut refusals) = (Problems::default(), rights::refused(config));
-    doubts.extend(apart(config, sources));
+    doubts.extend(other_cluster_warning(config, sources));
     doubts.extend(no_place_for_backups(config));
     doubts.extend(rights::closed_to_backups(config));
     if let Ok(StartPlan::Found) = plan {
@@ -224,7 +224,7 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
 
 /// Warns if `server` is set but the datastore on disk belongs to another cluster. The datastore
 /// takes precedence, so a board that bootstrapped its own cluster would never join.
-fn apart(config: &Config, sources: &RecordSources<'_>) -> Option<Problem> {
+fn other_cluster_warning(config: &Config, sources: &RecordSources<'_>) -> Option<Problem> {
     let (StartMode::Join(server), Some(own), false) =
         (&config.start, sources.on_disk, sources.named)
     else {
@@ -308,7 +308,7 @@ fn no_place_for_backups(config: &Config) -> Option<Problem> {
 
 /// Checks that the configured token can bootstrap a cluster. A token file that does not exist yet
 /// is not checked.
-fn founding_token(config: &Config) -> Option<Problem> {
+fn bootstrap_token(config: &Config) -> Option<Problem> {
     let source = match &config.token {
         Some(TokenSource::File(path)) if !path.exists() => return None,
         source => source.as_ref()?,
@@ -353,7 +353,8 @@ fn compare(
 ) -> FlagComparison {
     let own = CriticalFlags::of(config);
     let server = config.text("server");
-    let cluster = || newcomer(&own, format!("the cluster of {server}"), (sources.cluster)());
+    let cluster =
+        || compare_for_join(&own, format!("the cluster of {server}"), (sources.cluster)());
     if !server.is_empty() && sources.named {
         return cluster();
     }
@@ -404,7 +405,7 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
 /// Compares the flags as the start of an existing member does, which also accepts the cluster's
 /// previous values.
 fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
-    match newcomer(own, source, record.clone()) {
+    match compare_for_join(own, source, record.clone()) {
         FlagComparison::With { source, result: Err(error) } => {
             let record = record.ok().flatten().unwrap_or_default();
             match matching::start(own, &record) {
@@ -420,7 +421,7 @@ fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComp
 }
 
 /// Compares the flags as a join does, which accepts only the cluster's current values.
-fn newcomer(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
+fn compare_for_join(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
     match record {
         Err(reason) => FlagComparison::Unavailable { source, reason },
         Ok(None) => FlagComparison::Nothing("the cluster has not recorded its flags yet"),
@@ -487,7 +488,7 @@ pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
 /// Returns the reason why the cluster named by `server` would not admit this server now. If the
 /// reason is marked `certain`, it holds until the configuration changes.
 pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<NotAsked> {
-    match newcomer(&CriticalFlags::of(config), String::new(), ask_cluster(config, dial)) {
+    match compare_for_join(&CriticalFlags::of(config), String::new(), ask_cluster(config, dial)) {
         FlagComparison::With { result: Err(error), .. } => {
             Some(NotAsked { text: error.to_string(), certain: error.is_configuration() })
         }
@@ -572,7 +573,7 @@ mod tests {
     const JOIN: &str = "server: https://pi-9:6443\ntoken: abcdefgh12345678\n";
 
     #[test]
-    fn datastore_on_disk_is_what_counts_unless_a_server_is_named() {
+    fn flags_are_compared_with_the_disk_unless_a_server_is_named() {
         let own = verdict(JOIN, DISK, false, "", "disable: traefik\n");
         assert!(own.is_good() && source(&own) == "the datastore in /nowhere", "{own:?}");
         let named = verdict(JOIN, DISK, true, "", "disable: traefik\n");
@@ -589,13 +590,13 @@ mod tests {
     }
 
     #[test]
-    fn a_founder_has_nothing_to_compare_with() {
+    fn a_first_server_has_nothing_to_compare_with() {
         let founder = verdict("cluster-init: true\n", None, false, "", "");
         assert!(founder.is_good() && source(&founder).starts_with("there is no datastore yet"));
     }
 
     #[test]
-    fn a_founder_with_a_token_that_nobody_could_use_is_told_the_line() {
+    fn an_unusable_bootstrap_token_is_reported_with_its_line() {
         let others = format!("K10{}::server:abcdefgh12345678", "0".repeat(64));
         for (token, said) in [
             ("a secret with spaces", "not printable ASCII"),
@@ -620,7 +621,7 @@ mod tests {
 
     /// Regression test: `check` once accepted a token that the start rejected.
     #[test]
-    fn a_written_token_is_compared_with_the_one_that_is_kept() {
+    fn an_inline_token_is_compared_with_the_stored_one() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(TOKEN), "first-secret-1234\n").unwrap();
         for (token, good) in
@@ -637,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn board_that_began_alone_is_told_how_it_joins() {
+    fn board_with_its_own_cluster_is_advised_to_run_join() {
         let disk = || Ok(Some(record("")));
         let other = Some(ServerRelation::OtherCluster(ClusterId::new(9)));
         let url = || vec!["https://pi-9:2379".to_owned()];
@@ -666,14 +667,14 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_is_refused_anyway_asks_nobody() {
+    fn no_cluster_is_queried_if_the_start_would_fail_anyway() {
         let refused = verdict("server: https://pi-9:6443\n", None, false, "", "");
         assert!(refused.is_configuration() && refused.problems().has_errors());
         assert!(matches!(refused.flags, FlagComparison::Nothing(_)));
     }
 
     #[test]
-    fn what_cannot_be_asked_is_neither_good_nor_the_configurations_fault() {
+    fn an_unreachable_source_fails_the_check_but_is_no_configuration_error() {
         let disk = || Err(NotAsked::for_now("permission denied"));
         let cluster = || panic!("nobody asked for that");
         let sources = RecordSources {

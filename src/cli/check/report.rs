@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn server_that_cannot_be_asked_is_named() {
+    fn unreachable_server_is_named() {
         let (source, reason) = ("pi-1".to_owned(), NotAsked::for_now("refused"));
         let said = printed("", FlagComparison::Unavailable { source, reason }, Format::Text);
         assert!(said.ends_with("critical flags not compared: pi-1 cannot be asked: refused\n"));

@@ -36,7 +36,7 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_raft as raft;
 
 /// The time after which a member that has not responded counts as unreachable.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// List, remove or promote the servers of the cluster
 #[derive(Subcommand)]
@@ -93,7 +93,7 @@ pub(super) fn run(command: MemberCommand, call: &mut Call<'_>) -> Result<(), Com
 
 /// The Raft status that a member reports about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Answer {
+struct MemberStatus {
     leader: u64,
     last: u64,
     applied: u64,
@@ -106,7 +106,7 @@ struct Row {
     /// The record that the member wrote at its last start.
     record: Option<NodeRecord>,
     /// The member's current status, or `None` if it is unreachable.
-    answer: Option<Answer>,
+    answer: Option<MemberStatus>,
 }
 
 /// All members of the cluster, with their status.
@@ -201,7 +201,7 @@ impl Roll {
     /// Returns how far a member is behind the member with the longest log.
     fn lag(&self, row: &Row) -> Option<Lag> {
         let last = self.rows.iter().filter_map(|row| row.answer).map(|answer| answer.last).max()?;
-        let Answer { last: received, applied, .. } = row.answer?;
+        let MemberStatus { last: received, applied, .. } = row.answer?;
         Some(Lag {
             entries: last.saturating_sub(applied),
             not_received: last.saturating_sub(received),
@@ -267,7 +267,7 @@ impl Roll {
 }
 
 /// Queries a member for its own status.
-async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<Answer> {
+async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<MemberStatus> {
     let ask = async {
         let channel = connection.to(&member.client_ur_ls).open().await.ok()?;
         let mut client = MaintenanceClient::new(channel);
@@ -275,9 +275,9 @@ async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<Answer> {
         // The address may now belong to a different member.
         let itself = status.header.is_some_and(|header| header.member_id == member.id);
         let (leader, last, applied) = (status.leader, status.raft_index, status.raft_applied_index);
-        itself.then_some(Answer { leader, last, applied })
+        itself.then_some(MemberStatus { leader, last, applied })
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, ask).await.ok().flatten()
+    tokio::time::timeout(RESPONSE_TIMEOUT, ask).await.ok().flatten()
 }
 
 /// Runs `member list`.
@@ -511,7 +511,7 @@ mod tests {
         };
         let record =
             NodeRecord { epoch: id + 4, release: "0.2.0".to_owned(), ..NodeRecord::default() };
-        let answer = answer.map(|(leader, last, applied)| Answer { leader, last, applied });
+        let answer = answer.map(|(leader, last, applied)| MemberStatus { leader, last, applied });
         Row { member, record: Some(record), answer }
     }
 
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn table_tells_who_answers_and_how_far_behind() {
+    fn table_shows_reachability_and_lag() {
         let mut out = Vec::new();
         print(&roll(), &mut out).unwrap();
         expect![[r#"
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_same_and_the_numbers() {
+    fn json_lists_the_members_and_the_quorum() {
         let json = as_json(&roll());
 
         assert_eq!(
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_warns_of_lost_thin_and_even_majorities() {
+    fn advice_warns_of_lost_quorum_no_redundancy_and_even_voters() {
         let of = |voters, answering| advice(Quorum { voters, answering });
 
         let thin = "no other voter may fail now";

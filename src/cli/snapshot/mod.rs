@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn both_flags_name_the_series() {
+    fn both_name_flags_set_the_prefix() {
         for flag in ["--name", "--etcd-snapshot-name"] {
             let order = parsed(&format!("prune {flag} nightly --snapshot-retention 2")).unwrap();
             assert_eq!(

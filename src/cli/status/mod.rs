@@ -773,7 +773,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_does_not_answer_is_shown_as_it_said_last() {
+    fn an_unresponsive_server_is_shown_with_its_last_phase() {
         let page = page(Err("no server answers:\n  https://127.0.0.1:2379: refused".to_owned()));
         assert!(!page.serves());
         expect![[r#"
@@ -792,7 +792,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_is_well_without_a_datastore() {
+    fn a_worker_is_healthy_without_a_datastore() {
         let unit = |active: &str| UnitState { active: active.to_owned(), ..UnitState::default() };
         let mut page = page(Err("a worker holds no datastore".to_owned()));
         page.worker_of = Some("https://pi-1:6443".to_owned());

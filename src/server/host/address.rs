@@ -44,7 +44,7 @@ use k3s_server_settings::config::global_addresses;
 use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
 
 /// The interval at which the host's addresses are checked.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The minimum time for which a new address must be stable.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -64,14 +64,14 @@ struct HostAddresses {
 
 /// Decides when this server should move to a new address.
 #[derive(Debug)]
-struct Follow {
+struct AddressTracker {
     current: Option<IpAddr>,
     settle: Duration,
     /// The candidate address, and the time at which it was first seen.
     instead: Option<(IpAddr, Instant)>,
 }
 
-impl Follow {
+impl AddressTracker {
     const fn new(current: Option<IpAddr>, settle: Duration) -> Self {
         Self { current, settle, instead: None }
     }
@@ -160,15 +160,15 @@ pub(crate) async fn await_dhcp(config: &Config, clock: &dyn Clock) -> Option<IpA
     loop {
         let found = find(config);
         // If only an IPv6 address has arrived, the network may have no IPv4, so wait less.
-        let patience = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
-        if found.is_some_and(|found| found.is_ipv4()) || began + patience <= clock.now() {
+        let timeout = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
+        if found.is_some_and(|found| found.is_ipv4()) || began + timeout <= clock.now() {
             return found;
         }
-        clock.sleep(LOOK_EVERY / 8).await;
+        clock.sleep(POLL_INTERVAL / 8).await;
     }
 }
 
-fn look(found: Option<IpAddr>, current: Option<IpAddr>) -> HostAddresses {
+fn observe(found: Option<IpAddr>, current: Option<IpAddr>) -> HostAddresses {
     HostAddresses {
         found,
         keeps: current.filter(|current| found != Some(*current)).is_some_and(is_here),
@@ -219,16 +219,16 @@ impl Follower {
         let stopped = stopped(stopping);
         tokio::pin!(stopped);
         let current = config.node_ips.first().copied();
-        let mut follow = Follow::new(current, SETTLE.max(pause));
+        let mut follow = AddressTracker::new(current, SETTLE.max(pause));
         loop {
             tokio::select! {
                 () = &mut stopped => return Next::Stop,
-                () = clock.sleep(LOOK_EVERY) => {}
+                () = clock.sleep(POLL_INTERVAL) => {}
             }
             if !is_found(&config) {
                 continue;
             }
-            if let Some(to) = follow.see(clock.now(), &look(find(&config), current)) {
+            if let Some(to) = follow.see(clock.now(), &observe(find(&config), current)) {
                 let before = current.map_or_else(|| "none".to_owned(), |before| before.to_string());
                 announce!(
                     EventId::MembersChanged,
@@ -301,7 +301,7 @@ mod tests {
         let keeps = |last| HostAddresses { keeps: true, ..at(last) };
         let nothing = HostAddresses::default;
         let moves = |seen: &[(u64, HostAddresses)], current: Option<IpAddr>| {
-            let mut follow = Follow::new(current, SETTLE);
+            let mut follow = AddressTracker::new(current, SETTLE);
             seen.iter().find_map(|(second, seen)| follow.see(secs(*second), seen))
         };
         let here = Some(ip(1));
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn an_address_that_some_interface_has_is_kept_and_one_that_none_has_is_not() {
-        assert!(look(None, "127.0.0.1".parse().ok()).keeps);
-        assert!(!look(None, "203.0.113.77".parse().ok()).keeps);
+        assert!(observe(None, "127.0.0.1".parse().ok()).keeps);
+        assert!(!observe(None, "203.0.113.77".parse().ok()).keeps);
     }
 }

@@ -20,8 +20,8 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_cluster::pki::{Names, clock_is_unset};
 
 /// The initial interval between checks, which doubles up to `POLL_MAX`.
-const LOOK_FIRST: Duration = Duration::from_secs(5);
-const LOOK_LAST: Duration = Duration::from_secs(60);
+const POLL_FIRST: Duration = Duration::from_secs(5);
+const POLL_MAX: Duration = Duration::from_secs(60);
 
 /// The smallest clock step that is mentioned in the log.
 const STEP: Duration = Duration::from_secs(5);
@@ -85,7 +85,7 @@ pub(crate) async fn follow(
         );
     }
     let (wall, began) = (clock.wall(), clock.now());
-    let mut pause = LOOK_FIRST;
+    let mut pause = POLL_FIRST;
     loop {
         // Ask the kernel, not timedated: each query starts that service, which logs five lines.
         let is_synchronized = clock.is_synchronized();
@@ -97,7 +97,7 @@ pub(crate) async fn follow(
             state = now;
             shown.send_replace(now);
             let expected = wall + clock.now().saturating_duration_since(began);
-            tell(now, &step(expected, clock.wall()));
+            log_change(now, &step(expected, clock.wall()));
             // A certificate that was issued with the wrong date may need renewal.
             names.send_modify(|_names| ());
         }
@@ -107,11 +107,11 @@ pub(crate) async fn follow(
             return;
         }
         clock.sleep(pause).await;
-        pause = (pause * 2).min(LOOK_LAST);
+        pause = (pause * 2).min(POLL_MAX);
     }
 }
 
-fn tell(state: ClockState, step: &str) {
+fn log_change(state: ClockState, step: &str) {
     match state {
         ClockState::Unset => {
             announce!(
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_is_followed_until_the_kernel_has_a_time_server() {
+    fn clock_is_polled_until_it_is_synchronized() {
         let kernel = Kernel::default();
         kernel.time.set_wall(UNIX_EPOCH + Duration::from_secs(2_000_000_000));
         let shown = watch::Sender::new(ClockState::Plausible);
@@ -176,7 +176,7 @@ mod tests {
         let mut following = pin!(follow(&shown, &names, &kernel));
         for _ in 0..10 {
             assert!(following.as_mut().now_or_never().is_none());
-            kernel.time.advance(LOOK_LAST);
+            kernel.time.advance(POLL_MAX);
         }
         assert_eq!(*shown.borrow(), ClockState::Plausible);
         assert!(!certificates.has_changed().unwrap());
@@ -189,9 +189,9 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_told_in_words_a_person_uses() {
+    fn clock_steps_are_described_in_readable_units() {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        for (expected, found, said) in [
+        for (expected, found, logged) in [
             (100, 103, ""),
             (103, 100, ""),
             (100, 190, "; it was moved forward by 90 s"),
@@ -199,7 +199,7 @@ mod tests {
             (10_000, 2_000, "; it was moved back by 2 hours"),
             (1_000, 400, "; it was moved back by 10 minutes"),
         ] {
-            assert_eq!(step(at(expected), at(found)), said);
+            assert_eq!(step(at(expected), at(found)), logged);
         }
     }
 

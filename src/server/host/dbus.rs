@@ -126,16 +126,20 @@ impl DbusState {
 
     /// Reloads the configuration, and applies the settings that can change at run time. Returns one
     /// line for each changed key.
-    pub(crate) fn read_again(&self) -> Result<Vec<String>, String> {
-        let Reload { config, names, said } = reload::reload(&self.request, &self.config())?;
+    pub(crate) fn reload_configuration(&self) -> Result<Vec<String>, String> {
+        let Reload { config, names, changes } = reload::reload(&self.request, &self.config())?;
         self.names.send_if_modified(|now| {
             let changed = *now != names;
             *now = names;
             changed
         });
         *self.config() = config;
-        announce!(EventId::Reloaded, "the configuration was reloaded: {}", reload::sentence(&said));
-        Ok(said)
+        announce!(
+            EventId::Reloaded,
+            "the configuration was reloaded: {}",
+            reload::sentence(&changes)
+        );
+        Ok(changes)
     }
 }
 
@@ -251,6 +255,6 @@ impl Server for DbusState {
     }
 
     fn reload(&self) -> BoxFuture<'_, Result<Vec<String>, String>> {
-        Box::pin(async { self.read_again() })
+        Box::pin(async { self.reload_configuration() })
     }
 }

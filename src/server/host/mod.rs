@@ -33,13 +33,13 @@ pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
         reload_on_hangup(&dbus_state),
         stay_on_the_bus(&dbus_state, &env),
         clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock),
-        look_at_the_board(&dbus_state)
+        log_missing_features(&dbus_state)
     );
 }
 
 /// Logs missing kernel features once: as a warning if K3s needs them, and as information if they
 /// only reduce SD card wear.
-async fn look_at_the_board(dbus_state: &DbusState) {
+async fn log_missing_features(dbus_state: &DbusState) {
     let directory = dbus_state.db_dir.clone();
     let looked = tokio::task::spawn_blocking(move || hardware::look(Path::new("/"), &directory));
     for missing in looked.await.unwrap_or_default().missing {
@@ -58,7 +58,7 @@ async fn look_at_the_board(dbus_state: &DbusState) {
 async fn reload_on_hangup(dbus_state: &DbusState) {
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
     while hangups.recv().await.is_some() {
-        if let Err(problems) = dbus_state.read_again() {
+        if let Err(problems) = dbus_state.reload_configuration() {
             announce!(
                 EventId::ConfigurationError,
                 "the configuration has errors and was not reloaded: {problems}"

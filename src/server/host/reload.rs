@@ -21,7 +21,7 @@ pub(crate) struct Reload {
     /// The new names for this server's certificates.
     pub(crate) names: Names,
     /// One line for each key that has changed.
-    pub(crate) said: Vec<String>,
+    pub(crate) changes: Vec<String>,
 }
 
 /// Loads the configuration and compares it with the previous one. The error lists every problem,
@@ -31,14 +31,14 @@ pub(crate) fn reload(request: &ConfigSources, before: &Config) -> Result<Reload,
     let config = loaded.config;
     let names = names(&config).map_err(|error| error.to_string())?;
     let changed = KEYS.iter().filter(|key| config.texts(key.name) != before.texts(key.name));
-    let said = changed.map(|key| {
+    let changes = changed.map(|key| {
         let when = if AT_ONCE.contains(&key.name) { "applied" } else { "needs a restart" };
         format!("{}: {when}", key.name)
     });
-    Ok(Reload { said: said.collect(), names, config })
+    Ok(Reload { changes: changes.collect(), names, config })
 }
 
 /// Joins the per-key lines into one log message.
-pub(crate) fn sentence(said: &[String]) -> String {
-    if said.is_empty() { "nothing has changed".to_owned() } else { said.join("; ") }
+pub(crate) fn sentence(changes: &[String]) -> String {
+    if changes.is_empty() { "nothing has changed".to_owned() } else { changes.join("; ") }
 }

@@ -16,73 +16,73 @@ use k3s_server_host::telemetry::repeat::Repeats;
 use k3s_server_raft::{Node, Status};
 
 /// The interval at which the status line and the alarms are refreshed.
-const RENEW: Duration = Duration::from_secs(10);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Formats the status line for `systemctl status`, with the node's role, lag and fsync latency.
 fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     let status = &node_status.status;
     let voters = status.voters();
     let servers = if voters == 1 { "server" } else { "servers" };
-    let mut said = format!("{} of {voters} {servers}", status.role.word());
+    let mut status_line = format!("{} of {voters} {servers}", status.role.word());
     if let Some(outage) = &node_status.outage {
-        said.push_str(&format!(", {}", outage.sentence(clock)));
+        status_line.push_str(&format!(", {}", outage.sentence(clock)));
     } else if node_status.writes() == WriteStatus::Wait {
-        said.push_str(", no leader: writes are blocked");
+        status_line.push_str(", no leader: writes are blocked");
     } else if status.leader != Some(status.node) {
         let leader = status.leader_name().unwrap_or_default();
-        said.push_str(&format!(", leader is {leader}"));
+        status_line.push_str(&format!(", leader is {leader}"));
     }
-    said.push_str(&format!(", term {}", status.term));
+    status_line.push_str(&format!(", term {}", status.term));
     let lag = status.committed.get().saturating_sub(status.applied.get());
     if 0 < lag {
         let entries = if lag == 1 { "entry" } else { "entries" };
-        said.push_str(&format!(", {lag} {entries} behind"));
+        status_line.push_str(&format!(", {lag} {entries} behind"));
     }
     if 0 < node_status.log.barrier_micros.count {
         let millis = node_status.barrier_seconds(0.99) * 1e3;
-        said.push_str(&format!(", fsync p99 {millis:.0} ms"));
+        status_line.push_str(&format!(", fsync p99 {millis:.0} ms"));
     }
     for broken in node_status.broken_links.iter().filter(|broken| broken.last_seen.is_none()) {
-        said.push_str(&format!("; {}", broken.link.sentence(status)));
+        status_line.push_str(&format!("; {}", broken.link.sentence(status)));
     }
     if let Some(notice) = &node_status.notice {
-        said.push_str(&format!("; {notice}"));
+        status_line.push_str(&format!("; {notice}"));
     }
-    said
+    status_line
 }
 
 /// Keeps systemd's `STATUS=` up to date, and logs changes of leader and quorum.
 pub(crate) async fn report_status(node: Node, notifier: Notifier) {
     let (mut status, mut silence) = (node.watch_status(), node.silence());
-    let (mut said, mut told, mut missed) = (String::new(), None, None);
+    let (mut status_line, mut logged_leader, mut missed) = (String::new(), None, None);
     loop {
         silence.borrow_and_update();
         status.borrow_and_update();
         let (now, node_status) = (node.status(), NodeStatus::of(&node));
         let text = sentence(&node_status, &*node.env().clock);
-        if said != text {
+        if status_line != text {
             notifier.status(&text);
-            said = text;
+            status_line = text;
         }
-        if is_news(&now, told) {
-            announce_leader(&now, told.is_some());
-            told = Some(now.leader);
+        if needs_logging(&now, logged_leader) {
+            announce_leader(&now, logged_leader.is_some());
+            logged_leader = Some(now.leader);
         }
         announce_outage(&node, missed.as_ref(), node_status.outage.as_ref());
         missed = node_status.outage;
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = silence.changed() => if changed.is_err() { return },
-            () = task_health::rest(&*node.env().clock, RENEW) => {}
+            () = task_health::rest(&*node.env().clock, REFRESH_INTERVAL) => {}
         }
     }
 }
 
 /// Returns whether the current leader still has to be logged. A resyncing server learns its
 /// leader's id before it has the member list, so logging waits until the name is known.
-fn is_news(status: &Status, told: Option<Option<NodeId>>) -> bool {
+fn needs_logging(status: &Status, logged_leader: Option<Option<NodeId>>) -> bool {
     let is_member = |leader| status.members.iter().any(|member| member.id == leader);
-    told != Some(status.leader) && status.leader.is_none_or(is_member)
+    logged_leader != Some(status.leader) && status.leader.is_none_or(is_member)
 }
 
 fn announce_leader(status: &Status, had_one: bool) {
@@ -133,7 +133,7 @@ pub(crate) async fn report_alarms(node: Node) {
             announce_alarms(&node.status(), &known, &now);
             known = now;
         }
-        task_health::rest(&*node.env().clock, RENEW).await;
+        task_health::rest(&*node.env().clock, REFRESH_INTERVAL).await;
     }
 }
 
@@ -166,7 +166,7 @@ fn announce_alarms(
 /// bytes.
 pub(crate) async fn keep_count(env: Env, repeats: Repeats) {
     loop {
-        task_health::rest(&*env.clock, RENEW).await;
+        task_health::rest(&*env.clock, REFRESH_INTERVAL).await;
         repeats.tell(false);
         let _so_far = written_today(env.clock.wall());
     }
@@ -199,10 +199,10 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_told_once_and_by_name() {
+    fn leader_is_logged_once_and_by_name() {
         let (nobody, pi_2) = (Some(None), Some(Some(NodeId::new(2))));
         let filling = Status { members: [].into(), ..status(Role::Follower, Some(2)) };
-        for (status, told, expected) in [
+        for (status, logged_leader, expected) in [
             (&status(Role::Follower, None), None, true),
             (&status(Role::Follower, None), nobody, false),
             (&filling, nobody, false),
@@ -211,12 +211,17 @@ mod tests {
             (&status(Role::Leader, Some(1)), pi_2, true),
             (&status(Role::Follower, None), pi_2, true),
         ] {
-            assert_eq!(is_news(status, told), expected, "{:?} after {told:?}", status.leader);
+            assert_eq!(
+                needs_logging(status, logged_leader),
+                expected,
+                "{:?} after {logged_leader:?}",
+                status.leader
+            );
         }
     }
 
     #[test]
-    fn sentence_tells_role_leader_term_lag_and_the_cards_pace() {
+    fn status_line_shows_role_leader_term_lag_and_fsync_latency() {
         let none = Histogram::new(&MICROS).snapshot();
         let barriers = Histogram::new(&MICROS);
         barriers.observe(15_000);

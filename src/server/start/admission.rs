@@ -141,8 +141,8 @@ impl Settling {
             .await
             .map_err(|error| RunError::DataDir(error.into()))?;
         self.flags_match().await?;
-        self.known_as_started().await?;
-        self.found_here().await?;
+        self.record_start().await?;
+        self.update_member_record().await?;
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl Settling {
     async fn admitted(&self) -> Result<(), Stop> {
         let own = self.flags.encode(&self.member.name);
         let mut request = admission::request(&self.member, own, self.identity.phase.replaces());
-        let (clock, mut told) = (Arc::clone(&self.node.env().clock), None);
+        let (clock, mut logged) = (Arc::clone(&self.node.env().clock), None);
         let begin = clock.now();
         for attempt in 0_u32.. {
             if self.node.status().has_admitted(self.member.id) {
@@ -168,7 +168,7 @@ impl Settling {
             let why = match admission::ask(&*self.transport, &self.contacts, &request).await {
                 AdmissionAttempt::Nobody { why, there } => {
                     if STRANDED_AFTER <= clock.now().saturating_duration_since(begin) {
-                        self.tell_if_stranded(&there, &mut told);
+                        self.log_if_stranded(&there, &mut logged);
                     }
                     why
                 }
@@ -192,16 +192,16 @@ impl Settling {
 
     /// Logs, once, that no leader can be elected because too many servers have lost acknowledged
     /// state.
-    fn tell_if_stranded(&self, there: &BTreeSet<NodeId>, told: &mut Option<String>) {
+    fn log_if_stranded(&self, there: &BTreeSet<NodeId>, logged: &mut Option<String>) {
         let namesake = self.contacts.iter().find(|member| member.name == self.member.name);
         let forgot: BTreeSet<NodeId> =
             self.identity.phase.replaces().into_iter().chain(namesake.map(|one| one.id)).collect();
         let text = stranded(&self.contacts, &forgot, there);
         if let Some(text) = text
-            && told.as_ref() != Some(&text)
+            && logged.as_ref() != Some(&text)
         {
             announce!(EventId::MajorityForgot, "{text}");
-            *told = Some(text);
+            *logged = Some(text);
         }
     }
 
@@ -278,7 +278,7 @@ impl Settling {
 
     /// Records this start in the cluster. If the start number is already recorded, another copy of
     /// this card used it.
-    async fn known_as_started(&self) -> Result<(), Stop> {
+    async fn record_start(&self) -> Result<(), Stop> {
         let boot = Boot {
             node: self.identity.node.get(),
             epoch: self.identity.epoch,
@@ -355,7 +355,7 @@ impl Settling {
     }
 
     /// Updates the cluster's record of this node's name and addresses, if they have changed.
-    async fn found_here(&self) -> Result<(), Stop> {
+    async fn update_member_record(&self) -> Result<(), Stop> {
         for attempt in 0_u32.. {
             let members = self.node.status().members;
             let Some(known) = members.iter().find(|one| one.id == self.member.id) else {
@@ -440,7 +440,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_joiner_says_how_much_how_fast_and_how_long() {
+    fn join_progress_shows_percent_rate_and_time_left() {
         let elapsed = Duration::from_secs(2);
         let progress =
             SnapshotProgress { records: 250, records_estimate: 1_000, bytes: 1 << 20, elapsed };

@@ -69,12 +69,12 @@ pub(super) async fn take_up_import(
         }
     }
     if let Some(imported) = stage::install(env, path).await? {
-        tell(&imported);
+        log_import(&imported);
     }
     Ok(())
 }
 
-fn tell(imported: &Converted) {
+fn log_import(imported: &Converted) {
     let summary = &imported.summary;
     tracing::info!(
         "continuing with the data imported from K3s: {} keys and {} leases from the {} in {}, \

@@ -32,7 +32,7 @@ use crate::server::error::RunError;
 use crate::server::host::address::{self, Follower};
 use crate::server::names::names;
 use crate::server::upkeep::certificates;
-use crate::server::wiring::dispatch::{Dispatch, Doorman};
+use crate::server::wiring::dispatch::{Dispatch, PeerClassifier};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_appliance::upgrade::files::FileServer;
 use k3s_server_base::announce;
@@ -213,23 +213,23 @@ async fn meet(
     let clients = secure(config, &pki, ports.clients)?;
     let member = member::of(config, identity, &clients.addresses()?, &ports.peers.addresses()?);
     let contacts = join::contacts(env, &dir.path)?;
-    let ties = Ties::new(config, env, &dir, &pki, &member, contacts.as_ref())?;
+    let links = PeerLinks::new(config, env, &dir, &pki, &member, contacts.as_ref())?;
     if matches!(config.start, StartMode::Reset { .. }) {
-        ties.refuse_needless_reset(&dir).await?;
+        links.refuse_needless_reset(&dir).await?;
         return reset(env, &dir, &member).await.map(ControlFlow::Break);
     }
     let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, newcomers: pki.accept(Port::Join)? };
     let incoming =
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
     let password = Current::new(token.password);
-    let mut serving = ties.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
+    let mut serving = links.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
     let placed = CopiedCardCheck::of(config, env, &dir, alone);
     serving.spawn(copied_card::watch(placed, follower.stopping.clone()).err_into());
-    context.metrics_server.meets(&ties.peers);
+    context.metrics_server.meets(&links.peers);
     let doing = "checking with the other servers that this one has lost no data";
     context.phases.set(StartupPhase::Meeting, doing);
-    let greeted = ties.greet(context, follower, &dir, &member, contacts.clone(), served).await?;
-    let own = match ties.unless_former(config, context, &dir.path, greeted).await? {
+    let greeted = links.greet(context, follower, &dir, &member, contacts.clone(), served).await?;
+    let own = match links.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
             // Close the files, because the next instance opens them again.
@@ -238,7 +238,7 @@ async fn meet(
             return Ok(ControlFlow::Break(next));
         }
     };
-    let Ties { peers, transport, book, dispatch, desk } = ties;
+    let PeerLinks { peers, transport, book, dispatch, desk } = links;
     Ok(ControlFlow::Continue(Entered {
         own,
         tuning,
@@ -281,7 +281,7 @@ fn secure(config: &Config, pki: &Pki, clients: Listeners) -> Result<Listeners, R
 
 /// Returns whether this server is about to bootstrap a cluster with a configured token, which an
 /// existing cluster may also know.
-fn founds_with_a_known_token(config: &Config, own: &LocalState) -> bool {
+fn bootstraps_with_known_token(config: &Config, own: &LocalState) -> bool {
     let is_new = !own.joining && own.voters.members.is_empty();
     is_new && matches!(config.start, StartMode::Found) && config.token.is_some()
 }
@@ -480,7 +480,7 @@ fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec
 
 /// A node's links to its peers: the transport, the records about them, and the handlers for their
 /// requests.
-struct Ties {
+struct PeerLinks {
     peers: Peers,
     book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
@@ -488,7 +488,7 @@ struct Ties {
     desk: DeskSlot,
 }
 
-impl Ties {
+impl PeerLinks {
     fn new(
         config: &Config,
         env: &Env,
@@ -541,10 +541,10 @@ impl Ties {
     ) -> JoinSet<Result<Next, RunError>> {
         let mut serving = JoinSet::new();
         let cluster = dir.identity.cluster;
-        let doorman = Doorman::new(dir.store.clone(), Arc::clone(&self.book));
+        let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.book));
         let (peers, answer) = (self.peers.clone(), Arc::clone(&self.dispatch));
         serving.spawn(async move {
-            peers::serve(&peers, answer, Arc::new(doorman), incoming.nodes).await?;
+            peers::serve(&peers, answer, Arc::new(classifier), incoming.nodes).await?;
             Ok(Next::Stop)
         });
         let house = JoinServiceState {
@@ -594,7 +594,7 @@ impl Ties {
         greeted: ControlFlow<Next, LocalState>,
     ) -> Result<ControlFlow<Next, LocalState>, RunError> {
         let ControlFlow::Continue(own) = &greeted else { return Ok(greeted) };
-        if !founds_with_a_known_token(config, own) {
+        if !bootstraps_with_known_token(config, own) {
             return Ok(greeted);
         }
         context.phases.set(

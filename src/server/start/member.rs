@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_told_addresses_that_they_can_reach() {
+    fn member_urls_are_reachable_from_other_hosts() {
         for (listens, node, reached) in [
             ("127.0.0.1:2379 10.0.0.1:2379", "10.0.0.1", "10.0.0.1:2379"),
             ("127.0.0.1:2379", "10.0.0.1", "127.0.0.1:2379"),

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn once_is_done_at_once_and_a_storm_dies_down() {
+    fn first_restart_is_immediate_and_repeated_ones_back_off() {
         let mut again = Backoff::rejoining();
         let mut now = Instant::now();
         let mut pauses = Vec::new();

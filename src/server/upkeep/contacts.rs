@@ -15,7 +15,7 @@ use k3s_server_raft::storage::stored;
 use k3s_server_raft::{Member, Node};
 
 /// The interval at which the peers' addresses are checked, which only reads memory.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rewrites the file whenever the members or their addresses change, which is rare.
 pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
@@ -38,7 +38,7 @@ pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
         }
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
-            () = task_health::rest(&*node.env().clock, LOOK) => {}
+            () = task_health::rest(&*node.env().clock, POLL_INTERVAL) => {}
         }
     }
 }

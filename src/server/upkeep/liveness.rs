@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_of_the_card_are_found_among_the_kernels_counts() {
+    fn storage_bytes_are_parsed_from_proc_io() {
         let text = "rchar: 9\nwchar: 8\nsyscr: 7\nsyscw: 6\nread_bytes: 4096\nwrite_bytes: 512\n\
             cancelled_write_bytes: 5\n";
         assert_eq!(moved(text), Some(4_608));

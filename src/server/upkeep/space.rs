@@ -35,24 +35,24 @@ const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval at which free space is checked, which only reads two flags.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The time that the leader gets to report that the other servers have space, before the alarm is
 /// raised.
-const PATIENCE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The interval at which the leader checks for alarms of absent members.
 const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of this server's disk space, and its effect on the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum SpaceState {
     /// The disk has free space.
-    Room,
+    Free,
     /// The disk is full, but a quorum still has space.
     Full,
     /// The disk is full and no quorum has space, so writes must stop.
-    Stops,
+    BlocksWrites,
 }
 
 /// The known state of this node's NOSPACE alarm.
@@ -89,7 +89,7 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
     }
     let own = node.status().node;
     let mut alarm = Alarm::Inherited;
-    let (mut before, mut short_since) = (Standing::Room, None::<Instant>);
+    let (mut before, mut short_since) = (SpaceState::Free, None::<Instant>);
     loop {
         let now = node.env().clock.now();
         let short_for = if node.is_short_of_room() {
@@ -98,25 +98,25 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
             short_since = None;
             Duration::ZERO
         };
-        let standing = match (node.is_full(), PATIENCE <= short_for) {
-            (_, true) => Standing::Stops,
-            (true, false) if short_since.is_none() => Standing::Full,
+        let space = match (node.is_full(), GRACE_PERIOD <= short_for) {
+            (_, true) => SpaceState::BlocksWrites,
+            (true, false) if short_since.is_none() => SpaceState::Full,
             (true, false) => before,
-            (false, false) => Standing::Room,
+            (false, false) => SpaceState::Free,
         };
-        if standing != before {
-            tell(&node, standing);
-            before = standing;
+        if space != before {
+            log_space(&node, space);
+            before = space;
             keep_room_for_starts(&node).await;
         }
-        if standing == Standing::Room {
+        if space == SpaceState::Free {
             trouble::end(EventId::DiskFull);
         }
         // An alarm from before this start is left unchanged until the grace period has ended.
         if alarm == Alarm::Inherited && short_since.is_none() {
             alarm = inherited(&node, quota_bytes).await;
         }
-        let wanted = standing == Standing::Stops;
+        let wanted = space == SpaceState::BlocksWrites;
         if alarm.differs_from(wanted) {
             alarm = match propose_alarm(&node, own, wanted).await {
                 true if wanted => Alarm::Raised,
@@ -124,7 +124,7 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
                 false => Alarm::Unknown,
             };
         }
-        task_health::rest(&*node.env().clock, LOOK).await;
+        task_health::rest(&*node.env().clock, POLL_INTERVAL).await;
     }
 }
 
@@ -151,11 +151,11 @@ async fn keep_room_for_starts(node: &Node) {
     }
 }
 
-fn tell(node: &Node, standing: Standing) {
+fn log_space(node: &Node, space: SpaceState) {
     let path = node.store().path().display();
-    match standing {
-        Standing::Room => tracing::info!("the disk has free space again"),
-        Standing::Full => announce!(
+    match space {
+        SpaceState::Free => tracing::info!("the disk has free space again"),
+        SpaceState::Full => announce!(
             EventId::DiskFull,
             { fields::CODE } = "writes-continue",
             { fields::PATH } = %path,
@@ -163,7 +163,7 @@ fn tell(node: &Node, standing: Standing) {
              This server will fall behind when its remaining space is used up, and will \
              catch up automatically once there is free space"
         ),
-        Standing::Stops => announce!(
+        SpaceState::BlocksWrites => announce!(
             EventId::DiskFull,
             { fields::CODE } = "writes-refused",
             { fields::PATH } = %path,

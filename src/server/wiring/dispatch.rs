@@ -108,18 +108,18 @@ impl Answer for Dispatch {
 
 /// Classifies a calling peer as a member, removed, unknown or a duplicate, from this node's
 /// records.
-pub(crate) struct Doorman {
+pub(crate) struct PeerClassifier {
     nodes: KnownNodes,
     book: Arc<PeerRecords>,
 }
 
-impl Doorman {
+impl PeerClassifier {
     pub(crate) fn new(store: Store, book: Arc<PeerRecords>) -> Self {
         Self { nodes: KnownNodes::new(store), book }
     }
 }
 
-impl PeerStatuses for Doorman {
+impl PeerStatuses for PeerClassifier {
     fn standing(&self, visitor: &CallingPeer) -> PeerStatus {
         // A store read failure stops the node through the store's own failure channel.
         let record = self.nodes.node(visitor.node).ok().flatten();

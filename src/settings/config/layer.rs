@@ -16,7 +16,7 @@ use super::keys;
 use super::origin::{Origin, TextPosition};
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::scalar;
-use super::unknown::Said;
+use super::unknown::IgnoredLines;
 use super::yaml::{self, Scalar, YamlEntry, YamlValue};
 
 /// One value and its origin.
@@ -72,11 +72,11 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
         Err(problems) => return (Layer::default(), problems),
     };
     let mut problems = Problems::default();
-    let mut said = Said::default();
+    let mut ignored = IgnoredLines::default();
     let mut layer = Layer::default();
     let mut first_line: BTreeMap<&'static str, usize> = BTreeMap::new();
     for entry in content.entries {
-        let Some(key) = known(&entry, &mut said) else {
+        let Some(key) = known(&entry, &mut ignored) else {
             continue;
         };
         if !entry.append
@@ -105,21 +105,21 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
             });
         }
     }
-    said.behind(&content.behind);
-    problems.append(said.warnings);
-    layer.doubts = said.doubts;
+    ignored.behind(&content.behind);
+    problems.append(ignored.warnings);
+    layer.doubts = ignored.doubts;
     (layer, problems)
 }
 
 /// Returns the key that an entry sets, or reports a warning if it sets none.
-fn known(entry: &YamlEntry, said: &mut Said) -> Option<&'static ConfigKey> {
+fn known(entry: &YamlEntry, ignored: &mut IgnoredLines) -> Option<&'static ConfigKey> {
     let origin = Origin::File(entry.position.clone());
     let Some(key) = keys::find_any(&entry.name) else {
-        said.no_key(entry);
+        ignored.no_key(entry);
         return None;
     };
     if key.name == "config" {
-        said.warnings.push(
+        ignored.warnings.push(
             Problem::warning(origin, "config has no effect inside a configuration file")
                 .fix("use --config or K3S_CONFIG_FILE, or put a file into the drop-in directory"),
         );
@@ -127,7 +127,7 @@ fn known(entry: &YamlEntry, said: &mut Said) -> Option<&'static ConfigKey> {
     }
     let target = keys::resolve(key);
     if let KeyRole::Renamed(new) = key.role {
-        said.warnings.push(
+        ignored.warnings.push(
             Problem::warning(origin, format!("{} is a deprecated name", key.name))
                 .fix(format!("write `{new}`")),
         );
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_change_meaning_mean_what_k3s_reads_and_are_said() {
+    fn ambiguous_words_are_read_as_k3s_reads_them_with_a_warning() {
         let (seen, problems) = layer("write-kubeconfig-mode: 0644\n");
 
         assert_eq!(seen, [("write-kubeconfig-mode", strings(&["420"]))]);

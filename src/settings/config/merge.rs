@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn state_directory_of_systemd_is_the_weakest_say_on_db_dir() {
+    fn state_directory_has_the_lowest_precedence_for_db_dir() {
         let systemd = ("STATE_DIRECTORY", "/var/lib/private/x:/var/lib/y");
 
         assert_eq!(texts(&merged(&[], &[], &[systemd]), "db-dir"), ["/var/lib/private/x"]);

@@ -6,11 +6,11 @@
 //! first start until it is corrected. Later starts only warn.
 
 /// The largest edit distance that counts as a typo.
-const SLIPS_MAX: usize = 2;
+const DISTANCE_MAX: usize = 2;
 
 /// The keys that choose between bootstrap and join, each with other names that users and tools give
 /// it.
-const FOUNDING: &[(&str, &[&str])] = &[
+const BOOTSTRAP_KEYS: &[(&str, &[&str])] = &[
     (
         "server",
         &[
@@ -61,20 +61,21 @@ pub fn meant(name: &str) -> Option<&'static str> {
     }
     let plain = plain(name);
     let plain = plain.strip_prefix("k3s-").unwrap_or(&plain);
-    let known = FOUNDING.iter().find(|(key, others)| *key == plain || others.contains(&plain));
+    let known =
+        BOOTSTRAP_KEYS.iter().find(|(key, others)| *key == plain || others.contains(&plain));
     let near = || {
         let typed: String = plain.chars().take(32).collect();
-        let slips = |key: &str| strsim::osa_distance(&typed, key);
-        let all = FOUNDING.iter().map(|row| (slips(row.0), row));
-        let (slips, row) = all.min_by_key(|(slips, _)| *slips)?;
-        (slips <= SLIPS_MAX).then_some(row)
+        let distance = |key: &str| strsim::osa_distance(&typed, key);
+        let all = BOOTSTRAP_KEYS.iter().map(|row| (distance(row.0), row));
+        let (distance, row) = all.min_by_key(|(distance, _)| *distance)?;
+        (distance <= DISTANCE_MAX).then_some(row)
     };
     known.or_else(near).map(|(key, _)| *key)
 }
 
 /// Returns whether a key chooses between bootstrap and join.
 pub fn decides(key: &str) -> bool {
-    FOUNDING.iter().any(|(name, _)| *name == key)
+    BOOTSTRAP_KEYS.iter().any(|(name, _)| *name == key)
 }
 
 /// Normalizes a name, so that `serverURL`, `Server_Url`, `--server-url` and `"server url"` are
@@ -103,7 +104,7 @@ mod tests {
     use crate::config::keys::KEYS;
 
     #[test]
-    fn slips_and_other_spellings_lead_to_the_key() {
+    fn typos_and_other_spellings_lead_to_the_key() {
         for (names, key) in [
             (
                 &[
@@ -166,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn founding_keys_are_keys() {
-        for (key, others) in FOUNDING {
+    fn bootstrap_keys_are_in_the_key_table() {
+        for (key, others) in BOOTSTRAP_KEYS {
             assert!(KEYS.iter().any(|row| row.name == *key), "{key}");
             assert!(others.iter().all(|other| KEYS.iter().all(|row| row.name != *other)), "{key}");
         }

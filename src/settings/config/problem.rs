@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_not_said_again_as_a_warning() {
+    fn an_error_is_not_repeated_as_a_warning() {
         let mut problems = Problems::default();
         let odd = Problem::warning(Origin::CommandLine, "x is odd").found("y");
         problems.push(odd.clone());

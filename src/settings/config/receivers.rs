@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_has_its_host_or_a_fault_that_does_not_repeat_it() {
+    fn url_errors_do_not_reveal_the_url() {
         for (url, expected) in [
             ("https://NTFY.sh/secret", Ok("ntfy.sh")),
             ("http://me:secret@nas:8080/message?token=secret", Ok("nas")),

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_named() {
+    fn missing_and_invalid_settings_are_named() {
         assert_eq!(S3Texts::new([KEYS[0]]).read(), Err(S3Error::Missing(NEEDED.join(", "))));
         let error = read(&[("etcd-s3-timeout", "fast")]).unwrap_err().to_string();
         assert!(error.starts_with("etcd-s3-timeout is not a duration: expected "), "{error}");
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_counts_only_alone() {
+    fn config_secret_is_used_only_without_other_settings() {
         let named = S3Texts::new([("etcd-s3", "true"), (CONFIG_SECRET, "s3"), (RETENTION, "9")]);
         assert_eq!(named.secret(), Some("s3"));
         assert_eq!(named.under(&S3Texts::new(KEYS)).secret(), None);

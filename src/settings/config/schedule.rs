@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_told_by_its_field_and_what_was_meant() {
+    fn invalid_schedule_names_its_field_and_suggests_a_fix() {
         for (text, expected, meant) in [
             ("", "minute, hour", None),
             ("0 12 * *", "minute, hour", None),

@@ -33,7 +33,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_of_the_keyboard_find_their_key() {
+    fn typos_find_their_key() {
         assert_eq!(near("cluster-cird"), Some("cluster-cidr"));
         assert_eq!(near("Cluster_CIDR"), Some("cluster-cidr"));
         assert_eq!(near("servce-cidr"), Some("service-cidr"));

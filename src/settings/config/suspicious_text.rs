@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_that_nobody_filled_in_are_told_from_values() {
+    fn unexpanded_variables_are_detected() {
         for text in
             ["${K3S_TOKEN}", "a-${X}-b", "{{ token }}", "$(cat /token)", "$K3S_TOKEN", "<token>"]
         {
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_around_a_value_by_mistake_is_taken_off() {
+    fn stray_characters_around_a_value_are_removed() {
         for (text, clean) in [
             ("“10.44.0.0/16”", Some("10.44.0.0/16")),
             ("\"a\",", Some("a")),

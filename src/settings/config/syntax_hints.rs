@@ -18,7 +18,7 @@ use super::keys::{KEYS, find_any};
 
 /// An error from the YAML parser. Lines and columns start at 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Complaint {
+pub(super) struct ParserError {
     /// The parser's message, without positions.
     reason: String,
     /// The line and column at which the parser gave up.
@@ -27,7 +27,7 @@ pub(super) struct Complaint {
     since: (usize, usize),
 }
 
-impl Complaint {
+impl ParserError {
     /// Extracts the positions from a message such as `no ':' at line 4 column 1, while scanning a
     /// key at line 3 column 1`.
     pub(super) fn new(message: &str, at: Option<(usize, usize)>) -> Self {
@@ -59,7 +59,7 @@ impl Complaint {
 
 /// A syntax mistake, with its position and a fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Slip {
+pub(super) struct SyntaxHint {
     /// The line, starting at 1.
     pub(super) line: usize,
     /// The column in characters, starting at 1.
@@ -71,38 +71,48 @@ pub(super) struct Slip {
 }
 
 /// A mistake within one line: its column, description and fix.
-type Found = (usize, String, String);
+type LineMistake = (usize, String, String);
 
 /// The detectors for known mistakes. The first one that matches is used.
-const KNOWN: &[fn(&str) -> Option<Found>] =
-    &[fence, template, tab, odd_character, flag, comment, section, assignment, narrow, no_colon];
+const KNOWN: &[fn(&str) -> Option<LineMistake>] = &[
+    fence,
+    template,
+    tab,
+    odd_character,
+    flag,
+    comment,
+    section,
+    assignment,
+    no_space_after_colon,
+    no_colon,
+];
 
 /// Turns a parser error into a description of the mistake and its fix.
-pub(super) fn explain(text: &str, complaint: &Complaint) -> Slip {
+pub(super) fn explain(text: &str, parser_error: &ParserError) -> SyntaxHint {
     let lines: Vec<&str> = text.lines().collect();
-    let (first, last) = (complaint.since.0.min(complaint.at.0), complaint.at.0);
+    let (first, last) = (parser_error.since.0.min(parser_error.at.0), parser_error.at.0);
     let before = lines.iter().take(last - 1).rposition(|line| has_content(line));
     let before = before.map(|index| index + 1);
     // A key without a colon swallows the following lines. Every other mistake is on the line that
     // the parser reports, or just before it.
-    let suspects: Vec<usize> = if complaint.reason.contains("simple key") {
+    let suspects: Vec<usize> = if parser_error.reason.contains("simple key") {
         (first..=last).chain(before).collect()
     } else {
         std::iter::once(last).chain(before).chain(first..last).collect()
     };
     for line in suspects {
         let Some(typed) = lines.get(line - 1).filter(|line| has_content(line)) else { continue };
-        if let Some((column, what, fix)) = KNOWN.iter().find_map(|slip| slip(typed)) {
-            return Slip { line, column, what, fix };
+        if let Some((column, what, fix)) = KNOWN.iter().find_map(|hint| hint(typed)) {
+            return SyntaxHint { line, column, what, fix };
         }
     }
-    by_reason(&lines, complaint)
+    by_reason(&lines, parser_error)
 }
 
 /// Returns the known mistake on a single line, if there is one.
-pub(super) fn on_line(line: usize, typed: &str) -> Option<Slip> {
-    let (column, what, fix) = KNOWN.iter().find_map(|slip| slip(typed))?;
-    Some(Slip { line, column, what, fix })
+pub(super) fn on_line(line: usize, typed: &str) -> Option<SyntaxHint> {
+    let (column, what, fix) = KNOWN.iter().find_map(|hint| hint(typed))?;
+    Some(SyntaxHint { line, column, what, fix })
 }
 
 fn has_content(line: &str) -> bool {
@@ -115,7 +125,7 @@ fn indent(line: &str) -> usize {
     line.chars().take_while(|c| c.is_whitespace()).count() + 1
 }
 
-fn fence(line: &str) -> Option<Found> {
+fn fence(line: &str) -> Option<LineMistake> {
     let is_fence = ["```", "~~~"].iter().any(|mark| line.trim_start().starts_with(mark));
     is_fence.then(|| {
         let what = "this line is a Markdown code fence, probably copied from a web page";
@@ -123,7 +133,7 @@ fn fence(line: &str) -> Option<Found> {
     })
 }
 
-fn template(line: &str) -> Option<Found> {
+fn template(line: &str) -> Option<LineMistake> {
     let is_template = ["{%", "{{"].iter().any(|mark| line.trim_start().starts_with(mark));
     is_template.then(|| {
         let what = "this line is a template expression that was not expanded";
@@ -135,7 +145,7 @@ fn template(line: &str) -> Option<Found> {
     })
 }
 
-fn tab(line: &str) -> Option<Found> {
+fn tab(line: &str) -> Option<LineMistake> {
     let blank = line.len() - line.trim_start_matches([' ', '\t']).len();
     let at = line[..blank].find('\t')?;
     let fix = "indent with spaces, not with tabs";
@@ -162,7 +172,7 @@ pub(super) fn look_alike(c: char) -> Option<(&'static str, &'static str)> {
     })
 }
 
-fn odd_character(line: &str) -> Option<Found> {
+fn odd_character(line: &str) -> Option<LineMistake> {
     let code = line.split(" #").next().unwrap_or(line);
     let (index, c) = code.chars().enumerate().find(|(_, c)| look_alike(*c).is_some())?;
     let (name, fix) = look_alike(c)?;
@@ -184,7 +194,7 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Detects a command-line flag such as `--server https://pi-1:6443`, with or without a list dash.
-fn flag(line: &str) -> Option<Found> {
+fn flag(line: &str) -> Option<LineMistake> {
     let typed = line.trim_start().trim_start_matches("- ").trim_start_matches(['"', '\'']);
     let rest = typed.strip_prefix("--")?;
     let end = rest.find(['=', ' ', ':']).unwrap_or(rest.len());
@@ -195,14 +205,14 @@ fn flag(line: &str) -> Option<Found> {
     })
 }
 
-fn comment(line: &str) -> Option<Found> {
+fn comment(line: &str) -> Option<LineMistake> {
     let typed = line.trim_start();
     let mark = ["//", ";", "/*"].iter().find(|mark| typed.starts_with(*mark))?;
     let what = format!("`{mark}` does not start a comment in YAML");
     Some((indent(line), what, "begin comments with `#`".to_owned()))
 }
 
-fn section(line: &str) -> Option<Found> {
+fn section(line: &str) -> Option<LineMistake> {
     let name = line.trim().strip_prefix('[')?.strip_suffix(']')?;
     is_name(name).then(|| {
         let what = format!("`[{name}]` is an INI-style section header");
@@ -211,7 +221,7 @@ fn section(line: &str) -> Option<Found> {
 }
 
 /// Detects `token=…`, as written in an environment file.
-fn assignment(line: &str) -> Option<Found> {
+fn assignment(line: &str) -> Option<LineMistake> {
     let typed = line.trim_start();
     let typed = typed.strip_prefix("export ").unwrap_or(typed);
     let (name, value) = typed.split_once('=')?;
@@ -225,7 +235,7 @@ fn assignment(line: &str) -> Option<Found> {
 }
 
 /// Detects a missing space after the colon, as in `token:secret`.
-fn narrow(line: &str) -> Option<Found> {
+fn no_space_after_colon(line: &str) -> Option<LineMistake> {
     let (name, value) = line.trim().split_once(':')?;
     let is_right = value.is_empty() || value.starts_with([' ', '\t', '/']) || !is_name(name);
     (!is_right).then(|| {
@@ -236,7 +246,7 @@ fn narrow(line: &str) -> Option<Found> {
 }
 
 /// Detects a missing colon, as in `cluster-init true`.
-fn no_colon(line: &str) -> Option<Found> {
+fn no_colon(line: &str) -> Option<LineMistake> {
     let typed = line.trim();
     let end = typed.find(char::is_whitespace).unwrap_or(typed.len());
     let name = &typed[..end];
@@ -336,36 +346,40 @@ const REASONS: &[(&str, bool, &str, &str)] = &[
 
 const COLUMN: &str = "begin every key in the first column and put a space after its colon";
 
-fn by_reason(lines: &[&str], complaint: &Complaint) -> Slip {
-    let slip =
-        |(line, column), what: String, fix: &str| Slip { line, column, what, fix: fix.to_owned() };
-    let Complaint { reason, at, since } = complaint;
+fn by_reason(lines: &[&str], parser_error: &ParserError) -> SyntaxHint {
+    let hint = |(line, column), what: String, fix: &str| SyntaxHint {
+        line,
+        column,
+        what,
+        fix: fix.to_owned(),
+    };
+    let ParserError { reason, at, since } = parser_error;
     if reason.contains("control characters") {
         let is_control = |c: char| c.is_control() && c != '\t';
         let place = lines.iter().enumerate().find_map(|(index, line)| {
             let column = line.chars().position(is_control)?;
             Some((index + 1, column + 1))
         });
-        return slip(
+        return hint(
             place.unwrap_or(*at),
             "a control character".to_owned(),
             "remove it, or type the line again",
         );
     }
     if let Some((_, at_beginning, what, fix)) = REASONS.iter().find(|row| reason.contains(row.0)) {
-        return slip(if *at_beginning { *since } else { *at }, (*what).to_owned(), fix);
+        return hint(if *at_beginning { *since } else { *at }, (*what).to_owned(), fix);
     }
     let typed = lines.get(at.0 - 1).copied().unwrap_or_default();
     if reason.contains("mapping values are not allowed") && indent(typed) == 1 {
         let what = "there is a second `: ` in this line".to_owned();
-        return slip(*at, what, "put the whole value in double quotes");
+        return hint(*at, what, "put the whole value in double quotes");
     }
     if indent(typed) != 1 && typed.contains(':') {
-        return slip(
+        return hint(
             (at.0, indent(typed)),
             "this line is indented, but does not continue a list or a text".to_owned(),
             COLUMN,
         );
     }
-    slip(*at, reason.clone(), COLUMN)
+    hint(*at, reason.clone(), COLUMN)
 }

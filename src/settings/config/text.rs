@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn one_text_comes_out_of_every_way_to_save_it() {
+    fn every_encoding_decodes_to_the_same_text() {
         let clean = "a: é\nb: 1\n";
         let windows = clean.replace('\n', "\r\n");
         for bytes in [
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named_with_its_place() {
+    fn invalid_text_is_reported_with_its_position() {
         let said = |bytes: &[u8]| {
             let wrong = decode(bytes).unwrap_err();
             (wrong.line, wrong.column, wrong.found)

@@ -15,16 +15,16 @@ use super::yaml::{Scalar, YamlEntry, YamlValue};
 
 /// The problems reported about ignored lines.
 #[derive(Debug, Default)]
-pub(super) struct Said {
+pub(super) struct IgnoredLines {
     /// A warning for every ignored line.
     pub(super) warnings: Problems,
     /// An error for each ignored line that blocks the first start.
     pub(super) doubts: Problems,
 }
 
-impl Said {
-    fn say(&mut self, problem: Problem, is_doubt: bool) {
-        if is_doubt {
+impl IgnoredLines {
+    fn report(&mut self, problem: Problem, blocks_first_start: bool) {
+        if blocks_first_start {
             self.doubts.push(problem.clone().at(ProblemSeverity::Error));
         }
         self.warnings.push(problem);
@@ -40,7 +40,7 @@ impl Said {
         if entry.name.starts_with("x-") {
             return;
         }
-        self.say(of_name(origin, &entry.name), misspelled_roles::meant(&entry.name).is_some());
+        self.report(of_name(origin, &entry.name), misspelled_roles::meant(&entry.name).is_some());
         if let YamlValue::Mapping(keys) = &entry.value {
             self.inside(&entry.name, keys);
         }
@@ -53,7 +53,7 @@ impl Said {
             let what = format!("`{}` has no effect inside `{}`", shown(&key.text), shown(name));
             let problem = Problem::warning(Origin::File(key.position.clone()), what);
             let fix = format!("write `{}` in the first column", meant(&key.text));
-            self.say(problem.fix(fix), true);
+            self.report(problem.fix(fix), true);
         }
     }
 
@@ -66,7 +66,7 @@ impl Said {
             _ => format!("write out the entries for {} here", names.join(", ")),
         };
         let problem = Problem::warning(origin, "the merge key `<<` is ignored, as in K3s").fix(fix);
-        self.say(problem, keys.iter().any(|key| decides(&key.text)));
+        self.report(problem, keys.iter().any(|key| decides(&key.text)));
     }
 
     /// Reports entries in a second YAML document, after a `---` line.
@@ -76,7 +76,7 @@ impl Said {
         let problem = Problem::warning(Origin::File(first.position.clone()), what)
             .found(format!("`{}`", shown(&first.name)))
             .fix("remove the line `---` before it");
-        self.say(problem, entries.iter().any(|entry| decides(&entry.name)));
+        self.report(problem, entries.iter().any(|entry| decides(&entry.name)));
     }
 }
 

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_time_of_the_week_is_refused() {
+    fn invalid_windows_are_refused() {
         let texts = ["true", "Sun", "Sun 24:00", "Sun 3:5", "Sun *:00", "0 03:00", "Sonntag 03:00"];
         for text in texts.into_iter().chain(["Sun 03:00 Nowhere", "Sun :00", "Sat Sun 03:00"]) {
             assert!(Window::parse(text).is_err(), "{text}");

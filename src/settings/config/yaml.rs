@@ -26,7 +26,7 @@ use serde::de::{
 
 use super::origin::{Origin, TextPosition};
 use super::problem::{Problem, Problems};
-use super::syntax_hints::{self, Complaint};
+use super::syntax_hints::{self, ParserError};
 use super::text;
 
 /// The maximum file size. K3s configurations are a few KiB.
@@ -195,8 +195,8 @@ impl<'a> Document<'a> {
         let offset = self.first_content();
         let place = self.position(offset);
         let typed = self.text.lines().nth(place.line - 1).unwrap_or_default();
-        if let Some(slip) = syntax_hints::on_line(place.line, typed) {
-            return self.slip(slip);
+        if let Some(hint) = syntax_hints::on_line(place.line, typed) {
+            return self.hint(hint);
         }
         Problem::error(self.origin(offset), "the file is not a mapping")
             .found(form.name())
@@ -207,13 +207,13 @@ impl<'a> Document<'a> {
     /// Translates a parser error into a problem that the file's author can act on.
     fn problem(&self, error: &serde_yaml::Error) -> Problem {
         let at = error.location().map(|place| (place.line(), place.column()));
-        self.slip(syntax_hints::explain(self.text, &Complaint::new(&error.to_string(), at)))
+        self.hint(syntax_hints::explain(self.text, &ParserError::new(&error.to_string(), at)))
     }
 
-    fn slip(&self, slip: syntax_hints::Slip) -> Problem {
+    fn hint(&self, hint: syntax_hints::SyntaxHint) -> Problem {
         let file = Arc::clone(self.file);
-        let position = TextPosition { file, line: slip.line, column: slip.column };
-        Problem::error(Origin::File(position), format!("invalid YAML: {}", slip.what)).fix(slip.fix)
+        let position = TextPosition { file, line: hint.line, column: hint.column };
+        Problem::error(Origin::File(position), format!("invalid YAML: {}", hint.what)).fix(hint.fix)
     }
 
     /// Returns the byte offset of the first text that is neither blank nor a comment.
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_and_value_knows_its_place() {
+    fn every_key_and_value_has_its_position() {
         let entries = parse_ok(
             "# c\na: 0644\n\"b\":   'x y'\n  \n\u{e9}: [p, \"q\"]\nl+:\n- 1e10\n-   two # z\n",
         );
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_an_empty_scalar() {
+    fn null_is_an_empty_scalar() {
         let entries = parse_ok("a:\nb: ~\nc: ''\n");
 
         assert_eq!((one(&entries[0]).0, one(&entries[0]).1), ("", false));
@@ -683,7 +683,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_first_document_is_told_apart() {
+    fn second_document_is_returned_separately() {
         let read = |text: &str| {
             let YamlDocument { entries, behind } = parse("f", text.as_bytes()).unwrap();
             let names = |entries: Vec<YamlEntry>| {

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn values_from_before_a_change_on_purpose_are_known_and_others_are_not() {
+    fn only_values_from_before_an_operators_change_count_as_outdated() {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let set =
             |words: &[&str]| FlagValue::Set(words.iter().map(|word| (*word).to_owned()).collect());
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_carry_place_time_and_author() {
+    fn mismatches_carry_origin_time_and_author() {
         let mismatches =
             flags("debug: true\ndisable: traefik\n").matches(&cluster("")).unwrap_err();
         let mismatch = mismatches.iter().next().unwrap();

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn founding_records_what_a_restart_then_matches() {
+    fn bootstrap_records_flags_that_a_restart_matches() {
         let own = flags("disable: [servicelb, traefik]\ncluster-domain: k8s.local\n");
         let (record, _proof) = own.found(UNIX_EPOCH, "pi-1");
 
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_without_a_record_admits_nobody_yet() {
+    fn leader_without_a_record_postpones_admission() {
         let Err(NotAdmitted::Answer(answer)) = admission(&Bytes::new(), &record("")) else {
             panic!()
         };
