@@ -372,7 +372,7 @@ mod tests {
             | cluster-domain              | cluster.local | -          | default | same    |
             | disable                     | traefik       | 2026-08-06 | pi-3    | (none)  |"#]]
         .assert_eq(&rows[..6].join("\n"));
-        assert!(table.ends_with("there is no leader: this is the copy of pi-2, and may be old\n"));
+        assert!(table.ends_with("the local copy on pi-2 and may be out of date\n"));
         assert!(table.lines().all(|line| line.chars().count() <= COLUMNS), "{table}");
     }
 

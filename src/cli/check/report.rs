@@ -218,7 +218,7 @@ mod tests {
         let cluster = CriticalFlags::of(&founder).found(founded, "pi-1").0;
         let compared = |text, format| {
             let result = CriticalFlags::of(&loaded(text).config).matches(&cluster).map(drop);
-            let source = "the server that runs here (pi-2)".to_owned();
+            let source = "the server running on this host (pi-2)".to_owned();
             printed(
                 text,
                 FlagComparison::With { source, result: result.map_err(FlagsError::Differ) },
@@ -231,13 +231,16 @@ mod tests {
         expect_test::expect_file![golden].assert_eq(&both.join("\n"));
 
         let fixed = compared("disable: [traefik]\ncluster-domain: k8s.local\n", Format::Text);
-        assert!(fixed.ends_with("are those of the server that runs here (pi-2)\n"), "{fixed}");
+        assert!(
+            fixed.ends_with("match those of the server running on this host (pi-2)\n"),
+            "{fixed}"
+        );
     }
 
     #[test]
     fn unreachable_server_is_named() {
         let (source, reason) = ("pi-1".to_owned(), NotAsked::for_now("refused"));
         let said = printed("", FlagComparison::Unavailable { source, reason }, Format::Text);
-        assert!(said.ends_with("critical flags not compared: pi-1 cannot be asked: refused\n"));
+        assert!(said.ends_with("critical flags not compared: cannot query pi-1: refused\n"));
     }
 }

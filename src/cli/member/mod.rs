@@ -575,7 +575,7 @@ mod tests {
         assert_eq!(roll.find("pi-9").unwrap_err(), MemberError::Unknown("pi-9".to_owned()));
         roll.rows[0].member.name = "pi-2".to_owned();
         let error = roll.find("pi-2").unwrap_err().to_string();
-        assert_eq!(error, "several members are called \"pi-2\": use an id, 1 or 2");
+        assert_eq!(error, "several members are named \"pi-2\"; use one of their ids: 1 or 2");
     }
 
     #[test]
@@ -592,11 +592,11 @@ mod tests {
     fn advice_warns_of_lost_quorum_no_redundancy_and_even_voters() {
         let of = |voters, answering| advice(Quorum { voters, answering });
 
-        let thin = "no other voter may fail now";
+        let thin = "the cluster cannot tolerate another voter failure";
         let even = |voters: usize| {
             let fewer = voters - 1;
             format!(
-                "{voters} voters survive no more failures than {fewer} would: add one, or remove one"
+                "{voters} voters tolerate no more failures than {fewer} would: add one, or remove one"
             )
         };
         assert!(of(1, 1).is_empty());

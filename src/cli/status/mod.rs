@@ -794,15 +794,15 @@ mod tests {
     #[test]
     fn a_worker_is_healthy_without_a_datastore() {
         let unit = |active: &str| UnitState { active: active.to_owned(), ..UnitState::default() };
-        let mut page = page(Err("a worker holds no datastore".to_owned()));
+        let mut page = page(Err("a worker has no datastore".to_owned()));
         page.worker_of = Some("https://pi-1:6443".to_owned());
-        expect!["this board is a worker of https://pi-1:6443, and holds no datastore\n"]
-            .assert_eq(&page.stopped("a worker holds no datastore"));
+        expect!["this board is a worker of https://pi-1:6443, and has no datastore\n"]
+            .assert_eq(&page.stopped("a worker has no datastore"));
         assert!(!page.works());
-        assert!(page.surroundings().contains("K3s         none on this board"));
+        assert!(page.surroundings().contains("K3s         not installed"));
         page.k3s = Some(K3s { version: None, unit: unit("active") });
         assert!(page.works() && !page.serves());
-        assert!(!page.surroundings().contains("none on this board"));
+        assert!(!page.surroundings().contains("not installed"));
     }
 
     #[test]

@@ -232,13 +232,13 @@ mod tests {
             (
                 status(Role::Leader, Some(1)),
                 &barriers,
-                "leader of 3 servers, term 7, card p99 16 ms",
+                "leader of 3 servers, term 7, fsync p99 16 ms",
             ),
             (lagging, &none, "follower of 3 servers, leader is pi-2, term 7, 20 entries behind"),
             (
                 status(Role::Candidate, None),
                 &none,
-                "candidate of 3 servers, no leader: writes wait, term 7",
+                "candidate of 3 servers, no leader: writes are blocked, term 7",
             ),
         ] {
             let log =

@@ -446,7 +446,7 @@ mod tests {
             SnapshotProgress { records: 250, records_estimate: 1_000, bytes: 1 << 20, elapsed };
         assert_eq!(
             how_far(&progress, progress.remaining().unwrap()),
-            "joining: 25 % of the data is here, 512 KiB/s, 6 s left"
+            "joining: 25 % of the data received, 512 KiB/s, 6 s left"
         );
         let nothing_yet = SnapshotProgress { records: 0, ..progress };
         assert_eq!(nothing_yet.remaining(), None, "nothing to reckon with");

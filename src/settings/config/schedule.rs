@@ -343,7 +343,7 @@ mod tests {
             ("60 * * * *", "a minute from 0 to 59", None),
             ("0 24 * * *", "an hour from 0 to 23", None),
             ("0 0 0 * *", "a day from 1 to 31", None),
-            ("0 0 31 2 *", "a day that there is", None),
+            ("0 0 31 2 *", "a date that exists", None),
             ("0 0 5-1 * *", "a day from 1 to 31", None),
             ("*/0 * * * *", "a minute", None),
             ("0 0 * * 7", "a day of the week from 0 (Sunday)", Some("\"0 0 * * 0\"")),

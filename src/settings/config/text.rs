@@ -120,7 +120,7 @@ mod tests {
         for (bytes, line, column, found) in [
             (&b"a: 1\n# f\xfcr"[..], 2, 4, "byte 0xfc"),
             (b"\xff\xfea", 1, 1, "damaged UTF-16"),
-            (b"\0\0\0\0", 1, 1, "nothing but zero bytes, as a power cut may leave a file"),
+            (b"\0\0\0\0", 1, 1, "only zero bytes, which can result from a power cut"),
             (b"a\0:\0 \x001\0", 1, 2, "UTF-16 without a byte order mark"),
             (b"a: 1\nb: \0", 2, 4, "a zero byte"),
         ] {

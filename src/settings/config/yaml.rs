@@ -732,7 +732,7 @@ mod tests {
                 assert!(parse("f", file(3).as_bytes()).is_ok(), "{value:.5} {alias}");
                 let said = parse("f", file(20).as_bytes()).unwrap_err().to_string();
                 assert!(
-                    said.contains("write the values themselves"),
+                    said.contains("write the values out instead of using aliases"),
                     "{value:.5} {alias}: {said:.300}"
                 );
             }

@@ -202,9 +202,9 @@ mod tests {
             ("disable-kube-proxy", "maybe", "is not a boolean"),
             ("flannel-backend", "ipip", "has an unknown value"),
             ("service-node-port-range", "5-4", "is not a range of ports"),
-            ("critical-extra-config", "a\0b", "holds a zero byte"),
+            ("critical-extra-config", "a\0b", "contains a zero byte"),
             ("cluster-domian", "x", "did you mean cluster-domain?"),
-            ("token", "x", "token is no critical flag; `k3s-server flags show` lists them"),
+            ("token", "x", "token is not a critical flag; `k3s-server flags show` lists them"),
             ("disable-kube-proxy", "F", "disable-kube-proxy is false already"),
         ] {
             let text = refused(name, text);

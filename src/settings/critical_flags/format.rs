@@ -438,7 +438,7 @@ mod tests {
         assert_eq!(ClusterFlags::decode(&[9, 0, 0]), Err(FlagsDecodeError::Version { found: 9 }));
         assert_eq!(
             FlagsDecodeError::Version { found: 9 }.to_string(),
-            "record of the critical flags has an unknown version: found 9, expected 1"
+            "the record of critical flags has an unknown version: found 9, expected 1"
         );
     }
 

@@ -191,9 +191,9 @@ mod tests {
             (&[][..], "the cluster has not recorded its critical flags yet"),
             (
                 &[9, 0, 0],
-                "record of the critical flags has an unknown version: found 9, expected 1",
+                "the record of critical flags has an unknown version: found 9, expected 1",
             ),
-            (&[1, 1], "record of the critical flags is damaged: it ends too early"),
+            (&[1, 1], "the record of critical flags is damaged: it ends too early"),
         ] {
             let error = against(&own, bytes).unwrap_err();
             assert_eq!(error.to_string(), text);

@@ -313,13 +313,10 @@ fn values_that_k3s_has_trouble_with_are_warnings_with_line_and_column() {
         ),
         (
             "node-ip: 10.0.0.1\ncluster-cidr: fd00:42::/56\nservice-cidr: fd00:43::/112",
-            "2:15: warning: cluster-cidr begins with another IP family than node-ip",
+            "2:15: warning: cluster-cidr begins with a different IP family than node-ip",
         ),
-        (
-            "cluster-dns: 10.44.0.10",
-            "1:14: warning: CoreDNS cannot have the address in cluster-dns",
-        ),
-        ("cluster-dns: 10.43.0.1", "1:14: warning: CoreDNS cannot have the address in cluster-dns"),
+        ("cluster-dns: 10.44.0.10", "1:14: warning: CoreDNS cannot use the address in cluster-dns"),
+        ("cluster-dns: 10.43.0.1", "1:14: warning: CoreDNS cannot use the address in cluster-dns"),
         (
             "cluster-dns: [10.43.0.10, 10.43.0.11]",
             "1:27: warning: cluster-dns has two IPv4 addresses",
@@ -328,8 +325,11 @@ fn values_that_k3s_has_trouble_with_are_warnings_with_line_and_column() {
         ("cluster-domain: a..b", "1:17: warning: cluster-domain is not a domain"),
         ("disable: treafik", "1:10: warning: disable names an unknown component"),
         ("disable: [traefik, network-policy]", "1:20: warning: disable names an unknown component"),
-        ("disable: traefik servicelb", "1:10: warning: disable takes this as one name"),
-        ("servicelb-namespace: Kube_System", "1:22: warning: servicelb-namespace is not a name"),
+        ("disable: traefik servicelb", "1:10: warning: disable treats this as a single name"),
+        (
+            "servicelb-namespace: Kube_System",
+            "1:22: warning: servicelb-namespace is not a valid name",
+        ),
         ("system-default-registry: https://r.example/", "1:26: warning: system-default-registry"),
     ] {
         let loaded = super::tests::loaded(text).unwrap_or_else(|problems| panic!("{problems}"));
