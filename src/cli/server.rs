@@ -63,9 +63,9 @@ fn run_worker(loaded: &Loaded) -> Result<(), CommandFailure> {
     // serve.
     drop(Inherited::from_environment());
     Notifier::from_environment().has_taken_over();
-    let (duties, farewell) =
+    let (tasks, shutdown) =
         (rollout::worker::run(config, &env), rollout::worker::farewell(config, &env));
-    worker::run(loaded, &*env.clock, duties, farewell).map_err(failed)
+    worker::run(loaded, &*env.clock, tasks, shutdown).map_err(failed)
 }
 
 /// Fails if no configuration exists. This keeps the unit from starting unconfigured, because the

@@ -49,7 +49,7 @@ impl Background<'_> {
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) -> Tasks {
-        let mut tasks = Tasks::new(&self.context.duties, &self.context.env.clock);
+        let mut tasks = Tasks::new(&self.context.task_status, &self.context.env.clock);
         self.start_peer_tasks(&mut tasks);
         self.start_cluster_tasks(&mut tasks);
         self.start_data_tasks(&mut tasks, scrubbing, damaged, stopping);
@@ -76,16 +76,16 @@ impl Background<'_> {
         // retry.
         peers.greet();
         let calls = lost_peers::call_lost(self.node(), peers.clone(), password.clone(), path());
-        tasks.duty("contact reinstalled members", calls);
-        tasks.duty(
+        tasks.spawn("contact reinstalled members", calls);
+        tasks.spawn(
             "locate moved servers",
             lost_peers::find_lost(self.node(), peers.clone(), finder),
         );
-        tasks.duty("save member addresses", contacts::keep(self.node(), Arc::clone(book), path()));
-        tasks.duty("track critical flags", flags::follow(self.node(), (**flags).clone(), path()));
-        tasks.duty("track token rotation", token.follow(self.node()));
-        tasks.duty("renew datastore certificates", renews);
-        tasks.follower(
+        tasks.spawn("save member addresses", contacts::keep(self.node(), Arc::clone(book), path()));
+        tasks.spawn("track critical flags", flags::follow(self.node(), (**flags).clone(), path()));
+        tasks.spawn("track token rotation", token.follow(self.node()));
+        tasks.spawn("renew datastore certificates", renews);
+        tasks.spawn_idle(
             "disconnect removed servers",
             lost_peers::forget_removed(self.node(), peers.clone()),
         );
@@ -94,31 +94,31 @@ impl Background<'_> {
     /// Starts the tasks with which the servers jointly manage K3s and the boards.
     fn start_cluster_tasks(&self, tasks: &mut Tasks) {
         let (config, Live { node, boards, lifecycle, .. }) = (self.config, self.live);
-        let Entered { transport, password, desk, .. } = self.entered;
+        let Entered { transport, password, worker_endpoint, .. } = self.entered;
         let rollouts = Coordinator::new(self.node(), boards.clone());
-        desk.get_or_init(|| {
+        worker_endpoint.get_or_init(|| {
             Box::new(WorkerEndpoint { server: rollouts.clone(), password: password.clone() })
         });
         let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
         let keeper =
             AddressController { node: self.node(), boards: boards.clone(), handle, written };
-        tasks.duty(
+        tasks.spawn(
             "exchange board reports",
             boards::exchange(boards.clone(), Arc::clone(transport)),
         );
-        tasks.duty("monitor K3s", K3sWatch::new(config).run(boards.clone()));
-        tasks.duty("label Nodes", node_sync::members::follow(self.node()));
-        tasks.duty("detect failed boards", lifecycle.clone().run());
-        tasks.duty("monitor Nodes and pods", lifecycle.clone().monitor_pods());
-        tasks.duty("track the cluster address", keeper.follow());
-        tasks.duty("hold the cluster address", keeper.run());
+        tasks.spawn("monitor K3s", K3sWatch::new(config).run(boards.clone()));
+        tasks.spawn("label Nodes", node_sync::members::follow(self.node()));
+        tasks.spawn("detect failed boards", lifecycle.clone().run());
+        tasks.spawn("monitor Nodes and pods", lifecycle.clone().monitor_pods());
+        tasks.spawn("track the cluster address", keeper.follow());
+        tasks.spawn("hold the cluster address", keeper.run());
         let clock = Arc::clone(&node.env().clock);
-        tasks.duty("report installed versions", Installed::publish(boards.clone(), clock));
-        tasks.duty("finalize upgrades", upgrade::release_format(self.node(), boards.changes()));
+        tasks.spawn("report installed versions", Installed::publish(boards.clone(), clock));
+        tasks.spawn("finalize upgrades", upgrade::release_format(self.node(), boards.changes()));
         if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
-            tasks.duty("schedule automatic upgrades", schedule.run());
+            tasks.spawn("schedule automatic upgrades", schedule.run());
         }
-        tasks.duty("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
+        tasks.spawn("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
     }
 
     /// Starts the tasks that expire, compact, verify and back up the data.
@@ -131,14 +131,14 @@ impl Background<'_> {
     ) {
         let (dir, Live { leases, backups, .. }) = (&self.entered.dir, self.live);
         let stop = stopped(stopping);
-        tasks.duty("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
+        tasks.spawn("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
         let retention = match self.config.etcd.auto_compaction {
             AutoCompaction::Off => None,
             AutoCompaction::Periodic(time) => Some(Retention::Time(time)),
             AutoCompaction::Revisions(count) => Some(Retention::Revisions(count)),
         };
         if let Some(retention) = retention {
-            tasks.duty("compact history", etcd::keep_history(self.api.clone(), retention));
+            tasks.spawn("compact history", etcd::keep_history(self.api.clone(), retention));
         }
         let scrubber = Scrubber {
             env: self.context.env.clone(),
@@ -149,15 +149,15 @@ impl Background<'_> {
             timings: Timings::of_process(),
             damaged,
         };
-        tasks.duty("verify data on disk", scrub::run(scrubber));
-        tasks.duty("create backups", backup::run(backups.clone()));
-        tasks.duty("upload backups", backup::run_upload(backups.clone()));
-        tasks.duty(
+        tasks.spawn("verify data on disk", scrub::run(scrubber));
+        tasks.spawn("create backups", backup::run(backups.clone()));
+        tasks.spawn("upload backups", backup::run_upload(backups.clone()));
+        tasks.spawn(
             "monitor free space",
             space::keep_space_alarm(self.node(), self.settings.quota_bytes),
         );
-        tasks.duty("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
-        tasks.duty(
+        tasks.spawn("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
+        tasks.spawn(
             "detect storage failures",
             failures::watch_failures(self.node(), self.context.shutdown.clone()),
         );
@@ -176,19 +176,19 @@ impl Background<'_> {
             book: Arc::clone(book),
             io_results: conditions::IoCheckResults::default(),
         };
-        tasks.duty("read alarms and resets", conditions::run_io_checks(watched.clone()));
-        tasks.duty("evaluate conditions", conditions::run(watched, monitor.clone()));
-        tasks.duty("report status to systemd", status_text::report_status(self.node(), *notifier));
-        tasks.duty("log alarms", status_text::report_alarms(self.node()));
-        tasks.duty(
+        tasks.spawn("read alarms and resets", conditions::run_io_checks(watched.clone()));
+        tasks.spawn("evaluate conditions", conditions::run(watched, monitor.clone()));
+        tasks.spawn("report status to systemd", status_text::report_status(self.node(), *notifier));
+        tasks.spawn("log alarms", status_text::report_alarms(self.node()));
+        tasks.spawn(
             "count suppressed log entries",
             status_text::keep_count(env.clone(), repeats.clone()),
         );
-        tasks.duty("log split brain", split_brain::tell(self.node(), Arc::clone(book)));
-        tasks.follower("publish conditions", outlook.clone().follow(boards.clone()));
-        tasks.follower("test the watchdog", liveness::hang_on_signal(self.node()));
+        tasks.spawn("log split brain", split_brain::tell(self.node(), Arc::clone(book)));
+        tasks.spawn_idle("publish conditions", outlook.clone().follow(boards.clone()));
+        tasks.spawn_idle("test the watchdog", liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") {
-            tasks.follower(
+            tasks.spawn_idle(
                 "check cluster-init after bootstrap",
                 copied_card::advise_founder(self.node()),
             );

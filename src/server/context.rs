@@ -26,7 +26,7 @@ pub(super) struct ProcessContext {
     pub(super) metrics_server: MetricsServer,
     pub(super) monitor: Monitor,
     pub(super) repeats: Repeats,
-    pub(super) duties: TaskHealth,
+    pub(super) task_status: TaskHealth,
     /// The active conditions, from which notifications are generated.
     pub(super) outlook: SharedConditionView,
     pub(super) cluster_address: cluster_address::AddressHandle,
@@ -77,7 +77,7 @@ impl ProcessContext {
             metrics_server,
             monitor,
             repeats,
-            duties: TaskHealth::default(),
+            task_status: TaskHealth::default(),
             outlook: SharedConditionView::default(),
             cluster_address: cluster_address::AddressHandle::default(),
             inherited,

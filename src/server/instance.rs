@@ -117,7 +117,7 @@ pub(super) async fn begin(
     let Live { node, hub, boards, lifecycle, .. } = live;
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
-    background.follower("announce readiness", ready);
+    background.spawn_idle("announce readiness", ready);
     let (store, lock) = (dir.store, dir.lock);
     // The thread ends with the store. Its effects are visible in the store and in the alarm.
     drop(dir.space.spawn_thread(store.clone())?);
@@ -219,10 +219,10 @@ fn serve(
 ) -> impl Future<Output = Result<Next, RunError>> + use<> {
     let (counted, pages) = (grpc::CountCalls::new(&metrics_server.metrics), metrics_server.pages());
     async move {
-        let door = incoming.door();
+        let listener = incoming.door();
         let closed = async {
             stopped(stopping).await;
-            door.close().await
+            listener.close().await
         };
         etcd::serve(api, pages, counted, incoming, closed).await?;
         Ok(Next::Stop)

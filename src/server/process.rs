@@ -96,19 +96,19 @@ async fn serve(
 
 /// Starts the background tasks that outlive node instances.
 fn of_the_process(config: &Config, context: &ProcessContext) -> Tasks {
-    let ProcessContext { env, duties, dbus_state, outlook, .. } = context;
-    let mut tasks = Tasks::new(duties, &env.clock);
-    tasks.follower("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
+    let ProcessContext { env, task_status, dbus_state, outlook, .. } = context;
+    let mut tasks = Tasks::new(task_status, &env.clock);
+    tasks.spawn_idle("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
     let clock = Arc::clone(&env.clock);
-    tasks.duty("monitor the power supply", async move { undervoltage::count(&*clock).await });
+    tasks.spawn("monitor the power supply", async move { undervoltage::count(&*clock).await });
     let clock = Arc::clone(&env.clock);
-    tasks.duty("monitor K3s' address", async move { own_address::follow(&*clock).await });
+    tasks.spawn("monitor K3s' address", async move { own_address::follow(&*clock).await });
     let service = notify::NotifyService::new(config, Arc::clone(&env.clock), outlook.clone());
     if let Some(receiver) = config.receiver() {
-        tasks.duty("send notifications", service.clone().send_messages(receiver));
+        tasks.spawn("send notifications", service.clone().send_messages(receiver));
     }
     if let Some(url) = config.heartbeat_url() {
-        tasks.duty("send heartbeats", service.call_heartbeat(url));
+        tasks.spawn("send heartbeats", service.call_heartbeat(url));
     }
     tasks
 }

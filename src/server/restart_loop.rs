@@ -165,7 +165,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let end = tokio::select! {
         end = wait(&mut running) => end,
         // This runs here rather than as a task, because nothing would monitor that task.
-        never = conditions::watch_duties(&context.duties, &boards, name) => match never {},
+        never = conditions::watch_duties(&context.task_status, &boards, name) => match never {},
     };
     let reason = match &end {
         End::Next(_) => None,

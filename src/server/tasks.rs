@@ -12,34 +12,34 @@ use k3s_server_base::task_health::{self, TaskHealth};
 /// A set of background tasks that are aborted when it is dropped.
 pub(super) struct Tasks {
     running: JoinSet<()>,
-    duties: TaskHealth,
+    task_status: TaskHealth,
     clock: Arc<dyn Clock>,
 }
 
 impl Tasks {
-    pub(super) fn new(duties: &TaskHealth, clock: &Arc<dyn Clock>) -> Self {
-        Self { running: JoinSet::new(), duties: duties.clone(), clock: Arc::clone(clock) }
+    pub(super) fn new(task_status: &TaskHealth, clock: &Arc<dyn Clock>) -> Self {
+        Self { running: JoinSet::new(), task_status: task_status.clone(), clock: Arc::clone(clock) }
     }
 
     /// Spawns a task that works in iterations, which [`task_health`] monitors. The operator sees
     /// `name` if the task fails or is stuck.
-    pub(super) fn duty(
+    pub(super) fn spawn(
         &mut self,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
         #[cfg(feature = "testkit")]
         let work = task_health::planted::in_task(name, work);
-        self.running.spawn(self.duties.watch(name, &self.clock, work));
+        self.running.spawn(self.task_status.watch(name, &self.clock, work));
     }
 
     /// Spawns a task that only waits for events, so it has no iterations to monitor.
-    pub(super) fn follower(
+    pub(super) fn spawn_idle(
         &mut self,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.duty(name, async { task_health::idle(work).await });
+        self.spawn(name, async { task_health::idle(work).await });
     }
 
     pub(super) fn abort(&mut self) {

@@ -96,7 +96,7 @@ pub(crate) struct Entered {
     /// The password that admits joining servers. It changes when the token is rotated.
     pub(crate) password: Current,
     /// The slot for the worker endpoint, which is filled once the node is running.
-    pub(crate) desk: DeskSlot,
+    pub(crate) worker_endpoint: DeskSlot,
     /// The tasks that are already serving other nodes.
     pub(crate) serving: JoinSet<Result<Next, RunError>>,
 }
@@ -238,7 +238,7 @@ async fn meet(
             return Ok(ControlFlow::Break(next));
         }
     };
-    let PeerLinks { peers, transport, book, dispatch, desk } = links;
+    let PeerLinks { peers, transport, book, dispatch, worker_endpoint } = links;
     Ok(ControlFlow::Continue(Entered {
         own,
         tuning,
@@ -253,7 +253,7 @@ async fn meet(
         flags,
         clients,
         password,
-        desk,
+        worker_endpoint,
         serving,
     }))
 }
@@ -485,7 +485,7 @@ struct PeerLinks {
     book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     dispatch: Arc<Dispatch>,
-    desk: DeskSlot,
+    worker_endpoint: DeskSlot,
 }
 
 impl PeerLinks {
@@ -526,7 +526,7 @@ impl PeerLinks {
             )),
         });
         let dispatch = Arc::new(Dispatch::new(Arc::new(answerer.map_err(RunError::Hello)?)));
-        Ok(Self { peers, book, transport, dispatch, desk: DeskSlot::default() })
+        Ok(Self { peers, book, transport, dispatch, worker_endpoint: DeskSlot::default() })
     }
 
     /// Serves port 2380, for members and for joining servers that have only the token.
@@ -547,16 +547,17 @@ impl PeerLinks {
             peers::serve(&peers, answer, Arc::new(classifier), incoming.nodes).await?;
             Ok(Next::Stop)
         });
-        let house = JoinServiceState {
+        let state = JoinServiceState {
             cluster,
             authority_pem: pki.authority_pem().to_owned().into(),
             password: password.clone(),
         };
         let (store, book) = (dir.store.clone(), Arc::clone(&self.book));
         let grant = OwnCredentials { cluster, pki: pki.clone(), store, book };
-        let door = Arc::new(JoinService::new(env, house, Arc::new(grant)));
-        let routes = Routes::new(door.service());
-        let routes = routes.add_service(WorkerListener::service(door, Arc::clone(&self.desk)));
+        let join_service = Arc::new(JoinService::new(env, state, Arc::new(grant)));
+        let routes = Routes::new(join_service.service());
+        let routes = routes
+            .add_service(WorkerListener::service(join_service, Arc::clone(&self.worker_endpoint)));
         let routes = routes.add_service(FileServer::service());
         let stop = stopped(stopping.clone());
         serving.spawn(async move {
