@@ -59,8 +59,8 @@ test-arm64:
 
 # Debian packages in target/deb.
 #   make deb                               for this machine's own architecture
-#   make deb ARCH="amd64 arm64"            for others, too: needs root for the tree they are built in
-#   make deb PROFILE=dist                  as a release has it: a little smaller, and slow to build
+#   make deb ARCH="amd64 arm64"            for other architectures, too; needs root for the build chroot
+#   make deb PROFILE=dist                  as in a release: a little smaller, and slow to build
 deb:
 	PROFILE=$(PROFILE) packaging/deb $(ARCH)
 
@@ -69,19 +69,19 @@ deb:
 repository:
 	packaging/repository target/publish target/deb/*.deb
 
-# All that the page of a release needs, in target/publish: packages, image, checksums, parts and
-# their licences, notes. With SIGNING_KEY and REPOSITORY_URL also what `make repository` makes.
+# All files of a release, in target/publish: packages, image, checksums, the list of libraries with
+# their licences, and notes. With SIGNING_KEY and REPOSITORY_URL also what `make repository` makes.
 #   make release                           for both architectures, with the image: root, and hours
 #   make release ARCH=amd64                one package, and what belongs to it
 release:
 	PROFILE=$${PROFILE:-dist} packaging/release $(ARCH)
 
-# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian for a stand-in. See docs/image.md.
+# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See docs/image.md.
 # Needs root.
 image:
 	PROFILE=$${PROFILE:-dist} image/build
 
-# Boots the stand-in on two emulated boards, cuts their power, and boots them again.
+# Boots the Debian test image on two emulated boards, cuts their power, and boots them again.
 test-image:
 	PROFILE=$(PROFILE) image/test-boot
 
@@ -136,27 +136,27 @@ bench-bulk: setup
 	cargo build --workspace --bins --examples
 	target/debug/examples/bench-sd bulk rounds=$(ROUNDS) cards=$(CARDS) ours=target/debug/k3s-server
 
-# The API tests against the newest real etcd in our server's place: what fails here is a wrong test.
+# Runs the API tests against the newest real etcd instead of k3s-server. A test that fails here is wrong.
 # etcd streams ranges only from 3.7 on, and splits them differently.
 test-harness:
 	@.ci/setup servers
 	HARNESS_SUBJECT=$$(ls target/etcd | grep '^3' | sort -V | tail -n 1) cargo test --workspace --test servers -- etcd:: --skip etcd::streams::
 
-# Records tests/transcripts anew from the newest real etcd that .ci/setup found, or from
+# Records tests/transcripts again from the newest real etcd that .ci/setup found, or from
 # ETCD=/path/to/etcd.
 transcripts:
 	@.ci/setup servers
 	UPDATE_TRANSCRIPTS=1 ETCD=$(ETCD) cargo test --workspace --test servers etcd::transcripts::
 
-# A whole cluster from one seed, 400 times for two simulated minutes; SIM passes more, as `--seeds 0..40 --case-dir cases`.
+# Simulates 400 clusters for two minutes each. SIM passes more arguments, such as `--seeds 0..40 --case-dir cases`.
 sim:
 	cargo test --release --test sim -- --seeds 0..400 --seconds 120 $(SIM)
 
-# Bootstrap and join, cut at every step and every await; `make test` makes a third of the cuts.
+# Crashes bootstrap and join at every disk operation and every await; `make test` tries a third of these points.
 cuts:
 	CUT_ALL=1 cargo test --workspace --lib server::instance::tests -- --nocapture
 
-# Every planted fault must be seen.
+# Plants one bug at a time; the simulator must detect each one.
 sim-mutants:
 	cargo test --features mutants --test sim -- --mutants $(SIM)
 
