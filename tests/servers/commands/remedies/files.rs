@@ -23,7 +23,7 @@ fn check(db_dir: &Path, content: &str) -> Vec<Option<String>> {
 
 /// Returns whether a span in backticks is a complete `key: value` line, without a placeholder.
 fn is_setting(span: &str) -> bool {
-    let placeholders = ["VALUE", "HOST", "ADDRESS", "TOPIC", "<", "…", "...", "*"];
+    let placeholders = ["key: value", "VALUE", "HOST", "ADDRESS", "TOPIC", "<", "…", "...", "*"];
     span.contains(": ") && !placeholders.iter().any(|placeholder| span.contains(placeholder))
 }
 

@@ -215,7 +215,7 @@ fn secret_on_the_command_line_is_moved_to_the_named_place() {
     let server = Machine::configured("pi-1", "");
     let (config, token) = (server.config(), server.dir.join("token"));
     fs::write(&token, "a-long-random-text-1\n").unwrap();
-    // Returns the fix of each problem. Some of the settings have a warning wherever they stand.
+    // Returns the fix of each problem that `check` finds.
     let fixes = |variables: &str, arguments: &str| -> Vec<String> {
         let check = format!("k3s-server check -o json --config {} {arguments}", text(&config));
         let report = shell(&format!("{variables} {check}")).json();
@@ -228,10 +228,12 @@ fn secret_on_the_command_line_is_moved_to_the_named_place() {
     };
     let in_file = fixes("", &format!("--token-file={}", text(&token)));
     assert_fixed(fixes("", "--token=a-long-random-text-1"), "--token-file", in_file);
+    server.configure("etcd-s3: true\netcd-s3-bucket: b\netcd-s3-access-key: a\n");
     let in_variable = fixes("AWS_SECRET_ACCESS_KEY=abcdefgh", "");
     assert_fixed(fixes("", "--etcd-s3-secret-key=abcdefgh"), "AWS_SECRET_ACCESS_KEY", in_variable);
+    server.set("etcd-s3-secret-key: abcdefgh\n");
     let exposed = fixes("", "--etcd-s3-proxy=http://abcdefgh");
-    server.configure("etcd-s3-proxy: http://abcdefgh\n");
+    server.set("etcd-s3-proxy: http://abcdefgh\n");
     assert_fixed(exposed, "configuration", fixes("", ""));
 }
 
