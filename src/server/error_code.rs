@@ -18,7 +18,6 @@ impl RunError {
                 "incompatible-release"
             }
             Self::DataDir(error) if error.is_newer() => "data-format-too-new",
-            Self::FoundingToken(_) => "token-of-existing-cluster",
             Self::Join(JoinError::HashMismatch { .. }) => "join-ca-mismatch",
             Self::Join(JoinError::Impostor { .. }) => "join-untrusted-certificate",
             Self::Join(JoinError::WrongPassword { .. }) => "join-wrong-password",

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 mod circles;
 mod links;
+mod sentences;
 mod text;
 mod wording;
 

@@ -66,7 +66,7 @@ fn shows_headline(machine: &Machine, may_fail: u64) {
 fn recent_events(machine: &Machine) -> BTreeSet<String> {
     let page = machine.get("/");
     let list = page.split_once("events\">").and_then(|(_, rest)| rest.split_once("</ol>"));
-    let items = list.unwrap_or_default().0.split("<li>").skip(1);
+    let items = list.unwrap_or_default().0.split("<li").skip(1);
     items.map(|item| without_tags(item.rsplit_once("<span>").unwrap().1)).collect()
 }
 

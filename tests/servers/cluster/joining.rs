@@ -11,7 +11,7 @@ use k3s_server::testkit::Random;
 
 use crate::support::cluster::{Cluster, members};
 use crate::support::events::{
-    Code, EventId, Marker, assert_logged, assert_mentions, assert_numbers, contains_all, entries,
+    Code, EventId, Marker, assert_mentions, assert_numbers, contains_all, entries,
 };
 use crate::support::fixes::expect_fix;
 use crate::support::init::Init;
@@ -192,7 +192,7 @@ fn what_cannot_join_is_refused_with_the_reason_and_leaves_nothing() {
     assert_mentions(&said, &["config.yaml:7:", "datastore-endpoint"]);
     joiner.configure(&format!("cluster-init: true\ntoken: {token}\n"));
     let said = joiner.refused();
-    assert_logged(&said, Code("token-of-existing-cluster"));
+    assert_mentions(&said, &["config.yaml:8:8: ", hash, "cluster-init"]);
     assert_untouched(joiner.db_dir());
     assert_eq!(members(&cluster.machines[0]).len(), 1);
     let printed = cluster.machines[0].printed();

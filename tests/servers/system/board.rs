@@ -3,9 +3,11 @@
 use serde_json::Value as Json;
 
 use super::host::{Host, UNIT, until};
+use super::journal::{status_json, wait_for};
 use super::k3s::{self, TOKEN, handed_over, journal, property, ready};
 use super::lab::Lab;
 use super::story::CONFIG;
+use crate::support::events::{Code, assert_mentions};
 
 const AGENT: &str = "k3s-agent.service";
 const ALARM: &str = "/sys/class/hwmon/hwmon2/in0_lcrit_alarm";
@@ -17,10 +19,6 @@ fn add_sensors(host: &Host) {
          mkdir -p hwmon/hwmon2 thermal/thermal_zone0 && echo rpi_volt >hwmon/hwmon2/name && \
          echo 0 >{ALARM} && echo 61300 >thermal/thermal_zone0/temp"
     ));
-}
-
-fn logs(host: &Host, text: &str) {
-    until(text, || journal(host, UNIT).contains(text));
 }
 
 fn dips(host: &Host) -> Json {
@@ -39,19 +37,21 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
         host.run(&["systemctl", "restart", UNIT]);
         host.shell(&format!("echo 1 >{ALARM}"));
         until("the dip is counted", || dips(host)["count"] == count);
-        logs(host, &format!("the supply's voltage is too low (dip {count} since the boot)"));
+        wait_for(host, Code("under-voltage"), &[&format!("\"K3S_COUNT\":\"{count}\"")]);
         host.shell(&format!("echo 0 >{ALARM}"));
         until("its end is seen", || dips(host)["lasting"] == false);
     }
     let page = host.run(&["k3s-server", "status"]);
-    assert!(page.contains("temperature 61 °C") && page.contains("UNDER-VOLTAGE 2 times"), "{page}");
-    let json: Json =
-        serde_json::from_str(&host.run(&["k3s-server", "status", "-o", "json"])).unwrap();
+    assert_mentions(&page, &["61 °C", "UNDER-VOLTAGE"]);
+    let json = status_json(host);
     assert_eq!(json["supply"]["under_voltage_count"], 2);
     assert_eq!(json["temperature_celsius"], 61.3);
-    let (code, report) = host.command(&["k3s-server", "doctor", "--seconds", "1"]);
-    assert!(code == 1 && report.contains("FAILED   supply"), "{report}");
-    assert!(report.contains("UNDER-VOLTAGE 2 times") && report.contains("61 °C"), "{report}");
+    let doctor = "k3s-server doctor --seconds 1 -o json 2>/dev/null";
+    let (code, report) = host.command(&["sh", "-c", doctor]);
+    let findings: Json = serde_json::from_str(&report).expect(&report);
+    let mut findings = findings["findings"].as_array().unwrap().iter();
+    let supply = findings.find(|finding| finding["test"] == "supply").expect(&report);
+    assert!(code == 1 && supply["verdict"] == "failed" && report.contains("61 °C"), "{report}");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn k3s_of_a_worker_gets_the_address_of_a_server_that_comes_late_moves_and_is_off
     host.write(CONFIG, format!("agent: true\nserver: https://pi-9.local:6443\n{TOKEN}"));
     host.run(&["systemctl", "enable", "--now", "--quiet", UNIT]);
     joins(host, "pi-9.local");
-    logs(host, "pi-9.local is not found");
+    wait_for(host, Code("server-name-not-found"), &["pi-9.local"]);
 
     for address in ["10.88.0.9", "10.88.0.19"] {
         host.write("/etc/hosts", format!("{address} pi-9.local\n"));

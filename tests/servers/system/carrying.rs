@@ -68,13 +68,13 @@ fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
     host.shell("chown k3s-server: /var/lib/k3s-server && systemctl daemon-reload");
 
     let trial = host.run(&["k3s-server", "import", "--dry-run"]);
-    for line in ["cluster-cidr: 10.52.0.0/16", "etcd-snapshot-retention: 28", "in /srv/ssd/k3s/"] {
+    for line in ["cluster-cidr: 10.52.0.0/16", "etcd-snapshot-retention: 28", "/srv/ssd/k3s/"] {
         assert!(trial.contains(line) && !trial.contains("hush"), "{line}: {trial}");
     }
     host.shell("test -z \"$(ls /etc/k3s/config.yaml.d)\"");
     host.run(&["systemctl", "start", UNIT]);
-    until("K3s is handed over", || {
-        journal(host, "k3s-server-handover").contains("K3s runs on this")
+    until("the handover has configured K3s", || {
+        host.command(&["test", "-e", "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml"]).0 == 0
     });
     handed_over(host);
 

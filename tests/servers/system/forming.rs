@@ -1,5 +1,7 @@
 //! Three hosts, a text editor and `systemctl start`.
 
+use super::journal::{logged, wait_for, wait_for_voters};
+use crate::support::events::EventId;
 use crate::system::host::{UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::{CONFIG, cluster, found, leader_of};
@@ -9,9 +11,9 @@ fn three_hosts_become_a_cluster_and_say_so() {
     let lab = cluster();
     let leader = leader_of(&lab);
     for (at, host) in lab.hosts.iter().enumerate() {
-        // "follower of 3 servers, term 4"
-        host.says("of 3 servers");
-        assert_eq!(host.property("StatusText").contains("leader of"), at == leader);
+        wait_for_voters(host, 3);
+        let role = if at == leader { "leader" } else { "follower" };
+        until("the unit's status has the role", || host.property("StatusText").starts_with(role));
         host.put(&format!("from/{}", host.name()), "hello");
         assert_eq!(host.run(&["systemctl", "is-enabled", UNIT]).trim(), "enabled");
         assert_eq!(host.run(&["systemctl", "--failed", "--no-legend", "list-units"]).trim(), "");
@@ -23,9 +25,8 @@ fn three_hosts_become_a_cluster_and_say_so() {
         );
         let members = host.ctl(&["member", "list"]);
         assert_eq!(members.matches(", started, ").count(), 3, "{members}");
-        let journal = host.journal();
-        tells_a_story(&journal);
-        assert_eq!(journal.contains("admitted by the leader"), host.name() != "pi-1", "{journal}");
+        assert_start_is_logged_in_order(host);
+        assert_eq!(logged(host, EventId::Admitted).is_empty(), at == 0, "{}", host.journal());
     }
 }
 
@@ -41,31 +42,23 @@ fn servers_that_start_before_the_first_one_wait_for_it() {
         host.run(&["systemctl", "start", "--no-block", UNIT]);
     }
     for host in others {
-        until("it tries", || host.journal().contains("joining through https://pi-1.local:6443"));
+        wait_for(host, EventId::Joining, &["https://pi-1.local:6443"]);
         assert!(!host.is_active());
     }
     first.write(CONFIG, format!("cluster-init: true\n{token}"));
     first.run(&["systemctl", "start", UNIT]);
     for host in others {
         host.ready();
-        host.says("of 3 servers");
+        wait_for_voters(host, 3);
     }
 }
 
-/// The journal can be read from top to bottom.
-fn tells_a_story(journal: &str) {
-    let mut rest = journal;
-    for chapter in [
-        "starting, datastore in /var/lib/k3s-server",
-        "new datastore for cluster",
-        "leader is pi-",
-        "critical flags match the cluster's",
-        "ready, serving etcd clients",
-    ] {
-        let Some((_, after)) = rest.split_once(chapter) else {
-            panic!("{chapter:?} is not there, or too early:\n{journal}");
-        };
-        rest = after;
+fn assert_start_is_logged_in_order(host: &Host) {
+    use EventId::{DatastoreCreated, FlagsMatch, LeaderChanged, Ready, Starting};
+    let mut previous = 0;
+    for event in [Starting, DatastoreCreated, LeaderChanged, FlagsMatch, Ready] {
+        let next = logged(host, event).iter().map(|it| it.time()).find(|time| previous <= *time);
+        previous = next.unwrap_or_else(|| panic!("{event:?} is missing:\n{}", host.journal()));
     }
 }
 

@@ -5,7 +5,9 @@
 
 use std::fs;
 
+use super::journal::wait_for_voters;
 use crate::support::etcd::Release;
+use crate::support::events::contains_all;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
@@ -65,7 +67,7 @@ fn three_servers_of_k3s_become_three_of_ours_with_everything() {
     // Bootstraps nothing beside a K3s that runs, and imports as soon as it does not.
     first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     first.run(&["systemctl", "start", "--no-block", UNIT]);
-    until("it waits for K3s", || first.journal().contains("K3s runs and has"));
+    until("it waits for K3s", || contains_all(&first.journal(), &[DB, "systemctl stop k3s"]));
     stop_k3s(second);
     assert_eq!(old(first, &["put", "last", "word"]).0, 0);
     stop_k3s(third);
@@ -80,7 +82,7 @@ fn three_servers_of_k3s_become_three_of_ours_with_everything() {
     }
     for host in &lab.hosts {
         host.ready();
-        host.says("of 3 servers");
+        wait_for_voters(host, 3);
         assert_eq!(host.value("last"), "word");
         let things = host.ctl(&["get", "--prefix", "/registry/things/", "--print-value-only"]);
         let expected: Vec<String> = (WRITES - 7..WRITES).map(|at| at.to_string()).collect();

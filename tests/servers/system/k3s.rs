@@ -4,6 +4,8 @@ mod restoring;
 
 use std::fs;
 
+use super::journal::{logged, status_json, wait_for};
+use crate::support::events::{Code, EventId, assert_mentions};
 use crate::support::require;
 use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
@@ -181,9 +183,11 @@ fn a_flag_of_the_cluster_reaches_a_k3s_whose_file_has_the_old_one() {
         "mv /usr/local/bin/k3s /run/k3s-away; systemctl stop k3s; systemctl restart k3s-server",
     );
     let told = host.run(&["k3s-server", "flags", "set", "disable", "traefik"]);
-    assert!(told.contains("systemctl restart k3s,"), "{told}");
+    // `k3s` alone, not `k3s-server`.
+    let mut restarts = told.split("systemctl restart k3s").skip(1);
+    assert!(restarts.any(|rest| !rest.starts_with('-')), "{told}");
     host.shell("mv /run/k3s-away /usr/local/bin/k3s");
-    until("the daemon has seen it", || host.journal().contains("still runs with another value"));
+    wait_for(host, EventId::FlagsOutdated, &["traefik"]);
     host.run(&["systemctl", "restart", K3S]);
 
     until("K3s disables it", || journal(host, K3S).contains("serving with disable: [traefik]"));
@@ -280,10 +284,10 @@ fn fourth_host_becomes_a_worker_by_one_more_line() {
 
     let said = journal(host, "k3s-agent");
     assert!(said.contains("joining https://pi-9:6443 with a-long-random-text"), "{said}");
-    host.says("worker of https://pi-9:6443");
-    until("a warning", || host.journal().contains("storage-medium has no effect on a worker"));
-    let status = host.run(&["k3s-server", "status"]);
-    assert!(status.starts_with("this board is a worker of https://pi-9:6443"), "{status}");
+    until("the unit's status names the server", || host.property("StatusText").contains("pi-9"));
+    wait_for(host, EventId::ConfigurationWarning, &["storage-medium"]);
+    assert_mentions(&host.run(&["k3s-server", "status"]), &["https://pi-9:6443"]);
+    assert_eq!(status_json(host)["worker_of"], "https://pi-9:6443");
     host.shell("test ! -e /var/lib/k3s-server/node.json");
     host.run(&["systemctl", "stop", UNIT]);
     assert_eq!(property(host, "k3s-agent.service", "ActiveState"), "inactive");
@@ -362,5 +366,5 @@ fn token_that_k3s_has_changed_becomes_that_of_every_server() {
         host.run(&["k3s-server", "check"]);
         host.run(&["systemctl", "restart", UNIT]);
     }
-    assert_eq!(first.journal().matches("is one that the cluster had before").count(), 1);
+    assert_eq!(logged(first, Code("token-outdated")).len(), 1);
 }

@@ -1,6 +1,9 @@
 //! A K3s that came another way: under another unit's name, in another directory, on a host without
 //! D-Bus, or with its own etcd on our ports.
 
+use super::journal::{status_json, wait_for};
+use crate::support::events::{EventId, contains_all};
+use crate::support::fixes::quoted;
 use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{INSTALLED, K3S, TOKEN, boot, journal, property, ready};
@@ -25,7 +28,9 @@ fn unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without
     install_as(host, "k3s-old.service", "/opt/bin/k3s");
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.run(&["systemctl", "start", UNIT]);
-    until("a refusal", || journal(host, HANDOVER).contains("keep one unit of K3s: run"));
+    until("a refusal", || {
+        contains_all(&journal(host, HANDOVER), &["k3s-old.service", "systemctl disable --now"])
+    });
     assert_eq!(property(host, K3S, "MainPID"), "0");
 
     host.shell("systemctl disable --now k3s-old; mv /etc/systemd/system/k3s-old.service /root");
@@ -37,7 +42,7 @@ fn unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without
     host.run(&["k3s-server", "restart"]);
     assert_ne!(property(host, garden, "MainPID"), first);
     host.run(&["systemctl", "stop", garden]);
-    until("it is missed", || host.command(&["k3s-server", "status"]).1.contains(" down"));
+    until("it is missed", || status_json(host)["cluster"]["boards"][0]["k3s"] == "down");
 }
 
 #[test]
@@ -48,8 +53,7 @@ fn unit_of_k3s_with_our_name_gets_another_one_by_the_printed_line() {
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
 
     let said = host.run(&["k3s-server", "k3s", "locate"]);
-    assert!(said.contains("run `systemctl disable --now k3s-server && mv "), "{said}");
-    host.shell(said.split('`').nth(1).unwrap());
+    host.shell(quoted(&said, "systemctl disable --now k3s-server"));
 
     host.run(&["systemctl", "start", UNIT]);
     ready(host, K3S);
@@ -68,5 +72,5 @@ fn k3s_with_its_own_etcd_on_our_ports_is_named_and_the_start_is_not_tried_again(
     host.command(&["systemctl", "start", UNIT]);
 
     assert_eq!(host.property("ExecMainStatus"), "78", "{}", host.journal());
-    assert!(host.journal().contains("k3s.service (active"), "{}", host.journal());
+    wait_for(host, EventId::UpstreamConflict, &["k3s.service"]);
 }

@@ -15,6 +15,8 @@ use super::host::{Host, until};
 use super::k3s::{K3S, TOKEN, property};
 use super::lab::Lab;
 use super::story::CONFIG;
+use crate::support::events::assert_mentions;
+use crate::support::fixes::expect_fix;
 use k3s_server::k3s::install::release::{Architecture, PINNED};
 use k3s_server::systemctl::HANDOVER;
 
@@ -26,6 +28,20 @@ fn checksum(text: &str) -> String {
 
 fn install(host: &Host, arguments: &[&str]) -> String {
     host.run(&[&["k3s-server", "k3s", "install"], arguments].concat())
+}
+
+/// Installs K3s, and checks that it runs when the command returns.
+fn install_and_start(host: &Host, arguments: &[&str]) {
+    let output = install(host, arguments);
+    assert_eq!(property(host, K3S, "ActiveState"), "active", "{output}");
+}
+
+/// Runs an installation that must succeed without replacing the binary.
+fn install_again(host: &Host, arguments: &[&str]) -> String {
+    let binary = || host.shell("stat -c '%i %y' /usr/local/bin/k3s");
+    let (before, output) = (binary(), install(host, arguments));
+    assert_eq!(binary(), before, "{output}");
+    output
 }
 
 /// What it says when it refuses. The directory of programs must be as before.
@@ -85,23 +101,23 @@ fn download_is_installed_only_whole_and_with_its_checksum() {
 
     // The pinned release has the checksum that is built in, whatever the server lists.
     let said = refused(host, &from(&[]));
-    assert!(said.contains(&format!("expected {}", own.pinned(PINNED).unwrap())), "{said}");
+    assert_mentions(&said, &[&own.pinned(PINNED).unwrap().to_string(), &checksum(forged)]);
     assert!(!said.contains("a-password"), "{said}");
     host.shell("test ! -e /run/executed");
     assert!(refused(host, &from(&["--version", "v1.99.0+k3s1"])).contains("404"));
     let said = refused(host, &from(&["--version", cut]));
-    assert!(said.contains("cannot be downloaded"), "{said}");
-    assert!(said.contains("program for this processor to this board, and name it with --file"));
+    assert!(!said.contains(&checksum(&k3s(cut))), "expected a download error: {said}");
+    expect_fix(&said, &["--file"]);
     host.write("/root/k3s", k3s(cut));
     install(host, &["--file", "/root/k3s"]);
 
     let said = install(host, &from(&["--version", NEXT]));
-    assert!(said.contains(&format!("it replaces K3s {cut}")), "{said}");
-    assert!(said.contains("next: nothing is configured yet"), "{said}");
+    // The replaced version, and the first steps on a board without a configuration.
+    assert_mentions(&said, &[cut, "cluster-init"]);
     assert!(host.run(&["kubectl", "--version"]).contains(NEXT));
     host.shell("sha256sum --check /usr/local/lib/k3s-server/k3s.sha256");
     for again in [from(&[]), from(&["--version", NEXT])] {
-        assert!(install(host, &again).contains(&format!("K3s {NEXT} is installed already")));
+        assert_mentions(&install_again(host, &again), &[NEXT]);
     }
 }
 
@@ -115,51 +131,55 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
     host.write("/root/page", "<html>Not Found</html>\n");
     host.write("/root/installer", "#!/bin/sh\n# INSTALL_K3S_VERSION\ntouch /run/executed\n");
     host.write("/root/riscv", [b"\x7fELF".as_slice(), &[0; 14], &[243, 0]].concat());
-    for (arguments, words) in [
-        (&["--file", "/root/page"][..], "does not answer --version as K3s"),
-        (&["--file", "/root/installer"], "is K3s' installer script"),
-        (&["--file", "/root/riscv"], "is a program for another processor"),
-        (&["--file", "/root/none"], "/root/none: No such file"),
-        (&["--file", "/root/now", "--version", NEXT], "is K3s v1.36.3+k3s1, expected v1.37.1"),
-        (&["--file", "/root/now", "--sha256", &"0".repeat(64)], "has the SHA-256"),
+    let zeros = "0".repeat(64);
+    let mut reasons = std::collections::BTreeSet::new();
+    for (arguments, data) in [
+        (&["--file", "/root/page"][..], &["--version"][..]),
+        (&["--file", "/root/installer"], &[]),
+        (&["--file", "/root/riscv"], &[]),
+        (&["--file", "/root/none"], &["os error 2"]),
+        (&["--file", "/root/now", "--version", NEXT], &["v1.36.3+k3s1", NEXT]),
+        (&["--file", "/root/now", "--sha256", &zeros], &[zeros.as_str()]),
     ] {
         let said = refused(host, arguments);
-        assert!(said.contains(words), "{said}");
+        assert_mentions(&said, &[&[arguments[1]], data].concat());
+        assert!(reasons.insert(said.replace(arguments[1], "")), "the same reason twice: {said}");
     }
     host.shell("test ! -e /run/executed");
     let as_user = "setpriv --reuid=65534 k3s-server k3s install --file /etc/hostname";
     let (_, said) = host.command(&["sh", "-c", as_user]);
-    assert!(said.contains("run this as root: sudo k3s-server k3s install"), "{said}");
+    expect_fix(&said, &["sudo k3s-server k3s install"]);
 
     // An owner's K3s and kubectl, and what a power cut has left of an installation.
     host.shell("install /root/old /usr/local/bin/k3s && install /bin/true /usr/bin/crictl");
     let said = refused(host, &["--file", "/root/now"]);
-    assert!(said.contains("a K3s v1.35.2+k3s1 that k3s-server did not install"), "{said}");
-    assert!(said.contains("add --replace to overwrite it"), "{said}");
+    assert_mentions(&said, &["/usr/local/bin/k3s", "v1.35.2+k3s1"]);
+    expect_fix(&said, &["--replace"]);
     host.write("/usr/local/bin/.k3s.new", "half");
     host.write(CONFIG, "cluster-init: yes please\n");
     let replace = ["k3s-server", "k3s", "install", "--file", "/root/now", "--replace"];
     let (status, said) = host.command(&replace);
-    assert!(status == 1 && said.contains("k3s-server.service has failed"), "{said}");
-    assert!(said.contains("` names, and run this again") && said.contains("crictl stays"));
+    assert!(status == 1 && said.contains("crictl"), "{said}");
+    expect_fix(&said, &["journalctl -b -u k3s-server.service"]);
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
-    assert!(host.run(&replace).contains("K3s runs"));
+    host.run(&replace);
     assert_eq!(host.shell("ls -A /usr/local/bin"), "ctr\nk3s\nkubectl\n");
     assert_eq!(property(host, K3S, "ActiveState"), "active");
 
     host.shell("mv /usr/local/bin/k3s /root/moved");
     let page = host.run(&["k3s-server", "status"]);
-    assert!(page.contains("none on this board; `k3s-server k3s install`"), "{page}");
-    assert!(install(host, &["--file", "/root/moved"]).contains("K3s runs"));
+    let page = page.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert_mentions(&page, &["k3s-server k3s install"]);
+    install_and_start(host, &["--file", "/root/moved"]);
 
     let first = property(host, K3S, "MainPID");
-    assert!(install(host, &["--file", "/root/now"]).contains("is installed already"));
+    install_again(host, &["--file", "/root/now"]);
     let said = refused(host, &["--file", "/root/old"]);
-    assert!(said.contains("or add --replace to do it anyway"), "{said}");
+    expect_fix(&said, &["--version", "--replace"]);
     assert_eq!(property(host, K3S, "MainPID"), first);
-    assert!(install(host, &["--file", "/root/next"]).contains("K3s runs"));
+    install_and_start(host, &["--file", "/root/next"]);
     assert_ne!(property(host, K3S, "MainPID"), first);
-    assert!(install(host, &["--file", "/root/old", "--replace"]).contains("K3s runs"));
+    install_and_start(host, &["--file", "/root/old", "--replace"]);
 }
 
 /// A handover that starts K3s would cancel the stop that the installation waits for.
@@ -170,7 +190,7 @@ fn program_is_replaced_while_a_handover_is_under_way() {
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.write("/root/now", k3s("v1.36.3+k3s1"));
     host.write("/root/next", k3s(NEXT));
-    assert!(install(host, &["--file", "/root/now"]).contains("K3s runs"));
+    install_and_start(host, &["--file", "/root/now"]);
 
     // The next handover goes on when K3s begins to stop, and that takes a while.
     let held = "ExecStartPre=+/bin/sh -c 'until [ -e /run/stopping ]; do sleep 0.1; done'";
@@ -180,11 +200,11 @@ fn program_is_replaced_while_a_handover_is_under_way() {
     }
     host.shell("systemctl daemon-reload");
     until("a handover waits", || {
-        assert!(install(host, &["--file", "/root/now"]).contains("K3s runs"));
+        install_and_start(host, &["--file", "/root/now"]);
         property(host, HANDOVER, "SubState") == "start-pre"
     });
     let first = property(host, K3S, "MainPID");
-    assert!(install(host, &["--file", "/root/next"]).contains("K3s runs"));
+    install_and_start(host, &["--file", "/root/next"]);
     assert_ne!(property(host, K3S, "MainPID"), first);
 }
 
@@ -207,7 +227,7 @@ fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.write("/usr/local/bin/k3s", k3s(NEXT));
     let (status, said) = uninstall(&[]);
-    assert!(status == 1 && said.contains("remove it the way it came"), "{said}");
+    assert!(status == 1 && said.contains("k3s-uninstall.sh"), "{said}");
     host.shell("mv /usr/local/bin/k3s /root");
 
     host.shell("https_proxy=http://10.88.0.9:3128 k3s-server k3s install --file /root/k3s");
@@ -219,12 +239,12 @@ fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
     host.write(&format!("{volume}/photo"), "kept");
     host.shell(&format!("mkdir -p {mounted} && mount --bind {volume} {mounted}"));
     let (status, said) = uninstall(&[]);
-    assert!(status == 0 && said.contains("the volumes stay"), "{said}");
+    assert!(status == 0 && said.contains("/var/lib/rancher/k3s/storage"), "{said}");
     assert_eq!(host.shell(&format!("cat {volume}/photo; ls /usr/local/bin")), "kept");
     assert_eq!((property(host, K3S, "MainPID"), host.is_active()), ("0".to_owned(), true));
-    assert!(uninstall(&[]).1.contains("K3s is not installed"));
+    assert_eq!(uninstall(&[]).0, 1, "K3s is not installed any more");
 
-    assert!(install(host, &["--file", "/root/k3s"]).contains("K3s runs"));
+    install_and_start(host, &["--file", "/root/k3s"]);
     assert_eq!(uninstall(&["--delete-volumes"]).0, 0);
     host.shell(&format!("test ! -e {volume}"));
 }

@@ -1,5 +1,7 @@
 //! Remedies about K3s and the data that it had, done as they are printed.
 
+use crate::support::events::{assert_mentions, contains_all};
+use crate::support::fixes::{expect_fix, quoted, word_with};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{INSTALLED, K3S, OWN, TOKEN, boot, handed_over, journal, property, ready};
 use crate::system::story::CONFIG;
@@ -14,18 +16,12 @@ fn refused(host: &Host, arguments: &[&str]) -> String {
     said
 }
 
-/// The line for a shell that follows these words.
-fn line<'a>(said: &'a str, after: &str) -> &'a str {
-    let (_, rest) = said.split_once(after).unwrap_or_else(|| panic!("no {after:?} in {said}"));
-    rest.lines().next().unwrap_or_default().trim()
-}
-
 #[test]
 fn k3s_of_an_owner_comes_onto_the_datastore_and_back_by_the_printed_steps() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     let said = refused(host, &["kubeconfig"]);
-    assert!(said.contains("run this as root, on a server where K3s has started"), "{said}");
+    expect_fix(&said, &["root"]);
     let flag = INSTALLED.replace("server \\", "server --datastore-endpoint=https://127.0.0.1:2379");
     host.write(K3S_UNIT, flag);
     host.write(K3S_FILE, OWN);
@@ -37,18 +33,17 @@ fn k3s_of_an_owner_comes_onto_the_datastore_and_back_by_the_printed_steps() {
 
     host.run(&["systemctl", "stop", UNIT]);
     let adopt = ["k3s", "adopt"];
-    host.shell(line(&refused(host, &adopt), "start the datastore first: "));
+    host.shell(quoted(&refused(host, &adopt), "systemctl start"));
     let said = refused(host, &adopt);
-    let words = "remove the flag there, then run `systemctl daemon-reload` and this again";
-    assert!(said.contains(words), "{said}");
+    assert_mentions(&said, &[K3S_UNIT, "--datastore-endpoint", "systemctl daemon-reload"]);
     host.write(K3S_UNIT, INSTALLED);
     host.shell("systemctl daemon-reload");
     let said = refused(host, &adopt);
-    assert!(said.contains("make them equal, or remove the key from one of them"), "{said}");
+    assert_mentions(&said, &["kubelet-arg", "fix: "]);
     host.write(CONFIG, "cluster-init: true\n");
     for command in ["adopt", "release"] {
         let said = host.run(&["k3s-server", "k3s", command]);
-        host.shell(line(&said, "now, on this board: "));
+        host.shell(quoted(&said, "systemctl restart"));
         ready(host, K3S);
     }
 }
@@ -72,9 +67,11 @@ fn k3s_reads_its_data_again_with_the_token_that_it_is_said_to_need() {
 
     host.run(&["systemctl", "restart", UNIT]);
     let told = || journal(host, "k3s-server-handover");
-    until("it is said", || told().contains("Write that token into "));
-    let said = told();
-    let file = line(&said, "Write that token into ").split(',').next().unwrap();
+    let advice =
+        || told().lines().find(|it| it.contains("k3s-server token rotate")).map(str::to_owned);
+    until("the handover reports the token", || advice().is_some());
+    let advice = advice().unwrap();
+    let file = word_with(&advice, "/token");
     host.write(file, "the-token-of-the-backup\n");
     host.run(&["systemctl", "restart", K3S]);
     ready(host, K3S);
@@ -104,33 +101,34 @@ fn k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines() {
     host.shell("mkdir -p /srv/k3s/server/db /srv/small && chmod 755 /srv/small");
     host.write("/srv/k3s/server/db/state.db", sqlite());
     let theirs = "data-dir: /srv/k3s\ncluster-cidr: 10.50.0.0/16\n";
-    let is_refused = |config: &str, words: &str| {
+    let is_refused = |config: &str, data: &[&str]| {
         host.write(CONFIG, format!("cluster-init: true\n{config}"));
+        let before = host.journal().len();
         host.run(&["systemctl", "start", "--no-block", UNIT]);
-        until(words, || host.journal().contains(words));
-        until("the start ends", || property(host, UNIT, "ActiveState") == "failed");
+        until(&format!("{data:?}"), || contains_all(&host.journal()[before..], data));
+        until("the start fails", || property(host, UNIT, "ActiveState") == "failed");
     };
     host.write("/srv/k3s.yaml", theirs);
     host.write(
         K3S_UNIT,
         "[Service]\nExecStart=/usr/local/bin/k3s server -d /srv/k3s -c '/srv/k3s.yaml\n",
     );
-    is_refused("", "name K3s' directory in `data-dir`");
-    is_refused("data-dir: /srv/k3s\n", "correct that file, then start again");
+    is_refused("", &["`data-dir`"]);
+    is_refused("data-dir: /srv/k3s\n", &[K3S_UNIT, "fix: "]);
     host.write(K3S_UNIT, "[Service]\nExecStart=/usr/local/bin/k3s server -c /srv/k3s.yaml\n");
-    is_refused("", "move that file to /etc/rancher/k3s/config.yaml, and remove `--config`");
+    is_refused("", &[K3S_FILE, "--config"]);
     host.write(K3S_FILE, theirs);
     host.write(K3S_UNIT, INSTALLED);
-    is_refused("data-dir: /srv/other\n", "set `data-dir: /srv/k3s`");
-    let words = "write `cluster-cidr: 10.50.0.0/16` into /etc/k3s/config.yaml, then start again";
-    is_refused("data-dir: /srv/k3s\ncluster-cidr: 10.60.0.0/16\n", words);
+    is_refused("data-dir: /srv/other\n", &["data-dir: /srv/k3s"]);
+    let data = &["cluster-cidr: 10.50.0.0/16", CONFIG];
+    is_refused("data-dir: /srv/k3s\ncluster-cidr: 10.60.0.0/16\n", data);
     host.write(CONFIG, format!("cluster-init: true\n{theirs}"));
 
     // A card that is too small.
     host.shell("mount -t tmpfs -o size=8m tmpfs /srv/small");
     let trial = ["import", "--dry-run", "--db-dir=/srv/small"];
     let said = refused(host, &trial);
-    assert!(said.contains("make room, or set `db-dir` to a larger card"), "{said}");
+    expect_fix(&said, &["db-dir"]);
     host.run(&["k3s-server", "import", "--dry-run"]);
     host.shell("umount /srv/small");
 

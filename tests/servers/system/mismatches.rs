@@ -1,5 +1,6 @@
 //! A configuration that differs from the cluster's: refused once, with everything that has to be known.
 
+use crate::support::events::EventId;
 use crate::system::host::{LONG, UNIT};
 use crate::system::story::{CONFIG, cluster};
 
@@ -25,7 +26,8 @@ fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
         assert!(shown.contains(part), "no {part:?} in\n{shown}");
         assert!(journal.contains(part), "no {part:?} in\n{journal}");
     }
-    for part in ["settings differ", "10.99.0.0/16", "config.yaml:3:15"] {
+    assert_eq!(super::journal::logged(host, EventId::FlagsMismatch).len(), 2, "{journal}");
+    for part in ["10.99.0.0/16", "config.yaml:3:15"] {
         assert!(journal.contains(part), "no {part:?} in\n{journal}");
     }
 

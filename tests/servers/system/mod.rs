@@ -11,6 +11,7 @@
 mod client;
 mod fake;
 mod host;
+mod journal;
 mod lab;
 mod layout;
 mod story;

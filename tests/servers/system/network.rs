@@ -1,5 +1,7 @@
 //! Cables.
 
+use super::journal::status_json;
+use crate::support::machine::until;
 use crate::system::story::{cluster, leader, leader_of};
 
 #[test]
@@ -18,7 +20,10 @@ fn unplugged_leader_is_replaced_and_comes_back_as_a_follower() {
     assert!(lab.hosts[old].is_active(), "a server without its peers keeps running");
 
     lab.plug(old);
-    lab.hosts[old].says("follower of 3 servers");
+    until("the old leader follows", || {
+        let status = status_json(&lab.hosts[old]);
+        status["serves"] == true && status["server"]["role"] == "follower"
+    });
     for host in &lab.hosts {
         assert_eq!((host.value("before"), host.value("during")), ("1".to_owned(), "2".to_owned()));
     }

@@ -2,6 +2,7 @@
 
 use prost::encoding::bytes::encode;
 
+use crate::support::events::contains_all;
 use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, handed_over, journal, property, ready};
@@ -149,7 +150,7 @@ fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_
 
     // Without a terminal the answer is no.
     let (status, said) = first.command(&["k3s-server", "member", "remove", "pi-3"]);
-    assert!(status == 1 && said.contains("apps/db (2Gi) in /storage/db"), "{said}");
+    assert!(status == 1 && contains_all(&said, &["apps/db", "2Gi", "/storage/db"]), "{said}");
     assert_eq!(done(first), [""; 0]);
 
     // On the very board that leaves, whose K3s cannot delete the Node any more.

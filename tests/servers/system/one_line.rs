@@ -9,6 +9,9 @@ use std::thread;
 
 use tempfile::TempDir;
 
+use super::journal::wait_for;
+use crate::support::events::{EventId, assert_mentions};
+use crate::support::fixes::expect_fix;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, property, ready};
 use crate::system::lab::Lab;
@@ -127,7 +130,7 @@ fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_
     hosts[0].put("kept", "1");
 
     for at in [0, 3] {
-        assert!(unchanged(&hosts[at], || install(at)).contains("is installed already"));
+        unchanged(&hosts[at], || install(at));
     }
 
     fs::copy(package::build(&hosts[0], "2"), publisher.home.path().join("k3s-server.deb")).unwrap();
@@ -157,9 +160,9 @@ fn line_that_cannot_work_changes_nothing() {
     assert!(said.contains("Syntax error") && !said.contains("+ "), "{said}");
 
     let said = refused(host, &publisher.line("K3S_TOKEN=SECRET", "server --cluster-init"));
-    assert!(said.contains("too short") && !said.contains("SECRET"), "{said}");
+    assert!(said.contains("token") && !said.contains("SECRET"), "{said}");
     let said = refused(host, &publisher.line(&format!("{TOKEN} INSTALL_K3S_NAME=a"), "server"));
-    assert!(said.contains("found INSTALL_K3S_NAME") && said.contains("run the line without it"));
+    assert_mentions(&said, &["INSTALL_K3S_NAME", "fix: "]);
 
     // One byte of the package is another one.
     let path = site.directory().join("apt/k3s-server_1_all.deb");
@@ -184,7 +187,7 @@ fn board_with_other_plans_is_left_alone() {
 
     let said =
         host.command(&["sh", "-c", &publisher.line("INSTALL_K3S_VERSION=v1.99.0+k3s1", "")]).1;
-    assert!(said.contains("404") && said.contains("put K3s in place with"), "{said}");
+    assert!(said.contains("404") && said.contains("k3s-server k3s install"), "{said}");
     host.shell(&format!("dpkg --status k3s-server-board; test ! -e {CONFIG}"));
     host.write("/root/k3s", WRAPPER);
     host.shell("k3s-server k3s install --file /root/k3s");
@@ -195,17 +198,18 @@ fn board_with_other_plans_is_left_alone() {
     for file in ["/etc/rancher/k3s/config.yaml", "/boot/firmware/k3s-server.yaml"] {
         host.write(file, "token: a-long-random-text\n");
         let said = refused(host, &line("server"));
-        assert!(said.contains(file) && said.contains("move its settings to this line"), "{said}");
+        assert!(said.contains(file) && said.contains("fix: "), "{said}");
         host.run(&["rm", file]);
     }
     let said = host.shell(&line("server --token a-long-random-text --server https://10.88.0.9"));
-    assert!(said.contains("needs a reboot") && !host.is_active(), "{said}");
+    assert!(said.contains("sudo reboot") && !host.is_active(), "{said}");
 
     let mended = line("--token a-long-random-text").replace("START=true", "START=false");
     let said = refused(host, &mended.replace("random", "other"));
-    assert!(said.contains("in: token") && said.contains("remove them and run the line again"));
+    assert_mentions(&said, &["token"]);
+    expect_fix(&said, &[CONFIG]);
     host.run(&["systemctl", "start", "--no-block", UNIT]);
-    until("it tries to join", || host.journal().contains("joining through"));
+    wait_for(host, EventId::Joining, &[]);
     host.run(&["rm", CONFIG]);
     host.shell(&mended);
     ready(host, K3S);
@@ -225,7 +229,7 @@ fn beside_a_k3s_that_runs_it_names_the_import() {
 
     let said = refused(host, &publisher.line(TOKEN, "server --cluster-init"));
 
-    assert!(said.contains("found k3s.service") && said.contains("install the packages alone"));
+    assert_mentions(&said, &["k3s.service", "sh -s - packages"]);
     host.shell(&format!("curl -sfL {}/install.sh | sh -s - packages", publisher.site.url));
     host.shell("k3s-server help import; dpkg -L k3s-server | grep doc/k3s-server/docs/import.md");
     assert_eq!((property(host, K3S, "MainPID"), host.is_active()), (running, false));

@@ -157,7 +157,8 @@ fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
 
     // The lab lays k3s-server out without dpkg.
     let install = "dpkg --force-depends --install /root/board.deb";
-    assert!(host.shell(install).contains("Reboot this board"));
+    host.shell(install);
+    host.shell("grep -qx k3s-server-board /run/reboot-required.pkgs");
     host.shell(install);
     assert!(!is_claimed(host, "veth2") && !is_claimed(host, "other3"));
     host.shell("ip link show veth2 | grep -q 'master cni0'");

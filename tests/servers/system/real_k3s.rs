@@ -1,6 +1,8 @@
 //! A real K3s on the store, where the environment names one: `K3S=/path/to/k3s`. It runs without
 //! kubelets, which need more than these hosts have.
 
+use crate::support::events::{assert_mentions, contains_all};
+use crate::support::fixes::expect_fix;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready, real_binary};
 use crate::system::lab::Lab;
@@ -81,7 +83,7 @@ fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() 
     first.shell("echo True >/node-is; register; echo False >/node-is");
     patience(first, TURN, 120);
     let (status, said) = first.command(&["timeout", "900", "k3s-server", "restart", "pi-1"]);
-    assert!(status == 1 && said.contains("its Node has not become ready"), "{said}");
+    assert!(status == 1 && contains_all(&said, &["pi-1", "Node", "120"]), "{said}");
 }
 
 #[test]
@@ -102,13 +104,13 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
     let rotate = ["k3s-server", "token", "rotate"];
     lab.hosts[0].run(&["systemctl", "stop", K3S]);
     let (status, said) = lab.hosts[0].command(&rotate);
-    let fix = "run this as root, on a server where k3s-server and K3s are running";
-    assert!(status != 0 && said.contains(fix), "{said}");
+    assert_ne!(status, 0, "{said}");
+    expect_fix(&said, &["root"]);
     lab.hosts[0].run(&["systemctl", "start", K3S]);
     serves(&lab.hosts[0]);
     let told = lab.hosts[0].run(&rotate);
-    assert!(told.contains("`k3s-server token --show` prints it in some seconds"), "{told}");
-    assert!(told.contains("token rotate: 3 of 3 done"), "{told}");
+    assert_mentions(&told, &["k3s-server token --show"]);
+    assert_eq!(super::rollouts::progress(&lab.hosts[0]), "token rotate done 3/3");
     let token = lab.hosts[0].shell("cat /var/lib/rancher/k3s/server/token");
     assert!(!token.contains("a-long-random-text"));
     for host in &lab.hosts {

@@ -1,16 +1,25 @@
 //! Hosts that stop: in order, or because the power went.
 
+use super::journal::{logged, logged_in};
+use crate::support::events::EventId;
+use crate::support::machine::until;
 use crate::system::host::{Host, UNIT};
 use crate::system::lab::Lab;
 use crate::system::story::{CONFIG, cluster, found, leader_of, while_writing};
 
-/// One of the others said that it led before this server ended. All hosts here have one clock.
-fn assert_handed_over(old: &Host, boot: &str, others: &[&Host]) {
-    let ended = old.when(boot, "stopped; everything is on the card").pop().expect("its last words");
-    let led = others.iter().flat_map(|host| host.when("0", &format!("leader is {}", host.name())));
+/// Asserts that another server became the leader before this one stopped.
+///
+/// Returns the time at which the other server took over.
+fn assert_handed_over(old: &Host, boot: &str, others: &[&Host]) -> u64 {
+    let ended = logged_in(old, boot, EventId::Stopped).pop().expect("a clean stop").time();
+    let led = others.iter().flat_map(|host| {
+        let changes = logged(host, EventId::LeaderChanged).into_iter();
+        changes.filter(|entry| entry.field("K3S_LEADER") == host.name()).map(|entry| entry.time())
+    });
     let first = led.min().unwrap_or_else(|| panic!("no server has led after {}", old.name()));
     assert!(first < ended, "without a leader for {} us", first - ended);
     println!("another one led {} ms before {} had ended", (ended - first) / 1000, old.name());
+    first
 }
 
 #[test]
@@ -30,10 +39,10 @@ fn stopped_leader_hands_over_and_rejoins() {
     assert_eq!(lab.hosts[old].value("written"), written.acknowledged.to_string());
 }
 
-/// Connects over and over for two seconds, and says how often it was refused.
-const REFUSED: &str = "for _ in $(seq 200); do
-    (exec 3<>/dev/tcp/127.0.0.1/2379) 2>/dev/null || echo refused; sleep 0.005
-done | wc -l";
+/// Connects repeatedly until the test creates `/run/done`, and prints how often it was refused.
+const REFUSED: &str = "connect() { (exec 3<>/dev/tcp/127.0.0.1/2379) 2>/dev/null || echo refused; }
+{ until [ -e /run/done ]; do connect; touch /run/connecting; sleep 0.005; done; connect; } | wc -l
+rm /run/done /run/connecting";
 
 #[test]
 fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
@@ -43,8 +52,19 @@ fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
     let refused = |happens: &[&str]| {
         std::thread::scope(|scope| {
             let connecting = scope.spawn(|| host.run(&["bash", "-c", REFUSED]));
-            std::thread::sleep(std::time::Duration::from_millis(300));
-            host.run(happens);
+            until("the client connects", || {
+                host.command(&["test", "-e", "/run/connecting"]).0 == 0
+            });
+            let before = host.main_pid();
+            let (status, output) = host.command(happens);
+            until("the process has stopped, or its successor has the socket", || {
+                status != 0
+                    || host.property("ActiveState") == "inactive"
+                    || ![before.as_str(), "0"].contains(&host.main_pid().as_str())
+                        && host.property("NFileDescriptorStore") == "0"
+            });
+            host.write("/run/done", "");
+            assert_eq!(status, 0, "{output}");
             connecting.join().unwrap().trim().parse::<u32>().unwrap()
         })
     };
@@ -84,11 +104,11 @@ fn rebooted_host_hands_leadership_over_first_and_is_back_by_itself() {
     let (written, ()) = while_writing(&lab.hosts[0], || host.reboot());
     written.assert_went_on();
     host.ready();
-    assert_handed_over(&host, "-1", &[&lab.hosts[0], &lab.hosts[1]]);
+    let handed_over = assert_handed_over(&host, "-1", &[&lab.hosts[0], &lab.hosts[1]]);
     // While logind still waited, so before systemd stopped anything.
-    let prepared = host.when("-1", "leads now, the state is on the card");
-    let stopping = host.when("-1", "stopping: received SIGTERM");
-    assert!(prepared.last().is_some_and(|prepared| Some(prepared) < stopping.last()));
+    let [prepared, stopping] = [EventId::ShutdownPrepared, EventId::Stopping]
+        .map(|event| logged_in(&host, "-1", event).pop().expect("the event").time());
+    assert!(prepared < stopping && handed_over < stopping);
     assert_eq!(host.value("written"), written.acknowledged.to_string());
 }
 

@@ -1,5 +1,6 @@
 //! `flags set` and `token rotate` finish the job on every board, and the owner edits no file.
 
+use crate::support::events::contains_all;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, journal, ready};
 use crate::system::nodes::{cluster, done};
@@ -22,9 +23,9 @@ fn flag_reaches_the_file_and_k3s_and_the_same_command_finishes_a_cancelled_chang
     let host = &lab.hosts[0];
     host.shell("mkdir /etc/k3s/config.yaml.new");
     let (status, said) = set(host, "disable", "traefik");
-    assert!(status == 1 && said.contains("disable cannot be written"), "{said}");
+    assert!(status == 1 && contains_all(&said, &["disable", "config.yaml"]), "{said}");
     let (status, said) = set(host, "disable", "coredns");
-    assert!(status == 1 && said.contains("another rollout is not over"), "{said}");
+    assert!(status == 1 && said.contains("k3s-server rollout cancel"), "{said}");
     host.shell("rmdir /etc/k3s/config.yaml.new; k3s-server rollout cancel");
 
     rolls(host, "disable", "traefik");
@@ -32,10 +33,12 @@ fn flag_reaches_the_file_and_k3s_and_the_same_command_finishes_a_cancelled_chang
     let file = host.run(&["cat", CONFIG]);
     assert!(file.ends_with("# mine\ndisable: [traefik]\ndebug: false\n"), "{file}");
     host.shell("grep -q '^disable: ..traefik..$' /run/k3s-started-with");
-    for (value, why) in [("traefik", "already"), ("treafik", "unknown component")] {
+    // The current value, and a typing mistake.
+    for value in ["traefik", "treafik"] {
         let (status, said) = set(host, "disable", value);
-        assert!(status == 1 && said.contains(why), "{said}");
+        assert!(status == 1 && said.contains(value), "{said}");
     }
+    assert_eq!(host.run(&["cat", CONFIG]), file);
 }
 
 #[test]
@@ -47,9 +50,9 @@ fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
     rolls(first, "secrets-encryption", "true");
     assert_eq!(first.value(SECRET), "k8s:enc:aescbc:v1:");
     let (status, said) = set(first, "secrets-encryption-provider", "secretbox");
-    assert!(status == 1 && said.contains("can lose Secrets"), "{said}");
+    assert!(status == 1 && contains_all(&said, &["secrets-encryption", "false"]), "{said}");
     let (status, said) = set(first, "secrets-encryption", "true");
-    assert!(status == 1 && said.contains("already"), "{said}");
+    assert!(status == 1 && contains_all(&said, &["secrets-encryption", "true"]), "{said}");
     rolls(first, "secrets-encryption", "false");
     assert_eq!(first.value(SECRET), "plain");
     let steps = ["enable", "rotate-keys", "disable"].map(|step| format!("secrets-encrypt {step}"));
@@ -102,7 +105,7 @@ fn token_reaches_a_worker_that_was_off_and_its_new_card_needs_no_password() {
     until("the rollout begins", || server.value("/k3s-server/rollout").contains("token rotate"));
     worker.run(&["systemctl", "start", UNIT]);
 
-    until("the rollout ends", || journal(server, "rotate").contains("2 of 2 done"));
+    until("the rollout ends", || super::rollouts::progress(server) == "token rotate done 2/2");
     assert!(server.run(&["cat", CONFIG]).contains(&format!("token: {NEW}\n")));
     assert!(journal(worker, AGENT).contains(&format!("with {NEW}")));
     worker.shell(&format!("! grep -r {NEW} /etc/k3s /etc/credstore*"));

@@ -4,6 +4,9 @@
 
 use k3s_server::events::EventId;
 
+use super::journal::{logged, wait_for, wait_for_voters};
+use crate::support::events::assert_mentions;
+use crate::support::fixes::{expect_fix, quoted};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
@@ -14,18 +17,6 @@ fn said(host: &Host, arguments: &[&str]) -> String {
     said.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// What the events of the unit advise; `journalctl -x` shows it, too.
-fn advised(host: &Host) -> String {
-    let line = "journalctl --sync; journalctl -b -o cat --output-fields=K3S_REMEDY -u k3s-server";
-    host.shell(line)
-}
-
-/// What stands in backticks after these words.
-fn quoted<'a>(said: &'a str, after: &str) -> Vec<&'a str> {
-    let (_, rest) = said.split_once(after).unwrap_or_else(|| panic!("no {after:?} in {said}"));
-    rest.split('`').skip(1).step_by(2).collect()
-}
-
 /// The operator bootstraps on the second host by mistake, and goes the way that is printed from
 /// there on.
 #[test]
@@ -33,28 +24,25 @@ fn two_hosts_become_a_cluster_by_doing_what_they_print() {
     let lab = Lab::boot(2);
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.run(&["systemctl", "start", UNIT]);
-    assert!(first.journal().contains("nothing is configured yet. In /etc/k3s/config.yaml write"));
+    assert_mentions(&first.journal(), &[CONFIG, "cluster-init: true"]);
     let steps = said(first, &["status"]);
-    let [found, server, token, show, start, ..] = quoted(&steps, "nothing is configured yet")[..]
-    else {
-        panic!("{steps}")
-    };
+    let [found, server, token, show, start] =
+        ["cluster-init:", "server:", "token:", "k3s-server token", "systemctl start"]
+            .map(|start| quoted(&steps, start));
     first.write(CONFIG, format!("{found}\n"));
     first.shell(start);
     second.write(CONFIG, format!("{found}\n"));
     second.shell(start);
 
     let server = server.replace("ADDRESS", &first.parts.address);
-    let token = token.replace("TEXT", first.shell(show).trim());
+    let token = format!("{} {}", token.split_once(' ').unwrap().0, first.shell(show).trim());
     second.write(CONFIG, format!("{server}\n{token}\n"));
     let checked = said(second, &["check"]);
-    let join = quoted(&checked, "to join https://")[0];
-    assert_eq!(join, "k3s-server join");
+    let join = quoted(&checked, "k3s-server join");
     let asked = second.shell(&format!("{join} --yes"));
-    let (_, restart) = asked.trim().split_once(": systemctl").expect("the next start joins");
-    second.shell(&format!("systemctl{restart}"));
-    second.says("of 2 servers");
-    assert!(said(first, &["member", "list"]).contains("2 voters"));
+    second.shell(quoted(&asked, "systemctl restart"));
+    wait_for_voters(second, 2);
+    wait_for_voters(first, 2);
 }
 
 /// One server, on which root does what root does.
@@ -62,61 +50,47 @@ fn two_hosts_become_a_cluster_by_doing_what_they_print() {
 fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
-    let fix = |what: &str| {
-        let (_, said) = host.command(&["k3s-server", "check"]);
-        let fixes = said.lines().filter_map(|line| line.trim().strip_prefix("fix: "));
-        let found: Vec<&str> = fixes.filter(|fix| fix.contains(what)).collect();
-        found.first().unwrap_or_else(|| panic!("no {what:?} in {said}")).to_string()
+    let fix = |command: &str| {
+        let (_, output) = host.command(&["k3s-server", "check"]);
+        quoted(&expect_fix(&output, &[command]), command).to_owned()
     };
     host.write(CONFIG, "cluster-init: true\ntoken: a-long-random-text\n");
     host.shell(&format!("chown root: {CONFIG} && chmod 644 {CONFIG}"));
-    host.shell(&fix("chgrp k3s-server /etc/k3s/config.yaml && chmod 640"));
+    host.shell(&fix("chgrp"));
     host.run(&["k3s-server", "check"]);
 
     host.write("/root/token", "a-long-random-text\n");
     host.write(CONFIG, "cluster-init: true\ntoken-file: /root/token\n");
-    let (install, rest) = fix("install -m 640 -g k3s-server /root/token")
-        .split_once(", and name that file instead")
-        .map(|(install, rest)| (install.to_owned(), rest.to_owned()))
-        .unwrap();
-    assert_eq!(rest, "");
-    host.shell(&install);
+    let install = fix("install -m");
+    let end = install.find("/etc/k3s/token").expect(&install) + "/etc/k3s/token".len();
+    host.shell(&install[..end]);
     host.write(CONFIG, "cluster-init: true\ntoken-file: /etc/k3s/token\n");
     host.run(&["k3s-server", "check"]);
     host.shell("chown root: /etc/k3s/token && chmod 644 /etc/k3s/token");
     host.run(&["systemctl", "start", UNIT]);
-    let words = "look in `k3s-server member list` for a server that you do not know";
-    assert!(host.journal().contains("/etc/k3s/token holds the token and has mode 0644"));
-    let told = || host.journal().matches("holds the token and has mode").count();
-    let before = told();
-    let exposed = advised(host);
-    assert!(exposed.contains(words), "{exposed}");
-    let exposed = exposed.lines().find(|line| line.contains(words)).unwrap();
-    for command in quoted(exposed, "run ").iter().take(2) {
-        host.shell(&format!("{command} /etc/k3s/token"));
+    let exposed = wait_for(host, EventId::SecretExposed, &["/etc/k3s/token", "0644"]);
+    let warnings = || logged(host, EventId::SecretExposed).len();
+    let before = warnings();
+    for command in ["chgrp", "chmod"] {
+        host.shell(&format!("{} /etc/k3s/token", quoted(exposed.field("K3S_REMEDY"), command)));
     }
     host.run(&["systemctl", "stop", UNIT]);
     host.shell("rm -rf /var/lib/k3s-server/* && systemctl start k3s-server");
-    assert_eq!(told(), before);
+    assert_eq!(warnings(), before);
     host.put("kept", "yes");
 
     host.run(&["systemctl", "stop", UNIT]);
     host.shell("chown root: /var/lib/k3s-server/node.json");
     host.shell("systemctl start --no-block k3s-server");
-    for words in [
-        "`k3s-server check`, run as root, names a file of the wrong owner",
-        "read the reason above; systemd starts the service again",
-    ] {
-        until("the remedy", || (host.journal() + &advised(host)).contains(words));
-    }
-    host.shell(&fix("chown -R k3s-server: /var/lib/k3s-server"));
+    wait_for(host, EventId::Failed, &["node.json", "k3s-server check"]);
+    host.shell(&fix("chown -R"));
     host.shell("systemctl restart k3s-server");
     assert_eq!(host.value("kept"), "yes");
 
     // The command that is printed where a quorum is lost.
     host.run(&["systemctl", "stop", UNIT]);
     let remedy = EventId::MajorityForgot.remedy().unwrap();
-    let reset = quoted(remedy, "remove `server` from the configuration file, run ")[0];
+    let reset = quoted(remedy, "runuser");
     host.shell(reset);
     host.run(&["systemctl", "start", UNIT]);
     assert_eq!(host.value("kept"), "yes");
@@ -128,8 +102,7 @@ fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
     host.run(&["systemctl", "restart", UNIT]);
     let (status, said) = host.command(&["k3s-server", "etcd-snapshot", "save"]);
     assert_ne!(status, 0, "{said}");
-    let words = "a place outside of /var/lib/k3s-server needs `ReadWritePaths=` in the unit";
-    assert!(advised(host).contains(words), "{}", host.journal());
+    wait_for(host, EventId::BackupFailed, &["/srv/backups", "ReadWritePaths="]);
     let dropin = "/etc/systemd/system/k3s-server.service.d/override.conf";
     host.write(dropin, "[Service]\nReadWritePaths=/srv/backups\n");
     host.shell("systemctl daemon-reload && systemctl restart k3s-server");

@@ -1,11 +1,12 @@
 //! Rollouts on hosts with the real units: restarts and reboots in turn, a K3s that never becomes
 //! ready, a board that stays off, and certificates that are about to end.
 
-use std::time::Duration;
-
 use k3s_server::timings::SMALL;
 use serde_json::Value;
 
+use super::journal::{status_json, wait_for};
+use crate::support::events::{EventId, assert_mentions, contains_all};
+use crate::support::fixes::expect_fix;
 use crate::system::fake::{self, Start};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{self, K3S, TOKEN, journal, property};
@@ -66,9 +67,27 @@ pub fn patience(host: &Host, unit: &str, seconds: u32) {
 }
 
 pub fn status(host: &Host) -> Value {
-    std::thread::sleep(Duration::from_millis(200));
     let (_, said) = host.command(&["k3s-server", "rollout", "status", "-o", "json"]);
     serde_json::from_str(&said).unwrap_or_default()
+}
+
+/// Returns the last rollout's name, state and finished steps, such as `restart done 3/3`.
+pub fn progress(host: &Host) -> String {
+    let status = status(host);
+    let boards = status["boards"].as_array().cloned().unwrap_or_default();
+    let [done, all] = ["turns_done", "turns"]
+        .map(|field| boards.iter().filter_map(|board| board[field].as_u64()).sum::<u64>());
+    let [name, state] =
+        ["name", "state"].map(|field| status["rollout"][field].as_str().unwrap_or(""));
+    format!("{name} {state} {done}/{all}")
+}
+
+/// Asserts that the rollout has stopped, for a reason that contains all of `data`.
+#[track_caller]
+pub fn assert_stopped(host: &Host, data: &[&str]) {
+    let rollout = &status(host)["rollout"];
+    assert_eq!(rollout["state"], "stopped", "{rollout}");
+    assert_mentions(rollout["reason"].as_str().unwrap(), data);
 }
 
 pub fn all_well(host: &Host, count: usize) {
@@ -104,9 +123,8 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     let lab = cluster(2, 1);
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
 
-    let said = succeeds(second, &["restart"]);
-
-    assert!(said.contains("restart: 3 of 3 done"), "{said}");
+    succeeds(second, &["restart"]);
+    assert_eq!(progress(second), "restart done 3/3");
     let mut servers = [restart_of(first, K3S), restart_of(second, K3S)];
     servers.sort_unstable();
     let times = [servers[0], servers[1], restart_of(worker, AGENT)].concat();
@@ -117,18 +135,12 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     patience(second, TURN, 3);
     let (code, said) = follow(first, &["restart", "pi-2", "pi-3"]);
     assert_eq!(code, 1, "{said}");
-    assert!(said.contains("pi-2: k3s.service has not become ready in 3 s"), "{said}");
-    assert!(
-        said.contains("repair that board, where `journalctl -u k3s-server-turn` has"),
-        "{said}"
-    );
-    assert!(journal(second, TURN).contains("has not become ready"));
+    assert_stopped(first, &["pi-2", K3S]);
+    expect_fix(&said, &["journalctl -u k3s-server-turn", "k3s-server rollout resume"]);
+    assert_mentions(&second.shell(&format!("journalctl -b -o cat -p err -u {TURN}")), &[K3S]);
     assert_eq!(restart_of(worker, AGENT), times[4..]);
     let (code, said) = follow(second, &["reboot"]);
-    assert!(
-        code == 1 && said.contains("wait for its end with `k3s-server rollout status"),
-        "{said}"
-    );
+    assert!(code == 1 && said.contains("k3s-server rollout status"), "{said}");
 
     fake::set_start(second, Start::Normal);
     patience(second, TURN, 600);
@@ -142,7 +154,8 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     worker.write("/node-fails", "");
     patience(worker, TURN, 20);
     let (code, said) = follow(first, &["restart", "pi-3"]);
-    assert!(code == 1 && said.contains("pi-3: its Node has not become ready in 20 s"), "{said}");
+    assert_eq!(code, 1, "{said}");
+    assert_stopped(first, &["pi-3", "Node"]);
     patience(worker, TURN, 600);
     succeeds(first, &["rollout", "resume"]);
 }
@@ -151,14 +164,16 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
 fn worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten() {
     let mut lab = cluster(1, 1);
     let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
-    let status = || server.command(&["k3s-server", "status", "-o", "json"]).1;
-    let is_told = || status().contains("check its power and its cable");
+    let is_told = || {
+        let conditions = status_json(server)["cluster"]["conditions"].to_string();
+        contains_all(&conditions, &["\"worker-away\"", "k3s-server rollout forget pi-2"])
+    };
 
     worker.power_cut();
 
     until("the condition", is_told);
-    let said = succeeds(server, &["restart", "--no-wait"]);
-    assert!(said.contains("0 of 2 done"), "{said}");
+    succeeds(server, &["restart", "--no-wait"]);
+    assert_eq!(progress(server), "restart running 0/2");
     succeeds(server, &["rollout", "forget", "pi-2"]);
     succeeds(server, &["rollout", "status", "--watch"]);
     until("its end", || !is_told());
@@ -183,16 +198,17 @@ fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
     until("the node is uncordoned", || {
         asked.etcdctl(&["get", "/node/pi-2"]).1.contains("\"unschedulable\":null")
     });
-    let said = succeeds(other, &["rollout", "status"]);
-    assert!(said.contains("0 of 1 done, stopped: pi-2 does not answer"), "{said}");
-    until("the journal says so", || other.journal().contains("stopped: pi-2 does not answer"));
+    assert_eq!(progress(other), "reboot stopped 0/1");
+    assert_stopped(other, &["pi-2"]);
+    wait_for(other, EventId::RolloutStopped, &["pi-2"]);
 
     // The next rollout waits for it by itself, and its job is no second reboot.
     succeeds(asked, &["rollout", "cancel"]);
     succeeds(asked, &["restart", "pi-3", "--no-wait"]);
     let before = restart_of(other, K3S);
-    let said = succeeds(asked, &["rollout", "status"]);
-    assert!(said.contains("0 of 1 done") && said.contains("waiting, because"), "{said}");
+    assert_eq!(progress(asked), "restart running 0/1");
+    assert_mentions(&succeeds(asked, &["rollout", "status"]), &["pi-2"]);
+    assert!(status(asked)["rollout"]["turn"].is_null());
     succeeds(asked, &["rollout", "pause"]);
     off.switch_on();
     off.booted();
@@ -233,12 +249,14 @@ fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a
     host.switch_on();
     host.booted();
     k3s::ready(host, K3S);
-    assert!(succeeds(host, &["rollout", "status", "--watch"]).contains("restart: 1 of 1 done"));
+    succeeds(host, &["rollout", "status", "--watch"]);
+    assert_eq!(progress(host), "restart done 1/1");
 
     // A job that root cannot put on the card does not begin.
     host.shell("mount --bind -o ro /var/lib/k3s-server-turn /var/lib/k3s-server-turn");
     let (code, said) = follow(host, &["restart"]);
-    assert!(code == 1 && said.contains("pi-1: /var/lib/k3s-server-turn: Read-only"), "{said}");
+    assert_eq!(code, 1, "{said}");
+    assert_stopped(host, &["/var/lib/k3s-server-turn", "Read-only"]);
     host.shell("umount /var/lib/k3s-server-turn");
     succeeds(host, &["rollout", "cancel"]);
 
@@ -249,6 +267,7 @@ fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a
     host.switch_on();
     host.booted();
     k3s::ready(host, K3S);
-    assert!(succeeds(host, &["rollout", "status", "--watch"]).contains("reboot: 1 of 1 done"));
+    succeeds(host, &["rollout", "status", "--watch"]);
+    assert_eq!(progress(host), "reboot done 1/1");
     assert!(is_cordoned(host, "pi-1"));
 }

@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 
+use crate::support::events::contains_all;
 use crate::system::client::ADDRESS;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::rollouts::{all_well, cluster, status};
@@ -14,7 +15,6 @@ fn shows(host: &Host, path: &str, texts: &[&str]) {
         "exec 3<>/dev/tcp/{ADDRESS}/2381 && printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3 && cat <&3"
     );
     until(&format!("{path} has {texts:?}"), || {
-        std::thread::sleep(std::time::Duration::from_millis(200));
         let (_, page) = host.command(&["timeout", "10", "bash", "-c", &get]);
         texts.iter().all(|text| page.contains(text))
     });
@@ -27,7 +27,7 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
     host.shell(&format!("echo 'status-page: true' >>{CONFIG}; systemctl restart {UNIT}"));
     all_well(host, 1);
     host.run(&["k3s-server", "address", "set", ADDRESS]);
-    shows(host, "/", &["10.88.0.50, held by pi-1"]);
+    shows(host, "/", &[ADDRESS]);
     until("no rollout runs", || status(host)["rollout"]["state"] != "running");
 
     // K3s' stand-in renews nothing, and the daemon has the dates read when it starts.
@@ -37,7 +37,6 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
          -out /var/lib/rancher/k3s/agent/client-kubelet.crt; systemctl restart {UNIT}"
     ));
 
-    shows(host, "/", &["certificates on pi-1 expire on", "certificates: 0 of 1 done, stopped"]);
     let gauges = [
         r#"k3s_server_condition{id="certificate-ending",board="pi-1",severity="warning"} 1"#,
         r#"k3s_server_condition{id="rollout-stopped",board="",severity="warning"} 1"#,
@@ -46,6 +45,8 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
         r#"k3s_server_board_certificates_end_timestamp_seconds{board="pi-1"} "#,
     ];
     shows(host, "/metrics", &gauges);
+    let end = status(host)["boards"][0]["certificates_end"].take();
+    shows(host, "/", &[end.as_str().unwrap(), "<progress max=\"1\" value=\"0\""]);
     until("status and D-Bus say the same", || {
         let (_, json) = host.command(&["k3s-server", "status", "-o", "json"]);
         let all = &serde_json::from_str::<Value>(&json).unwrap_or_default()["cluster"];
@@ -54,6 +55,6 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
         let (_, bus) = host.command(&ask.concat());
         (all["well"] == false && all["address"]["holder"] == "pi-1")
             && all["rollout"]["state"] == "stopped"
-            && bus.contains("s \"pi-1\"\ns \"certificates: 0 of 1 done, stopped")
+            && contains_all(&bus, &["s \"pi-1\"\n", "certificates", "stopped"])
     });
 }

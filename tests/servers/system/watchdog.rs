@@ -6,6 +6,7 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
+use crate::support::events::EventId;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::found;
@@ -55,8 +56,7 @@ fn server_whose_loops_hang_says_so_and_is_ended_by_the_watchdog() {
         host.property("NRestarts") != "0"
     });
     assert_restarted(host, &pid);
-    let journal = host.journal();
-    assert!(journal.contains("the main loop has been silent"), "{journal}");
+    assert!(!super::journal::logged(host, EventId::LoopSilent).is_empty(), "{}", host.journal());
 }
 
 /// Stops every thread of the runtime where it is, as a debugger does.

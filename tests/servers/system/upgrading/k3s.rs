@@ -3,6 +3,7 @@
 use k3s_server::k3s::install::release::Architecture;
 
 use super::repository::Repository;
+use crate::support::events::contains_all;
 use crate::system::host::{Host, until};
 use crate::system::k3s::{K3S, property};
 use crate::system::rollouts::{TURN, cluster, follow, patience, succeeds};
@@ -42,20 +43,20 @@ fn k3s_that_never_gets_ready_is_taken_back_unless_it_is_a_new_minor_version() {
             format!("k3s-mirror: {}\n", repository.url),
         );
     }
-    let fails = |arguments: &[&str], words: &str| {
+    let fails = |arguments: &[&str], data: &[&str]| {
         let (code, said) = follow(server, arguments);
-        assert!(code == 1 && said.contains(words), "{said}");
+        assert!(code == 1 && contains_all(&said, data), "{said}");
     };
-    fails(&["upgrade", "--k3s", "v1.38.0+k3s1"], "it skips no minor version");
+    fails(&["upgrade", "--k3s", "v1.38.0+k3s1"], &[FIRST, "v1.38.0+k3s1"]);
     assert_eq!(server.shell("find /var/lib/k3s-server -name 'pre-upgrade*'"), "");
 
     repository.release(PATCH, &program(PATCH, true));
     repository.put(&format!("{PATCH}/{}", Architecture::own().unwrap().file), "#!/bin/sh\n");
-    fails(&["upgrade", "--k3s", PATCH], "has the SHA-256");
+    fails(&["upgrade", "--k3s", PATCH], &[&super::repository::checksum("#!/bin/sh\n")]);
 
     repository.release(PATCH, &program(PATCH, false));
     patience(server, TURN, 3);
-    fails(&["rollout", "resume"], "pi-1: k3s.service has not become ready");
+    fails(&["rollout", "resume"], &["pi-1", K3S]);
     assert_eq!([server, worker].map(in_place), [FIRST; 2]);
     until("the former K3s runs", || property(server, K3S, "ActiveState") == "active");
 
@@ -67,7 +68,7 @@ fn k3s_that_never_gets_ready_is_taken_back_unless_it_is_a_new_minor_version() {
 
     repository.release(MINOR, &program(MINOR, false));
     patience(server, TURN, 3);
-    fails(&["upgrade", "--k3s", MINOR], &format!("K3s {MINOR} stays, because {PATCH} may not"));
+    fails(&["upgrade", "--k3s", MINOR], &[MINOR, PATCH, ".k3s.former"]);
     assert_eq!([server, worker].map(in_place), [MINOR, PATCH]);
     succeeds(server, &["rollout", "cancel"]);
     succeeds(server, &["k3s", "install", "--file", "/usr/local/bin/.k3s.former", "--replace"]);

@@ -4,7 +4,10 @@ use k3s_server::versions::{FORMAT_HOLD_KEY, PRETEND};
 
 use super::k3s::{PATCH, program, version};
 use super::repository::{Repository, checksum, package};
+use crate::support::events::{EventId, Marker};
+use crate::support::fixes::quoted;
 use crate::system::host::{Host, UNIT, until};
+use crate::system::journal::logged;
 use crate::system::rollouts::{all_well, cluster, follow, status, succeeds};
 use crate::system::story::CONFIG;
 
@@ -28,7 +31,6 @@ const ASKS: &str = "touch /run/asks; until [ -s /run/answer ]; do sleep 0.2; don
 fn asking(hosts: &[Host]) -> usize {
     let mut found = Vec::new();
     until("dpkg is at work", || {
-        std::thread::sleep(std::time::Duration::from_millis(200));
         let asks = |at: &usize| hosts[*at].command(&["test", "-e", "/run/asks"]).0 == 0;
         found = (0..hosts.len()).filter(asks).collect();
         !found.is_empty()
@@ -44,7 +46,9 @@ fn answer(host: &Host, status: u8) {
 
 fn has_next_format(hosts: &[Host]) -> bool {
     hosts.iter().any(|host| {
-        host.shell("journalctl --sync; journalctl -o cat -u k3s-server").contains("in format 2")
+        // The journal of every boot: these hosts lose power and reboot.
+        let field = EventId::FormatRaised.journal_field();
+        !host.shell(&format!("journalctl --sync; journalctl -q -o cat {field}")).is_empty()
     })
 }
 
@@ -60,7 +64,7 @@ fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_forma
     repository.publish("app", 2, &[("postinst", &restarts)]);
 
     let said = succeeds(&lab.hosts[0], &["upgrade", "--no-wait"]);
-    assert!(said.contains("Snapshot pre-upgrade-pi-1-"), "{said}");
+    assert!(said.contains("pre-upgrade-pi-1-"), "{said}");
     let mut last = 0;
     for status in [0, 0, 1] {
         last = asking(&lab.hosts);
@@ -105,31 +109,31 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
     let next = package("app", 2, &[]);
     second.write("/root/next.deb", &next);
     second.write("/root/older.deb", package("app", 0, &[]));
-    let refused = |arguments: &[&str], words: &str| {
+    let refused = |arguments: &[&str], data: &str| {
         let (code, said) = follow(second, &[&["upgrade", "--deb"], arguments].concat());
-        assert!(code == 1 && said.contains(words), "{said}");
+        assert!(code == 1 && said.contains(data), "{said}");
         said
     };
-    refused(&["/etc/hostname"], "/etc/hostname: it is no Debian package");
-    refused(&["/root/older.deb"], "a newer version is installed");
-    refused(&["/root/next.deb", "--sha256", &"0".repeat(64)], "has the SHA-256");
-    let said = refused(&["/root/next.deb"], "are not trusted on pi-1");
+    refused(&["/etc/hostname"], "/etc/hostname");
+    // The untrusted key, which is checked later, is not the reason.
+    assert!(!refused(&["/root/older.deb"], "older.deb").contains("upgrade trust"));
+    refused(&["/root/next.deb", "--sha256", &"0".repeat(64)], &checksum(&next));
+    let said = refused(&["/root/next.deb"], "pi-1");
     assert_eq!(second.shell("ls -A /var/lib/k3s-server-upgrade/files"), "");
     assert!(status(second)["rollout"].is_null());
     let as_daemon = "runuser -u k3s-server -- cat /var/lib/k3s-server-upgrade/key";
     assert!(second.command(&["sh", "-c", as_daemon]).1.contains("Permission denied"));
 
-    let told = said.split_once("run this once as root on every other board, workers too: ");
-    let trust = told.unwrap().1.trim();
+    let trust = quoted(&said, "k3s-server upgrade trust");
     first.shell(&format!("{trust}; {trust}"));
     let (mut code, mut said) = (0, String::new());
     until("pi-1 reports the key", || {
         (code, said) =
             follow(second, &["upgrade", "--deb", "/root/next.deb", "--sha256", &checksum(&next)]);
-        !said.contains("are not trusted on")
+        !status(second)["rollout"].is_null()
     });
-    assert!(code == 1 && said.contains("pi-3: app 2 has no signature of a key in"), "{said}");
-    assert!(said.contains("`k3s-server upgrade trust` on the server that has the file prints"));
+    assert_eq!(code, 1, "{said}");
+    crate::system::rollouts::assert_stopped(second, &["pi-3", "k3s-server upgrade trust"]);
     assert_eq!([first, second].map(installed), ["2 installed"; 2]);
     assert_eq!(installed(worker), "1 installed");
 
@@ -175,5 +179,5 @@ fn window_brings_updates_and_a_patch_release_of_k3s_once() {
     host.run(&["systemctl", "restart", UNIT]);
     all_well(host, 1);
     succeeds(host, &["restart"]);
-    assert_eq!(host.journal().matches("upgrading to apt's updates").count(), 1);
+    assert_eq!(logged(host, EventId::AutoUpgradeBegun).len(), 1);
 }
