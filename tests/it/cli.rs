@@ -1,4 +1,4 @@
-//! The command line as scripts and people see it: texts and exit statuses.
+//! Tests of the command line's output and exit statuses.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,12 +22,12 @@ struct Outcome {
     err: String,
 }
 
-struct Place {
+struct Sandbox {
     directory: TempDir,
     variables: BTreeMap<String, String>,
 }
 
-impl Place {
+impl Sandbox {
     fn new(config: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.yaml");
@@ -66,7 +66,7 @@ impl Place {
 
 #[test]
 fn help_texts_are_as_printed() {
-    let place = Place::new("");
+    let sandbox = Sandbox::new("");
     for (line, file) in [
         (&["--help"][..], "help.txt"),
         (&["server", "--help"], "help-server.txt"),
@@ -85,7 +85,7 @@ fn help_texts_are_as_printed() {
         (&["health", "--help"], "help-health.txt"),
         (&["wal", "repair", "--help"], "help-wal-repair.txt"),
     ] {
-        let outcome = place.run(line);
+        let outcome = sandbox.run(line);
         assert_eq!((outcome.exit, outcome.err.as_str()), (Exit::Done, ""), "{line:?}");
         golden(file).assert_eq(&outcome.out);
     }
@@ -93,7 +93,7 @@ fn help_texts_are_as_printed() {
 
 #[test]
 fn every_visible_key_is_in_the_help_of_server() {
-    let help = Place::new("").run(&["server", "--help"]).out;
+    let help = Sandbox::new("").run(&["server", "--help"]).out;
     for key in KEYS {
         let flag = format!("--{} ", key.name);
         let switch = format!("--{}[=", key.name);
@@ -131,21 +131,21 @@ fn wrong_usage_is_64_and_wrong_configuration_is_78() {
         &["member", "remove"],
         &["member", "list", "-o", "yaml"],
     ] {
-        let outcome = Place::new("").run(line);
+        let outcome = Sandbox::new("").run(line);
         assert_eq!(outcome.exit, Exit::Usage, "{line:?}");
         assert!(!outcome.err.is_empty() && outcome.out.is_empty(), "{line:?}");
     }
-    let outcome = Place::new("cluster-cidr: x\n").run(&["server"]);
+    let outcome = Sandbox::new("cluster-cidr: x\n").run(&["server"]);
     assert_eq!((outcome.exit, outcome.out.as_str()), (Exit::Configuration, ""));
     assert!(outcome.err.starts_with("config.yaml:1:15: cluster-cidr "), "{}", outcome.err);
-    assert_eq!(Place::new("").run(&["server", "--flannel-backend=x"]).exit, Exit::Configuration);
+    assert_eq!(Sandbox::new("").run(&["server", "--flannel-backend=x"]).exit, Exit::Configuration);
 }
 
 #[test]
 fn flags_are_read_as_k3s_reads_them() {
     let line = "config show -o json -cluster-init --disable servicelb -t x --debug=false \
                 --kubelet-arg --v=2 --tls-san=a,b -tls-san c -c= --v 3";
-    let outcome = Place::new("disable: traefik\n").run(&Vec::from_iter(line.split(' ')));
+    let outcome = Sandbox::new("disable: traefik\n").run(&Vec::from_iter(line.split(' ')));
 
     assert_eq!((outcome.exit, outcome.err.as_str()), (Exit::Done, ""));
     let shown: Value = serde_json::from_str(&outcome.out).unwrap();
@@ -161,10 +161,10 @@ const MIXED: &str = "token: canary-secret\ncluster-init: true\ndisable: [traefik
 
 #[test]
 fn check_reports_and_starts_nothing() {
-    let good = Place::new(MIXED);
+    let good = Sandbox::new(MIXED);
     let text = good.run(&["check"]);
     let json = good.run(&["check", "-o", "json"]);
-    let bad = Place::new("cluster-cidr: [10.42.0.1/16]\nserver: http://x\nnope: 1\n");
+    let bad = Sandbox::new("cluster-cidr: [10.42.0.1/16]\nserver: http://x\nnope: 1\n");
     let bad_text = bad.run(&["check"]);
     let bad_json = bad.run(&["check", "--output=json"]);
 
@@ -181,10 +181,10 @@ fn check_reports_and_starts_nothing() {
 }
 
 #[test]
-fn check_tells_what_cannot_start_on_an_empty_disk() {
-    let place = Place::new("cluster-init: true\nserver: https://pi-9:6443\n");
-    let text = place.run(&["check"]);
-    let json = place.run(&["check", "-o", "json"]);
+fn check_reports_every_error_of_a_first_start() {
+    let sandbox = Sandbox::new("cluster-init: true\nserver: https://pi-9:6443\n");
+    let text = sandbox.run(&["check"]);
+    let json = sandbox.run(&["check", "-o", "json"]);
 
     assert_eq!([text.exit, json.exit], [Exit::Configuration; 2]);
     assert!(text.out.starts_with("config.yaml:"), "{}", text.out);
@@ -199,39 +199,39 @@ fn check_tells_what_cannot_start_on_an_empty_disk() {
 }
 
 #[test]
-fn token_shows_its_place_and_itself_only_when_asked() {
-    let place = Place::new("");
-    let directory = place.directory.path().to_str().unwrap().to_owned();
+fn token_prints_the_secret_only_with_show() {
+    let sandbox = Sandbox::new("");
+    let directory = sandbox.directory.path().to_str().unwrap().to_owned();
     let db_dir = format!("--db-dir={directory}");
-    let missing = place.run(&["token", "--show", &db_dir]);
+    let missing = sandbox.run(&["token", "--show", &db_dir]);
     assert_eq!(missing.exit, Exit::Failed);
     assert!(missing.err.contains("fix: ") && missing.err.contains("db-dir"), "{}", missing.err);
 
-    fs::write(place.directory.path().join("token"), "K10ab::server:canary\n").unwrap();
-    assert_eq!(place.run(&["token", &db_dir]).out, "token\n");
-    assert_eq!(place.run(&["token", "--show", &db_dir]).out, "K10ab::server:canary\n");
+    fs::write(sandbox.directory.path().join("token"), "K10ab::server:canary\n").unwrap();
+    assert_eq!(sandbox.run(&["token", &db_dir]).out, "token\n");
+    assert_eq!(sandbox.run(&["token", "--show", &db_dir]).out, "K10ab::server:canary\n");
 }
 
 #[test]
 fn check_takes_the_flags_of_server() {
-    let place = Place::new("");
+    let sandbox = Sandbox::new("");
 
-    assert_eq!(place.run(&["check", "--cluster-init", "--disable=traefik"]).exit, Exit::Done);
-    assert_eq!(place.run(&["check", "--flannel-backend=nope"]).exit, Exit::Configuration);
-    let other = place.directory.path().join("other.yaml");
+    assert_eq!(sandbox.run(&["check", "--cluster-init", "--disable=traefik"]).exit, Exit::Done);
+    assert_eq!(sandbox.run(&["check", "--flannel-backend=nope"]).exit, Exit::Configuration);
+    let other = sandbox.directory.path().join("other.yaml");
     assert_eq!(
-        place.run(&["check", "--config", other.to_str().unwrap()]).exit,
+        sandbox.run(&["check", "--config", other.to_str().unwrap()]).exit,
         Exit::Configuration
     );
 }
 
 #[test]
 fn config_show_names_origins_and_hides_secrets() {
-    let mut place = Place::new(MIXED);
-    place.variables.insert("K3S_NODE_NAME".to_owned(), "pi-9".to_owned());
-    let text = place.run(&["config", "show", "--tls-san=a"]);
-    let json = place.run(&["config", "show", "-o", "json"]);
-    let all = place.run(&["config", "show", "--all"]);
+    let mut sandbox = Sandbox::new(MIXED);
+    sandbox.variables.insert("K3S_NODE_NAME".to_owned(), "pi-9".to_owned());
+    let text = sandbox.run(&["config", "show", "--tls-san=a"]);
+    let json = sandbox.run(&["config", "show", "-o", "json"]);
+    let all = sandbox.run(&["config", "show", "--all"]);
 
     assert_eq!([text.exit, json.exit, all.exit], [Exit::Done; 3]);
     golden("config-show.txt").assert_eq(&format!("{}\n{}", text.out, json.out));
@@ -246,12 +246,12 @@ fn config_show_names_origins_and_hides_secrets() {
 }
 
 #[test]
-fn what_config_show_prints_is_a_configuration() {
-    let shown = Place::new("disable: [traefik]\nnode-label: ['a=b c']\nwrite-kubeconfig-mode: '0644'\nserver: https://x:6443\ntoken-file: /t\n")
+fn output_of_config_show_is_a_valid_configuration() {
+    let shown = Sandbox::new("disable: [traefik]\nnode-label: ['a=b c']\nwrite-kubeconfig-mode: '0644'\nserver: https://x:6443\ntoken-file: /t\n")
         .run(&["config", "show", "--all"])
         .out;
     let shown = shown.replace("\"db\"", "\"/var/lib/db\"");
-    let again = Place::new(&shown).run(&["config", "show", "--all"]).out;
+    let again = Sandbox::new(&shown).run(&["config", "show", "--all"]).out;
     let values = |text: &str| {
         text.lines()
             .filter(|line| !line.starts_with('#'))
@@ -264,25 +264,25 @@ fn what_config_show_prints_is_a_configuration() {
 
 #[test]
 fn version_and_completion_are_printed() {
-    let place = Place::new("");
+    let sandbox = Sandbox::new("");
     let expected = format!("k3s-server version {}\n", env!("CARGO_PKG_VERSION"));
 
-    assert_eq!(place.run(&["version"]).out, expected);
-    assert_eq!(place.run(&["--version"]).out, expected);
+    assert_eq!(sandbox.run(&["version"]).out, expected);
+    assert_eq!(sandbox.run(&["--version"]).out, expected);
     for shell in ["bash", "zsh", "fish"] {
-        let script = place.run(&["completion", shell]).out;
+        let script = sandbox.run(&["completion", shell]).out;
         for word in ["cluster-init", "wireguard-native", "completion", "wal"] {
             assert!(script.contains(word), "{shell}: {word}");
         }
     }
 }
 
-/// Asks Bash itself, as its TAB key does.
+/// Runs the completion function in Bash, as the TAB key does.
 #[test]
 fn bash_completes_every_word_and_not_only_the_first() {
-    let place = Place::new("");
+    let sandbox = Sandbox::new("");
     let (script, file) =
-        (place.run(&["completion", "bash"]).out, place.directory.path().join("completion"));
+        (sandbox.run(&["completion", "bash"]).out, sandbox.directory.path().join("completion"));
     for (typed, offered) in [
         ("fl", "flags"),
         ("flags s", "show set"),
@@ -297,7 +297,7 @@ fn bash_completes_every_word_and_not_only_the_first() {
              _k3s__server k3s-server '{last}' '{}'; echo \"${{COMPREPLY[@]}}\"",
             before.rsplit(' ').next().unwrap_or_default()
         );
-        // Longer than an argument may be.
+        // The script is too long for a command-line argument.
         fs::write(&file, ask).unwrap();
         let output = Command::new("bash").arg("--norc").arg(&file).output().unwrap();
         let said = String::from_utf8_lossy(&output.stdout);
@@ -305,7 +305,7 @@ fn bash_completes_every_word_and_not_only_the_first() {
     }
 }
 
-/// A pipe whose reader has gone.
+/// A pipe whose reader has closed it.
 struct Closed;
 
 impl Write for Closed {
@@ -319,10 +319,10 @@ impl Write for Closed {
 }
 
 #[test]
-fn closed_pipe_is_no_failure() {
-    let place = Place::new("");
+fn closed_pipe_is_not_a_failure() {
+    let sandbox = Sandbox::new("");
     let mut err = Vec::new();
-    let exit = cli::run_in(&place.world(&["server", "--help"]), &mut Closed, &mut err);
+    let exit = cli::run_in(&sandbox.world(&["server", "--help"]), &mut Closed, &mut err);
 
     assert_eq!((exit, err.as_slice()), (Exit::Done, &b""[..]));
 }
@@ -334,7 +334,7 @@ fn usage_errors_do_not_repeat_secrets() {
         &["server", "--token=canary", "--nonsense"],
         &["server", "--token", "canary", "stray"],
     ] {
-        let outcome = Place::new("").run(line);
+        let outcome = Sandbox::new("").run(line);
         assert_eq!(outcome.exit, Exit::Usage);
         assert!(!outcome.err.contains("canary"), "{}", outcome.err);
     }

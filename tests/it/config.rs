@@ -1,4 +1,4 @@
-//! Configuration from files to checked values, as a user meets it.
+//! Tests of loading and validating the configuration.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,13 +15,13 @@ use k3s_server::config::{
 use k3s_server::join::start_plan;
 use tempfile::TempDir;
 
-/// A directory of configuration files and everything else a load depends on.
-struct Place {
+/// A directory of configuration files, with the other inputs of a load.
+struct Sandbox {
     directory: TempDir,
     request: ConfigSources,
 }
 
-impl Place {
+impl Sandbox {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let request = ConfigSources {
@@ -66,8 +66,8 @@ impl Place {
         self.load().unwrap_or_else(|problems| panic!("{problems}")).config
     }
 
-    /// Messages with the directory's name cut.
-    fn said(&self) -> String {
+    /// Returns the problems as text, without the directory's path.
+    fn messages(&self) -> String {
         let problems = match self.load() {
             Ok(loaded) => loaded.problems,
             Err(problems) => problems,
@@ -82,10 +82,10 @@ pub fn of_text(text: &str) -> Result<Loaded, Problems> {
 
 pub fn of_bytes(bytes: &[u8]) -> Result<Loaded, Problems> {
     let source = SourceFile { name: "config.yaml".to_owned(), bytes: bytes.to_vec(), mode: 0o600 };
-    config::resolve(&[source], Problems::default(), &Place::new().request)
+    config::resolve(&[source], Problems::default(), &Sandbox::new().request)
 }
 
-fn said_of(text: &str) -> String {
+fn messages_of(text: &str) -> String {
     match of_text(text) {
         Ok(loaded) => loaded.problems.to_string(),
         Err(problems) => problems.to_string(),
@@ -94,7 +94,7 @@ fn said_of(text: &str) -> String {
 
 #[test]
 fn main_file_then_dropins_in_byte_order_then_arguments() {
-    let place = Place::new()
+    let sandbox = Sandbox::new()
         .write("config.yaml", "tls-san: [a]\nnode-name: main\ndisable: traefik\n")
         .write("config.yaml.d/10-b.yaml", "tls-san+: [c]\nnode-name: ten\n")
         .write("config.yaml.d/2-a.YML", "tls-san+: d\nnode-name: two\n")
@@ -103,7 +103,7 @@ fn main_file_then_dropins_in_byte_order_then_arguments() {
         .write("config.yaml.d/ignored.txt", "tls-san: z\n")
         .write("config.yaml.d/sub.yaml/x", "tls-san: z\n")
         .argument("tls-san", "g");
-    let config = place.config();
+    let config = sandbox.config();
 
     assert_eq!(config.tls_sans, ["a", "c", "d", "e", "f", "g"]);
     assert_eq!(config.node_name, "two");
@@ -113,70 +113,76 @@ fn main_file_then_dropins_in_byte_order_then_arguments() {
 
 #[test]
 fn dropins_alone_are_enough() {
-    let place = Place::new().write("config.yaml.d/x.yaml", "node-name: alone\n");
+    let sandbox = Sandbox::new().write("config.yaml.d/x.yaml", "node-name: alone\n");
 
-    assert_eq!(place.config().node_name, "alone");
-    assert_eq!(place.said(), "");
+    assert_eq!(sandbox.config().node_name, "alone");
+    assert_eq!(sandbox.messages(), "");
 }
 
 #[test]
 fn variable_wins_over_argument_in_naming_the_file() {
-    let place = Place::new().write("a.yaml", "node-name: a\n").write("b.yaml", "node-name: b\n");
-    let (a, b) = (place.path("a.yaml"), place.path("b.yaml"));
-    let place = place
+    let sandbox =
+        Sandbox::new().write("a.yaml", "node-name: a\n").write("b.yaml", "node-name: b\n");
+    let (a, b) = (sandbox.path("a.yaml"), sandbox.path("b.yaml"));
+    let sandbox = sandbox
         .variable("K3S_CONFIG_FILE", a.to_str().unwrap())
         .argument("config", b.to_str().unwrap());
 
-    assert_eq!(place.config().node_name, "a");
-    golden("config-overruled-file.txt").assert_eq(&(place.said() + "\n"));
+    assert_eq!(sandbox.config().node_name, "a");
+    golden("config-overruled-file.txt").assert_eq(&(sandbox.messages() + "\n"));
 }
 
 #[test]
 fn empty_config_argument_reads_no_file() {
-    let place = Place::new().write("config.yaml", "node-name: main\n").argument("config", "");
+    let sandbox = Sandbox::new().write("config.yaml", "node-name: main\n").argument("config", "");
 
-    assert_eq!(place.config().node_name, "pi-1");
-    assert!(place.config().files().is_empty());
+    assert_eq!(sandbox.config().node_name, "pi-1");
+    assert!(sandbox.config().files().is_empty());
 }
 
 #[test]
 fn named_file_must_exist_and_default_file_need_not() {
     let places = [
-        Place::new(),
-        Place::new().write("upstream.yaml", ""),
-        Place::new().argument("config", "/nonexistent/x.yaml"),
-        Place::new().argument("config", "https://example.org/x.yaml"),
+        Sandbox::new(),
+        Sandbox::new().write("upstream.yaml", ""),
+        Sandbox::new().argument("config", "/nonexistent/x.yaml"),
+        Sandbox::new().argument("config", "https://example.org/x.yaml"),
     ];
-    assert_eq!(places.each_ref().map(|place| place.load().is_ok()), [true, true, false, false]);
-    golden("config-missing-file.txt").assert_eq(&places.map(|place| place.said() + "\n").concat());
+    assert_eq!(places.each_ref().map(|sandbox| sandbox.load().is_ok()), [true, true, false, false]);
+    golden("config-missing-file.txt")
+        .assert_eq(&places.map(|sandbox| sandbox.messages() + "\n").concat());
 }
 
 #[test]
 fn directory_in_place_of_a_file_is_an_error() {
-    let place = Place::new().write("config.yaml/x", "");
+    let sandbox = Sandbox::new().write("config.yaml/x", "");
 
-    assert!(place.said().contains("config.yaml"), "{}", place.said());
-    assert!(place.load().is_err());
+    assert!(sandbox.messages().contains("config.yaml"), "{}", sandbox.messages());
+    assert!(sandbox.load().is_err());
 }
 
 #[test]
 fn secret_in_a_world_readable_file_is_warned_about() {
-    let place = Place::new().write("config.yaml", "debug: false\ntoken: correct-horse\n");
-    fs::set_permissions(place.path("config.yaml"), fs::Permissions::from_mode(0o644)).unwrap();
+    let sandbox = Sandbox::new().write("config.yaml", "debug: false\ntoken: correct-horse\n");
+    fs::set_permissions(sandbox.path("config.yaml"), fs::Permissions::from_mode(0o644)).unwrap();
 
-    let warning = place.said();
+    let warning = sandbox.messages();
     assert!(warning.starts_with("config.yaml:2:1: warning: token "), "{warning}");
     assert!(warning.contains("chgrp k3s-server config.yaml && chmod 640 config.yaml"), "{warning}");
-    let harmless = Place::new().write("config.yaml", "debug: false\n");
+    let harmless = Sandbox::new().write("config.yaml", "debug: false\n");
     fs::set_permissions(harmless.path("config.yaml"), fs::Permissions::from_mode(0o644)).unwrap();
-    assert_eq!(harmless.said(), "");
+    assert_eq!(harmless.messages(), "");
 }
 
 #[test]
 fn secret_on_the_command_line_is_warned_about() {
-    let said = Place::new().write("config.yaml", "").argument("token", "correct-horse").said();
+    let messages =
+        Sandbox::new().write("config.yaml", "").argument("token", "correct-horse").messages();
 
-    assert!(said.contains("warning: token ") && said.contains("--token-file"), "{said}");
+    assert!(
+        messages.contains("warning: token ") && messages.contains("--token-file"),
+        "{messages}"
+    );
 }
 
 #[test]
@@ -241,7 +247,7 @@ fn listeners_default_to_loopback_and_node_addresses() {
     assert_eq!(addresses(&config.client_listen, &config), ["127.0.0.1:2379"]);
 }
 
-/// Every rule between values, each alone: the text of a file and what is said about it.
+/// Each file breaks one rule. The golden file has the resulting messages.
 #[test]
 fn every_contradiction_has_its_message() {
     let files = [
@@ -288,15 +294,15 @@ fn every_contradiction_has_its_message() {
     ];
     let mut text = String::new();
     for file in files {
-        let mut said = said_of(file);
-        // What only matters where there is no datastore yet is decided by the plan of the start.
+        let mut messages = messages_of(file);
+        // Some rules apply only to a first start, and are checked by its plan.
         if let Ok(loaded) = of_text(file)
             && let Err(error) = start_plan(None, &loaded.config)
         {
-            said = format!("{said}\nat a first start: {error}").trim_start().to_owned();
+            messages = format!("{messages}\nat a first start: {error}").trim_start().to_owned();
         }
-        assert!(!said.is_empty(), "nothing said about {file}");
-        text.push_str(&format!("{}\n{said}\n\n", file.trim_end().replace('\n', " | ")));
+        assert!(!messages.is_empty(), "no message for {file}");
+        text.push_str(&format!("{}\n{messages}\n\n", file.trim_end().replace('\n', " | ")));
     }
 
     golden("config-messages.txt").assert_eq(&text);
@@ -304,7 +310,7 @@ fn every_contradiction_has_its_message() {
 
 #[test]
 fn everything_wrong_is_reported_at_once() {
-    let place = Place::new()
+    let sandbox = Sandbox::new()
         .write(
             "config.yaml",
             "cluster-cird: 10.42.0.0/16\ncluster-cidr: 10.42.1.0/16\ntoken: 012345678901\nwrite-kubeconfig-mode: 0644\n\
@@ -315,8 +321,8 @@ fn everything_wrong_is_reported_at_once() {
         .variable("K3S_LB_SERVER_PORT", "many")
         .argument("cluster-dns", "dns");
 
-    golden("config-all-at-once.txt").assert_eq(&format!("{}\n", place.said()));
-    assert!(place.load().is_err());
+    golden("config-all-at-once.txt").assert_eq(&format!("{}\n", sandbox.messages()));
+    assert!(sandbox.load().is_err());
 }
 
 #[test]
@@ -331,33 +337,33 @@ fn no_message_repeats_a_secret() {
         "vpn-auth: canary\nagent-token: canary\ntoken: canary\n",
     ] {
         let loaded = of_text(text);
-        let said = format!("{loaded:?} {loaded:#?} {}", said_of(text));
-        assert!(!said.contains("canary"), "{text}: {said}");
+        let messages = format!("{loaded:?} {loaded:#?} {}", messages_of(text));
+        assert!(!messages.contains("canary"), "{text}: {messages}");
     }
 }
 
-/// An address that comes up late at one boot must not make this server's networks differ from the
-/// cluster's.
+/// An address that comes up late during one boot must not make this server's networks differ from
+/// the cluster's.
 #[test]
-fn written_addresses_decide_the_family_of_the_networks_and_detected_ones_do_not() {
-    let mut place = Place::new();
-    place.request.host.address = Some("fd00::7".parse().unwrap());
-    let config = place.config();
+fn only_a_configured_address_selects_the_ip_family() {
+    let mut sandbox = Sandbox::new();
+    sandbox.request.host.address = Some("fd00::7".parse().unwrap());
+    let config = sandbox.config();
     assert_eq!(config.network.cluster_cidrs[0].to_string(), "10.42.0.0/16");
     assert_eq!(config.node_ips, ["fd00::7".parse::<std::net::IpAddr>().unwrap()]);
-    assert!(place.said().contains("node-ip: \"fd00::7\""), "{}", place.said());
+    assert!(sandbox.messages().contains("node-ip: \"fd00::7\""), "{}", sandbox.messages());
 
-    let mut place = Place::new().argument("node-ip", "fd00::7");
-    place.request.host.address = Some("10.0.0.7".parse().unwrap());
-    let config = place.config();
+    let mut sandbox = Sandbox::new().argument("node-ip", "fd00::7");
+    sandbox.request.host.address = Some("10.0.0.7".parse().unwrap());
+    let config = sandbox.config();
     assert_eq!(config.network.cluster_cidrs[0].to_string(), "fd00:42::/56");
     assert_eq!(config.network.cluster_dns[0].to_string(), "fd00:43::a");
-    assert!(!place.said().contains("node-ip"), "{}", place.said());
+    assert!(!sandbox.messages().contains("node-ip"), "{}", sandbox.messages());
 }
 
 #[test]
-fn defaults_are_those_promised() {
-    let config = Place::new().config();
+fn defaults_are_the_documented_ones() {
+    let config = Sandbox::new().config();
 
     assert_eq!(config.db_dir, Path::new("/var/lib/k3s-server"));
     assert_eq!(config.data_dir, Path::new("/var/lib/rancher/k3s"));
@@ -394,7 +400,7 @@ const EXAMPLE_HEAD: &str = "\
 # SECRET is any text of at least 12 characters without spaces. It must be the same on all servers.
 ";
 
-/// The example file as the table has it.
+/// Generates the example file from the table of keys.
 fn example() -> String {
     let mut text = EXAMPLE_HEAD.to_owned();
     let mut group: Option<Group> = None;
@@ -479,7 +485,7 @@ fn example_file_with_every_line_on_means_the_defaults() {
 // --- any bytes
 // ------------------------------------------------------------------------------------------
 
-/// Small and deterministic; the seed is printed with every failure.
+/// A small deterministic generator. Every failure prints its seed.
 struct Random(u64);
 
 impl Random {
@@ -534,7 +540,7 @@ fn no_bytes_make_the_reader_panic() {
         "`",
     ];
     let keys: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     for seed in 1..=4_000_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let mut bytes = Vec::new();
@@ -548,8 +554,8 @@ fn no_bytes_make_the_reader_panic() {
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let parsed = config::parse_text("f", &bytes);
             let source = SourceFile { name: "f".to_owned(), bytes: bytes.clone(), mode: 0o600 };
-            let resolved = config::resolve(&[source], Problems::default(), &place.request);
-            // What one file alone is refused for is never accepted as part of a whole.
+            let resolved = config::resolve(&[source], Problems::default(), &sandbox.request);
+            // A file that does not parse is never accepted as part of a configuration.
             assert!(parsed.is_ok() || resolved.is_err());
         }));
         assert!(outcome.is_ok(), "seed {seed}: {:?}", String::from_utf8_lossy(&bytes));

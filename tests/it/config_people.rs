@@ -1,4 +1,4 @@
-//! Configuration files as people of K3s write, copy and save them, and what a server makes of each.
+//! Tests with configuration files as K3s users write, copy and save them.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use k3s_server::pki::Names;
 
 use crate::config::{of_bytes, of_text};
 
-/// Everything that a first start and a check have to say about a file.
+/// Returns every problem that a first start would report for a file.
 fn problems_of(text: &str) -> Problems {
     match of_text(text) {
         Err(problems) => problems,
@@ -108,9 +108,9 @@ fn a_datastore_endpoint_that_names_this_store_is_accepted_without_a_warning() {
     }
 }
 
-/// K3s skips a name that it does not know, and begins a cluster of its own.
+/// K3s ignores an unknown key, and would bootstrap a cluster of its own.
 #[test]
-fn a_slip_in_a_key_that_decides_who_founds_a_cluster_refuses_a_first_start() {
+fn misspelled_bootstrap_key_refuses_a_first_start() {
     const URL: &str = "https://192.0.2.9:6443";
     const TOKEN: &str = "a-long-random-text-1";
     for (text, line, key) in [
@@ -138,7 +138,7 @@ fn a_slip_in_a_key_that_decides_who_founds_a_cluster_refuses_a_first_start() {
 }
 
 #[test]
-fn a_token_that_nobody_filled_in_refuses_a_first_start() {
+fn unexpanded_token_placeholder_refuses_a_first_start() {
     for token in [
         "${K3S_TOKEN}",
         "\"{{ k3s_token }}\"",
@@ -206,9 +206,9 @@ fn message_about_a_typing_mistake_has_its_line_and_a_fix() {
     crate::config::golden("config-typos.txt").assert_eq(&all);
 }
 
-/// What an editor, a shell on Windows and a copy from elsewhere make of one file.
+/// Line endings, encodings and white space that editors and Windows tools produce.
 #[test]
-fn however_a_file_is_saved_it_means_the_same() {
+fn encoding_and_white_space_do_not_change_the_meaning() {
     let clean = "# first server\ncluster-init: true\nnode-name: pi-é\ntls-san:\n  - a.example\n  - b.example\n";
     let clean = clean.replace("pi-é", "pi-2");
     let expected = of_text(&clean).unwrap().config;
@@ -237,7 +237,7 @@ fn however_a_file_is_saved_it_means_the_same() {
 }
 
 #[test]
-fn names_that_pass_here_are_those_that_a_certificate_takes() {
+fn tls_san_accepts_exactly_the_names_that_a_certificate_does() {
     for name in [
         "pi-1",
         "Pi-1.local",

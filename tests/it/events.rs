@@ -1,6 +1,5 @@
-//! The journal's contract, read from the source: every event is said somewhere, and with the fields that its explanation shows.
-//!
-//! An entry of the catalog with `@K3S_PATH@` for a line without that field reads "the log in  is damaged" at night.
+//! Checks in the source that every catalogued event is logged somewhere, with all fields that its
+//! catalog entry uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,24 +7,24 @@ use std::path::Path;
 
 use k3s_server::events::EventId;
 
-/// One place where an event is said.
-struct Said {
+/// One call of `announce!`.
+struct Call {
     place: String,
     event: String,
     fields: BTreeSet<String>,
 }
 
-fn read(directory: &Path, said: &mut Vec<Said>) {
+fn read(directory: &Path, found: &mut Vec<Call>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            read(&path, said);
+            read(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
-            // What follows is the tests of that file.
+            // The rest of the file is its tests.
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            said.extend(calls(code).map(|(line, call)| {
-                Said {
+            found.extend(calls(code).map(|(line, call)| {
+                Call {
                     place: format!("{}:{line}", path.display()),
                     event: word_after(call, "EventId::").unwrap_or_default().to_owned(),
                     fields: call
@@ -39,7 +38,7 @@ fn read(directory: &Path, said: &mut Vec<Said>) {
     }
 }
 
-/// Line and text of each `announce!( … )`.
+/// Returns the line and the arguments of each `announce!( … )`.
 fn calls(code: &str) -> impl Iterator<Item = (usize, &str)> {
     code.match_indices("announce!(").map(|(at, opening)| {
         let (mut depth, start) = (1, at + opening.len());
@@ -60,7 +59,7 @@ fn word_after<'t>(text: &'t str, start: &str) -> Option<&'t str> {
     Some(&rest[..rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len())])
 }
 
-/// Placeholders of each entry.
+/// Returns the placeholders of each catalog entry.
 fn shown() -> BTreeMap<String, BTreeSet<String>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let catalog = fs::read_to_string(root.join("systemd/k3s-server.catalog")).unwrap();
@@ -73,16 +72,16 @@ fn shown() -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn every_event_is_said_with_what_its_explanation_shows() {
-    let mut said = Vec::new();
-    read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut said);
+fn every_event_is_logged_with_the_fields_of_its_catalog_entry() {
+    let mut found = Vec::new();
+    read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
     let shown = shown();
     let mut wrong = Vec::new();
     for event in EventId::ALL {
         let (name, number) = (format!("{event:?}"), event.to_string());
-        let places: Vec<&Said> = said.iter().filter(|one| one.event == name).collect();
+        let places: Vec<&Call> = found.iter().filter(|one| one.event == name).collect();
         if places.is_empty() {
-            wrong.push(format!("{name} is explained and never said"));
+            wrong.push(format!("{name} is in the catalog but never logged"));
         }
         for place in places {
             let missing: Vec<&String> = shown[&number].difference(&place.fields).collect();
@@ -94,9 +93,9 @@ fn every_event_is_said_with_what_its_explanation_shows() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// They force journald to write to the card at once.
+/// Higher priorities force journald to sync to the SD card at once.
 #[test]
-fn nothing_is_said_above_the_priority_of_an_error() {
+fn nothing_is_logged_above_error_priority() {
     assert!(EventId::ALL.iter().all(|event| tracing::Level::ERROR <= event.level()));
     let journal = include_str!("../../src/host/telemetry/journal.rs");
     for level in ["Emergency", "Alert", "Critical"] {

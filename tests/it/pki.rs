@@ -1,5 +1,5 @@
-//! Keys and certificates from the outside: every role at every door, every crash during the
-//! bootstrap, every clock.
+//! Tests of keys and certificates through the public API: every role on every port, every crash
+//! point of the bootstrap, and wrong clocks.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 
 use std::fmt;
@@ -30,7 +30,7 @@ const DAY: i64 = 24 * 60 * 60;
 const OWNER: CertificateOwner =
     CertificateOwner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
 
-/// Monotonic time is tokio's; the wall shows what the test says.
+/// A clock with tokio's monotonic time and a wall time that the test sets.
 #[derive(Debug)]
 struct TestClock(AtomicI64);
 
@@ -49,7 +49,7 @@ impl Clock for TestClock {
     }
 }
 
-/// A counter, so that runs are the same. Serial numbers need to differ, not to be secret.
+/// A counter, so that runs are repeatable. Serial numbers must be unique but need not be secret.
 #[derive(Debug, Default)]
 struct TestEntropy(AtomicU64);
 
@@ -86,7 +86,7 @@ impl Node {
         Self { dir: tempfile::tempdir().unwrap(), env, clock, owner }
     }
 
-    /// Another node of the same cluster, with the CA handed to it.
+    /// Creates another node of the same cluster, with a copy of the CA.
     fn joined(first: &Self, node: u64, wall: i64) -> Self {
         let node = Self::new(CertificateOwner { node: NodeId::new(node), ..first.owner }, wall);
         fs::create_dir_all(node.tls()).unwrap();
@@ -109,7 +109,7 @@ impl Node {
     }
 }
 
-async fn founded() -> (Node, Pki) {
+async fn bootstrapped() -> (Node, Pki) {
     let node = Node::new(OWNER, RELEASED + DAY);
     let pki = node.pki().await;
     (node, pki)
@@ -117,7 +117,8 @@ async fn founded() -> (Node, Pki) {
 
 type Ends = (server::TlsStream<DuplexStream>, client::TlsStream<DuplexStream>);
 
-/// A handshake in memory, with one byte each way: under TLS 1.3 a client learns only by reading that it was refused.
+/// Performs a handshake in memory and sends one byte each way, because a TLS 1.3 client notices a
+/// refusal only when it reads.
 async fn handshake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> Result<Ends, String> {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let name = ServerName::try_from("localhost").unwrap();
@@ -127,7 +128,7 @@ async fn handshake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> Resu
     );
     let (mut accepted, mut connected) = match (accepted, connected) {
         (Ok(accepted), Ok(connected)) => (accepted, connected),
-        // The side that refuses knows why; the other one only hears an alert.
+        // Only the refusing side knows the reason. The other side receives an alert.
         (Err(refused), Ok(mut connected)) => {
             assert!(connected.read_u8().await.is_err(), "refused, but the client did not notice");
             return Err(refused.to_string());
@@ -159,8 +160,7 @@ fn callee(ends: &Ends) -> CertificateDer<'static> {
     ends.1.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
 }
 
-/// A client that presents this pair of files and trusts that CA, as etcdctl would: no check of ours
-/// in it.
+/// Returns a plain rustls client, like etcdctl's, that presents this pair and trusts this CA.
 fn foreign_client(authority: &Path, pair: Option<&ClientPaths>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
@@ -181,8 +181,8 @@ fn foreign_client(authority: &Path, pair: Option<&ClientPaths>) -> Arc<ClientCon
 }
 
 #[tokio::test]
-async fn every_role_opens_its_own_door_and_no_other() {
-    let (_node, pki) = founded().await;
+async fn each_port_accepts_only_its_own_role() {
+    let (_node, pki) = bootstrapped().await;
     let authority = pki.paths(CertificateRole::Server).authority;
     for (port, allowed) in
         [(Port::Clients, CertificateRole::Client), (Port::Peers, CertificateRole::Peer)]
@@ -195,7 +195,8 @@ async fn every_role_opens_its_own_door_and_no_other() {
             } else {
                 let error = result.err().unwrap_or_else(|| panic!("{role} got in at {port:?}"));
                 let reason = match role {
-                    // It cannot be a client at all; webpki says so before we look at the name.
+                    // A server certificate is not valid for clients, so webpki rejects it before
+                    // the name is checked.
                     CertificateRole::Server => {
                         "does not allow extended key usage for client authentication"
                     }
@@ -208,8 +209,8 @@ async fn every_role_opens_its_own_door_and_no_other() {
 }
 
 #[tokio::test]
-async fn nobody_gets_in_without_a_certificate() {
-    let (_node, pki) = founded().await;
+async fn client_without_a_certificate_is_refused() {
+    let (_node, pki) = bootstrapped().await;
     for port in [Port::Clients, Port::Peers] {
         let client = foreign_client(&pki.paths(CertificateRole::Client).authority, None);
         let error = handshake(pki.accept(port).unwrap(), client).await.err().unwrap();
@@ -217,11 +218,11 @@ async fn nobody_gets_in_without_a_certificate() {
     }
 }
 
-/// Same cluster id, same node id, same names: only the CA's key differs.
+/// The two clusters have the same ids and names. Only the CA's key differs.
 #[tokio::test]
 async fn certificates_of_another_authority_are_refused_in_both_directions() {
-    let (_node, pki) = founded().await;
-    let (_other_node, other) = founded().await;
+    let (_node, pki) = bootstrapped().await;
+    let (_other_node, other) = bootstrapped().await;
     let authority = pki.paths(CertificateRole::Client).authority;
     for (port, role) in
         [(Port::Clients, CertificateRole::Client), (Port::Peers, CertificateRole::Peer)]
@@ -256,7 +257,7 @@ async fn expired_certificate_is_refused() {
 
 #[tokio::test]
 async fn peers_are_recognised_by_their_node_id() {
-    let (node, pki) = founded().await;
+    let (node, pki) = bootstrapped().await;
     let other = Node::joined(&node, 0xcd, RELEASED + DAY);
     let other_pki = other.pki().await;
     let ends = handshake(
@@ -270,13 +271,13 @@ async fn peers_are_recognised_by_their_node_id() {
     let wrong = pki.call_peer(NodeId::new(0xee)).unwrap();
     let error = handshake(other_pki.accept(Port::Peers).unwrap(), wrong).await.err().unwrap();
     assert!(error.contains("k3s-server://c1/peer/ee"), "{error}");
-    let wrong_door = pki.call_peer(NodeId::new(0xcd)).unwrap();
-    assert!(handshake(other_pki.accept(Port::Clients).unwrap(), wrong_door).await.is_err());
+    let wrong_port = pki.call_peer(NodeId::new(0xcd)).unwrap();
+    assert!(handshake(other_pki.accept(Port::Clients).unwrap(), wrong_port).await.is_err());
 }
 
 #[tokio::test]
 async fn old_tls_and_http1_are_for_clients_only() {
-    let (_node, pki) = founded().await;
+    let (_node, pki) = bootstrapped().await;
     let authority = pki.paths(CertificateRole::Client).authority;
     for (port, role, welcome) in [
         (Port::Clients, CertificateRole::Client, true),
@@ -311,7 +312,7 @@ async fn old_tls_and_http1_are_for_clients_only() {
 
 #[tokio::test]
 async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
-    let (node, pki) = founded().await;
+    let (node, pki) = bootstrapped().await;
     let (accept, call) = (pki.accept(Port::Clients).unwrap(), pki.call_server().unwrap());
     let mut old = handshake(Arc::clone(&accept), Arc::clone(&call)).await.unwrap();
     assert_eq!(pki.renew(&Names::loopback()).await.unwrap(), []);
@@ -334,7 +335,7 @@ async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
 
 #[tokio::test]
 async fn changed_address_issues_the_servers_certificates_and_not_the_clients() {
-    let (node, pki) = founded().await;
+    let (node, pki) = bootstrapped().await;
     let mut names = Names::loopback();
     names.add("192.168.1.10").unwrap();
     let issued = pki.renew(&names).await.unwrap();
@@ -349,32 +350,32 @@ async fn changed_address_issues_the_servers_certificates_and_not_the_clients() {
     assert_eq!(issued.len(), 2, "back to the old address");
 }
 
-/// On a Pi the clock jumps from 1970 to today some time after the start.
+/// On a Raspberry Pi the clock jumps from 1970 to today some time after the start.
 #[tokio::test(start_paused = true)]
 async fn clock_that_jumps_forward_renews_within_the_hour() {
     let node = Node::new(OWNER, 0);
     let pki = node.pki().await;
-    let (issued, mut heard) = tokio::sync::mpsc::unbounded_channel();
+    let (issued, mut renewals) = tokio::sync::mpsc::unbounded_channel();
     let (names_sender, names) = watch::channel(Names::loopback());
     let task = tokio::spawn({
         let pki = pki.clone();
         async move { pki.keep_fresh(names, move |one| issued.send(one.unwrap()).unwrap()).await }
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(heard.try_recv().is_err());
+    assert!(renewals.try_recv().is_err());
 
     let started = tokio::time::Instant::now();
     node.clock.0.store(RELEASED + 2 * LEAF_LIFE, Ordering::Relaxed);
-    assert_eq!(heard.recv().await.unwrap().reason, Due::Ends { days_left: 0 });
+    assert_eq!(renewals.recv().await.unwrap().reason, Due::Ends { days_left: 0 });
     assert!(started.elapsed() <= Duration::from_secs(3600));
-    heard.recv().await.unwrap();
-    heard.recv().await.unwrap();
+    renewals.recv().await.unwrap();
+    renewals.recv().await.unwrap();
 
     let mut moved = Names::loopback();
     moved.add("192.168.1.11").unwrap();
     let started = tokio::time::Instant::now();
     names_sender.send(moved).unwrap();
-    assert_eq!(heard.recv().await.unwrap().reason, Due::NamesChanged);
+    assert_eq!(renewals.recv().await.unwrap().reason, Due::NamesChanged);
     assert!(started.elapsed() < Duration::from_secs(1), "a new address does not wait");
     task.abort();
 }
@@ -395,7 +396,7 @@ async fn cluster_comes_up_with_no_clock_at_all() {
 
 #[tokio::test]
 async fn files_are_private_and_the_authority_is_that_of_the_file() {
-    let (node, pki) = founded().await;
+    let (node, pki) = bootstrapped().await;
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&node.tls()), 0o700);
     let mut names = Vec::new();
@@ -421,11 +422,11 @@ async fn files_are_private_and_the_authority_is_that_of_the_file() {
     assert_eq!(pki.authority_pem().as_bytes(), bytes);
 }
 
-/// An independent reader of X.509, strict about the standard: what it accepts, Go's does too.
+/// OpenSSL's strict mode is an independent X.509 verifier. Go accepts what it accepts.
 #[tokio::test]
 #[ignore = "needs openssl: make test-system"]
 async fn openssl_accepts_each_certificate_for_its_purpose_only() {
-    let (node, pki) = founded().await;
+    let (node, pki) = bootstrapped().await;
     let verify = |purpose: &str, role: CertificateRole| {
         let paths = pki.paths(role);
         std::process::Command::new("openssl")
@@ -447,9 +448,9 @@ async fn openssl_accepts_each_certificate_for_its_purpose_only() {
     drop(node);
 }
 
-/// Changes one thing in a good directory and tries to open it.
+/// Damages a valid directory, and returns the error from opening it.
 async fn after(damage: impl FnOnce(&Node)) -> PkiError {
-    let (node, _pki) = founded().await;
+    let (node, _pki) = bootstrapped().await;
     damage(&node);
     let error = node.open().await.map(|_| ()).expect_err("opened in spite of the damage");
     assert!(!error.remedy().is_empty());
@@ -484,7 +485,7 @@ async fn damaged_files_are_named_and_nothing_is_replaced_silently() {
 }
 
 #[tokio::test]
-async fn mixed_up_files_are_told_apart() {
+async fn each_mix_up_of_files_has_its_own_error() {
     let swap = |from: &'static str, to: &'static str| {
         move |node: &Node| {
             fs::copy(node.tls().join(from), node.tls().join(to)).unwrap();
@@ -501,7 +502,7 @@ async fn mixed_up_files_are_told_apart() {
     .await;
     assert!(matches!(error, PkiError::WrongOwner { .. }), "{error}");
 
-    let (other, _pki) = founded().await;
+    let (other, _pki) = bootstrapped().await;
     let error = after(|node| {
         for file in ["ca.crt", "ca.key"] {
             fs::copy(other.tls().join(file), node.tls().join(file)).unwrap();
@@ -513,7 +514,7 @@ async fn mixed_up_files_are_told_apart() {
 
 #[tokio::test]
 async fn directory_of_another_cluster_or_node_is_refused() {
-    let (mut node, _pki) = founded().await;
+    let (mut node, _pki) = bootstrapped().await;
     node.owner.node = NodeId::new(1);
     let error = node.open().await.err().unwrap();
     assert!(matches!(error, PkiError::WrongOwner { .. }), "{error}");
@@ -539,8 +540,8 @@ async fn key_that_others_can_read_is_refused() {
 }
 
 #[tokio::test]
-async fn node_without_the_authoritys_key_lives_until_its_certificates_end() {
-    let (node, _pki) = founded().await;
+async fn node_without_the_ca_key_works_until_its_certificates_expire() {
+    let (node, _pki) = bootstrapped().await;
     fs::remove_file(node.tls().join("ca.key")).unwrap();
     node.clock.0.store(RELEASED + LEAF_LIFE - DAY, Ordering::Relaxed);
     let (pki, issued) = node.open().await.unwrap();
@@ -565,7 +566,8 @@ fn writes(operation: DiskOperation) -> bool {
     matches!(operation, Write | Sync | Rename | SyncDir)
 }
 
-/// Runs `work` with the power failing after 0, 1, 2, … changes, until it gets through. Returns how many cuts there were.
+/// Runs `work` with a power cut after 0, 1, 2, … disk changes until it succeeds, and returns the
+/// number of crash points.
 async fn cut_power_everywhere<F, T, E>(
     disk: impl Fn() -> FaultDisk,
     work: impl Fn(WatchedDisk) -> F,
@@ -590,7 +592,7 @@ where
 }
 
 #[tokio::test]
-async fn power_cut_at_any_moment_of_founding_is_finished_by_the_next_start() {
+async fn interrupted_bootstrap_is_finished_by_the_next_start() {
     let dir = Path::new("/tls");
     let names = Names::loopback();
     let cuts = cut_power_everywhere(

@@ -1,5 +1,5 @@
-//! The alert rules and the dashboard of the package: Prometheus takes them, and they name only
-//! metrics that a server has.
+//! Checks that Prometheus accepts the packaged alert rules and dashboard, and that they use only
+//! metrics that a server exports.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,7 +18,7 @@ fn project(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-/// Every `expr`, at any depth.
+/// Returns every `expr`, at any depth.
 fn queries(value: &Value) -> Vec<String> {
     let own = value["expr"].as_str().map(str::to_owned);
     let fields = value.as_object().into_iter().flat_map(|object| object.values());

@@ -1,16 +1,16 @@
-//! The unit file, judged by systemd's own tools where they are installed.
+//! Checks the unit files, partly with systemd's own tools.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Highest exposure in tenths; see `systemd-analyze security`.
+/// The highest allowed exposure, in tenths; see `systemd-analyze security`.
 const EXPOSURE_MAX: &str = "18";
 
 const UNITS: [&str; 2] = ["k3s-server.service", "k3s-server-health.service"];
 
-/// Sandboxed as the others, but with two capabilities.
+/// A unit that is sandboxed like the others, but has two capabilities.
 const NETWORK_UNIT: &str = "k3s-server-cluster-address@.service";
 const NETWORK_EXPOSURE_MAX: &str = "25";
 
@@ -22,7 +22,7 @@ fn unit() -> String {
     file("k3s-server.service")
 }
 
-/// The values of a setting, in order.
+/// Returns the values of a setting, in order.
 fn values<'u>(unit: &'u str, setting: &str) -> Vec<&'u str> {
     unit.lines().filter_map(|line| line.strip_prefix(setting)?.strip_prefix('=')).collect()
 }
@@ -51,8 +51,7 @@ fn systemd_finds_nothing_wrong_with_the_units() {
     }
 }
 
-/// Whatever systemd the tests run with: what is newer than Debian 12's 252 makes it warn at every
-/// start there.
+/// A setting that is newer than Debian 12's systemd 252 causes a warning at every start there.
 #[test]
 fn units_use_no_setting_that_debian_12_does_not_know() {
     const NEWER: [&str; 7] = [
@@ -83,9 +82,9 @@ fn exposure_stays_below_the_limit() {
     }
 }
 
-/// What decides before `boot-complete.target` must not wait for a cluster.
+/// A unit that runs before `boot-complete.target` must not wait for the cluster.
 #[test]
-fn health_check_comes_before_the_end_of_the_boot_and_waits_for_nobody() {
+fn health_check_runs_before_boot_complete_without_dependencies() {
     let unit = file("k3s-server-health.service");
     assert_eq!(values(&unit, "Before"), ["boot-complete.target"]);
     assert_eq!(values(&unit, "RequiredBy"), ["boot-complete.target"]);
@@ -93,7 +92,7 @@ fn health_check_comes_before_the_end_of_the_boot_and_waits_for_nobody() {
     assert!(values(&unit, "After").is_empty());
 }
 
-/// The actions in polkit's file are those that the daemon asks for.
+/// The polkit policy must declare exactly the actions that the daemon checks.
 #[test]
 fn polkit_knows_every_action_that_is_asked_for() {
     let source = include_str!("../../src/host/dbus/server1.rs");
@@ -107,9 +106,9 @@ fn polkit_knows_every_action_that_is_asked_for() {
     assert_eq!(count, policy.matches("<action id=").count());
 }
 
-/// What the daemon relies on, whether or not systemd's tools are here.
+/// The daemon depends on these settings.
 #[test]
-fn unit_says_what_the_daemon_relies_on() {
+fn unit_has_the_settings_that_the_daemon_needs() {
     let unit = unit();
     for (setting, value) in [
         ("Type", "notify"),

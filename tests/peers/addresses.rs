@@ -1,4 +1,4 @@
-//! Nodes move, and others take their places.
+//! Tests of nodes that change their address, and of other nodes that take over an address.
 
 use bytes::Bytes;
 use k3s_server::peers::address::Location;
@@ -7,7 +7,7 @@ use k3s_server::raft::transport::{CallError, Method, Transport};
 use crate::node::{Cluster, Node, SOON, id, member};
 
 #[tokio::test]
-async fn another_node_at_an_address_is_passed_over() {
+async fn address_of_another_node_is_skipped() {
     let cluster = Cluster::new();
     let (one, two, three) = (cluster.node(1).await, cluster.node(2).await, cluster.node(3).await);
     let recorded = member(id(2), &[three.address, one.address, two.address]);
@@ -18,7 +18,7 @@ async fn another_node_at_an_address_is_passed_over() {
 }
 
 #[tokio::test]
-async fn if_only_another_node_answers_the_error_says_who() {
+async fn error_names_the_node_that_responded_instead() {
     let cluster = Cluster::new();
     let (one, three) = (cluster.node(1).await, cluster.node(3).await);
     let recorded = member(id(2), &[three.address]);
@@ -35,20 +35,20 @@ async fn a_node_that_moved_is_found_once_it_has_called() {
     let recorded = two.member();
     one.peers.call(&recorded, Method::Vote, Bytes::new(), SOON).await.unwrap();
 
-    // Another port here stands for another address there.
+    // A new port simulates a new address.
     let two = Node::start(two.kill().await, &cluster.env, "127.0.0.1:0".parse().unwrap()).await;
     assert_ne!(two.member(), recorded);
     let waiting = tokio::spawn(one.peers.call(&recorded, Method::Vote, "again".into(), SOON));
     two.peers.call(&one.member(), Method::Hello, Bytes::new(), SOON).await.unwrap();
-    // Either the waiting call gets through or it was one of those that failed before the news.
+    // The waiting call may succeed, or may have failed before the new address was known.
     drop(waiting.await.unwrap());
     let reply = one.peers.call(&recorded, Method::Vote, "again".into(), SOON).await;
     assert_eq!(reply, Ok("again".into()));
 }
 
-/// A copied card: two processes say that they are node 2, and any of them may answer a call.
+/// With a copied SD card, two processes claim to be node 2, and either may respond to a call.
 #[tokio::test]
-async fn each_run_of_a_node_is_told_from_the_other() {
+async fn incarnations_of_a_node_are_distinguished() {
     let cluster = Cluster::new();
     let (one, first, second) =
         (cluster.node(1).await, cluster.node(2).await, cluster.node(2).await);

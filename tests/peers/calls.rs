@@ -1,4 +1,4 @@
-//! Questions and answers: what arrives, what a failure says, and what happens when a node goes away and comes back.
+//! Tests of unary calls: delivery, errors, and nodes that stop and restart.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use k3s_server::raft::transport::{CallError, Method, Refused, Transport};
 use crate::node::{Cluster, HANG, Node, SOON, id, member};
 
 #[tokio::test]
-async fn a_call_arrives_with_the_callers_proven_id_and_is_answered() {
+async fn call_carries_the_callers_verified_id() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
 
@@ -41,7 +41,7 @@ async fn many_calls_share_one_connection() {
 }
 
 #[tokio::test]
-async fn large_messages_pass_and_too_large_ones_are_named() {
+async fn message_size_is_limited() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     for bytes in [3 << 20, MESSAGE_BYTES_MAX] {
@@ -56,7 +56,7 @@ async fn large_messages_pass_and_too_large_ones_are_named() {
 }
 
 #[tokio::test]
-async fn a_refusal_comes_back_as_it_was_said() {
+async fn refusal_reaches_the_caller_unchanged() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     for refusal in [Refused::NotLeader(Some(id(3))), Refused::NotReady("starting".to_owned())] {
@@ -78,7 +78,7 @@ async fn a_node_that_does_not_run_is_unreachable() {
 }
 
 #[tokio::test]
-async fn a_node_without_any_address_is_unreachable_in_words() {
+async fn node_without_an_address_is_unreachable() {
     let cluster = Cluster::new();
     let one = cluster.node(1).await;
     let reply = one.peers.call(&member(id(2), &[]), Method::Vote, Bytes::new(), SOON).await;
@@ -95,7 +95,7 @@ async fn a_call_without_an_answer_is_interrupted_at_its_deadline() {
     let wait = Duration::from_millis(300);
     let reply = one.peers.call(&two.member(), HANG, Bytes::new(), wait).await;
     assert!(matches!(reply, Err(CallError::Interrupted(_))), "{reply:?}");
-    // The connection is fine.
+    // The timeout has not closed the connection.
     let reply = one.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await;
     assert_eq!(reply, Ok(Bytes::new()));
     assert_eq!(two.metrics.connections.accepted.get(), 1);
@@ -131,7 +131,7 @@ async fn a_node_that_was_restarted_is_found_again_without_a_failed_call() {
 }
 
 #[tokio::test]
-async fn process_that_has_ended_is_gone_and_one_whose_connection_broke_is_not() {
+async fn node_is_gone_only_when_its_process_has_ended() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let gone = tokio::spawn(two.peers.gone(id(1)));

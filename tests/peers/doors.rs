@@ -1,4 +1,5 @@
-//! The two doors of port 2380: what is behind each, and that there is no way from one to the other.
+//! Port 2380 serves peers and joiners with separate TLS configurations. Neither can reach the
+//! other's services.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -27,7 +28,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::node::{CLUSTER, Cluster, Node, SOON, id};
 
-/// Gives tonic a connection that is there already.
+/// A connector that gives tonic an existing connection.
 struct Once<S>(Option<S>);
 
 impl<S> tonic::codegen::Service<http::Uri> for Once<S> {
@@ -44,7 +45,7 @@ impl<S> tonic::codegen::Service<http::Uri> for Once<S> {
     }
 }
 
-/// Shows what a join service can see of its caller.
+/// A join service that returns what it can see of its caller.
 struct Show;
 
 #[tonic::async_trait]
@@ -55,7 +56,7 @@ impl Join for Show {
     ) -> Result<Response<IntroduceReply>, Status> {
         let caller = request.extensions().get::<Caller>().expect("tonic puts it there");
         assert_eq!(caller.identity, None);
-        let binding = caller.binding.expect("this door makes one");
+        let binding = caller.binding.expect("the join listener provides a binding");
         let authority_pem = binding.bytes().to_vec().into();
         Ok(Response::new(IntroduceReply { authority_pem, ..IntroduceReply::default() }))
     }
@@ -100,7 +101,7 @@ async fn both_ends_of_a_join_share_a_binding_and_see_the_authority() {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_used_at_both_doors_without_a_restart() {
+async fn renewed_certificate_is_used_without_a_restart() {
     let cluster = Cluster::new();
     let (node, other) = (cluster.node(1).await, cluster.node(2).await);
     let old = join::connect(node.address).await.unwrap().chain;
@@ -127,13 +128,13 @@ async fn an_authority_that_did_not_sign_is_noticed() {
     assert!(pki::introduced(&connection.chain, pem, &clock).is_err());
     assert!(pki::introduced(&connection.chain, b"nonsense", &clock).is_err());
     assert!(pki::introduced(&[], node.pki.authority_pem().as_bytes(), &clock).is_err());
-    // A leaf is no CA, not even for itself.
+    // A leaf certificate is not a CA, even for itself.
     let leaf = std::fs::read(node.pki.paths(CertificateRole::Peer).certificate).unwrap();
     assert!(pki::introduced(&connection.chain, &leaf, &clock).is_err());
 }
 
 #[tokio::test]
-async fn the_door_for_newcomers_leads_to_no_other_service() {
+async fn joiner_cannot_reach_the_peer_service() {
     let cluster = Cluster::new();
     let node = cluster.node(1).await;
     let connection = join::connect(node.address).await.unwrap();
@@ -146,7 +147,7 @@ async fn the_door_for_newcomers_leads_to_no_other_service() {
 }
 
 #[tokio::test]
-async fn nodes_do_not_find_the_join_service_at_their_door() {
+async fn peer_cannot_reach_the_join_service() {
     let cluster = Cluster::new();
     let node = cluster.node(1).await;
     let config = cluster.pki(2).await.call_peer(id(1)).unwrap();
@@ -160,7 +161,7 @@ async fn nodes_do_not_find_the_join_service_at_their_door() {
 }
 
 #[tokio::test]
-async fn more_than_64_kib_at_once_is_no_request_to_join() {
+async fn join_request_is_limited_to_64_kib() {
     let cluster = Cluster::new();
     let node = cluster.node(1).await;
     let mut client = JoinClient::new(join::connect(node.address).await.unwrap().channel);
@@ -170,9 +171,9 @@ async fn more_than_64_kib_at_once_is_no_request_to_join() {
     client.begin(large).await.unwrap_err();
 }
 
-/// Whatever answered the second time would have another binding.
+/// A second connection would have another channel binding.
 #[tokio::test]
-async fn a_join_connection_that_ended_does_not_come_back() {
+async fn join_connection_does_not_reconnect() {
     let cluster = Cluster::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -195,9 +196,9 @@ async fn a_join_connection_that_ended_does_not_come_back() {
     serving.abort();
 }
 
-/// A node's certificate is asked for, and every other one is refused, before a single byte of HTTP.
+/// Any certificate other than a peer's is refused before the first byte of HTTP.
 #[tokio::test]
-async fn at_the_nodes_door_only_a_nodes_certificate_helps() {
+async fn peer_service_accepts_only_peer_certificates() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     let node = cluster.node(1).await;
     let (ours, theirs) = (cluster.pki(2).await, foreign.pki(2).await);
@@ -218,7 +219,7 @@ async fn at_the_nodes_door_only_a_nodes_certificate_helps() {
     assert!(node.echo.visitors.lock().unwrap().is_empty());
 }
 
-/// Takes any server, shows this certificate.
+/// Returns a client configuration that trusts any server and presents this certificate.
 fn config(paths: Option<&ClientPaths>, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
     let mut config = ClientConfig::clone(&pki::call_stranger().unwrap());
     config.alpn_protocols = protocols;
@@ -232,7 +233,8 @@ fn config(paths: Option<&ClientPaths>, protocols: Vec<Vec<u8>>) -> Arc<ClientCon
     Arc::new(config)
 }
 
-/// Whether the node hangs up instead of speaking HTTP/2. It speaks first, once it is content.
+/// Returns whether the node closes the connection. A node that accepts it sends HTTP/2 settings
+/// first.
 async fn is_refused(node: &Node, config: Arc<ClientConfig>) -> bool {
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let stream = TcpStream::connect(node.address).await.unwrap();
@@ -240,5 +242,5 @@ async fn is_refused(node: &Node, config: Arc<ClientConfig>) -> bool {
         return true;
     };
     let read = tokio::time::timeout(SOON, stream.read(&mut [0; 16])).await;
-    matches!(read.expect("it speaks or hangs up"), Ok(0) | Err(_))
+    matches!(read.expect("settings or a closed connection"), Ok(0) | Err(_))
 }

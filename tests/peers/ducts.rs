@@ -1,4 +1,5 @@
-//! Which connection a lasting stream takes, and what ends it. `streams` has what all streams do.
+//! Tests of the connection that a long-lived stream uses, and of what ends it. `streams` covers the
+//! behaviour of all streams.
 
 use std::net::SocketAddr;
 
@@ -11,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::node::{Cluster, Node, SOON, member};
 
-/// Two nodes. The first reaches the second only by connections that the test lets through.
+/// Two nodes. The first reaches the second only through connections that the test forwards.
 struct Pair {
     one: Node,
     two: Node,
@@ -35,14 +36,14 @@ impl Pair {
         timeout(SOON, self.between.accept()).await.expect("another connection").unwrap().0
     }
 
-    /// Lets the next connection through, until the task is aborted.
+    /// Forwards the next connection until the returned task is aborted.
     async fn let_through(&self) -> JoinHandle<()> {
         let mut near = self.next_connection().await;
         let mut far = TcpStream::connect(self.two.address).await.unwrap();
         tokio::spawn(async move { drop(tokio::io::copy_bidirectional(&mut near, &mut far).await) })
     }
 
-    /// A lasting stream whose first message has come back.
+    /// Opens a long-lived stream, and waits for the echo of its first message.
     async fn open(&self) -> BoxStream<Result<Bytes, CallError>> {
         let requests = Box::pin(stream::iter(["first".into()]).chain(stream::pending()));
         let to = member(self.two.id, &[self.address()]);
@@ -52,12 +53,13 @@ impl Pair {
         replies
     }
 
-    /// With the connection for calls, and the raw stream.
+    /// Opens a stream, and also returns the tasks that forward the gRPC connection and the raw
+    /// stream.
     async fn open_raw_stream(&self) -> (BoxStream<Result<Bytes, CallError>>, [JoinHandle<()>; 2]) {
         tokio::join!(self.open(), async { [self.let_through().await, self.let_through().await] })
     }
 
-    /// Both ends hear that the stream was cut off.
+    /// Asserts that both ends see the stream as interrupted.
     async fn assert_interrupted(&self, mut replies: BoxStream<Result<Bytes, CallError>>) {
         let reply = timeout(SOON, replies.next()).await.unwrap();
         assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
@@ -67,7 +69,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn a_duct_breaks_by_itself_and_calls_go_on() {
+async fn broken_raw_stream_does_not_affect_calls() {
     let pair = Pair::new().await;
     let (replies, [_calls, raw_stream]) = pair.open_raw_stream().await;
     raw_stream.abort();
@@ -76,9 +78,9 @@ async fn a_duct_breaks_by_itself_and_calls_go_on() {
     assert_eq!(pair.one.peers.call(&to, Method::PreVote, "x".into(), SOON).await, Ok("x".into()));
 }
 
-/// Only that connection has pings.
+/// Only the gRPC connection has keep-alive pings.
 #[tokio::test]
-async fn a_duct_ends_with_the_connection_for_calls() {
+async fn raw_stream_ends_with_the_grpc_connection() {
     let pair = Pair::new().await;
     let (replies, [calls, _raw_stream]) = pair.open_raw_stream().await;
     calls.abort();
@@ -86,17 +88,17 @@ async fn a_duct_ends_with_the_connection_for_calls() {
 }
 
 #[tokio::test]
-async fn the_duct_of_a_removed_node_is_cut() {
+async fn raw_stream_of_a_removed_node_is_closed() {
     let pair = Pair::new().await;
     let (_replies, _connections) = pair.open_raw_stream().await;
-    // No task polls the replies, so the caller does nothing about it.
+    // No task polls the replies, so the callee has to end the stream.
     pair.two.peers.forget(pair.one.id);
     let (_, end) = pair.two.echo.ended().await;
     assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
 }
 
 #[tokio::test]
-async fn a_stream_does_without_a_duct_that_is_refused_or_not_answered() {
+async fn stream_falls_back_to_grpc_without_a_raw_stream() {
     for is_refused in [true, false] {
         let pair = Pair::new().await;
         let connections = async {

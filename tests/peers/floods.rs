@@ -1,4 +1,4 @@
-//! Strangers in great number, while nodes want to talk and a newcomer wants in.
+//! Floods of unauthenticated connections must not keep peers or joiners out.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ fn room() -> bool {
     DESCRIPTORS <= wanted
 }
 
-/// A call on the connection that is there, and one by a node that has just come.
-async fn nodes_talk(cluster: &Cluster, known: &Node, to: &Node, newcomer: u64) {
+/// Asserts that calls succeed on an existing connection and from a new node.
+async fn assert_peers_connect(cluster: &Cluster, known: &Node, to: &Node, newcomer: u64) {
     let started = Instant::now();
     let reply = known.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
-    reply.expect("the connection is there");
+    reply.expect("a call on the existing connection");
     let other = cluster.node(newcomer).await;
     let reply = other.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
-    reply.expect("there is room for a node");
+    reply.expect("a call from a new node");
     println!("a known and a new node were answered after {:?}", started.elapsed());
 }
 
@@ -46,21 +46,21 @@ async fn five_thousand_idle_connections_keep_no_node_out() {
     assert!(room(), "this test needs {DESCRIPTORS} open files: raise `ulimit -Hn`");
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
-    nodes_talk(&cluster, &one, &two, 3).await;
+    assert_peers_connect(&cluster, &one, &two, 3).await;
     let mut idle = Vec::new();
     for number in 0..5_000_u32 {
         idle.push(TcpStream::connect(two.address).await.unwrap());
         if number % 1_000 == 999 {
-            nodes_talk(&cluster, &one, &two, 10 + u64::from(number)).await;
+            assert_peers_connect(&cluster, &one, &two, 10 + u64::from(number)).await;
         }
     }
-    // Far fewer are kept than came: the oldest made room.
+    // The oldest idle connections were closed to make space.
     let mut byte = [0];
     let first = tokio::time::timeout(SOON, idle[0].read(&mut byte)).await.expect("it was closed");
     assert!(matches!(first, Ok(0) | Err(_)));
 }
 
-/// Connects, shakes hands as a stranger at the nodes' door, is refused, and again.
+/// Repeats TLS handshakes without a certificate until `stop` is set, and returns their number.
 async fn flood(address: SocketAddr, stop: Arc<AtomicBool>) -> u64 {
     let mut config = rustls::ClientConfig::clone(&pki::call_stranger().unwrap());
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -81,23 +81,23 @@ async fn flood(address: SocketAddr, stop: Arc<AtomicBool>) -> u64 {
 async fn a_flood_of_handshakes_keeps_no_node_out() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
-    nodes_talk(&cluster, &one, &two, 3).await;
+    assert_peers_connect(&cluster, &one, &two, 3).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut floods = JoinSet::new();
     for _ in 0..32 {
         floods.spawn(flood(two.address, Arc::clone(&stop)));
     }
     for number in 10..15 {
-        nodes_talk(&cluster, &one, &two, number).await;
+        assert_peers_connect(&cluster, &one, &two, number).await;
     }
     stop.store(true, Relaxed);
     let handshakes: u64 = floods.join_all().await.into_iter().sum();
-    println!("{handshakes} handshakes of strangers");
+    println!("{handshakes} refused handshakes");
     assert!(100 < handshakes, "that was no flood: {handshakes}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn newcomers_that_stay_take_no_place_of_nodes_and_few_of_newcomers() {
+async fn idle_joiners_keep_neither_peers_nor_joiners_out() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let mut staying = Vec::new();
@@ -107,16 +107,16 @@ async fn newcomers_that_stay_take_no_place_of_nodes_and_few_of_newcomers() {
             break;
         }
         staying.push(client);
-        assert!(staying.len() < 100, "there is no end to them");
+        assert!(staying.len() < 100, "the number of join connections is not limited");
     }
     assert_eq!(staying.len(), 16);
-    nodes_talk(&cluster, &one, &two, 3).await;
+    assert_peers_connect(&cluster, &one, &two, 3).await;
 
-    // They stay, and one after the other makes room for who comes.
+    // The idle joiners stay connected, and are evicted one at a time for new ones.
     let mut later = Vec::new();
     let started = Instant::now();
     while later.len() < 3 {
-        assert!(started.elapsed() < SOON, "nobody may join while others stay");
+        assert!(started.elapsed() < SOON, "idle joiners keep new ones out");
         if let Ok(connection) = join::connect(two.address).await {
             let mut client = JoinClient::new(connection.channel);
             if client.begin(BeginRequest::default()).await.is_ok() {
@@ -137,5 +137,5 @@ async fn newcomers_that_stay_take_no_place_of_nodes_and_few_of_newcomers() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("nobody may join any more");
+    panic!("no joiner is accepted any more");
 }

@@ -1,4 +1,5 @@
-//! A node that only answers: real certificates, a real port, and an [`Answer`] that shows what arrived.
+//! A minimal peer with real certificates and a real port, whose [`Answer`] records and echoes
+//! requests.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,14 +21,14 @@ use tokio::task::JoinHandle;
 
 pub const CLUSTER: ClusterId = ClusterId::new(0xc1);
 
-/// Long enough for a slow machine, short enough to fail a test.
+/// The timeout of a call that is expected to complete.
 pub const SOON: Duration = Duration::from_secs(20);
 
 pub fn id(number: u64) -> NodeId {
     NodeId::new(number)
 }
 
-/// Where the cluster's files are, one directory per node.
+/// The files of a cluster, in one directory per node.
 pub struct Cluster {
     dir: tempfile::TempDir,
     pub env: Env,
@@ -38,7 +39,7 @@ impl Cluster {
         Self { dir: tempfile::tempdir().unwrap(), env: host::env() }
     }
 
-    /// Certificates of a node; all nodes share the first one's CA.
+    /// Returns the certificates of a node. All nodes share one CA.
     pub async fn pki(&self, number: u64) -> Pki {
         self.pki_at(&self.env, number).await
     }
@@ -70,14 +71,14 @@ async fn establish(env: &Env, tls: &Path, number: u64) -> Pki {
     Pki::establish(env, tls, owner, &Names::loopback()).await.unwrap().0
 }
 
-/// One that runs.
+/// A running node.
 pub struct Node {
     pub id: NodeId,
     pub pki: Pki,
     pub peers: Peers,
     pub address: SocketAddr,
     pub echo: Arc<Echo>,
-    pub standing: Arc<Mutex<PeerStatus>>,
+    pub status: Arc<Mutex<PeerStatus>>,
     pub metrics: Metrics,
     _stop: oneshot::Sender<()>,
     serving: JoinHandle<()>,
@@ -102,21 +103,21 @@ impl Node {
         let member = member(id, &[address]);
         let peers = Peers::new(pki.clone(), call_metadata, &member, Arc::clone(&env.entropy));
         let echo = Arc::new(Echo::default());
-        let standing = Arc::new(Mutex::new(PeerStatus::Member));
+        let status = Arc::new(Mutex::new(PeerStatus::Member));
         let versions = Versions { server: "3.6.5", cluster: "3.6", daemon: "0.1.0" };
         let metrics = Metrics::new(versions, SystemTime::UNIX_EPOCH);
-        let doors = InboundPeers {
+        let acceptors = InboundPeers {
             nodes: pki.accept(Port::Peers).unwrap(),
             newcomers: pki.accept(Port::Join).unwrap(),
         };
-        let incoming = listeners.accept_peers(doors, metrics.connections.clone());
+        let incoming = listeners.accept_peers(acceptors, metrics.connections.clone());
         let (stop, stopped) = oneshot::channel::<()>();
-        let standings: Arc<dyn PeerStatuses> = {
-            let standing = Arc::clone(&standing);
+        let statuses: Arc<dyn PeerStatuses> = {
+            let status = Arc::clone(&status);
             let echo = Arc::clone(&echo);
             Arc::new(move |visitor: &CallingPeer| {
                 echo.visitors.lock().unwrap().push(visitor.clone());
-                standing.lock().unwrap().clone()
+                status.lock().unwrap().clone()
             })
         };
         let serving = {
@@ -127,8 +128,8 @@ impl Node {
                     peers.close();
                     std::future::pending::<()>().await;
                 };
-                let join = crate::doors::join_routes();
-                let nodes = peers::serve(&peers, answer, standings, incoming.nodes);
+                let join = crate::acceptors::join_routes();
+                let nodes = peers::serve(&peers, answer, statuses, incoming.nodes);
                 let newcomers = peers::serve_join(join, incoming.newcomers, std::future::pending());
                 tokio::select! {
                     ended = nodes => ended.unwrap(),
@@ -137,17 +138,18 @@ impl Node {
                 }
             })
         };
-        Self { id, pki, peers, address, echo, standing, metrics, _stop: stop, serving }
+        Self { id, pki, peers, address, echo, status, metrics, _stop: stop, serving }
     }
 
-    /// As others have it on record.
+    /// Returns the member record that other nodes have for this node.
     pub fn member(&self) -> Member {
         member(self.id, &[self.address])
     }
 
-    /// As a power cut: nothing is said to its peers, and the port is free afterwards.
+    /// Stops the node as a power cut would, without notifying its peers. The port is free
+    /// afterwards.
     pub async fn kill(self) -> Pki {
-        // Connections are tasks of their own; they end with the leashes.
+        // Each connection runs in its own task, which ends when its peer is forgotten.
         for other in 0..100 {
             self.peers.forget(id(other));
         }
@@ -160,24 +162,24 @@ impl Node {
 pub fn member(id: NodeId, addresses: &[SocketAddr]) -> Member {
     Member {
         id,
-        // Not a name that any resolver knows.
+        // An empty name, so that nothing is resolved.
         name: String::new(),
         peer_urls: addresses.iter().map(|address| format!("https://{address}")).collect(),
         ..Member::default()
     }
 }
 
-/// Answers with what it got, and does a few other things when told to.
+/// A service that echoes requests. A test can make it refuse calls or stop reading.
 pub struct Echo {
     pub calls: Mutex<Vec<(NodeId, Method, Bytes)>>,
     pub visitors: Mutex<Vec<CallingPeer>>,
-    /// Said to every call instead of an answer.
+    /// If set, the response to every call.
     pub refusal: Mutex<Option<Refused>>,
-    /// [`HANG`] was asked for.
+    /// Notified when a [`HANG`] call arrives.
     pub waiting: Notify,
     /// Streams are read only while this is true.
     pub reads: watch::Sender<bool>,
-    /// How each stream's requests ended, and how many bytes they were.
+    /// The byte count and result of each request stream that has ended.
     pub ends: watch::Sender<Vec<(u64, Result<(), CallError>)>>,
     pub taken: watch::Sender<u64>,
 }
@@ -205,7 +207,7 @@ impl Echo {
     }
 }
 
-/// Never answered; everything else is echoed.
+/// The one method that never gets a response.
 pub const HANG: Method = Method::ReadIndex;
 
 impl Answer for Echo {
@@ -227,7 +229,8 @@ impl Answer for Echo {
         Box::pin(async move { Ok(request) })
     }
 
-    /// `Append`: each message comes back. `Snapshot`: one reply at the proper end.
+    /// Echoes each message of an `Append` stream. Both kinds of stream get a final reply with the
+    /// byte count.
     fn answer_stream(
         &self,
         _from: NodeId,

@@ -1,4 +1,5 @@
-//! Who is not let in: every kind of wrong certificate, wrong release, and those who are out.
+//! Tests of refused peers: foreign or expired certificates, incompatible releases, and removed
+//! nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -41,7 +42,7 @@ async fn expired_certificates_are_refused_at_both_ends() {
     let late = at(RELEASED + LEAF_LIFE + 24 * 3_600, &cluster.env);
     let old = Node::start(cluster.pki_at(&early, 1).await, &early, LOOPBACK.parse().unwrap()).await;
     let new = Node::start(cluster.pki_at(&late, 2).await, &late, LOOPBACK.parse().unwrap()).await;
-    // To the one with the right clock the other's certificate has expired, whichever of them calls.
+    // The node with the correct clock sees an expired certificate, whichever node calls.
     let error = new.peers.call(&old.member(), Method::Hello, Bytes::new(), SOON).await.unwrap_err();
     assert!(error.to_string().contains("expired"), "{error}");
     let error = old.peers.call(&new.member(), Method::Hello, Bytes::new(), SOON).await.unwrap_err();
@@ -51,7 +52,7 @@ async fn expired_certificates_are_refused_at_both_ends() {
 }
 
 #[tokio::test]
-async fn a_clock_in_1970_keeps_nobody_out() {
+async fn node_with_an_unset_clock_is_accepted() {
     let cluster = Cluster::new();
     let unset = at(0, &cluster.env);
     let one = Node::start(cluster.pki_at(&unset, 1).await, &unset, LOOPBACK.parse().unwrap()).await;
@@ -61,7 +62,7 @@ async fn a_clock_in_1970_keeps_nobody_out() {
 }
 
 #[tokio::test]
-async fn an_incompatible_release_is_refused_by_name_before_anything_is_said() {
+async fn incompatible_release_is_refused_before_any_call() {
     let cluster = Cluster::new();
     let one = cluster.node(1).await;
     let call_metadata = CallMetadata {
@@ -84,7 +85,7 @@ async fn an_incompatible_release_is_refused_by_name_before_anything_is_said() {
 }
 
 #[tokio::test]
-async fn a_removed_node_hears_it_and_may_still_say_hello() {
+async fn removed_node_may_only_run_the_startup_check() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     one.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await.unwrap();
@@ -93,9 +94,9 @@ async fn a_removed_node_hears_it_and_may_still_say_hello() {
     let replies = one.peers.stream(&two.member(), StreamMethod::Append, requests).await.unwrap();
 
     let removed = Refused::Removed("its card was lost".to_owned());
-    *two.standing.lock().unwrap() = PeerStatus::Removed("its card was lost".to_owned());
+    *two.status.lock().unwrap() = PeerStatus::Removed("its card was lost".to_owned());
     two.peers.forget(id(1));
-    // What was open is cut.
+    // Open streams are closed.
     let (_, end) = two.echo.ended().await;
     assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
     drop(replies);
@@ -107,14 +108,14 @@ async fn a_removed_node_hears_it_and_may_still_say_hello() {
     assert_eq!(reply, Err(CallError::Refused(removed)));
     let reply = one.peers.call(&two.member(), Method::Hello, "who am I".into(), SOON).await;
     assert_eq!(reply, Ok("who am I".into()));
-    // And no peer calls it.
+    // Other nodes no longer call the removed node.
     let reply = two.peers.call(&one.member(), Method::Vote, Bytes::new(), SOON).await;
     assert!(matches!(reply, Err(CallError::Unreachable(_))), "{reply:?}");
     assert!(one.echo.calls.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn a_second_process_with_the_same_id_can_be_told_apart() {
+async fn processes_with_the_same_id_are_distinguished() {
     let cluster = Cluster::new();
     let two = cluster.node(2).await;
     let pki = cluster.pki(1).await;
@@ -129,7 +130,7 @@ async fn a_second_process_with_the_same_id_can_be_told_apart() {
     assert!(visitors.iter().all(|visitor| visitor.node == id(1)));
     assert_eq!(incarnations.len(), 2);
 
-    *two.standing.lock().unwrap() = PeerStatus::Duplicate("it is at 10.0.0.1".to_owned());
+    *two.status.lock().unwrap() = PeerStatus::Duplicate("it is at 10.0.0.1".to_owned());
     let reply = clone.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await;
     assert_eq!(reply, Err(CallError::Refused(Refused::Duplicate("it is at 10.0.0.1".to_owned()))));
 }

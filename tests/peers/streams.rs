@@ -1,4 +1,4 @@
-//! Streams: order, ends of both kinds, and memory that does not grow with what is sent.
+//! Tests of streams: ordering, normal and abnormal ends, and bounded memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -18,7 +18,7 @@ use crate::node::{Cluster, SOON};
 
 type Open = fn(&Peers, &Member, StreamMethod, BoxStream<Bytes>) -> Opening;
 
-/// Makes two tests of each: through gRPC, and through a raw stream.
+/// Generates two tests from each function: one through gRPC, and one through a raw stream.
 macro_rules! both_ways {
     ($($test:ident),*) => {$(
         mod $test {
@@ -53,7 +53,7 @@ async fn messages_come_in_order_and_are_answered_one_by_one(open: Open) {
     let requests = Box::pin(ReceiverStream::new(requests));
     let mut replies =
         open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
-    // One at a time: nothing waits for more to send.
+    // One message at a time, to show that the sender does not wait to fill a batch.
     for number in 0..100_u32 {
         let body = Bytes::from(number.to_string());
         sender.send(body.clone()).await.unwrap();
@@ -69,7 +69,7 @@ async fn a_stream_that_is_refused_sends_nothing(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let removed = "it was lost".to_owned();
-    *two.standing.lock().unwrap() = k3s_server::peers::PeerStatus::Removed(removed.clone());
+    *two.status.lock().unwrap() = k3s_server::peers::PeerStatus::Removed(removed.clone());
     let requests = stream::once(async { panic!("a message was asked for") });
     let opened = open(&one.peers, &two.member(), StreamMethod::Append, Box::pin(requests)).await;
     assert_eq!(opened.err(), Some(CallError::Refused(Refused::Removed(removed))));
@@ -114,7 +114,7 @@ async fn the_largest_message_comes_whole(open: Open) {
     assert!(replies == [Ok(body.clone()), Ok(body), Ok(bytes.into())]);
 }
 
-/// The caller is still sending then, and must get the last answer all the same.
+/// The caller is still sending when the callee stops, and must still get the last reply.
 async fn a_callee_that_stops_ends_the_replies_properly(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
@@ -129,7 +129,7 @@ async fn a_callee_that_stops_ends_the_replies_properly(open: Open) {
     assert_eq!(replies, [Ok("0".into())]);
 }
 
-/// Counts what is made, so that a test can compare it with what was taken.
+/// Returns a stream of chunks that adds each chunk's size to `made`.
 fn chunks(
     count: u64,
     bytes: usize,
@@ -165,7 +165,7 @@ async fn a_snapshot_of_64_mib_is_never_in_memory_as_a_whole() {
 }
 
 #[tokio::test]
-async fn a_stream_that_nobody_reads_stops_and_delays_no_call() {
+async fn unread_stream_applies_backpressure_without_blocking_calls() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     two.echo.reads.send_replace(false);
@@ -175,7 +175,8 @@ async fn a_stream_that_nobody_reads_stops_and_delays_no_call() {
         let requests = Box::pin(chunks(64, 1 << 20, &made));
         streams.push(one.peers.stream(&two.member(), method, requests).await.unwrap());
     }
-    // It stops when the windows are full: wait until a while passes without progress.
+    // The senders stop when the flow-control windows are full. Wait for an interval without
+    // progress.
     let mut before = u64::MAX;
     while before != made.load(Relaxed) {
         before = made.load(Relaxed);

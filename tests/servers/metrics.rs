@@ -1,7 +1,8 @@
-//! The metrics and health port of the real program: every number is fed, and the answers are etcd's.
+//! Tests of the metrics and health port: every metric is updated, and the health responses are
+//! etcd's.
 //!
-//! The list of names is golden (`UPDATE_EXPECT=1` writes it again): a name on a user's dashboard
-//! must not vanish by accident.
+//! The list of names is a golden file (`UPDATE_EXPECT=1` rewrites it), so that a name on a user's
+//! dashboard cannot vanish by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,21 +23,21 @@ use expect_test::expect_file;
 use k3s_server::testkit::Random;
 use tempfile::TempDir;
 
-/// Said once by every start.
-const READY: &str = "ready, serving etcd clients on";
+/// The field of the log line that every successful start writes once.
+const READY: &str = " event=Ready";
 
-/// Far longer than anything here takes, even on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that only a hang reaches, even on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two looks at something that will change.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(5);
 
-/// The program with one voter, on ports and data of its own. Killed by its process id when dropped.
+/// A single server with its own ports and data, which is killed on drop.
 struct Server {
     child: Child,
     dir: TempDir,
     ports: [u16; 3],
-    /// Names that were not zero in any scrape.
+    /// The metrics that were above zero in any scrape.
     moved: BTreeSet<String>,
     starts: usize,
 }
@@ -76,7 +77,7 @@ impl Server {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("config.yaml"), "").unwrap();
-        // Held together until all are known, so that they differ.
+        // The listeners are held at the same time, so that their ports differ.
         let held = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let ports = held.each_ref().map(|listener| listener.local_addr().unwrap().port());
         drop(held);
@@ -86,9 +87,10 @@ impl Server {
         server
     }
 
-    /// Answers, and has told the cluster of this start: nothing of its own is under way that a test would count.
+    /// Waits until the server is ready and has recorded its start, so that no write of its own
+    /// disturbs a count.
     fn wait_until_ready(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         self.starts += 1;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
@@ -103,7 +105,7 @@ impl Server {
         }
     }
 
-    /// SIGKILL. It may have ended already.
+    /// Sends SIGKILL. The process may have exited already.
     fn kill(&mut self) {
         self.child.kill().ok();
         self.child.wait().ok();
@@ -117,7 +119,7 @@ impl Server {
 
     fn try_get(&self, path: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[1])).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: pi\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
         let mut reply = String::new();
@@ -126,7 +128,7 @@ impl Server {
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
-    /// Status and body.
+    /// Returns the status and the body of a page.
     fn get(&self, path: &str) -> (u16, String) {
         self.try_get(path).unwrap_or_else(|| panic!("no answer to {path}"))
     }
@@ -140,9 +142,9 @@ impl Server {
         page
     }
 
-    /// Scrapes until a condition holds; for numbers that follow what a client sees a moment later.
+    /// Scrapes until a condition holds, for metrics that are updated shortly after the response.
     fn until(&mut self, what: &str, holds: impl Fn(&Page) -> bool) -> Page {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let page = self.scrape();
             if holds(&page) {
@@ -158,13 +160,13 @@ impl Server {
         let tls = TlsOptions::new()
             .ca_certificate(Certificate::from_pem(read("ca.crt")))
             .identity(Identity::from_pem(read("client.crt"), read("client.key")));
-        let options = ConnectOptions::new().with_tls(tls).with_timeout(PATIENCE);
+        let options = ConnectOptions::new().with_tls(tls).with_timeout(TIMEOUT);
         let url = format!("https://127.0.0.1:{}", self.ports[0]);
         Client::connect([url], Some(options)).await.unwrap()
     }
 }
 
-/// What `/metrics` said.
+/// A parsed `/metrics` page.
 struct Page {
     text: String,
     /// `name{labels}` to value.
@@ -204,7 +206,7 @@ impl Page {
         *self.samples.get(sample).unwrap_or_else(|| panic!("no `{sample}` in\n{}", self.text))
     }
 
-    /// How much a sample has grown.
+    /// Returns by how much a sample has grown.
     fn since(&self, before: &Self, sample: &str) -> f64 {
         self.value(sample) - before.value(sample)
     }
@@ -215,9 +217,9 @@ impl Page {
     }
 }
 
-/// What stays at zero while nothing goes wrong, or for the first ten minutes. Everything else must have moved in this
-/// file. That a scrub counts is tested where it is made, that a full card shows in `mvcc::full_tests`,
-/// that backups count in `tests/commands`, conditions and boards in `tests/servers/cluster/conditions.rs`.
+/// The metrics that stay at zero on a healthy server during its first ten minutes. Every other
+/// metric must change in this file. The tests of scrubbing, full disks, backups and conditions
+/// cover these.
 const QUIET: &[&str] = &[
     "etcd_server_is_learner",
     "etcd_server_proposals_failed",
@@ -246,7 +248,7 @@ const QUIET: &[&str] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_number_moves_when_what_it_counts_happens() {
+async fn every_metric_changes_with_what_it_counts() {
     let mut server = Server::start();
     let mut client = server.connect().await;
     keys(&mut server, &mut client).await;
@@ -316,7 +318,7 @@ async fn keys(server: &mut Server, client: &mut Client) {
     client.compact(revision, None).await.unwrap_err();
     let after = server.scrape();
     assert_eq!(after.value("etcd_debugging_mvcc_compact_revision"), revision as f64);
-    // Of `a` and `c` the newest change; of `b` nothing, because its deletion lies before.
+    // The newest changes of `a` and `c` remain. `b` was deleted before the compaction revision.
     assert_eq!(after.value("k3s_server_store_changes"), 2.0);
     assert_eq!(after.value("etcd_debugging_mvcc_keys_total"), 2.0);
     let compact = "grpc_method=\"Compact\",grpc_code=\"OutOfRange\"";
@@ -346,7 +348,7 @@ async fn barriers(server: &mut Server, client: &mut Client) {
         after.value(&format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}}"));
     }
 
-    // A write under way shows as pending, and its fsync as the one that every write waits for.
+    // A write in progress counts as pending, and its fsync as a stall.
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
         let (mut client, stop) = (client.clone(), Arc::clone(&stop));
@@ -416,9 +418,10 @@ fn connections(server: &mut Server) {
         page.since(&before, "k3s_server_handshakes_failed_total") == 1.0
     });
 
-    // The metrics port takes 64 at a time, and closes one more without an answer. On a busy machine some of the 64 are not through the door
-    // yet when that one comes; then one of them has to go, which counts as a failed handshake.
-    let deadline = Instant::now() + PATIENCE;
+    // The metrics port accepts 64 connections and closes the next one. On a busy machine some of
+    // the 64 are not accepted yet when that one arrives. One of them is then evicted, which counts
+    // as a failed handshake, so the attempt is repeated.
+    let deadline = Instant::now() + TIMEOUT;
     let port = server.ports[1];
     let connect = |_| TcpStream::connect(("127.0.0.1", port)).unwrap();
     loop {
@@ -435,7 +438,7 @@ fn connections(server: &mut Server) {
         if 1.0 <= server.scrape().since(&before, "k3s_server_connections_refused_total") {
             return;
         }
-        assert!(Instant::now() < deadline, "nobody is refused");
+        assert!(Instant::now() < deadline, "no connection was refused");
     }
 }
 
@@ -452,7 +455,7 @@ async fn alarms(server: &mut Server, client: &mut Client) {
         assert_eq!(after.since(&before, "etcd_server_health_failures_total"), 1.0);
         client.alarm(deactivate, alarm, None).await.unwrap();
     }
-    // Of a member that has gone, and cannot clear it.
+    // An alarm of a former member, which cannot clear it.
     let mut gone = AlarmOptions::new();
     gone.with_member(0x99);
     client.alarm(activate, AlarmType::Nospace, Some(gone)).await.unwrap();
@@ -463,9 +466,9 @@ async fn alarms(server: &mut Server, client: &mut Client) {
 
 async fn checkpoint_and_slow_watcher(server: &mut Server, client: &mut Client) {
     let before = server.scrape();
-    // Never read, so its stream's queue fills up and it falls behind.
+    // The stream is never read, so its queue fills and the watcher falls behind.
     let stream = client.watch("large", None).await.unwrap();
-    // More log than may pile up without a checkpoint, which is 16 MiB.
+    // More than the 16 MiB of log that trigger a checkpoint.
     for seed in 1..=13 {
         client.put("large", Random::new(seed).noise(1_400_000), None).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! A private message bus: the real dbus-daemon, with our own policy file.
+//! A private message bus: the real dbus-daemon with the product's policy file.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-/// The bus. Ends when dropped.
+/// A running dbus-daemon, which is killed on drop.
 pub struct Bus {
     daemon: Child,
     pub address: String,
@@ -17,11 +17,11 @@ pub struct Bus {
 impl Bus {
     pub fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // Other users come here, too.
+        // Some tests connect as other users.
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let policy = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("systemd/io.k3s.Server1.conf");
-        // The account of the daemon need not exist where tests run; the daemon runs as the user
-        // that runs them.
+        // The service account need not exist on the test machine, so the policy names the current
+        // user.
         let policy = std::fs::read_to_string(policy).unwrap();
         let me = nix::unistd::getuid().to_string();
         let policy = policy.replace("policy user=\"k3s-server\"", &format!("policy user=\"{me}\""));
@@ -64,7 +64,7 @@ impl Bus {
         Self { daemon, address: address.trim().to_owned(), _dir: dir }
     }
 
-    /// A connection of the test's own.
+    /// Opens a connection for the test.
     pub async fn connect(&self) -> zbus::Connection {
         zbus::connection::Builder::address(self.address.as_str()).build().await.unwrap()
     }

@@ -1,5 +1,6 @@
-//! The daemon as a service: watchdog, D-Bus, phases, credentials, status. Real program, real message bus; what stands in
-//! for the rest of the machine (logind, systemd) is a few methods on a private bus.
+//! Tests of the daemon as a service: watchdog, D-Bus, startup phases, credentials and status.
+//!
+//! The binary and the message bus are real. logind and systemd are fakes with a few methods.
 
 mod bus;
 mod on_the_bus;

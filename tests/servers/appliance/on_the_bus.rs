@@ -1,4 +1,4 @@
-//! `io.k3s.Server1`, and what the daemon does when logind and systemd say something.
+//! Tests of `io.k3s.Server1`, and of the daemon's reaction to signals from logind.
 
 use std::io::Read;
 use std::os::fd::OwnedFd as StdFd;
@@ -54,7 +54,7 @@ async fn until(object: &zbus::Proxy<'_>, property: &str, wanted: &str) {
     }
 }
 
-async fn a_lost_k3s_is_a_condition(server: &Machine, object: &zbus::Proxy<'_>) {
+async fn assert_lost_k3s_is_a_condition(server: &Machine, object: &zbus::Proxy<'_>) {
     let k3s = K3sPort::open(server.address);
     let is_ready = || server.get("/metrics").contains("k3s_ready{board=\"pi-1\"} 1");
     crate::support::machine::until("K3s is ready", is_ready);
@@ -93,7 +93,7 @@ async fn as_root_properties_show_the_state_and_methods_work() {
         (1, "pi-1", "leader")
     );
 
-    a_lost_k3s_is_a_condition(&server, &object).await;
+    assert_lost_k3s_is_a_condition(&server, &object).await;
 
     let index: u64 = object.call("Checkpoint", &()).await.unwrap();
     assert!(index > 0);
@@ -112,7 +112,7 @@ async fn as_root_properties_show_the_state_and_methods_work() {
     let said: Vec<String> = object.call("Reload", &()).await.unwrap();
     assert!(matches!(&said[..], [changed] if changed.contains("tls-san")), "{said:?}");
 
-    // Asked of the bus, and not of the object: it is gone by the time the test looks.
+    // Subscribe first: the property may have changed again before the test could read it.
     let mut changes = fdo::PropertiesProxy::new(&connection, NAME, PATH)
         .await
         .unwrap()
@@ -123,22 +123,22 @@ async fn as_root_properties_show_the_state_and_methods_work() {
     let refused: zbus::Result<Vec<String>> = object.call("Reload", &()).await;
     assert!(refused.unwrap_err().to_string().contains("cluster-cidr"));
     server.signal(Signal::SIGHUP);
-    let told = async {
+    let last_error = async {
         loop {
-            let change = changes.next().await.expect("the bus goes on");
+            let change = changes.next().await.expect("the signal stream stays open");
             let args = change.args().unwrap();
-            // Other changes, from before, may come first.
+            // Earlier changes may arrive first.
             if let Some(error) = args.changed_properties.get("LastError") {
                 return error.to_string();
             }
         }
     };
-    let error = tokio::time::timeout(HANGS, told).await.expect("the change is told");
+    let error = tokio::time::timeout(HANGS, last_error).await.expect("a change of LastError");
     assert_mentions(&error, &["cluster-cidr"]);
     server.stop();
 }
 
-/// A user that may look must not be able to change anything.
+/// An unprivileged user can read properties but must not be able to change anything.
 #[tokio::test(flavor = "multi_thread")]
 async fn as_root_another_user_can_read_properties_but_not_call_methods() {
     require::root();
@@ -174,7 +174,7 @@ async fn as_root_another_user_can_read_properties_but_not_call_methods() {
     server.stop();
 }
 
-/// Stands where logind is: hands out delay locks, and says that the machine goes down.
+/// A fake logind that hands out delay locks and announces a shutdown.
 #[derive(Clone, Default)]
 struct Logind {
     locks: Arc<Mutex<Vec<StdFd>>>,
@@ -202,7 +202,7 @@ impl Logind {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_let_go() {
+async fn shutdown_lock_is_released_after_a_checkpoint() {
     let bus = Bus::start();
     let logind = Logind::default();
     let connection = bus.connect().await;
@@ -218,24 +218,24 @@ async fn before_the_machine_goes_down_the_state_is_on_the_card_and_the_lock_is_l
     let emitter = SignalEmitter::new(&connection, "/org/freedesktop/login1").unwrap();
     Logind::prepare_for_shutdown(&emitter, true).await.unwrap();
     let lock = logind.locks.lock().unwrap().pop().unwrap();
-    // The other end is closed when the daemon lets go.
+    // The pipe is closed when the daemon releases the lock.
     let released = tokio::task::spawn_blocking(move || {
         let mut lock = std::fs::File::from(lock);
         lock.read(&mut [0]).unwrap()
     });
-    let end = tokio::time::timeout(HANGS, released).await.expect("the lock was not let go");
+    let end = tokio::time::timeout(HANGS, released).await.expect("the lock was not released");
     assert_eq!(end.unwrap(), 0);
     server.wait_for(EventId::ShutdownPrepared);
     let status = server.cli(&["status", "-o", "json"]).json();
     assert!(applied.unwrap() <= status["server"]["checkpoint"].as_u64().unwrap(), "{status}");
 
-    // The shutdown is called off: a new lock.
+    // When the shutdown is cancelled, the daemon takes a new lock.
     Logind::prepare_for_shutdown(&emitter, false).await.unwrap();
     server.wait_until("holds a lock again", |_| !logind.locks.lock().unwrap().is_empty());
     server.stop();
 }
 
-/// Stands where timedated is, and notes a question.
+/// A fake timedated that records whether it was queried.
 #[derive(Clone, Default)]
 struct Timedate {
     was_asked: Arc<AtomicBool>,
@@ -250,9 +250,9 @@ impl Timedate {
     }
 }
 
-/// Each question starts timedated, which writes five lines to the journal.
+/// Each query would start timedated, which writes five lines to the journal.
 #[tokio::test(flavor = "multi_thread")]
-async fn clock_is_judged_by_the_kernel_and_timedated_is_not_asked() {
+async fn clock_state_comes_from_the_kernel_not_timedated() {
     let bus = Bus::start();
     let connection = bus.connect().await;
     let timedate = Timedate::default();
@@ -270,10 +270,9 @@ async fn clock_is_judged_by_the_kernel_and_timedated_is_not_asked() {
     server.stop();
 }
 
-/// A bus where no service gives locks and no name can be had, and no bus at all: the datastore does
-/// not care.
+/// The datastore does not depend on D-Bus.
 #[test]
-fn without_a_bus_everything_else_works_and_nothing_is_said() {
+fn server_runs_silently_without_a_bus() {
     let mut server = Machine::configured("pi-1", "");
     let init =
         Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent/bus")]);

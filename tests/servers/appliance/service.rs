@@ -1,4 +1,5 @@
-//! What the unit relies on: the watchdog, phases, exit statuses, credentials, reload.
+//! Tests of what the systemd unit relies on: watchdog, phases, exit statuses, credentials and
+//! reload.
 
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use crate::support::init::Init;
 use crate::support::machine::{Machine, program};
 use crate::support::process::Ran;
 
-/// A timer that feeds by itself would go on for ever here.
+/// A plain timer would keep feeding the watchdog in this situation.
 #[test]
-fn hung_raft_loop_is_not_fed_for() {
+fn hung_raft_loop_stops_the_watchdog_keep_alives() {
     let mut server = Machine::configured("pi-1", "");
     let variables = [("WATCHDOG_USEC", "3000000"), ("K3S_SERVER_TEST_HANG", "raft")];
     let init = Init::start(&mut server, &variables);
@@ -29,9 +30,9 @@ fn hung_raft_loop_is_not_fed_for() {
     assert!(!seen[reported..].iter().any(|message| message == "WATCHDOG=1"), "{seen:#?}");
 }
 
-/// Hours may pass before a token is there, or the server that is to let this one in.
+/// A start may wait for hours for its token file, or for the server that it joins through.
 #[test]
-fn start_that_waits_feeds_the_watchdog() {
+fn waiting_start_feeds_the_watchdog() {
     let token = "a-long-random-text-1";
     for lines in [
         "cluster-init: true\ntoken-file: /nowhere/token\n".to_owned(),
@@ -39,8 +40,7 @@ fn start_that_waits_feeds_the_watchdog() {
     ] {
         let mut server = Machine::configured("pi-1", &lines);
         let init = Init::start(&mut server, &[("WATCHDOG_USEC", "3000000")]);
-        // Longer than systemd would wait. The loop is looked at once a second, and may be silent for half
-        // of that time.
+        // Four keep-alives take longer than the watchdog's interval.
         for _ in 0..4 {
             let seen = init.notified("WATCHDOG=1");
             assert!(!seen.iter().any(|line| line == "READY=1"), "{seen:?}");
@@ -50,7 +50,7 @@ fn start_that_waits_feeds_the_watchdog() {
 }
 
 #[test]
-fn without_the_variable_the_signal_ends_the_process_and_hangs_nothing() {
+fn hang_signal_kills_a_server_without_the_test_variable() {
     let mut server = Machine::configured("pi-1", "");
     let init = Init::start(&mut server, &[]);
     init.notified("READY=1");
@@ -59,7 +59,7 @@ fn without_the_variable_the_signal_ends_the_process_and_hangs_nothing() {
 }
 
 #[test]
-fn phases_lead_from_opening_to_stopped_and_health_agrees() {
+fn phase_file_follows_start_and_stop() {
     let mut server = Machine::configured("pi-1", "");
     let init = Init::start(&mut server, &[]);
     init.notified("READY=1");
@@ -72,7 +72,7 @@ fn phases_lead_from_opening_to_stopped_and_health_agrees() {
 }
 
 #[test]
-fn refused_configuration_is_broken_at_once_and_names_the_key() {
+fn health_fails_for_a_refused_configuration() {
     let mut server = Machine::configured("pi-1", "cluster-cidr: nonsense\n");
     let init = Init::start(&mut server, &[]);
     assert_eq!(server.ended().0, 78);
@@ -83,14 +83,14 @@ fn refused_configuration_is_broken_at_once_and_names_the_key() {
     assert_mentions(&health.err, &["cluster-cidr"]);
 }
 
-/// After a power cut in the house every server starts alone, and none of them may be rolled back for that.
+/// After a power cut every server starts alone, which must not cause a rollback of its release.
 #[test]
-fn server_that_cannot_reach_the_others_is_well() {
+fn health_passes_while_other_servers_are_unreachable() {
     let token = "K10".to_owned() + &"0".repeat(64) + "::server:" + &"x".repeat(40);
     let mut server =
         Machine::configured("pi-1", &format!("server: https://127.0.0.1:1\ntoken: \"{token}\"\n"));
     let init = Init::start(&mut server, &[]);
-    server.wait_until("asks to be let in", |_| init.phase()["phase"] == "joining");
+    server.wait_until("tries to join", |_| init.phase()["phase"] == "joining");
     let run = init.runtime_dir.display().to_string();
     let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "60"]));
     assert_eq!(health.status, 0, "{health:?}");
@@ -115,7 +115,7 @@ fn token_comes_from_the_units_credentials() {
 }
 
 #[test]
-fn reload_tells_what_holds_now_and_what_waits() {
+fn reload_applies_only_a_valid_configuration() {
     let mut server = Machine::configured("pi-1", "");
     let init = Init::start(&mut server, &[]);
     init.notified("READY=1");
@@ -145,7 +145,7 @@ fn status_shows_a_running_and_a_stopped_server() {
     assert_eq!(shown.status, 0, "{page}{}", shown.err);
     let node = format!("{:x}", server.id());
     assert_mentions(&page, &["pi-1", &node, &server.pid().to_string(), "p99", "| leader "]);
-    // `| head` has seen enough.
+    // A reader such as `head` closes the pipe early.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let cut = Ran::of(server.program(&["status"]).envs(nowhere).stdout(writer));
@@ -161,9 +161,9 @@ fn status_shows_a_running_and_a_stopped_server() {
     assert_mentions(&page, &[&node, &server.client_url()]);
 }
 
-/// A port in use is said with its number, and the address.
+/// Only a port that K3s' own etcd holds is a configuration error.
 #[test]
-fn port_in_use_is_no_configuration_error_without_upstream() {
+fn port_in_use_is_not_a_configuration_error() {
     let mut server = Machine::configured("pi-1", "");
     let _held = std::net::TcpListener::bind(server.at(2379)).unwrap();
     let nowhere = [("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent")];

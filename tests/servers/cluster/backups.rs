@@ -1,5 +1,5 @@
-//! Which backups stay and which go: beside other files, in a shared directory, after wrong clocks
-//! and other names, and on servers without room.
+//! Tests of backup retention: next to foreign files, in a shared directory, after clock errors and
+//! renames, and on servers without free space.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,14 +13,14 @@ use crate::support::events::{Code, EventId, assert_mentions, contains_all, field
 use crate::support::machine::{Machine, until};
 use crate::support::require;
 
-/// A backup is due all the time.
+/// Settings with which a backup is always due.
 const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
 
-/// One backup is due at the start, and no other.
+/// Settings with which exactly one backup is due, at the start.
 const ONCE: &str = "etcd-snapshot-schedule-cron: \"@every 24h\"\n";
 
-/// The server looks at its backups every second.
-fn hurry(machine: &mut Machine) {
+/// Makes the server check its backups every second.
+fn check_often(machine: &mut Machine) {
     machine.environment.push(("K3S_SERVER_TEST_BACKUP", "1"));
 }
 
@@ -53,9 +53,9 @@ fn deleted(machine: &Machine) -> Vec<String> {
     logged(machine, EventId::BackupDeleted)
 }
 
-/// Every file in the directory once counted as a copy, and went when copies took too much room.
+/// Foreign files must not count as copies, which are deleted when they use too much space.
 #[test]
-fn a_disk_keeps_every_file_that_this_cluster_has_not_made() {
+fn retention_keeps_files_that_this_cluster_did_not_create() {
     let disk = tempfile::tempdir().unwrap();
     let (dir, path) = (disk.path(), disk.path().to_str().unwrap());
     let neighbour = Machine::configured("pi-1", "").started();
@@ -72,7 +72,7 @@ fn a_disk_keeps_every_file_that_this_cluster_has_not_made() {
     let mut machine = Machine::configured("pi-1", &format!("{OFTEN}etcd-snapshot-dir: {path}\n"));
     let before = names(dir);
 
-    hurry(&mut machine);
+    check_often(&mut machine);
     machine.up();
     machine.wait_until("two old backups are gone", |machine| 2 <= deleted(machine).len());
 
@@ -88,12 +88,12 @@ fn a_disk_keeps_every_file_that_this_cluster_has_not_made() {
     assert!(names(dir).is_superset(&before), "{:?}", names(dir));
 }
 
-/// Each once took the backups of the two others for its copies.
+/// A server must not mistake the backups of the other servers for its own copies.
 #[test]
-fn servers_that_share_a_directory_delete_nothing_of_each_other() {
+fn servers_sharing_a_directory_keep_each_others_backups() {
     let nas = tempfile::tempdir().unwrap();
     let lines = format!("{OFTEN}backup-copies: 0\netcd-snapshot-dir: {}\n", nas.path().display());
-    let cluster = Cluster::with(3, &lines, hurry);
+    let cluster = Cluster::with(3, &lines, check_often);
     let follower = &cluster.machines[cluster.followers()[0]];
     let by_hand = save(follower, &["--name", "etcd-snapshot-before-upgrade"]);
     let all =
@@ -111,8 +111,8 @@ fn servers_that_share_a_directory_delete_nothing_of_each_other() {
 }
 
 #[test]
-fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
-    let mut cluster = Cluster::with(2, ONCE, hurry);
+fn excess_copies_are_deleted_unless_the_original_is_lost() {
+    let mut cluster = Cluster::with(2, ONCE, check_often);
     until("the scheduled backup is on both", || {
         cluster
             .machines
@@ -124,7 +124,7 @@ fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
     for name in [&lost, &kept] {
         second.wait_for_with(Code("backup-copied"), &[name]);
     }
-    // On both: the first would fetch its lost backup again.
+    // Copies are turned off on both servers, or the first one would fetch its lost backup again.
     for machine in [&mut *first, &mut *second] {
         machine.kill();
         machine.set("backup-copies: 0\n");
@@ -138,9 +138,10 @@ fn copies_give_way_when_their_room_shrinks_unless_the_original_is_lost() {
     assert!(own(second).join(&lost).exists() && own(first).join(&kept).exists());
 }
 
-/// Five such backups once pushed out each new one, and the next was made at once, for ever.
+/// Backups dated in the future must not push out each new backup, which would then be due again at
+/// once.
 #[test]
-fn backups_of_a_clock_that_was_ahead_and_of_a_former_name_go_first() {
+fn future_dated_backups_are_deleted_first() {
     let mut machine = Machine::configured("cellar", "").started();
     let model = own(&machine).join(save(&machine, &[]));
     machine.stop();
@@ -151,7 +152,7 @@ fn backups_of_a_clock_that_was_ahead_and_of_a_former_name_go_first() {
     let renamed = fs::read_to_string(machine.config()).unwrap().replace(": cellar", ": attic");
     fs::write(machine.config(), format!("{renamed}{ONCE}etcd-snapshot-retention: 2\n")).unwrap();
 
-    hurry(&mut machine);
+    check_often(&mut machine);
     machine.up();
     machine.wait_until("an old backup is gone", |machine| !deleted(machine).is_empty());
 
@@ -160,9 +161,9 @@ fn backups_of_a_clock_that_was_ahead_and_of_a_former_name_go_first() {
     assert!(new[0].starts_with("etcd-snapshot-attic-") && own(&machine).join(&new[0]).exists());
 }
 
-/// With `--etcd-snapshot-name`, `prune` once deleted the backups made by hand.
+/// With `--etcd-snapshot-name`, `prune` must leave the on-demand backups alone.
 #[test]
-fn save_and_prune_obey_the_name_of_the_configuration_key() {
+fn save_and_prune_use_etcd_snapshot_name() {
     let machine = Machine::configured("pi-1", "").started();
     let by_hand = [(); 2].map(|()| save(&machine, &[]));
     let nightly = [(); 2].map(|()| save(&machine, &["--etcd-snapshot-name=nightly"]));
@@ -176,7 +177,7 @@ fn save_and_prune_obey_the_name_of_the_configuration_key() {
     assert!(status == 1 && said.contains("--etcd-s3"), "{said}");
 }
 
-/// A file system with less room than a backup leaves free.
+/// A file system with less free space than a backup requires.
 struct FullDisk(tempfile::TempDir);
 
 impl FullDisk {
@@ -198,10 +199,10 @@ impl Drop for FullDisk {
 }
 
 #[test]
-fn as_root_server_without_room_passes_backups_and_copies_to_the_others() {
+fn as_root_server_with_a_full_disk_delegates_backups() {
     let disk = FullDisk::mount();
     let cluster = Cluster::with(3, ONCE, |machine| {
-        hurry(machine);
+        check_often(machine);
         fs::create_dir_all(machine.db_dir()).unwrap();
         if machine.name == "pi-1" {
             symlink(disk.0.path(), own(machine)).unwrap();
@@ -212,7 +213,7 @@ fn as_root_server_without_room_passes_backups_and_copies_to_the_others() {
         let has = |machine| {
             names(&own(machine)).iter().any(|name| name.starts_with(begin) && !name.contains('.'))
         };
-        until(&format!("{begin} is on both servers with room"), || has(second) && has(third));
+        until(&format!("{begin} is on both servers with free space"), || has(second) && has(third));
     };
 
     on_both("etcd-snapshot-");
@@ -225,13 +226,13 @@ fn as_root_server_without_room_passes_backups_and_copies_to_the_others() {
     assert_eq!(status["server"]["backup"].get("trouble"), Some(&serde_json::Value::Null));
 }
 
-/// Such a line once kept the datastore from starting.
+/// An invalid schedule must not keep the datastore from starting.
 #[test]
-fn a_wrong_schedule_is_a_warning_and_backups_are_made_all_the_same() {
+fn invalid_schedule_falls_back_with_a_warning() {
     for schedule in ["'0 \\*/6 \\* \\* \\*'", "\"0 3 * * 7\"", "\"\""] {
         let lines = format!("etcd-snapshot-schedule-cron: {schedule}\n");
         let mut machine = Machine::configured("pi-1", &lines);
-        hurry(&mut machine);
+        check_often(&mut machine);
         machine.up();
         machine.wait_for(EventId::BackupWritten);
         machine.wait_for_with(EventId::ConfigurationWarning, &["etcd-snapshot-schedule-cron"]);
@@ -240,7 +241,7 @@ fn a_wrong_schedule_is_a_warning_and_backups_are_made_all_the_same() {
 }
 
 #[test]
-fn as_root_directory_that_the_server_may_not_enter_is_named_by_check() {
+fn as_root_check_warns_of_an_inaccessible_backup_directory() {
     use std::os::unix::fs::{PermissionsExt as _, chown};
     require::root();
     let closed = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Links that let heartbeats through and writes not: the leader resigns, and journal and `status`
-//! name the link. How soon it resigns is the simulator's to check.
+//! Tests of links that pass heartbeats but not writes. The leader resigns, and the log and `status`
+//! report the link. The simulator checks how soon the leader resigns.
 
 use std::process::Command;
 
@@ -9,12 +9,12 @@ use crate::support::lan::{Lan, inside};
 use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
 
-/// Runs a command in the machine's own network.
+/// Runs a command in the machine's network namespace.
 fn on(machine: &Machine, command: &Command) -> Ran {
     Ran::of(&mut inside(machine.place.unwrap().own, command))
 }
 
-/// Drops the packets that come in to a machine and match the rule.
+/// Drops a machine's incoming packets that match an nftables rule.
 fn drop_incoming(machine: &Machine, rule: &str) {
     let mut nft = Command::new("/usr/sbin/nft");
     nft.arg(format!(
@@ -50,7 +50,7 @@ fn write_large_value(machine: &Machine) {
 }
 
 #[test]
-fn as_root_leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
+fn as_root_leader_whose_large_packets_are_lost_resigns() {
     let lan = Lan::new(3);
     let mut cluster = Cluster::of_places(&lan, 3);
     let (leader, followers) = (cluster.leader(), cluster.followers());
@@ -66,7 +66,7 @@ fn as_root_leader_whose_large_packets_are_lost_resigns_and_names_the_link() {
 }
 
 #[test]
-fn as_root_leader_behind_a_firewall_resigns_and_each_server_names_the_link_until_it_works() {
+fn as_root_leader_behind_a_firewall_resigns() {
     let lan = Lan::new(3);
     let mut cluster = Cluster::of_places(&lan, 3);
     let (leader, followers) = (cluster.leader(), cluster.followers());
@@ -81,13 +81,13 @@ fn as_root_leader_behind_a_firewall_resigns_and_each_server_names_the_link_until
     }
     drop_nothing(&cluster.machines[leader]);
     for machine in &cluster.machines {
-        until("the link is forgotten", || broken_links(machine, &[&address]).is_empty());
+        until("the link is no longer listed", || broken_links(machine, &[&address]).is_empty());
         write_large_value(machine);
     }
 }
 
 #[test]
-fn as_root_server_has_the_address_of_flannel_iface_also_if_that_comes_late() {
+fn as_root_server_uses_a_late_address_of_flannel_iface() {
     let lan = Lan::new(3);
     let mut cluster = Cluster::empty();
     let machine = cluster.add();

@@ -1,5 +1,4 @@
-//! What is wrong with a cluster is said alike by `status`, the status page and the metrics, on
-//! every server.
+//! `status`, the status page and the metrics report the same conditions, on every server.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +12,8 @@ use crate::support::events::assert_mentions;
 use crate::support::k3s_port::K3sPort;
 use crate::support::machine::{Machine, until};
 
-/// The condition as `status` lists it. The machine that runs the test may have others: a full disk.
+/// Returns a condition as `status` lists it. The test machine may cause others, such as a full
+/// disk.
 pub(super) fn listed(machine: &Machine, id: &str, board: Option<&str>) -> Option<Value> {
     let status = machine.cli(&["status", "-o", "json"]).json();
     let all = status["cluster"]["conditions"].as_array()?;
@@ -30,7 +30,7 @@ pub(super) fn comes(machine: &Machine, id: &str, board: Option<&str>) -> Value {
     found.unwrap()
 }
 
-/// Waits until a page of port 2381 has all these texts, and returns it.
+/// Waits until a page on port 2381 contains all these texts, and returns the page.
 fn shows(machine: &Machine, path: &str, texts: &[&str]) -> String {
     let mut page = String::new();
     until(&format!("{path} of {} has {texts:?}", machine.name), || {
@@ -71,7 +71,7 @@ fn recent_events(machine: &Machine) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
+fn every_server_reports_lost_servers_and_a_lost_quorum() {
     let mut cluster = Cluster::of(3, "");
     let [first, second, third] = &mut cluster.machines[..] else { unreachable!() };
     let k3s = K3sPort::open(second.address);
@@ -82,15 +82,18 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
         shows(machine, "/metrics", &["k3s_server_boards_may_fail 1", ready]);
     }
 
-    // One board knows it, and all say it.
+    // Only pi-2 can see its K3s stop, but every server must report it.
     drop(k3s);
     third.kill();
-    assert!(listed(first, "server-away", Some("pi-3")).is_some(), "as soon as the table says so");
+    assert!(
+        listed(first, "server-away", Some("pi-3")).is_some(),
+        "the condition appears together with the member table"
+    );
     comes(first, "k3s-not-ready", Some("pi-2"));
     let away = comes(second, "server-away", Some("pi-3"));
     assert_eq!(away["severity"], "warning");
     assert_mentions(away["remedy"].as_str().unwrap(), &["k3s-server member remove pi-3"]);
-    until("both tell one start", || {
+    until("both report the same condition", || {
         let [here, there] = [&*first, second].map(|one| listed(one, "server-away", Some("pi-3")));
         here.is_some() && here == there
     });
@@ -99,12 +102,12 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
     shows(first, "/", &[sentence, "<code>k3s-server member remove pi-3"]);
     let gauge = r#"k3s_server_condition{id="server-away",board="pi-3",severity="warning"} 1"#;
     shows(first, "/metrics", &[gauge, "k3s_server_board_up{board=\"pi-3\"} 0"]);
-    until("a warning is no failure of status", || {
+    until("status succeeds with a warning", || {
         let (status, said) = first.command(&["status"]);
         status == 0 && one_line(&said).contains(sentence)
     });
 
-    // Without a quorum; also after a start, which cannot finish then.
+    // Without a quorum, both before and after a restart that cannot complete.
     second.kill();
     assert_eq!(comes(first, "no-quorum", None)["severity"], "critical");
     for is_restarted in [false, true] {
@@ -126,13 +129,13 @@ fn every_server_shows_a_lost_board_and_a_lost_quorum_everywhere() {
         new.iter().any(|event| event.contains("pi-3"))
             && new.iter().any(|event| event.contains("quorum"))
     });
-    until("it is over", || !first.get("/metrics").contains("server-away"));
+    until("the condition has ended", || !first.get("/metrics").contains("server-away"));
 }
 
 #[test]
-fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
+fn status_page_escapes_error_text_and_causes_no_writes() {
     let mut server = Machine::configured("pi-1", "status-page: true\n");
-    // Loopback stands in for the configured socket, and the node's address for the network.
+    // A second loopback address is the configured socket, and the node's address plays the LAN.
     let [a, b, c, _] = server.address.octets();
     let (inner, obstacle) = (Ipv4Addr::new(a, b, c, 99), server.dir.join("<script>x&"));
     fs::write(&obstacle, "no directory").unwrap();
@@ -173,7 +176,7 @@ fn hostile_error_text_stays_text_and_the_page_writes_nothing() {
 }
 
 #[test]
-fn setting_that_cannot_be_read_is_a_condition_until_it_is_corrected() {
+fn invalid_setting_is_a_condition_until_corrected() {
     let mut server = Machine::configured("pi-1", "auto-upgrade: Sonntag\n").started();
     let wrong = comes(&server, "configuration-wrong", Some("pi-1"));
     assert_mentions(wrong["remedy"].as_str().unwrap(), &["k3s-server check"]);
@@ -183,6 +186,6 @@ fn setting_that_cannot_be_read_is_a_condition_until_it_is_corrected() {
     server.stop();
     server.up();
 
-    until("it has judged itself", || listed(&server, "unknown", Some("pi-1")).is_none());
+    until("the server has checked itself", || listed(&server, "unknown", Some("pi-1")).is_none());
     assert_eq!(listed(&server, "configuration-wrong", Some("pi-1")), None);
 }

@@ -1,5 +1,6 @@
-//! Servers that are killed and servers that hang, under load: writes go on, and nothing promised is
-//! lost.
+//! Servers are killed or paused under load. Writes continue, and no acknowledged write is lost.
+//!
+//! These tests print how long recovery took. The simulator asserts the time limits.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,16 +12,16 @@ use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId, find};
 use crate::support::machine::{Machine, until};
 
-/// Longer than any follower trusts a silent leader.
+/// A time that is longer than any follower waits for a silent leader.
 const BEYOND_LEASE: Duration = Duration::from_secs(5);
 
-/// For tests of a promised time.
-fn as_released() -> Cluster {
+/// Starts three servers with the timings of a release.
+fn with_release_timings() -> Cluster {
     Cluster::with(3, "", |machine| machine.real_timings = true)
 }
 
 #[test]
-fn killed_leader_is_replaced_and_nothing_promised_is_lost() {
+fn killed_leader_loses_no_acknowledged_write() {
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let load = Load::start(&cluster.machines);
@@ -34,7 +35,11 @@ fn killed_leader_is_replaced_and_nothing_promised_is_lost() {
     let back = cluster.machines[leader].up();
     load.goes_on(30);
     let ledger = load.stop();
-    println!("longest gap {:?}, back in {back:?}, {} promises", ledger.gap, ledger.promises());
+    println!(
+        "longest gap {:?}, back in {back:?}, {} acknowledged writes",
+        ledger.gap,
+        ledger.promises()
+    );
     for machine in &cluster.machines {
         ledger.check(machine);
     }
@@ -42,8 +47,8 @@ fn killed_leader_is_replaced_and_nothing_promised_is_lost() {
 }
 
 #[test]
-fn survivors_write_on_within_the_promised_time() {
-    let mut cluster = as_released();
+fn survivors_accept_writes_with_release_timings() {
+    let mut cluster = with_release_timings();
     let leader = cluster.leader();
     let followers = cluster.followers();
     let load = Load::start(followers.iter().map(|at| &cluster.machines[*at]));
@@ -73,7 +78,7 @@ fn unread_bytes(machine: &Machine) -> u64 {
 }
 
 #[test]
-fn paused_leader_never_answers_with_the_past() {
+fn paused_leader_never_serves_a_stale_read() {
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     cluster.machines[leader].put("truth", "old");
@@ -92,7 +97,7 @@ fn paused_leader_never_answers_with_the_past() {
     });
     println!("a write was accepted {:?} after the leader was paused", began.elapsed());
     let unread = unread_bytes(&cluster.machines[leader]);
-    // Sent while it hangs, so that it is the first thing the old leader sees when it wakes.
+    // The reads are sent during the pause, so they are the first thing that the old leader handles.
     let asked: Vec<_> = (0..8)
         .map(|_| {
             let mut client = client.clone();
@@ -121,7 +126,7 @@ fn paused_leader_never_answers_with_the_past() {
 }
 
 #[test]
-fn paused_follower_holds_nobody_up_and_catches_up() {
+fn paused_follower_fails_no_write() {
     let cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let [one, other] = cluster.followers()[..] else { panic!() };
@@ -135,17 +140,17 @@ fn paused_follower_holds_nobody_up_and_catches_up() {
     load.goes_on(20);
     let ledger = load.stop();
     println!("20 writes in {went_on:?} with a follower that hangs, longest gap {:?}", ledger.gap);
-    assert_eq!(cluster.leader(), leader, "a follower that hung has cost the leader its place");
-    assert_eq!(ledger.failed, 0, "a hanging follower must not fail a write through others");
+    assert_eq!(cluster.leader(), leader, "the paused follower caused an election");
+    assert_eq!(ledger.failed, 0, "a paused follower made a write fail");
     ledger.check(&cluster.machines[one]);
 }
 
-/// Every order of three.
+/// All permutations of three servers.
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
 #[test]
-fn cluster_that_lost_power_serves_again_in_every_order_of_starts() {
-    let mut cluster = as_released();
+fn cluster_recovers_from_a_power_cut_in_every_start_order() {
+    let mut cluster = with_release_timings();
     for (round, order) in ORDERS.into_iter().enumerate() {
         let load = Load::start(&cluster.machines);
         load.goes_on(30);
@@ -158,7 +163,7 @@ fn cluster_that_lost_power_serves_again_in_every_order_of_starts() {
         until("a write", || client.etcdctl(&["put", "power", &round.to_string()]).0 == 0);
         let served = began.elapsed();
         println!(
-            "{order:?}: serves {served:?} after the last start; {} promises",
+            "{order:?}: serves {served:?} after the last start; {} acknowledged writes",
             ledger.promises()
         );
         cluster.machines.iter_mut().for_each(|machine| {
@@ -170,7 +175,7 @@ fn cluster_that_lost_power_serves_again_in_every_order_of_starts() {
 }
 
 #[test]
-fn two_of_three_down_write_nothing_and_come_back() {
+fn minority_serves_only_serializable_reads() {
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let [one, other] = cluster.followers()[..] else { panic!() };
@@ -180,14 +185,14 @@ fn two_of_three_down_write_nothing_and_come_back() {
     let machine = &cluster.machines[leader];
     let (status, said) = machine.etcdctl(&["put", "lonely", "no", "--command-timeout=4s"]);
     assert_ne!(status, 0, "{said}");
-    // What is there can be read from the one that is left, if the client says that it may be old.
+    // The remaining server still serves serializable reads.
     assert_eq!(
         machine.ctl(&["get", "before", "--consistency=s", "--print-value-only"]).trim(),
         "yes"
     );
     let (status, said) = machine.etcdctl(&["get", "before", "--command-timeout=4s"]);
     assert_ne!(status, 0, "{said}");
-    // A client that is ready to wait is answered when a quorum is back.
+    // A client with a long timeout gets its response when the quorum is back.
     let runtime = runtime();
     let mut client = runtime.block_on(connect(machine));
     let waiting = runtime.spawn(async move { client.put("patient", "yes", None).await });
@@ -206,10 +211,10 @@ fn two_of_three_down_write_nothing_and_come_back() {
     assert_eq!(reply.count(), 1);
 }
 
-/// A card must not be worn out by lines that say the same.
+/// Repeated log lines would wear out an SD card.
 #[test]
-fn dead_member_costs_the_journal_a_few_lines_and_no_more() {
-    let mut cluster = as_released();
+fn dead_member_causes_few_log_lines() {
+    let mut cluster = with_release_timings();
     let dead = cluster.followers()[0];
     cluster.machines[dead].kill();
     let leader = cluster.leader();
@@ -221,18 +226,18 @@ fn dead_member_costs_the_journal_a_few_lines_and_no_more() {
     };
     let before = lines(&cluster);
     let waited = Duration::from_secs(6);
-    // What is measured is what happens in this time.
+    // The window in which log lines are counted.
     thread::sleep(waited);
     let said = lines(&cluster) - before;
     println!("{said} lines in {waited:?}");
     assert!(said < 5, "{}", cluster.machines[leader].printed());
 }
 
-/// After a power cut a board may be up long before the others. What runs on it need not be told "no
-/// leader" a thousand times.
+/// After a power cut one board may be up long before the others. Its clients should wait for the
+/// first election instead of failing repeatedly with "no leader".
 #[test]
 fn watches_opened_before_the_first_leader_wait_for_it() {
-    // Long enough to look at a server that takes part and knows no leader.
+    // A long election timeout leaves time to observe a running server that has no leader.
     let mut cluster = Cluster::of(3, "etcd-arg: election-timeout=8000\n");
     cluster.machines[0].put("before", "yes");
     for machine in &mut cluster.machines {
@@ -267,10 +272,10 @@ fn watches_opened_before_the_first_leader_wait_for_it() {
     assert_eq!(runtime.block_on(watching).unwrap().unwrap(), b"yes");
 }
 
-/// Raft names the old leader for as long as there is no other. An API server would serve old data
-/// from its cache without knowing.
+/// Raft keeps reporting the old leader until there is a new one. An API server that believed this
+/// would serve stale data from its cache.
 #[test]
-fn follower_that_is_left_alone_has_no_leader_and_compacts_nothing() {
+fn isolated_follower_reports_no_leader_and_refuses_compaction() {
     let mut cluster = Cluster::of(3, "");
     let alone = cluster.followers()[0];
     cluster.machines[alone].put("a", "1");

@@ -1,7 +1,7 @@
-//! Breaks things at random in real servers: within a bounded time the fault is healed, or `status`
-//! says that not all is well. `system::faults` does the same to a host.
+//! Injects random faults into running servers. Each fault must be repaired, or reported as a
+//! condition. `system::faults` does the same to a whole host.
 //!
-//! `FAULT_SEED` draws other faults, and `FAULTS=all` takes every one.
+//! `FAULT_SEED` selects other faults, and `FAULTS=all` runs every fault.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -51,7 +51,7 @@ fn faults(tasks: &[String], random: &mut Random) -> Vec<Fault> {
     [0, 1, 2, 0, 3, 2].map(&mut draw).into()
 }
 
-/// The conditions that need the owner, but for those of the machine that runs the test.
+/// Returns the warnings and critical conditions, except those that the test machine causes.
 fn alarms(machine: &Machine) -> BTreeSet<String> {
     let status = machine.cli(&["status", "-o", "json"]).json();
     let Some(all) = status["cluster"]["conditions"].as_array() else {
@@ -64,20 +64,21 @@ fn alarms(machine: &Machine) -> BTreeSet<String> {
     all.map(|one| format!("{} {} {}", one["id"], one["board"], one["sentence"])).collect()
 }
 
-fn prepare(machine: &mut Machine, patience: &'static str) {
+fn prepare(machine: &mut Machine, task_timeout: &'static str) {
     fs::create_dir(machine.dir.join("fault.tasks")).unwrap();
     let file = machine.dir.join("fault").to_str().unwrap().to_owned().leak();
-    machine.environment = vec![("K3S_SERVER_TEST_FAULT", file), ("K3S_SERVER_TEST_DUTY", patience)];
+    machine.environment =
+        vec![("K3S_SERVER_TEST_FAULT", file), ("K3S_SERVER_TEST_DUTY", task_timeout)];
 }
 
-/// Plants the fault on one server, looks from another one for `limit`, and mends it. Returns
-/// whether it was noticed.
+/// Injects the fault on one server, watches from another one for up to `limit`, and removes the
+/// fault. Returns whether the fault was reported or repaired.
 fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) -> bool {
     let other = (at + 1) % cluster.machines.len();
     until("all is well", || alarms(&cluster.machines[other]).is_empty());
     let (victim, file) = (&cluster.machines[at], cluster.machines[at].dir.join("fault"));
     let key = |name| format!("/k3s-server/{name}");
-    // What a sentence must name: an alarm about something else is no notice of this fault.
+    // The condition must name this, so that an unrelated condition does not count.
     let named = match fault {
         Fault::Hangs(task) => {
             fs::write(&file, format!("hang {task}")).map(|()| victim.name.clone()).unwrap()
@@ -122,7 +123,7 @@ fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) 
 }
 
 #[test]
-fn every_fault_is_healed_or_is_not_well() {
+fn every_fault_is_repaired_or_reported() {
     let seed = std::env::var("FAULT_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut random, mut cluster) =
         (Random::new(seed), Cluster::with(3, "", |one| prepare(one, "10")));
@@ -133,9 +134,9 @@ fn every_fault_is_healed_or_is_not_well() {
     }
 }
 
-/// The planted fault: a server that waits a day before it misses a task.
+/// A check of the test itself: with a task timeout of one day, a hung task must go unnoticed.
 #[test]
-fn task_that_hangs_unwatched_is_found_out() {
+fn hung_task_is_not_reported_before_its_timeout() {
     let mut cluster = Cluster::with(1, "", |one| prepare(one, "86400"));
     let fault = Fault::Hangs(tasks(&cluster).pop().unwrap());
     assert!(!is_noticed(&mut cluster, 0, &fault, Duration::from_secs(15)));

@@ -1,4 +1,4 @@
-//! Cards that another program fills, and power cuts while they are full.
+//! Tests of disks that another program fills, and of power cuts while they are full.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,7 +11,7 @@ use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
 use crate::support::require;
 
-/// A small file system in memory.
+/// A small tmpfs that plays an SD card.
 struct Card(PathBuf);
 
 impl Card {
@@ -37,7 +37,7 @@ impl Card {
         self.0.join("db")
     }
 
-    /// To the last block.
+    /// Fills the file system to its last block.
     fn fill(&self) {
         let path = self.0.join("other");
         let mut file = fs::File::options().create(true).append(true).open(path).unwrap();
@@ -56,7 +56,7 @@ impl Drop for Card {
     }
 }
 
-fn writes_go_on(machine: &Machine) {
+fn wait_for_a_write(machine: &Machine) {
     until("writes go on", || machine.etcdctl(&["put", "room", "again"]).0 == 0);
 }
 
@@ -65,7 +65,7 @@ fn alarms(machine: &Machine) -> usize {
 }
 
 #[test]
-fn as_root_alarms_of_full_cards_end_with_room_made_during_a_power_cut_also_if_a_board_stays_off() {
+fn as_root_nospace_alarms_end_when_space_was_freed_during_a_power_cut() {
     let mut cluster = Cluster::of(3, "");
     let cards: Vec<Card> = cluster.machines.iter_mut().map(Card::of).collect();
     for returning in [3, 2] {
@@ -79,13 +79,13 @@ fn as_root_alarms_of_full_cards_end_with_room_made_during_a_power_cut_also_if_a_
         for machine in &mut cluster.machines[..returning] {
             machine.ready();
         }
-        writes_go_on(&cluster.machines[0]);
+        wait_for_a_write(&cluster.machines[0]);
         assert_eq!(alarms(&cluster.machines[0]), 0);
     }
 }
 
 #[test]
-fn as_root_card_without_a_free_block_starts_again_and_again_and_status_forgets_the_error() {
+fn as_root_server_restarts_on_a_completely_full_disk() {
     let mut cluster = Cluster::of(1, "");
     let machine = &mut cluster.machines[0];
     let card = Card::of(machine);
@@ -94,7 +94,7 @@ fn as_root_card_without_a_free_block_starts_again_and_again_and_status_forgets_t
     until("a spare block", || exists("node.json.spare"));
     for _ in 0..3 {
         card.fill();
-        until("the ballast is given back", || !exists("ballast"));
+        until("the ballast is released", || !exists("ballast"));
         machine.kill();
         card.fill();
 
@@ -109,6 +109,6 @@ fn as_root_card_without_a_free_block_starts_again_and_again_and_status_forgets_t
 
     card.free();
 
-    writes_go_on(machine);
+    wait_for_a_write(machine);
     until("no last error", || last_error().is_null());
 }

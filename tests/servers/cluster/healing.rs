@@ -1,5 +1,5 @@
-//! Servers that come back by themselves: learners that were given up, and cards that were found
-//! damaged.
+//! Tests of servers that recover without an operator: learners that the leader removed, and servers
+//! with a damaged state file.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -14,11 +14,11 @@ use crate::support::cluster::{Cluster, members};
 use crate::support::events::{Code, EventId, assert_logged};
 use crate::support::machine::{CONFIGURATION, until};
 
-/// A leader that has no patience with learners.
-const IMPATIENT: (&str, &str) = ("K3S_SERVER_TEST_LEARNER_SILENT", "4");
+/// A variable that makes the leader remove a stalled learner after four seconds.
+const SHORT_LEARNER_TIMEOUT: (&str, &str) = ("K3S_SERVER_TEST_LEARNER_SILENT", "4");
 
-/// A server whose card is checked all the time.
-const CHECKED: [(&str, &str); 2] =
+/// Variables that make a server scrub its disk continuously.
+const SCRUB_OFTEN: [(&str, &str); 2] =
     [("K3S_SERVER_TEST_SCRUB", "3"), ("K3S_SERVER_TEST_REFILL_RETRY", "2")];
 
 fn is_listed(cluster: &Cluster, at: usize, learner: bool) -> bool {
@@ -29,9 +29,9 @@ fn is_listed(cluster: &Cluster, at: usize, learner: bool) -> bool {
     })
 }
 
-/// A machine that hangs while it is a learner. That is a matter of a second: one that was quicker
-/// is removed, and another one comes.
-fn learner_that_hangs(cluster: &mut Cluster) -> usize {
+/// Adds a machine and pauses it while it is a learner. That state lasts about a second, so a
+/// machine that was promoted too early is removed, and the next one is tried.
+fn paused_learner(cluster: &mut Cluster) -> usize {
     for _ in 0..10 {
         let at = cluster.machines.len();
         cluster.add();
@@ -41,7 +41,7 @@ fn learner_that_hangs(cluster: &mut Cluster) -> usize {
         machine.start();
         machine.wait_for(EventId::Admitted);
         machine.pause();
-        // Asked before the vote can be missed: without it one of two would not answer.
+        // The list must be read now: if the paused machine were a voter, the quorum would be lost.
         if is_listed(cluster, at, true) {
             return at;
         }
@@ -56,16 +56,16 @@ fn learner_that_hangs(cluster: &mut Cluster) -> usize {
 }
 
 #[test]
-fn learner_that_was_given_up_comes_back_by_itself_and_one_that_was_removed_does_not() {
+fn stalled_learner_rejoins_unless_an_operator_removed_it() {
     let mut cluster = Cluster::empty();
-    let founder = cluster.add();
-    founder.environment.push(IMPATIENT);
-    founder.configure("cluster-init: true\n");
-    founder.up();
-    founder.put("kept", "yes");
+    let first = cluster.add();
+    first.environment.push(SHORT_LEARNER_TIMEOUT);
+    first.configure("cluster-init: true\n");
+    first.up();
+    first.put("kept", "yes");
 
     for killed in [false, true] {
-        let at = learner_that_hangs(&mut cluster);
+        let at = paused_learner(&mut cluster);
         let old = cluster.machines[at].id();
         if killed {
             cluster.machines[at].kill();
@@ -87,7 +87,7 @@ fn learner_that_was_given_up_comes_back_by_itself_and_one_that_was_removed_does_
         assert_eq!(cluster.machines[at].value("kept"), "yes");
     }
 
-    let at = learner_that_hangs(&mut cluster);
+    let at = paused_learner(&mut cluster);
     let id = format!("{:x}", cluster.machines[at].id());
     cluster.machines[0].ctl(&["member", "remove", &id]);
     cluster.machines[at].resume();
@@ -98,7 +98,7 @@ fn learner_that_was_given_up_comes_back_by_itself_and_one_that_was_removed_does_
     assert_logged(&said, Code("member-removed"));
 }
 
-/// Flips a bit of a block that the state needs.
+/// Flips a bit in a block of the state file that is in use.
 pub fn damage(cluster: &Cluster, at: usize) {
     let path = cluster.machines[at].db_dir().join("state.redb");
     let place = place_in_use(&fs::read(&path).unwrap()) + 99;
@@ -123,15 +123,15 @@ fn place_in_use(state: &[u8]) -> u64 {
     used[used.len() / 2].offset()
 }
 
-fn checked(cluster: &mut Cluster, at: usize) {
+fn restart_with_scrubbing(cluster: &mut Cluster, at: usize) {
     cluster.machines[at].stop();
-    cluster.machines[at].environment.extend(CHECKED);
+    cluster.machines[at].environment.extend(SCRUB_OFTEN);
     cluster.machines[at].up();
     cluster.settled(3);
 }
 
 #[test]
-fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
+fn damage_found_by_a_scrub_is_resynced_only_once() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
     load.goes_on(300);
@@ -141,7 +141,7 @@ fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
     for role in ["follower", "leader"] {
         let at = cluster.followers().into_iter().find(|at| !used.contains(at)).unwrap();
         used.push(at);
-        checked(&mut cluster, at);
+        restart_with_scrubbing(&mut cluster, at);
         if role == "leader" {
             let id = format!("{:x}", cluster.machines[at].id());
             let leader = cluster.leader();
@@ -158,19 +158,19 @@ fn damage_that_a_check_of_the_card_finds_is_healed_by_the_others_once() {
         until("its vote", || is_listed_as(&cluster, others[0], cluster.machines[at].id()));
         load.goes_on(20);
         let meanwhile = load.stop();
-        println!("{role}: longest gap {:?} while it was filled again", meanwhile.gap);
+        println!("{role}: longest gap {:?} during the resync", meanwhile.gap);
         cluster.settled(3);
         meanwhile.check(&cluster.machines[at]);
         cluster.all_have("kept", "yes");
         cluster.serves(role);
 
-        // Again so soon: the card is failing, and it is not resynchronised every week.
+        // New damage so soon means that the SD card is failing, so there is no second resync.
         let new = cluster.machines[at].id();
         damage(&cluster, at);
         cluster.machines[at].wait_for(Code("resync-refused"));
         assert_eq!(cluster.machines[at].id(), new);
         cluster.serves("as it is");
-        // As the operator is told.
+        // The operator replaces the card.
         let lines = cluster.machines[at].joining(&cluster.machines[others[0]]);
         cluster.machines[at].kill();
         fs::remove_dir_all(cluster.machines[at].db_dir()).unwrap();
@@ -187,13 +187,13 @@ fn is_listed_as(cluster: &Cluster, through: usize, id: u64) -> bool {
 }
 
 #[test]
-fn damaged_card_stays_in_use_while_the_others_are_no_majority_without_it() {
+fn resync_waits_until_the_other_servers_have_a_majority() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
     load.goes_on(300);
     let ledger = load.stop();
     let [at, dead] = cluster.followers()[..] else { panic!("three") };
-    checked(&mut cluster, at);
+    restart_with_scrubbing(&mut cluster, at);
     let old = cluster.machines[at].id();
     cluster.machines[dead].kill();
     damage(&cluster, at);

@@ -1,5 +1,5 @@
-//! Who a server is does not hang on its address, and is not copied with its card: servers that move, cards that are copied, put back or
-//! emptied.
+//! A server's identity does not depend on its address, and cannot be duplicated by copying its SD
+//! card. These tests move servers, and copy, roll back or erase their data.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,8 +12,8 @@ use crate::support::fixes::expect_fix;
 use crate::support::lan::Lan;
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
-/// Waits until every server lists exactly the addresses that the machines have now.
-fn found_where_they_are(cluster: &Cluster) {
+/// Waits until every server lists exactly the current addresses of the machines.
+fn wait_for_current_addresses(cluster: &Cluster) {
     let mut expected: Vec<(String, String, String)> = cluster
         .machines
         .iter()
@@ -22,7 +22,7 @@ fn found_where_they_are(cluster: &Cluster) {
     expected.sort();
     for machine in &cluster.machines {
         until(&format!("{} knows all new addresses", machine.name), || {
-            // A server that is on its way to another address does not answer for a moment.
+            // A server that is changing its address does not respond for a moment.
             let (status, said) = machine.etcdctl(&["member", "list", "-w", "json"]);
             let list: serde_json::Value = match serde_json::from_str(&said) {
                 Ok(list) if status == 0 => list,
@@ -49,7 +49,7 @@ fn cluster_follows_members_to_other_addresses() {
     let mut cluster = Cluster::of(3, "");
     let street = cluster.street();
     cluster.machines[0].put("before", "yes");
-    // One, then two, one of which leads, then all at once.
+    // First one server moves, then two including the leader, then all three.
     for (round, moving) in [vec![2], vec![0, 1], vec![0, 1, 2]].into_iter().enumerate() {
         let round = u8::try_from(round).unwrap();
         let ids: Vec<u64> = cluster.machines.iter().map(Machine::id).collect();
@@ -61,8 +61,7 @@ fn cluster_follows_members_to_other_addresses() {
             cluster.machines[*at].move_to(street.address(number));
         }
         for at in &moving {
-            // Only when all have moved does the operator have to say where one of the others is: no
-            // name service knows these.
+            // Without DNS, the operator must name another server only when all of them have moved.
             let other = cluster.machines[(at + 1) % 3].url();
             let hint = format!("server: {other}\n");
             let lines = if moving.len() == 3 { hint.as_str() } else { "" };
@@ -73,11 +72,11 @@ fn cluster_follows_members_to_other_addresses() {
         for at in &moving {
             cluster.machines[*at].ready();
         }
-        found_where_they_are(&cluster);
+        wait_for_current_addresses(&cluster);
         println!("{} moved: known everywhere after {:?}", moving.len(), began.elapsed());
         cluster.serves(&format!("after move {round}"));
         let now: Vec<u64> = cluster.machines.iter().map(Machine::id).collect();
-        assert_eq!(ids, now, "an address is no identity");
+        assert_eq!(ids, now, "the ids must not change with the addresses");
     }
     cluster.all_have("before", "yes");
 }
@@ -94,14 +93,14 @@ fn as_root_cluster_follows_members_from_ipv4_to_ipv6_one_by_one() {
         machine.ipv6 = Some(Lan::ipv6(at));
         machine.configure("");
         machine.up();
-        found_where_they_are(&cluster);
+        wait_for_current_addresses(&cluster);
         cluster.serves(&format!("{} of 3 on IPv6", at + 1));
     }
     cluster.all_have("before", "yes");
 }
 
-/// A second machine with a copy of a machine's card, named as the first and at another address.
-fn double(cluster: &Cluster, of: usize) -> Machine {
+/// Returns a machine at another address with the same name and a copy of the original's data.
+fn clone_machine(cluster: &Cluster, of: usize) -> Machine {
     let original = &cluster.machines[of];
     let dir = cluster.dir().join("copies");
     let mut copy = Machine::new(&dir, &original.name, cluster.street().address(77));
@@ -118,7 +117,7 @@ fn copied_card_beside_its_original_is_refused_in_both_orders() {
         let mut cluster = Cluster::of(3, "");
         let at = cluster.followers()[0];
         cluster.machines[at].stop();
-        let mut copy = double(&cluster, at);
+        let mut copy = clone_machine(&cluster, at);
         let original = &mut cluster.machines[at];
         let (first, second) =
             if original_first { (original, &mut copy) } else { (&mut copy, original) };
@@ -142,7 +141,7 @@ fn copied_card_beside_its_original_is_refused_in_both_orders() {
 }
 
 #[test]
-fn old_image_put_back_is_set_aside_and_nothing_is_lost() {
+fn rolled_back_server_is_quarantined_and_resynced() {
     let mut cluster = Cluster::of(3, "");
     for role in ["follower", "leader"] {
         let leader = cluster.leader();
@@ -165,13 +164,13 @@ fn old_image_put_back_is_set_aside_and_nothing_is_lost() {
         let said = machine.printed();
         assert_logged(&said, EventId::Quarantined);
         assert_mentions(&machine.logged(EventId::SetAside).concat(), &["/quarantine-"]);
-        let aside: Vec<PathBuf> = fs::read_dir(machine.db_dir())
+        let quarantined: Vec<PathBuf> = fs::read_dir(machine.db_dir())
             .unwrap()
             .map(|entry| entry.unwrap().path())
             .filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with("quarantine-"))
             .collect();
-        assert_eq!(aside.len(), 1, "{aside:?}");
-        assert!(aside[0].join("state.redb").exists());
+        assert_eq!(quarantined.len(), 1, "{quarantined:?}");
+        assert!(quarantined[0].join("state.redb").exists());
         assert_ne!(machine.id(), old, "it comes back under a new id");
         cluster.settled(3);
         cluster.machines.iter().for_each(|machine| ledger.check(machine));
@@ -180,14 +179,14 @@ fn old_image_put_back_is_set_aside_and_nothing_is_lost() {
 }
 
 #[test]
-fn emptied_card_takes_its_place_again() {
+fn erased_server_replaces_its_old_member() {
     let mut cluster = Cluster::of(3, "");
     let at = cluster.followers()[0];
     let through = cluster.leader();
     let lines = cluster.machines[at].joining(&cluster.machines[through]);
     let old = cluster.machines[at].id();
     cluster.machines[through].put("kept", "yes");
-    // A living server's name cannot be taken.
+    // The name of a running server cannot be taken.
     let address = cluster.street().address(66);
     let mut namesake =
         Machine::new(&cluster.dir().join("namesakes"), &cluster.machines[at].name, address);
@@ -209,11 +208,11 @@ fn emptied_card_takes_its_place_again() {
 }
 
 #[test]
-fn copy_of_a_dead_card_takes_its_place_and_the_dead_one_stays_out() {
+fn copy_of_a_dead_server_replaces_it_for_good() {
     let mut cluster = Cluster::of(3, "");
     let at = cluster.followers()[0];
     cluster.machines[at].stop();
-    let mut copy = double(&cluster, at);
+    let mut copy = clone_machine(&cluster, at);
     cluster.machines[at].up();
     cluster.machines[at].put("newer than the copy", "yes");
     cluster.machines[at].kill();
@@ -240,13 +239,13 @@ fn as_root_running_servers_follow_their_hosts_to_other_addresses() {
         let began = Instant::now();
         lan.readdress(at, 2);
         cluster.machines[at].address = lan.address(at);
-        found_where_they_are(&cluster);
+        wait_for_current_addresses(&cluster);
         println!("found at another address after {:?}", began.elapsed());
         cluster.serves("elsewhere");
     }
     assert_eq!(members(&cluster.machines[0]).len(), 3);
 
-    // Addresses that flap move no server, and the one that stays is followed.
+    // A flapping address is ignored, and the address that remains is adopted.
     let at = cluster.followers()[0];
     let moves = |cluster: &Cluster| {
         find(&cluster.machines[at].printed(), EventId::MembersChanged, &[" address="]).len()
@@ -254,18 +253,18 @@ fn as_root_running_servers_follow_their_hosts_to_other_addresses() {
     let before = moves(&cluster);
     for host in [3, 4, 3, 4, 3, 4, 3, 4] {
         lan.readdress(at, host);
-        // How long a router takes to change its mind.
+        // The flapping period, which is shorter than the time for which an address must be stable.
         std::thread::sleep(Duration::from_secs(1));
     }
     assert_eq!(moves(&cluster), before, "an address that does not stay is not followed");
     cluster.machines[at].address = lan.address(at);
-    found_where_they_are(&cluster);
+    wait_for_current_addresses(&cluster);
     assert_eq!(moves(&cluster), before + 1);
     cluster.serves("at last");
 }
 
 #[test]
-fn two_old_images_put_back_at_once_are_safe_and_say_what_to_do() {
+fn two_rolled_back_servers_block_writes_until_a_reset() {
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let others = cluster.followers();
@@ -279,7 +278,7 @@ fn two_old_images_put_back_at_once_are_safe_and_say_what_to_do() {
     let load = Load::start(&cluster.machines);
     load.goes_on(60);
     let ledger = load.stop();
-    // Everything promised is on the card that stays.
+    // The server that keeps its data has every acknowledged write.
     let stays = leader;
     ledger.check(&cluster.machines[stays]);
     for at in others.iter().copied() {
@@ -318,7 +317,7 @@ fn two_old_images_put_back_at_once_are_safe_and_say_what_to_do() {
 }
 
 #[test]
-fn same_old_image_comes_back_each_time_unless_its_successor_was_removed() {
+fn old_image_rejoins_repeatedly_unless_its_successor_was_removed() {
     let mut cluster = Cluster::of(3, "");
     let (leader, at) = (cluster.leader(), cluster.followers()[0]);
     let image = cluster.dir().join("image");

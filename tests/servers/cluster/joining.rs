@@ -1,4 +1,5 @@
-//! Bootstrap and joining: in every order, interrupted anywhere, and refused for what cannot work.
+//! Tests of bootstrapping and joining: in any order, interrupted at any point, and with
+//! configurations that must be refused.
 
 use std::fs;
 use std::io;
@@ -18,7 +19,7 @@ use crate::support::init::Init;
 use crate::support::machine::{Machine, until};
 use crate::support::seed;
 
-/// Nothing of a node is in a directory: at most the lock that was taken.
+/// Asserts that a data directory holds nothing but its lock file.
 pub fn assert_untouched(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     let names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
@@ -26,7 +27,7 @@ pub fn assert_untouched(dir: &Path) {
 }
 
 #[test]
-fn two_join_at_once_and_a_fourth_through_a_follower() {
+fn server_joins_through_a_follower() {
     let mut cluster = Cluster::of(3, "");
     cluster.serves("three");
     let through = cluster.followers()[0];
@@ -67,28 +68,28 @@ fn joiner_is_ready_only_with_its_vote_and_all_data() {
     assert_eq!(voters.len(), 2);
 }
 
-/// Starts, and kills at random moments, as often as asked for. The time to READY is what the moments are drawn from.
+/// Starts and kills a machine several times. Each kill comes at a random time of up to `usual`.
 fn interrupted(machine: &mut Machine, random: &mut Random, times: usize, usual: Duration) {
     let usual = usize::try_from(usual.as_millis()).unwrap() + 1;
     for _ in 0..times {
         machine.start();
-        // A moment to be killed at, not a synchronisation: any is as good as another.
+        // The sleep picks the crash point. It does not wait for anything.
         thread::sleep(Duration::from_millis(random.index(usual) as u64));
         machine.kill();
     }
 }
 
 #[test]
-fn founding_and_joining_killed_anywhere_are_finished_by_the_next_start() {
+fn interrupted_bootstrap_or_join_is_finished_by_the_next_start() {
     let mut random = Random::new(seed::from_env("CLUSTER_SEED"));
     let mut cluster = Cluster::empty();
-    let founder = cluster.add();
-    founder.configure("cluster-init: true\n");
+    let first = cluster.add();
+    first.configure("cluster-init: true\n");
     let usual = Duration::from_millis(1_000);
-    interrupted(founder, &mut random, 8, usual);
-    println!("founded in {:?} after 8 kills", founder.up());
-    founder.put("founded", "once");
-    let lines = founder.joining(founder);
+    interrupted(first, &mut random, 8, usual);
+    println!("bootstrapped in {:?} after 8 kills", first.up());
+    first.put("founded", "once");
+    let lines = first.joining(first);
     for _ in 0..2 {
         let joiner = cluster.add();
         joiner.configure(&lines);
@@ -104,7 +105,7 @@ fn founding_and_joining_killed_anywhere_are_finished_by_the_next_start() {
 }
 
 #[test]
-fn founder_killed_while_others_join_finds_them_again() {
+fn joins_survive_crashes_of_the_first_server() {
     let mut random = Random::new(seed::from_env("CLUSTER_SEED"));
     let mut cluster = Cluster::of(1, "");
     let lines = cluster.machines[0].joining(&cluster.machines[0]);
@@ -125,7 +126,7 @@ fn founder_killed_while_others_join_finds_them_again() {
 }
 
 #[test]
-fn token_file_is_waited_for_and_a_bare_password_works_with_a_warning() {
+fn join_accepts_a_late_token_file_or_a_bare_password() {
     let mut cluster = Cluster::of(1, "token: correct-horse-battery\n");
     let (url, token) = (cluster.machines[0].url(), cluster.machines[0].token());
     assert!(token.starts_with("K10") && token.ends_with("::server:correct-horse-battery"));
@@ -154,7 +155,7 @@ fn token_file_is_waited_for_and_a_bare_password_works_with_a_warning() {
 }
 
 #[test]
-fn what_cannot_join_is_refused_with_the_reason_and_leaves_nothing() {
+fn invalid_join_is_refused_and_leaves_no_data() {
     let mut cluster = Cluster::of(1, "");
     let (url, token) = (cluster.machines[0].url(), cluster.machines[0].token());
     let (_, password) = token.rsplit_once(':').unwrap();
@@ -203,7 +204,7 @@ fn what_cannot_join_is_refused_with_the_reason_and_leaves_nothing() {
 }
 
 #[test]
-fn datastore_on_disk_wins_over_datastore_arguments_and_says_so() {
+fn existing_datastore_overrides_the_bootstrap_settings() {
     let mut cluster = Cluster::of(1, "");
     let machine = &mut cluster.machines[0];
     machine.put("kept", "yes");
@@ -225,9 +226,9 @@ fn datastore_on_disk_wins_over_datastore_arguments_and_says_so() {
 fn joiner_waits_for_a_server_that_is_not_there_yet() {
     let mut cluster = Cluster::empty();
     let password = "token: correct-horse-battery\n";
-    let founder = cluster.add();
-    let url = founder.url();
-    founder.configure(&format!("cluster-init: true\n{password}"));
+    let first = cluster.add();
+    let url = first.url();
+    first.configure(&format!("cluster-init: true\n{password}"));
     let joiner = cluster.add();
     joiner.configure(&format!("server: {url}\n{password}"));
     joiner.start();
@@ -238,11 +239,11 @@ fn joiner_waits_for_a_server_that_is_not_there_yet() {
     until("two voters", || members(&cluster.machines[0]).len() == 2);
 }
 
-/// Passes connections on, as a load balancer does, for as long as the tests run.
+/// Forwards connections like a load balancer, until the test binary exits.
 fn balance(listener: TcpListener, to: SocketAddr) {
     fn pump(mut from: TcpStream, mut to: TcpStream) {
         thread::spawn(move || {
-            // An end that hangs up ends it, with an error or without.
+            // The copy ends when either side closes the connection, with or without an error.
             io::copy(&mut from, &mut to).ok();
             to.shutdown(Shutdown::Write).ok();
         });
@@ -256,19 +257,19 @@ fn balance(listener: TcpListener, to: SocketAddr) {
     });
 }
 
-/// What K3s calls a fixed registration address. Its documentation forwards port 6443 only.
+/// K3s calls this a fixed registration address. Its documentation forwards only port 6443.
 #[test]
-fn joins_through_a_load_balancer_that_forwards_our_port_and_says_so_if_it_does_not() {
+fn server_joins_through_a_load_balancer_that_forwards_port_2380() {
     let mut cluster = Cluster::of(1, "");
-    let founder = cluster.machines[0].address;
-    let [a, b, c, _] = founder.octets();
+    let first = cluster.machines[0].address;
+    let [a, b, c, _] = first.octets();
     let balancer = Ipv4Addr::new(a, b, c, 99);
     let token = cluster.machines[0].token_file().display().to_string();
     let joiner = cluster.add();
     joiner.configure(&format!("server: https://{balancer}:6443\ntoken-file: {token}\n"));
     let (_, said) = joiner.command(&["check"]);
     expect_fix(&said, &["2380", "6443"]);
-    balance(TcpListener::bind((balancer, 2380)).unwrap(), (founder, 2380).into());
+    balance(TcpListener::bind((balancer, 2380)).unwrap(), (first, 2380).into());
     joiner.up();
     until("two voters", || members(&cluster.machines[0]).len() == 2);
 }

@@ -1,7 +1,6 @@
-//! A load that remembers what was promised to it, and holds the cluster to that.
+//! A write load that records every acknowledged write, so that a test can check that none was lost.
 //!
-//! Every write has a key of its own, so that one with an unknown outcome says nothing about any
-//! other.
+//! Every write has its own key, so a write with an unknown outcome says nothing about any other.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,21 +14,21 @@ use tokio::task::JoinHandle;
 
 use crate::support::machine::{LONG, Machine, until};
 
-/// Between two attempts of a writer that was refused.
-const REST: Duration = Duration::from_millis(20);
+/// The delay before a writer retries after an error.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A client of one machine, through the crate `etcd-client`.
+/// Connects to one machine with the crate `etcd-client`.
 pub async fn connect(machine: &Machine) -> Client {
     connect_within(machine, Duration::from_secs(20)).await
 }
 
-/// A client whose calls take so long at most.
+/// Connects with the given timeout for each call.
 pub async fn connect_within(machine: &Machine, timeout: Duration) -> Client {
     let (options, url) = options(machine, timeout);
     Client::connect([url], Some(options)).await.unwrap()
 }
 
-/// A client that wants no answer from a server without a leader, as Kubernetes' watches are.
+/// Connects with the require-leader option, as Kubernetes does for watches.
 pub async fn connect_needing_leader(machine: &Machine) -> Client {
     let (options, url) = options(machine, LONG);
     Client::connect([url], Some(options.with_require_leader(true))).await.unwrap()
@@ -48,20 +47,20 @@ pub fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-/// One writer's promises: key and the revision that was answered.
+/// The acknowledged writes of one writer, each with its revision.
 #[derive(Debug, Default)]
-struct Promises {
+struct Acknowledged {
     kept: Vec<(String, i64)>,
     failed: usize,
-    /// From the moment one write was answered to that of the next.
+    /// The longest time between two acknowledged writes.
     gap: Duration,
 }
 
-/// Writers that run.
+/// A set of running writers.
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    writers: Vec<JoinHandle<Promises>>,
+    writers: Vec<JoinHandle<Acknowledged>>,
     runtime: Runtime,
 }
 
@@ -71,9 +70,9 @@ async fn write(
     name: String,
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-) -> Promises {
+) -> Acknowledged {
     let mut client = Client::connect([url], Some(options)).await.unwrap();
-    let mut promises = Promises::default();
+    let mut promises = Acknowledged::default();
     let mut last = Instant::now();
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -89,7 +88,7 @@ async fn write(
             }
             Err(_) => {
                 promises.failed += 1;
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -97,7 +96,7 @@ async fn write(
 }
 
 impl Load {
-    /// One writer through each of these machines.
+    /// Starts one writer for each machine.
     pub fn start<'a>(machines: impl IntoIterator<Item = &'a Machine>) -> Self {
         let runtime = runtime();
         let stop = Arc::new(AtomicBool::new(false));
@@ -111,7 +110,7 @@ impl Load {
         Self { stop, acknowledged, writers, runtime }
     }
 
-    /// Waits until so many more writes were answered.
+    /// Waits until this many more writes have been acknowledged.
     pub fn goes_on(&self, more: u64) -> Duration {
         let target = self.acknowledged.load(Ordering::Relaxed) + more;
         let began = Instant::now();
@@ -119,7 +118,7 @@ impl Load {
         began.elapsed()
     }
 
-    /// Ends the load.
+    /// Stops the writers and returns their acknowledged writes.
     pub fn stop(self) -> Ledger {
         self.stop.store(true, Ordering::Relaxed);
         let mut ledger = Ledger::default();
@@ -139,19 +138,19 @@ impl Load {
     }
 }
 
-/// What was promised to all writers.
+/// The acknowledged writes of all writers.
 #[derive(Debug, Default)]
 pub struct Ledger {
     kept: BTreeMap<String, i64>,
     pub failed: usize,
-    /// Longest time without an answer, over the writers that had one afterwards.
+    /// The longest time between two acknowledged writes of one writer.
     pub gap: Duration,
 }
 
 impl Ledger {
-    /// Reads everything through this machine, and compares.
+    /// Asserts that a machine has every acknowledged write at its acknowledged revision.
     pub fn check(&self, machine: &Machine) {
-        assert!(!self.kept.is_empty(), "nothing was promised, so nothing was tested");
+        assert!(!self.kept.is_empty(), "no write was acknowledged, so nothing was tested");
         let found: BTreeMap<String, (String, i64)> = runtime().block_on(async {
             let mut client = connect(machine).await;
             let options = GetOptions::new().with_prefix();
@@ -165,7 +164,10 @@ impl Ledger {
         });
         for (key, revision) in &self.kept {
             let Some((value, found_at)) = found.get(key) else {
-                panic!("{key} was promised at revision {revision} and is lost on {}", machine.name)
+                panic!(
+                    "{key} was acknowledged at revision {revision} and is lost on {}",
+                    machine.name
+                )
             };
             assert_eq!((value, found_at), (key, revision), "{key} on {}", machine.name);
         }

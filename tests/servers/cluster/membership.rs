@@ -1,4 +1,4 @@
-//! Members added, promoted, updated and removed: with etcd's commands and with ours, and refused with the numbers.
+//! Tests of adding, promoting, updating and removing members, with `etcdctl` and with `k3s-server`.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use crate::support::fixes::expect_fix;
 use crate::support::machine::{CONFIGURATION, until};
 
 #[test]
-fn etcdctl_member_commands_do_what_etcd_does() {
+fn etcdctl_member_commands_behave_as_in_etcd() {
     let cluster = Cluster::of(3, "");
     let machine = cluster.any();
     let absent = format!("https://{}:2380", cluster.street().address(99));
@@ -51,7 +51,7 @@ fn etcdctl_member_commands_do_what_etcd_does() {
 }
 
 #[test]
-fn removal_that_would_cost_the_majority_is_refused_with_the_numbers() {
+fn removal_that_would_lose_the_majority_is_refused() {
     let mut cluster = Cluster::of(3, "");
     let away = cluster.followers()[0];
     cluster.machines[away].kill();
@@ -69,13 +69,13 @@ fn removal_that_would_cost_the_majority_is_refused_with_the_numbers() {
         status != 0 && said.contains("unhealthy") || said.contains("not enough started"),
         "{said}"
     );
-    // The dead one can be removed; what is left warns of two.
+    // The dead member can be removed.
     let dead = cluster.machines[away].name.clone();
     let said = cluster.any().run(&["member", "remove", &dead, "--yes"]);
     println!("{said}");
     assert_eq!(cluster.any().quorum(), (2, 2));
     cluster.serves("two");
-    // The removed one is told when it starts.
+    // The removed member learns of its removal when it starts.
     let (status, said) = {
         cluster.machines[away].start();
         cluster.machines[away].ended()
@@ -95,7 +95,7 @@ fn last_voter_is_never_removed() {
 }
 
 #[test]
-fn removed_member_stops_says_so_and_comes_back_only_as_told() {
+fn removed_member_rejoins_only_with_an_empty_directory() {
     let mut cluster = Cluster::of(3, "");
     let leaving = cluster.followers()[0];
     let old = cluster.machines[leaving].id();
@@ -116,7 +116,7 @@ fn removed_member_stops_says_so_and_comes_back_only_as_told() {
     std::fs::rename(machine.db_dir(), machine.dir.join("old-db")).unwrap();
     machine.configure(&lines);
     machine.up();
-    assert_ne!(machine.id(), old, "ids are never given again");
+    assert_ne!(machine.id(), old, "ids are never reused");
     cluster.settled(3);
     cluster.serves("back");
 }
@@ -138,7 +138,7 @@ fn removed_leader_hands_over_first() {
 }
 
 #[test]
-fn member_that_removes_itself_hears_that_it_has_worked() {
+fn member_that_removes_itself_reports_success() {
     let mut cluster = Cluster::of(4, "");
     for (leads, left) in [(true, 3), (false, 2)] {
         let at = if leads { cluster.leader() } else { cluster.followers()[0] };

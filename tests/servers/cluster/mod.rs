@@ -1,14 +1,14 @@
-//! Clusters of real processes: bootstrapped, joined, killed, paused, cut off, moved, copied and put
-//! back, with etcd's own client.
+//! Tests of clusters of real processes that are bootstrapped, joined, killed, paused, partitioned,
+//! moved, copied and rolled back.
 //!
-//! Every server is a `k3s-server` process with a configuration file, a data directory and a
-//! loopback address of its own, so that all of them listen on the usual ports. What is measured is
-//! printed; what is asserted are outcomes, and times only as bounds that a loaded machine keeps.
+//! Every server is a `k3s-server` process with its own configuration file, data directory and
+//! loopback address, so all of them use the usual ports. The tests assert outcomes and only print
+//! times.
 //!
 //! # Shape
 //!
-//! [`ledger`] is a load that remembers its acknowledged writes, [`storage`] a server of S3. The
-//! other files are the tests, one subject each.
+//! [`ledger`] is a write load that records acknowledged writes, and [`storage`] is an S3 server.
+//! Each other file tests one subject.
 
 mod ledger;
 mod storage;

@@ -1,5 +1,4 @@
-//! What a cluster without a quorum says of itself: the same everywhere, at once, and with what
-//! helps.
+//! A server without a quorum names the missing servers in its log, health checks and commands.
 
 use std::time::Instant;
 
@@ -14,7 +13,7 @@ fn metric(machine: &Machine, name: &str) -> Option<String> {
 }
 
 #[test]
-fn leader_without_a_majority_says_everywhere_that_writes_wait_and_for_whom() {
+fn leader_without_a_majority_names_the_missing_servers() {
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let others = cluster.followers();
@@ -57,7 +56,7 @@ fn leader_without_a_majority_says_everywhere_that_writes_wait_and_for_whom() {
 }
 
 #[test]
-fn server_that_comes_back_alone_answers_on_its_health_port_and_says_for_whom_it_waits() {
+fn server_that_restarts_alone_names_the_missing_servers() {
     let mut cluster = Cluster::of(3, "");
     cluster.machines.iter_mut().for_each(Machine::kill);
     let machine = &mut cluster.machines[2];

@@ -1,20 +1,20 @@
-//! Backups in S3: brought there by commands and by the schedule, through trouble, and back.
+//! Tests of backups in S3: on-demand and scheduled uploads, storage errors, and restores.
 
 use std::fs;
 
 use serde_json::Value;
 
 use crate::cluster::backups::save;
-use crate::cluster::storage::{Storage, Trouble};
+use crate::cluster::storage::{Fault, Storage};
 use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId, assert_mentions};
 use crate::support::machine::{Machine, until};
 
-fn founding(storage: &Storage, more: &str) -> String {
+fn first_server_config(storage: &Storage, more: &str) -> String {
     format!("cluster-init: true\ntoken: the-token-of-then\n{}{more}", storage.lines())
 }
 
-/// More than one part of an upload.
+/// Writes enough data for a multipart upload.
 fn fill(machine: &Machine) {
     for at in 10..80 {
         machine.put(&format!("large/{at}"), &at.to_string().repeat(50_000));
@@ -22,16 +22,16 @@ fn fill(machine: &Machine) {
 }
 
 #[test]
-fn backup_goes_to_s3_and_comes_back_on_a_new_card() {
+fn backup_in_s3_is_restored_on_an_empty_disk() {
     let storage = Storage::new();
-    let mut cluster = Cluster::of(1, &founding(&storage, ""));
+    let mut cluster = Cluster::of(1, &first_server_config(&storage, ""));
     fill(&cluster.machines[0]);
     let machine = &mut cluster.machines[0];
     let token = machine.token();
-    storage.have(Trouble::Busy(2));
+    storage.inject(Fault::Busy(2));
     let said = machine.run(&["etcd-snapshot", "save"]);
     let name = said.lines().next().unwrap().split_whitespace().nth(1).unwrap().to_owned();
-    assert_eq!(said, format!("Snapshot {name} saved.\n").repeat(2), "on the card, and in S3");
+    assert_eq!(said, format!("Snapshot {name} saved.\n").repeat(2), "saved on the disk and in S3");
     let here = fs::read(machine.db_dir().join("backups").join(&name)).unwrap();
     assert!(6 << 20 < here.len(), "{}", here.len());
     assert!(here == fs::read(storage.folder().join(&name)).unwrap());
@@ -54,9 +54,9 @@ fn backup_goes_to_s3_and_comes_back_on_a_new_card() {
     assert_eq!((said, storage.names().len()), (format!("Snapshot {name} deleted.\n"), 0));
 }
 
-/// A command's flags are K3s' own, and the server uses them.
+/// The command takes K3s' S3 flags and passes them to the server.
 #[test]
-fn trouble_with_s3_is_named_and_the_backup_on_the_card_stays() {
+fn s3_error_is_reported_and_keeps_the_local_backup() {
     let storage = Storage::new();
     let cluster = Cluster::of(1, "");
     let machine = &cluster.machines[0];
@@ -89,40 +89,40 @@ fn trouble_with_s3_is_named_and_the_backup_on_the_card_stays() {
     }
     let (status, said) = command("ls", &["--s3-bucket=other"]);
     assert!(status == 1 && said.contains("etcd-s3-bucket"), "{said}");
-    storage.have(Trouble::Full);
+    storage.inject(Fault::Full);
     let (status, said) = save(&[]);
     assert!(status == 1 && said.contains("XMinioStorageFull: says the test"), "{said}");
 }
 
 #[test]
-fn scheduled_backups_reach_s3_after_trouble_and_old_ones_go() {
+fn scheduled_uploads_resume_after_an_s3_error() {
     let storage = Storage::new();
-    storage.have(Trouble::Full);
+    storage.inject(Fault::Full);
     let schedule = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-s3-retention: 2\n";
     let mut cluster = Cluster::empty();
     let machine = cluster.add();
-    machine.configure(&founding(&storage, schedule));
+    machine.configure(&first_server_config(&storage, schedule));
     machine.environment.push(("K3S_SERVER_TEST_BACKUP", "1"));
     machine.up();
     machine.wait_for_with(EventId::BackupFailed, &["XMinioStorageFull"]);
     assert_eq!(storage.names().len(), 0);
-    storage.have(Trouble::None);
+    storage.inject(Fault::None);
     until("three backups have come, and one has gone", || {
         let names = storage.names();
         names.len() == 2 && 3 <= machine.logged(Code("backup-uploaded")).len()
     });
-    // On a slow host each upload would be behind the newest backup.
+    // On a slow host the uploads would never catch up with the newest backup.
     machine.stop();
     machine.set("etcd-snapshot-schedule-cron: \"@every 24h\"\n");
     machine.up();
-    until("the status says it", || {
+    until("status lists the copy in S3", || {
         let status: Value = serde_json::from_str(&machine.run(&["status", "-o", "json"])).unwrap();
         status["server"]["backup"]["servers"] == serde_json::json!(["pi-1", "S3"])
     });
 }
 
 #[test]
-fn retention_in_s3_counts_a_former_name_and_leaves_what_others_have_made() {
+fn s3_retention_covers_only_this_clusters_backups() {
     let storage = Storage::new();
     let lines = storage.lines().replace("home/pi", "./home//pi/");
     let nightly = ["--name=nightly", "--snapshot-compress"];
@@ -146,12 +146,15 @@ fn retention_in_s3_counts_a_former_name_and_leaves_what_others_have_made() {
     for name in old {
         machine
             .wait_for_with(EventId::BackupDeleted, &[&format!("path=s3://backups/home/pi/{name}")]);
-        assert!(machine.db_dir().join("backups").join(name).exists(), "the card keeps five");
+        assert!(
+            machine.db_dir().join("backups").join(name).exists(),
+            "the local retention is five"
+        );
     }
 }
 
 #[test]
-fn storage_with_a_self_signed_certificate_or_without_tls_is_reached_by_the_printed_keys() {
+fn s3_tls_errors_name_the_setting_that_fixes_them() {
     let dir = tempfile::tempdir().unwrap();
     let certificate = dir.path().join("nas.crt");
     let (plain, encrypted) = (Storage::new(), Storage::self_signed(&certificate));

@@ -1,6 +1,6 @@
-//! What owners do with their cards: put the first one's image back, copy it for the other boards,
-//! reset one server beside the others, begin one alone by mistake. Nothing acknowledged is lost,
-//! and no two clusters live side by side in silence.
+//! Tests of what operators do with SD cards: restore an image of the first server, copy it to other
+//! boards, reset one server while the others run, or bootstrap a second cluster by mistake. No
+//! acknowledged write may be lost, and a split brain must be reported.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,9 @@ use crate::support::events::{Code, EventId, assert_logged, contains_all, entries
 use crate::support::fixes::expect_fix;
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
-/// A cluster of three whose first server's card was imaged while it was alone.
-fn with_an_image_of_the_founder() -> (Cluster, PathBuf) {
+/// Starts a cluster of three, and returns it with an image of the first server from before the
+/// others joined.
+fn with_an_image_of_the_first_server() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::empty();
     for _ in 0..3 {
         cluster.add();
@@ -41,14 +42,14 @@ fn cluster_id(machine: &Machine) -> String {
     status["disk"]["cluster"].as_str().unwrap().to_owned()
 }
 
-fn aside(machine: &Machine, begins: &str) -> Vec<PathBuf> {
+fn directories(machine: &Machine, begins: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(machine.db_dir()).unwrap().map(|entry| entry.unwrap().path());
     let begins = |path: &Path| path.file_name().unwrap().to_str().unwrap().starts_with(begins);
     paths.filter(|path| begins(path)).collect()
 }
 
-/// Waits until three vote, as one of them says: another may be on its way in again.
-fn three_vote(cluster: &Cluster, by: usize) {
+/// Waits until the server `by` lists three voters. Another server may still be rejoining.
+fn wait_for_three_voters(cluster: &Cluster, by: usize) {
     until("three voters", || {
         let (status, said) = cluster.machines[by].etcdctl(&["member", "list", "-w", "json"]);
         let list: Value = serde_json::from_str(&said).unwrap_or_default();
@@ -57,7 +58,7 @@ fn three_vote(cluster: &Cluster, by: usize) {
     });
 }
 
-/// Loads the cluster, cuts the power of these servers, and puts the first server's image back.
+/// Writes to the cluster, kills the servers in `cut`, and restores the first server's image.
 fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
     let load = Load::start(&cluster.machines);
     load.goes_on(60);
@@ -70,25 +71,25 @@ fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
     ledger
 }
 
-/// The first server finds out, is resynchronised by the others, and nothing that the cluster had
-/// acknowledged is lost.
-fn comes_back(mut cluster: Cluster, ledger: &Ledger) -> Cluster {
+/// Asserts that the first server detects the rollback and resyncs without losing an acknowledged
+/// write.
+fn assert_resyncs(mut cluster: Cluster, ledger: &Ledger) -> Cluster {
     cluster.machines[0].wait_for(EventId::Quarantined);
-    three_vote(&cluster, 1);
+    wait_for_three_voters(&cluster, 1);
     for machine in &mut cluster.machines {
         machine.ready();
     }
     cluster.machines.iter().for_each(|machine| ledger.check(machine));
     cluster.serves("with the old image filled again");
-    assert_eq!(aside(&cluster.machines[0], "quarantine-").len(), 1);
+    assert_eq!(directories(&cluster.machines[0], "quarantine-").len(), 1);
     cluster
 }
 
 #[test]
-fn founders_image_that_serves_alone_gives_way_to_the_others() {
-    let (mut cluster, image) = with_an_image_of_the_founder();
+fn first_servers_image_that_served_alone_is_resynced() {
+    let (mut cluster, image) = with_an_image_of_the_first_server();
     let ledger = put_back(&mut cluster, image, &[0, 1, 2]);
-    // Alone it counts its starts on, beyond those that the others know of.
+    // While it is alone, its start counter passes the value that the other servers have recorded.
     for _ in 0..4 {
         cluster.machines[0].up();
         cluster.machines[0].kill();
@@ -97,18 +98,18 @@ fn founders_image_that_serves_alone_gives_way_to_the_others() {
     cluster.machines[0].put("alone", "yes");
     cluster.machines[1].start();
     cluster.machines[2].start();
-    let mut cluster = comes_back(cluster, &ledger);
+    let mut cluster = assert_resyncs(cluster, &ledger);
     cluster.machines[0].wait_for_with(EventId::SetAside, &["only-here.txt"]);
-    let report = aside(&cluster.machines[0], "quarantine-")[0].join("only-here.txt");
+    let report = directories(&cluster.machines[0], "quarantine-")[0].join("only-here.txt");
     let report = fs::read_to_string(report).unwrap();
     assert!(report.contains(" alone\n") && !report.contains(" first\n"), "{report}");
     assert_eq!(cluster.machines[1].value("alone"), "", "from another history");
 }
 
 #[test]
-fn founders_image_put_into_a_running_cluster_or_last_gives_way() {
+fn first_servers_image_is_resynced_by_a_running_cluster() {
     for all in [false, true] {
-        let (mut cluster, image) = with_an_image_of_the_founder();
+        let (mut cluster, image) = with_an_image_of_the_first_server();
         let cut: &[usize] = if all { &[0, 1, 2] } else { &[0] };
         let ledger = put_back(&mut cluster, image, cut);
         if all {
@@ -116,7 +117,7 @@ fn founders_image_put_into_a_running_cluster_or_last_gives_way() {
             cluster.machines[2].up();
         }
         cluster.machines[0].start();
-        comes_back(cluster, &ledger);
+        assert_resyncs(cluster, &ledger);
     }
 }
 
@@ -140,7 +141,7 @@ fn copies_of_the_first_card_join_it() {
         let lines = format!("server: {server}\ntoken-file: {}\n", token.display());
         cluster.machines[at].configure(&lines);
     }
-    // The copies first: then no original can tell them yet.
+    // The copies start first, so the original cannot reject them yet.
     for at in [1, 2, 0] {
         cluster.machines[at].start();
     }
@@ -148,13 +149,13 @@ fn copies_of_the_first_card_join_it() {
     for at in [1, 2] {
         cluster.machines[at].wait_for_with(EventId::SetAside, &[&original]);
     }
-    three_vote(&cluster, 0);
+    wait_for_three_voters(&cluster, 0);
     for machine in &mut cluster.machines {
         machine.ready();
     }
     cluster.all_have("first", "yes");
     cluster.serves("three boards from one card");
-    assert_eq!(aside(&cluster.machines[1], "former-").len(), 1);
+    assert_eq!(directories(&cluster.machines[1], "former-").len(), 1);
 }
 
 #[test]
@@ -170,7 +171,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     cluster.machines[at].up();
     cluster.serves("nothing was reset");
 
-    // Cut off from the others, as far as it can tell.
+    // From this server's point of view, the others are unreachable.
     cluster.machines[at].stop();
     for other in cluster.followers_without(at) {
         cluster.machines[other].pause();
@@ -195,7 +196,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
         assert_eq!(comes(machine, "split-cluster", None)["severity"], "critical");
     }
 
-    // The remedy, as it is printed. The larger side yields, by a command on one of its servers.
+    // The operator resolves the split brain on a server of the larger partition.
     let (status, said) = cluster.machines[others[0]].command(&["yield"]);
     assert!(status == 1 && said.contains("--yes"), "{said}");
     cluster.machines[others[0]].run(&["yield", "--yes"]);
@@ -211,7 +212,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
 }
 
 #[test]
-fn server_that_began_alone_says_so_and_joins_when_told_to() {
+fn server_that_bootstrapped_by_mistake_joins_only_on_command() {
     let mut cluster = Cluster::of(1, "");
     cluster.add().configure("");
     cluster.machines[1].up();
@@ -233,12 +234,12 @@ fn server_that_began_alone_says_so_and_joins_when_told_to() {
     cluster.machines[1].up();
     cluster.settled(2);
     assert_eq!(members(&cluster.machines[1]).len(), 2);
-    assert_eq!(aside(&cluster.machines[1], "former-").len(), 1);
+    assert_eq!(directories(&cluster.machines[1], "former-").len(), 1);
     cluster.serves("joined");
 }
 
 #[test]
-fn one_of_two_with_a_new_card_is_told_what_helps() {
+fn cluster_of_two_with_an_erased_server_recovers_by_a_reset() {
     let mut cluster = Cluster::of(2, "");
     cluster.machines[0].put("kept", "yes");
     let lines = cluster.machines[1].joining(&cluster.machines[0]);
@@ -260,9 +261,9 @@ fn one_of_two_with_a_new_card_is_told_what_helps() {
     cluster.all_have("kept", "yes");
 }
 
-/// The first server's card dies, and the new one comes with the first server's old file.
+/// The first server's SD card dies, and the new card gets the same configuration file.
 #[test]
-fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
+fn erased_first_server_rejoins_despite_cluster_init() {
     const TOKEN: &str = "token: one-secret-for-all-boards\n";
     let mut cluster = Cluster::empty();
     for _ in 0..3 {
@@ -291,13 +292,13 @@ fn founder_with_a_new_card_joins_the_cluster_that_it_had_founded() {
     cluster.machines[0].wait_for_with(EventId::Joining, &["cluster-init"]);
     cluster.machines[0].ready();
     assert_eq!(members(&cluster.machines[0]).len(), 3, "the old card still votes");
-    three_vote(&cluster, 0);
+    wait_for_three_voters(&cluster, 0);
     cluster.all_have("kept", "yes");
 }
 
-/// Its file may have the token from before a rotation.
+/// The configuration file may hold the token from before a rotation.
 #[test]
-fn founder_with_a_new_card_and_an_old_token_founds_no_second_cluster() {
+fn erased_first_server_with_an_old_token_does_not_bootstrap() {
     let mut cluster = Cluster::of(3, "");
     let file = cluster.dir().join("new-token");
     fs::write(&file, "another-secret-for-all-boards\n").unwrap();
@@ -316,10 +317,10 @@ fn founder_with_a_new_card_and_an_old_token_founds_no_second_cluster() {
     assert_logged(&cluster.machines[0].ended().1, Code("join-wrong-password"));
 }
 
-/// Two of three cards are old images. What the third one has may be on no other card, so no server
-/// goes on by itself.
+/// Two of three servers are rolled back. The third may have the only copy of a write, so no server
+/// continues without the operator.
 #[test]
-fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
+fn two_old_images_after_a_power_cut_recover_by_a_reset() {
     let mut cluster = Cluster::of(3, "");
     let images = [0, 1].map(|at| {
         let image = cluster.dir().join(format!("image-{at}"));
@@ -355,10 +356,10 @@ fn two_old_images_of_three_serve_nothing_and_the_remedy_is_named() {
     cluster.all_have("newest", "yes");
 }
 
-/// The first board is emptied and bootstraps again; the second one still has the old data, and
-/// waits for a quorum that will never form.
+/// The first board is erased and bootstraps again. The second one still has the old data, and waits
+/// for a quorum that will never form.
 #[test]
-fn server_left_over_from_the_former_cluster_is_told_how_to_join_the_new_one() {
+fn server_of_a_replaced_cluster_logs_the_join_command() {
     let mut cluster = Cluster::of(2, "");
     for machine in &mut cluster.machines {
         machine.kill();
@@ -371,8 +372,8 @@ fn server_left_over_from_the_former_cluster_is_told_how_to_join_the_new_one() {
 }
 
 #[test]
-fn first_servers_image_gives_way_each_time_that_it_is_put_back() {
-    let (mut cluster, image) = with_an_image_of_the_founder();
+fn first_servers_image_is_resynced_every_time() {
+    let (mut cluster, image) = with_an_image_of_the_first_server();
     for round in ["once", "twice"] {
         let card = cluster.dir().join(round);
         crate::support::machine::copy_dir(&image, &card);
@@ -386,6 +387,6 @@ fn first_servers_image_gives_way_each_time_that_it_is_put_back() {
         });
         cluster.machines[0]
             .wait_until("is ready", |own| own.get("/readyz").starts_with("HTTP/1.1 200"));
-        cluster = comes_back(cluster, &ledger);
+        cluster = assert_resyncs(cluster, &ledger);
     }
 }

@@ -1,6 +1,6 @@
-//! Power cuts that meet something else: an operator at work, a slow router, a damaged or a full
-//! card, a board that was off. Everything comes back by itself, in whatever order, or the journal
-//! says what to do, and that works.
+//! Tests of power cuts that coincide with something else: a change of flags, a slow router, a
+//! damaged or full SD card, or a board that was off. The cluster must recover by itself in any
+//! start order, or log a fix that works.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::support::lan::Lan;
 use crate::support::machine::{Machine, until};
 use crate::support::require;
 
-/// A durable checkpoint on every card, as after half an hour.
+/// Restarts the servers, so that each has a durable checkpoint as it would after half an hour.
 fn checkpoints(cluster: &mut Cluster, which: &[usize]) {
     for at in which {
         cluster.machines[*at].stop();
@@ -27,12 +27,12 @@ fn power_cut(cluster: &mut Cluster) {
 }
 
 #[test]
-fn as_root_boards_that_boot_before_the_router_come_back_when_it_gives_addresses() {
+fn as_root_servers_that_boot_before_dhcp_recover() {
     let mut lan = Lan::new(3);
     let mut cluster = Cluster::that_finds_addresses(&lan, 3);
     cluster.serves("before");
-    // All of them late, with their old addresses and with others; then one whose neighbours are
-    // quicker.
+    // Addresses arrive late for all servers, then new ones for two servers, then a new one for one
+    // server.
     for (late, host) in [(vec![0, 1, 2], 1), (vec![0, 1], 2), (vec![2], 3)] {
         power_cut(&mut cluster);
         late.iter().for_each(|at| lan.take_address(*at));
@@ -51,10 +51,10 @@ fn as_root_boards_that_boot_before_the_router_come_back_when_it_gives_addresses(
 const BEFORE: &str = "";
 const AFTER: &str = "disable: [traefik, servicelb]\n";
 
-/// The new line is written nowhere, on some servers, or everywhere when the power goes; and a board
-/// may have been off all the time.
+/// When the power fails, the new value is in no, some or all configuration files, and one board may
+/// have been off during the change.
 #[test]
-fn flag_that_was_changed_before_a_power_cut_keeps_nobody_from_starting() {
+fn servers_start_after_a_power_cut_during_a_flag_change() {
     for (round, (files, off)) in [
         ([BEFORE, BEFORE, BEFORE], None),
         ([AFTER, BEFORE, BEFORE], None),
@@ -87,9 +87,9 @@ fn flag_that_was_changed_before_a_power_cut_keeps_nobody_from_starting() {
     }
 }
 
-/// What the others have is asked of them where they are, and not where they were.
+/// The server must get the current flags from the other servers' new addresses.
 #[test]
-fn board_that_was_off_starts_with_the_new_line_though_the_others_have_moved() {
+fn server_that_was_off_gets_a_changed_flag_from_moved_servers() {
     let mut cluster = Cluster::of(3, "");
     let street = cluster.street();
     cluster.machines[2].stop();
@@ -111,7 +111,7 @@ fn board_that_was_off_starts_with_the_new_line_though_the_others_have_moved() {
     cluster.serves("all three");
 }
 
-/// A router gives every board an address that another one had. Each way round, and two only.
+/// The router gives each board an address that another board had: both rotations, and one swap.
 #[test]
 fn boards_whose_addresses_were_rotated_find_each_other_without_names() {
     let mut cluster = Cluster::of(3, "");
@@ -129,10 +129,9 @@ fn boards_whose_addresses_were_rotated_find_each_other_without_names() {
     }
 }
 
-/// Where no server can find the others by itself, the journal says what to write, and that is
-/// enough.
+/// No server can find the others by itself, so the log must name the line to add.
 #[test]
-fn boards_that_all_have_other_addresses_and_no_names_find_each_other_by_what_the_journal_says() {
+fn servers_that_all_moved_reconnect_by_the_logged_fix() {
     let mut cluster = Cluster::of(3, "");
     let street = cluster.street();
     power_cut(&mut cluster);
@@ -159,10 +158,10 @@ fn boards_that_all_have_other_addresses_and_no_names_find_each_other_by_what_the
     cluster.serves("found");
 }
 
-/// A read finds the damage, as K3s does at its start; the server is as young as can be, or
-/// bootstrapped the cluster.
+/// A read finds the damage, as K3s' first list would. The test covers the newest and the first
+/// server.
 #[test]
-fn damaged_block_that_a_read_finds_is_made_good_by_the_others() {
+fn damage_found_by_a_read_is_resynced() {
     let mut cluster = Cluster::of(3, "");
     let value = "x".repeat(20_000);
     for number in 0..40 {
@@ -182,13 +181,13 @@ fn damaged_block_that_a_read_finds_is_made_good_by_the_others() {
             }
             status == 0 && said.matches("k/").count() == 40
         });
-        until("filled again", || cluster.machines[at].id() != old);
+        until("the resync", || cluster.machines[at].id() != old);
         cluster.settled(3);
         cluster.serves("whole again");
     }
 }
 
-/// A small file system in memory, for one card.
+/// A small tmpfs that plays an SD card.
 struct SmallCard(PathBuf);
 
 impl SmallCard {
@@ -220,7 +219,7 @@ impl Drop for SmallCard {
 }
 
 #[test]
-fn as_root_one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
+fn as_root_one_full_disk_does_not_stop_writes() {
     let mut cluster = Cluster::of(3, "");
     let card = SmallCard::mount(&cluster.dir().join("small"));
     let at = cluster.followers()[0];
@@ -246,7 +245,7 @@ fn as_root_one_full_card_stops_nobody_and_catches_up_when_it_has_room() {
         }
         cluster.serves("room again");
     }
-    // Two of three: now no client may write, until one of them has room.
+    // One full card of three must not leave an alarm behind.
     let alarms = cluster.machines[other].ctl(&["alarm", "list"]);
-    assert_eq!(alarms.trim(), "", "nothing is left of it");
+    assert_eq!(alarms.trim(), "", "an alarm remains");
 }

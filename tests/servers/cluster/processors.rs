@@ -1,5 +1,5 @@
-//! Servers for different processors in one cluster. `make test-arm64` names the other program, with
-//! its emulator, in `OTHER_PROGRAM`.
+//! A cluster of servers built for different CPU architectures. `make test-arm64` puts the other
+//! binary and its emulator in `OTHER_PROGRAM`.
 
 use crate::cluster::ledger::Load;
 use crate::support::cluster::Cluster;
@@ -13,7 +13,7 @@ fn each_server_changes_its_processor_and_back_under_writes() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
 
-    // So each processor leads and follows, and opens what the other one has written.
+    // Each architecture leads, follows, and opens files that the other one wrote.
     for shell in [Some(other), None] {
         for machine in &mut cluster.machines {
             load.goes_on(50);

@@ -1,5 +1,4 @@
-//! S3 storage on loopback: a real server of that protocol, which checks signatures. A test can let
-//! it be busy, full, or gone.
+//! An S3 server on loopback that checks signatures. A test can make it busy or full.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -21,21 +20,21 @@ use tokio_rustls::TlsAcceptor;
 
 const BUCKET: &str = "backups";
 
-/// What goes wrong with the next requests.
+/// The fault that the next requests meet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Trouble {
+pub enum Fault {
     #[default]
     None,
-    /// So many of them are refused for the moment.
+    /// This many requests get a 503.
     Busy(u32),
-    /// Nothing more can be stored.
+    /// Every upload is rejected.
     Full,
 }
 
 pub struct Storage {
     dir: TempDir,
     address: SocketAddr,
-    trouble: Arc<Mutex<Trouble>>,
+    fault: Arc<Mutex<Fault>>,
     _runtime: Runtime,
 }
 
@@ -46,32 +45,32 @@ fn answer(status: StatusCode, code: &str) -> Response<s3s::Body> {
     Response::builder().status(status).body(s3s::Body::from(text)).unwrap()
 }
 
-/// What stands in the way of a request.
-fn refusal(trouble: &Mutex<Trouble>, request: &Request<Incoming>) -> Option<Response<s3s::Body>> {
-    let mut trouble = trouble.lock().unwrap();
-    match *trouble {
-        Trouble::Busy(left @ 1..) => {
-            *trouble = Trouble::Busy(left - 1);
+/// Returns the error response for a request, if the injected fault applies to it.
+fn refusal(fault: &Mutex<Fault>, request: &Request<Incoming>) -> Option<Response<s3s::Body>> {
+    let mut fault = fault.lock().unwrap();
+    match *fault {
+        Fault::Busy(left @ 1..) => {
+            *fault = Fault::Busy(left - 1);
             Some(answer(StatusCode::SERVICE_UNAVAILABLE, "SlowDown"))
         }
-        Trouble::Full if *request.method() == Method::PUT => {
+        Fault::Full if *request.method() == Method::PUT => {
             Some(answer(StatusCode::INSUFFICIENT_STORAGE, "XMinioStorageFull"))
         }
-        Trouble::None | Trouble::Busy(_) | Trouble::Full => None,
+        Fault::None | Fault::Busy(_) | Fault::Full => None,
     }
 }
 
 async fn serve(
     listener: TcpListener,
     service: S3Service,
-    trouble: Arc<Mutex<Trouble>>,
+    fault: Arc<Mutex<Fault>>,
     tls: Option<TlsAcceptor>,
 ) {
     loop {
         let Ok((socket, _)) = listener.accept().await else { continue };
-        let (service, trouble) = (service.clone(), Arc::clone(&trouble));
+        let (service, fault) = (service.clone(), Arc::clone(&fault));
         let service = service_fn(move |request: Request<Incoming>| {
-            let (service, refusal) = (service.clone(), refusal(&trouble, &request));
+            let (service, refusal) = (service.clone(), refusal(&fault, &request));
             async move {
                 match refusal {
                     Some(refusal) => Ok(refusal),
@@ -97,7 +96,8 @@ impl Storage {
         Self::with(None)
     }
 
-    /// With a certificate for 127.0.0.1 as `openssl req -x509` makes it, which goes to this file.
+    /// Starts the server with a certificate for 127.0.0.1 like one from `openssl req -x509`, and
+    /// writes that certificate to `file`.
     pub fn self_signed(file: &Path) -> Self {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -120,12 +120,12 @@ impl Storage {
         builder.set_auth(SimpleAuth::from_single("the-key", "the-secret"));
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-        let (address, trouble) = (listener.local_addr().unwrap(), Arc::default());
-        runtime.spawn(serve(listener, builder.build(), Arc::clone(&trouble), tls));
-        Self { dir, address, trouble, _runtime: runtime }
+        let (address, fault) = (listener.local_addr().unwrap(), Arc::default());
+        runtime.spawn(serve(listener, builder.build(), Arc::clone(&fault), tls));
+        Self { dir, address, fault, _runtime: runtime }
     }
 
-    /// Lines of a configuration.
+    /// Returns the configuration lines that select this storage.
     pub fn lines(&self) -> String {
         format!(
             "etcd-s3: true\netcd-s3-endpoint: http://{}\netcd-s3-bucket: {BUCKET}\netcd-s3-folder: home/pi\n\
@@ -138,15 +138,15 @@ impl Storage {
         self.address.port()
     }
 
-    pub fn have(&self, trouble: Trouble) {
-        *self.trouble.lock().unwrap() = trouble;
+    pub fn inject(&self, fault: Fault) {
+        *self.fault.lock().unwrap() = fault;
     }
 
     pub fn folder(&self) -> PathBuf {
         self.dir.path().join(BUCKET).join("home/pi")
     }
 
-    /// Names of the backups in it, sorted.
+    /// Returns the names of the stored backups, sorted.
     pub fn names(&self) -> Vec<String> {
         let entries = fs::read_dir(self.folder()).into_iter().flatten();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());

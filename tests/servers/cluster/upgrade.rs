@@ -1,7 +1,7 @@
-//! Releases of different age: upgraded one at a time under writes, and refused by name where they do not fit.
+//! Tests of mixed releases: a rolling upgrade under load, and the refusal of incompatible releases.
 //!
-//! There is one release so far, so a process is told to pretend to be another one (`k3s_server::versions::own`): `next` has one more
-//! version of the messages and one more format of the data, `far` has no version of the messages in common with this one.
+//! A process can pretend to be another release (`k3s_server::versions::own`). `next` has one more
+//! wire version and one more data format. `far` shares no wire version with this release.
 
 use crate::cluster::joining::assert_untouched;
 use crate::cluster::ledger::Load;
@@ -27,7 +27,7 @@ fn restart_as(machine: &mut Machine, release: Option<&'static str>) {
 }
 
 #[test]
-fn rolling_upgrade_loses_no_write_and_the_way_back_ends_when_all_are_upgraded() {
+fn rolling_upgrade_can_be_undone_until_the_last_server() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
     load.goes_on(50);
@@ -44,12 +44,12 @@ fn rolling_upgrade_loses_no_write_and_the_way_back_ends_when_all_are_upgraded() 
     }
     load.goes_on(50);
     cluster.machines[0].wait_for_with(EventId::FormatRaised, &["count=2"]);
-    // The first to be upgraded has talked in the version that all have, and talks in the newest now.
+    // The first server to be upgraded used the common wire version, and now uses the newest.
     cluster.machines[0].wait_until("has used both versions", |first| {
         contains_all(&first.printed(), &["version=1\n", "version=2\n"])
     });
 
-    // The old release is refused now, by its own disk.
+    // The old release now refuses its own data directory.
     let old = &mut cluster.machines[1];
     old.stop();
     old.release = None;
@@ -60,16 +60,17 @@ fn rolling_upgrade_loses_no_write_and_the_way_back_ends_when_all_are_upgraded() 
     old.up();
     load.goes_on(50);
     let ledger = load.stop();
-    println!("{} writes promised, longest gap {:?}", ledger.promises(), ledger.gap);
+    println!("{} writes acknowledged, longest gap {:?}", ledger.promises(), ledger.gap);
     cluster.settled(3);
     for machine in &cluster.machines {
         ledger.check(machine);
     }
 }
 
-/// A card from before the raise knows nothing of it, and an empty one knows nothing at all; the others do.
+/// An old image or an empty disk has no record of the new format, so the other servers must refuse
+/// the old release.
 #[test]
-fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
+fn cluster_refuses_a_release_that_cannot_read_its_format() {
     let mut cluster = Cluster::of(3, "");
     for at in [0, 1] {
         restart_as(&mut cluster.machines[at], Some("next"));
@@ -88,14 +89,14 @@ fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
     old.insert(image.clone());
     old.configure("");
     old.release = None;
-    // It has forgotten its last start, too. But its data is not set aside for that.
+    // The image also lacks the server's last start, but its data must not be quarantined for that.
     let said = old.refused();
     assert_logged(&said, Code("incompatible-release"));
     assert!(image.join("state.redb").exists());
-    let told = |machine: &Machine| {
+    let has_logged = |machine: &Machine| {
         !find(&machine.printed(), EventId::Incompatible, &["peer=pi-3", RELEASE]).is_empty()
     };
-    assert!(cluster.machines.iter().any(told), "no server logged it");
+    assert!(cluster.machines.iter().any(has_logged), "no server logged it");
     let old = &mut cluster.machines[2];
     old.insert(card);
     old.configure("");
@@ -115,12 +116,12 @@ fn old_release_is_refused_by_those_who_write_what_it_does_not_read() {
 }
 
 #[test]
-fn release_with_no_version_in_common_is_refused_by_name_on_both_sides() {
+fn release_without_a_common_wire_version_is_refused() {
     let mut cluster = Cluster::of(3, "");
-    let stranger = &mut cluster.machines[2];
-    stranger.stop();
-    stranger.release = Some("far");
-    let said = stranger.refused();
+    let far = &mut cluster.machines[2];
+    far.stop();
+    far.release = Some("far");
+    let said = far.refused();
     let both = ["0.9.0-pretended", RELEASE];
     let names_both = |log: &str| entries(log).iter().any(|entry| contains_all(entry, &both));
     assert_logged(&said, Code("incompatible-release"));

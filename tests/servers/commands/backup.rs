@@ -1,4 +1,4 @@
-//! `etcd-snapshot`, and backups on a schedule.
+//! Tests of `etcd-snapshot` and of scheduled backups.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,21 +10,21 @@ use sha2::{Digest, Sha256};
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::machine::Machine;
 
-/// Settings with which a backup is due all the time, and a server looks for that every second.
+/// Settings with which a backup is always due. `FAST_CHECKS` makes a server check every second.
 const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
-const LOOK: (&str, &str) = ("K3S_SERVER_TEST_BACKUP", "1");
+const FAST_CHECKS: (&str, &str) = ("K3S_SERVER_TEST_BACKUP", "1");
 
 fn backups(dir: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(dir).into_iter().flatten();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-fn own(server: &Machine) -> BTreeSet<String> {
+fn local_backups(server: &Machine) -> BTreeSet<String> {
     backups(&server.db_dir().join("backups"))
 }
 
 #[test]
-fn backups_are_made_listed_and_deleted_with_k3s_commands() {
+fn etcd_snapshot_commands_work_as_in_k3s() {
     let mut server = Machine::configured("pi-1", "").started();
     let saved = server.cli(&["etcd-snapshot", "save"]).done();
     let name = saved.strip_prefix("Snapshot ").unwrap().strip_suffix(" saved.\n").unwrap();
@@ -36,7 +36,7 @@ fn backups_are_made_listed_and_deleted_with_k3s_commands() {
         "{packed}"
     );
 
-    // etcd's own form: whole pages, and their SHA-256 behind them.
+    // etcd's format: whole pages, followed by their SHA-256.
     let bytes = fs::read(server.db_dir().join("backups").join(name)).unwrap();
     let (data, sum) = bytes.split_at(bytes.len() - 32);
     assert_eq!((data.len() % 512, Sha256::digest(data).as_slice()), (0, sum));
@@ -62,17 +62,17 @@ fn backups_are_made_listed_and_deleted_with_k3s_commands() {
     }
     let pruned = server.cli(&["etcd-snapshot", "prune", "--snapshot-retention", "1"]).done();
     assert_eq!(pruned.lines().count(), 1, "{pruned}");
-    assert_eq!(own(&server).len(), 2, "one of each name");
+    assert_eq!(local_backups(&server).len(), 2, "one backup of each name remains");
 
     server.stop();
     server.up();
-    server.wait_until("status knows them again", |server| {
+    server.wait_until("lists the backups after a restart", |server| {
         server.cli(&["status"]).out.contains("on-demand-pi-1-")
     });
 }
 
 #[test]
-fn a_place_that_cannot_be_written_to_is_named_everywhere() {
+fn unwritable_backup_directory_is_reported_in_log_status_and_metrics() {
     let server = Machine::configured("pi-1", "").started();
     let dir = server.db_dir().join("no/such/place");
     let refused = server.cli(&["etcd-snapshot", "save", "--dir", dir.to_str().unwrap()]);
@@ -90,9 +90,9 @@ fn a_place_that_cannot_be_written_to_is_named_everywhere() {
     assert!(name.status == 1 && name.err.contains("../x"), "{name:?}");
 }
 
-/// Each would keep its room on the card for ever, and no command lists it.
+/// No command lists an unfinished backup, so it would use space for ever.
 #[test]
-fn next_backup_removes_what_a_power_cut_has_left_of_another() {
+fn next_backup_removes_unfinished_backup_files() {
     let server = Machine::configured("pi-1", "").started();
     let dir = server.db_dir().join("backups");
     fs::create_dir_all(&dir).unwrap();
@@ -108,22 +108,22 @@ fn next_backup_removes_what_a_power_cut_has_left_of_another() {
 }
 
 #[test]
-fn one_server_makes_the_scheduled_backups_and_another_goes_on_when_it_is_gone() {
-    let mut servers = super::three_servers(OFTEN, &[LOOK]);
+fn scheduled_backups_move_to_the_new_leader() {
+    let mut servers = super::three_servers(OFTEN, &[FAST_CHECKS]);
     let makers = |servers: &[Machine]| -> Vec<usize> {
         let made = |server: &Machine| !server.logged(EventId::BackupWritten).is_empty();
         (0..servers.len()).filter(|at| made(&servers[*at])).collect()
     };
     servers[0]
         .wait_until("made three backups", |first| 3 <= first.logged(EventId::BackupWritten).len());
-    assert_eq!(makers(&servers), [0], "the founder leads");
-    assert!(own(&servers[0]).len() <= 3, "{:?}", own(&servers[0]));
+    assert_eq!(makers(&servers), [0], "the first server leads");
+    assert!(local_backups(&servers[0]).len() <= 3, "{:?}", local_backups(&servers[0]));
     let list = servers[1].cli(&["etcd-snapshot", "ls"]).done();
     assert!(list.contains("file://pi-1/"), "{list}");
 
     let [first, second, third] = &mut servers;
     second.wait_until("one of the others has a copy", |second| {
-        [second, &*third].iter().any(|server| !own(server).is_empty())
+        [second, &*third].iter().any(|server| !local_backups(server).is_empty())
     });
     first.kill();
     second.wait_until("another one makes backups", |second| {

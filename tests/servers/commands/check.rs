@@ -1,4 +1,4 @@
-//! `check`: before anything is restarted, without changing anything.
+//! Tests of `check`, which validates a configuration without changing anything.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use crate::support::machine::Machine;
 use crate::support::require;
 
 #[test]
-fn an_empty_disk_has_nothing_to_compare_with_and_stays_empty() {
+fn check_of_an_empty_disk_writes_nothing() {
     let server = Machine::configured("pi-1", "cluster-init: true\n");
     let report = passed_check(&server, &[]);
     assert_eq!(report["start"]["does"], "found", "{report}");
@@ -19,7 +19,7 @@ fn an_empty_disk_has_nothing_to_compare_with_and_stays_empty() {
 }
 
 #[test]
-fn a_stopped_server_is_compared_with_its_disk_byte_for_byte_untouched() {
+fn check_compares_flags_with_a_stopped_servers_disk_without_writing() {
     let mut server = Machine::configured("pi-1", "cluster-init: true\n").started();
     server.stop();
     let before = server.contents();
@@ -45,15 +45,15 @@ fn a_stopped_server_is_compared_with_its_disk_byte_for_byte_untouched() {
 }
 
 #[test]
-fn a_cluster_is_asked_with_the_token_before_joining_it() {
-    let founder = Machine::configured("pi-1", "cluster-init: true\ndisable: [traefik]\n").started();
-    let token = founder.cli(&["token", "--show"]).done();
-    let join = format!("server: {}\ntoken: \"{}\"\n", founder.url(), token.trim());
+fn check_compares_flags_with_the_cluster_to_join() {
+    let first = Machine::configured("pi-1", "cluster-init: true\ndisable: [traefik]\n").started();
+    let token = first.cli(&["token", "--show"]).done();
+    let join = format!("server: {}\ntoken: \"{}\"\n", first.url(), token.trim());
     let joiner = Machine::configured("pi-2", &join);
 
     let differs = joiner.cli(&["check"]);
     assert_eq!(differs.status, 78, "{differs:?}");
-    assert_mentions(&differs.out, &[&founder.url(), "disable: [traefik]"]);
+    assert_mentions(&differs.out, &[&first.url(), "disable: [traefik]"]);
     let good = passed_check(&joiner, &["--disable=traefik"]);
     assert!(good["start"]["does"] == "join" && good["flags"]["equal"] == true, "{good}");
 
@@ -84,9 +84,9 @@ fn shell(line: &str) {
     assert!(ran.status.success(), "{line}: {ran:?}");
 }
 
-/// Root checks, and another account runs the server. Each remedy is run as it stands.
+/// Root runs `check` while another account owns the data. The test runs each printed fix.
 #[test]
-fn as_root_what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_helps() {
+fn as_root_check_finds_files_that_the_service_account_cannot_read() {
     require::root();
     let server = Machine::configured("pi-1", "cluster-init: true\n");
     let place = server.dir.clone();
@@ -106,7 +106,7 @@ fn as_root_what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_he
     }
     server.cli(&["check"]).done();
 
-    // What a command that ran as root has left behind.
+    // Files that a command run as root has left behind.
     let left = server.db_dir().join("wal");
     fs::create_dir(&left).unwrap();
     fs::write(left.join("log"), "").unwrap();
@@ -118,12 +118,12 @@ fn as_root_what_the_account_of_the_server_cannot_read_is_found_and_the_remedy_he
 }
 
 #[test]
-fn reset_that_was_done_and_left_in_the_file_is_refused_by_the_check_as_by_the_start() {
+fn check_refuses_a_finished_reset_that_is_still_configured() {
     let mut server = Machine::configured("pi-1", "cluster-init: true\n").started();
     server.stop();
     server.configure("cluster-reset: true\n");
     server.cli(&["check"]).done();
-    assert_eq!(server.try_start(&[]).status, 0, "the reset itself");
+    assert_eq!(server.try_start(&[]).status, 0, "the reset failed");
     let checked = server.cli(&["check"]);
     assert_eq!((checked.status, server.try_start(&[]).status), (78, 78), "{checked:?}");
     expect_fix(&checked.out, &["cluster-reset"]);

@@ -1,4 +1,4 @@
-//! `flags show` and `flags set` on a running server, and what a restart makes of it.
+//! Tests of `flags show` and `flags set`, and of restarts after a change.
 
 use serde_json::json;
 
@@ -11,7 +11,7 @@ use crate::support::process::Ran;
 const FLAGS: &str = "disable: [traefik]\ncluster-domain: k8s.local\n";
 
 #[test]
-fn flags_are_recorded_at_founding_and_shown_with_time_and_author() {
+fn flags_are_recorded_at_bootstrap_with_time_and_author() {
     let server = Machine::configured("pi-1", FLAGS).started();
     let shown = server.cli(&["flags", "show"]).done();
     let row = shown.lines().find(|line| line.starts_with("| disable ")).unwrap();
@@ -26,14 +26,14 @@ fn flags_are_recorded_at_founding_and_shown_with_time_and_author() {
 }
 
 #[test]
-fn a_changed_flag_warns_until_the_configuration_agrees_and_another_value_is_refused() {
+fn changed_flag_accepts_only_the_old_or_the_new_value() {
     let mut server = Machine::configured("pi-1", FLAGS).started();
     let changed = server.cli(&["flags", "set", "disable", "servicelb,traefik"]).done();
     assert_mentions(&changed, &["servicelb, traefik", "disable: [servicelb, traefik]\n"]);
     server.wait_for_with(EventId::FlagsOutdated, &["flag=disable", "value_here=traefik"]);
     server.wait_for_with(EventId::FlagChanged, &["value_cluster=servicelb, traefik", "by=pi-1"]);
     let table = server.cli(&["flags", "show"]).done();
-    // A long value goes on in the next line.
+    // A long value continues in the next row.
     let mut rows = table.lines().skip_while(|line| !line.starts_with("| disable "));
     let (row, more) = (rows.next().unwrap(), rows.next().unwrap());
     assert!(row.contains("| servicelb, ") && row.contains("| traefik "), "{row}");
@@ -44,7 +44,7 @@ fn a_changed_flag_warns_until_the_configuration_agrees_and_another_value_is_refu
     server.wait_for(EventId::FlagsOutdated);
     server.stop();
 
-    // What the cluster never had is refused.
+    // A value that the cluster never had is refused.
     server.configure("disable: servicelb\ncluster-domain: k8s.local\n");
     let refused = refused_untouched(&server);
     let mismatches = find(&refused.said(), EventId::FlagsMismatch, &[]);
@@ -58,7 +58,7 @@ fn a_changed_flag_warns_until_the_configuration_agrees_and_another_value_is_refu
     server.stop();
 }
 
-/// A start that ends with status 78 and leaves every byte as it was.
+/// Asserts that a start exits with status 78 and changes no file.
 fn refused_untouched(server: &Machine) -> Ran {
     let before = server.contents();
     let refused = server.try_start(&[]);
@@ -71,14 +71,14 @@ fn refused_untouched(server: &Machine) -> Ran {
     refused
 }
 
-/// What the server has written down of the cluster's flags.
+/// Returns whether the server's stored copy of the cluster's flags contains a value.
 fn has_seen(server: &Machine, value: &str) -> bool {
     let file = std::fs::read(server.db_dir().join("flags")).unwrap_or_default();
     String::from_utf8_lossy(&file).contains(value)
 }
 
 #[test]
-fn a_server_that_was_down_during_a_change_starts_and_hears_of_the_new_value() {
+fn server_that_was_down_learns_of_a_changed_flag() {
     let mut servers = three_servers("disable: [traefik]\n", &[]);
     let [first, second, third] = &mut servers;
     for server in [&mut *first, second, third] {
@@ -102,7 +102,7 @@ fn a_server_that_was_down_during_a_change_starts_and_hears_of_the_new_value() {
     for server in [&mut *first, second] {
         server.kill();
     }
-    // No server can say whether that is a value from after a change.
+    // With all servers down, the check cannot know whether the cluster has changed this flag.
     let alone = third.cli(&["check", "-o", "json"]);
     assert_eq!(alone.status, 1, "{alone:?}");
     let flags = &alone.json()["flags"];

@@ -1,10 +1,10 @@
-//! A server whose settings differ does not join, and leaves nothing behind on either side.
+//! A server whose critical flags differ cannot join, and the attempt leaves no state behind.
 
 use crate::support::events::{Code, EventId, assert_mentions, field, find};
 use crate::support::machine::Machine;
 
-/// One line for every flag, and the flags that then differ from the first server's.
-const WAYS: &[(&str, &[&str])] = &[
+/// Configuration lines for every critical flag, and the flags that then differ from the cluster's.
+const MISMATCHES: &[(&str, &[&str])] = &[
     ("cluster-cidr: 10.44.0.0/16", &["cluster-cidr"]),
     (
         "cluster-cidr: 10.42.0.0/16,fd00:42::/56\nservice-cidr: 10.43.0.0/16,fd00:43::/112",
@@ -33,13 +33,14 @@ const WAYS: &[(&str, &[&str])] = &[
     ("critical-extra-config: x", &["critical-extra-config"]),
 ];
 
-/// The next start sets the data aside before it asks the other cluster.
+/// `join` must check first, because the next start quarantines the data before it contacts the
+/// other cluster.
 #[test]
-fn server_leaves_no_cluster_for_one_that_refuses_it() {
-    let founder = Machine::configured("pi-1", "cluster-init: true\n").started();
-    let token = founder.cli(&["token", "--show"]).done();
+fn join_command_keeps_the_data_if_the_target_would_refuse() {
+    let first = Machine::configured("pi-1", "cluster-init: true\n").started();
+    let token = first.cli(&["token", "--show"]).done();
     let mut lone = Machine::configured("pi-2", "").started();
-    let server = format!("server: {}\n", founder.url());
+    let server = format!("server: {}\n", first.url());
     for (lines, why) in [
         ("token: not-the-token-of-that-one\n".to_owned(), "token"),
         (format!("token: \"{}\"\nflannel-backend: host-gw\n", token.trim()), "flannel-backend"),
@@ -53,31 +54,35 @@ fn server_leaves_no_cluster_for_one_that_refuses_it() {
     lone.configure("");
     lone.stop();
     lone.up();
-    assert_eq!(lone.cli(&["member", "list"]).done().matches("pi-").count(), 1, "its own cluster");
+    assert_eq!(
+        lone.cli(&["member", "list"]).done().matches("pi-").count(),
+        1,
+        "the server is still its own cluster"
+    );
 }
 
-/// Host names come and go, and a server that stays away may cost the quorum.
+/// Host names can change by accident, and a server that refuses to start may cost the quorum.
 #[test]
-fn member_that_takes_anothers_name_serves_on_under_its_own() {
-    let founder = Machine::configured("pi-1", "cluster-init: true\n").started();
-    let token = founder.cli(&["token", "--show"]).done();
-    let join = format!("server: {}\ntoken: \"{}\"\n", founder.url(), token.trim());
+fn member_configured_with_a_taken_name_keeps_its_old_name() {
+    let first = Machine::configured("pi-1", "cluster-init: true\n").started();
+    let token = first.cli(&["token", "--show"]).done();
+    let join = format!("server: {}\ntoken: \"{}\"\n", first.url(), token.trim());
     let mut second = Machine::configured("pi-2", &join).started();
     second.stop();
     second.set("node-name: pi-1\n");
     second.up();
     second.wait_for_with(Code("rename-refused"), &["pi-1", "pi-2"]);
-    let members = founder.cli(&["member", "list"]).done();
+    let members = first.cli(&["member", "list"]).done();
     assert!(members.contains("pi-1 ") && members.contains("pi-2 "), "{members}");
 }
 
 #[test]
-fn every_flag_that_differs_refuses_the_join_and_leaves_no_trace() {
-    let founder = Machine::configured("pi-1", "cluster-init: true\ndisable: [traefik]\n").started();
-    let token = founder.cli(&["token", "--show"]).done();
-    let join = format!("server: {}\ntoken: \"{}\"\n", founder.url(), token.trim());
+fn join_is_refused_for_every_differing_flag() {
+    let first = Machine::configured("pi-1", "cluster-init: true\ndisable: [traefik]\n").started();
+    let token = first.cli(&["token", "--show"]).done();
+    let join = format!("server: {}\ntoken: \"{}\"\n", first.url(), token.trim());
     let joiner = Machine::configured("pi-2", "");
-    for (lines, names) in WAYS {
+    for (lines, names) in MISMATCHES {
         let disable = if lines.starts_with("disable:") { "" } else { "disable: traefik\n" };
         joiner.configure(&format!("{join}{disable}{lines}\n"));
         let refused = joiner.try_start(&[]);
@@ -93,6 +98,6 @@ fn every_flag_that_differs_refuses_the_join_and_leaves_no_trace() {
             joiner.contents().into_keys().filter(|path| !path.ends_with("lock")).collect();
         assert!(left.is_empty(), "{lines}: {left:?}");
     }
-    let members = founder.cli(&["member", "list", "-o", "json"]).json();
+    let members = first.cli(&["member", "list", "-o", "json"]).json();
     assert_eq!(members["members"].as_array().unwrap().len(), 1, "{members}");
 }

@@ -1,4 +1,4 @@
-//! `member` on a cluster of one and of three.
+//! Tests of `member` on clusters of one and of three servers.
 
 use serde_json::json;
 
@@ -8,7 +8,7 @@ use crate::support::fixes::expect_fix;
 use crate::support::machine::Machine;
 
 #[test]
-fn last_voter_is_not_removed_and_the_numbers_say_why() {
+fn invalid_member_changes_on_a_single_server_are_refused() {
     let server = Machine::configured("pi-1", "").started();
     let table = server.cli(&["member", "list"]).done();
     assert!(table.contains("| leader "), "{table}");
@@ -32,8 +32,8 @@ fn last_voter_is_not_removed_and_the_numbers_say_why() {
 }
 
 #[test]
-fn three_servers_are_listed_and_one_is_removed_by_name_through_another() {
-    let [founder, second, third] = three_servers("", &[]);
+fn member_is_removed_by_name_through_another_server() {
+    let [first, second, third] = three_servers("", &[]);
 
     let list = second.cli(&["member", "list", "-o", "json"]).json();
     assert_eq!(
@@ -51,7 +51,7 @@ fn three_servers_are_listed_and_one_is_removed_by_name_through_another() {
     }
     let changed = third.cli(&["flags", "set", "disable", "traefik"]).done();
     assert_mentions(&changed, &["disable", "traefik"]);
-    let shown = founder.cli(&["flags", "show", "-o", "json"]).json();
+    let shown = first.cli(&["flags", "show", "-o", "json"]).json();
     let disable = &shown["flags"][4];
     assert_eq!(
         (&disable["cluster"], &disable["set_by"]),
@@ -61,7 +61,7 @@ fn three_servers_are_listed_and_one_is_removed_by_name_through_another() {
 
     let removed = second.cli(&["member", "remove", "pi-3", "--yes"]).done();
     assert_mentions(&removed, &["pi-3"]);
-    let list = founder.cli(&["member", "list"]).done();
+    let list = first.cli(&["member", "list"]).done();
     assert!(!list.contains("pi-3"), "{list}");
-    assert_eq!(founder.quorum(), (2, 2));
+    assert_eq!(first.quorum(), (2, 2));
 }

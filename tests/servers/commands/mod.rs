@@ -1,4 +1,4 @@
-//! The program's commands against real servers: what they print, what they change, and what they leave alone.
+//! Tests of the CLI commands against running servers: their output and their effects.
 
 mod backup;
 mod check;
@@ -10,12 +10,13 @@ mod remedies;
 use crate::support::machine::{Machine, program};
 use crate::support::process::Ran;
 
-/// A command that needs no configuration.
+/// Runs a command without a configuration file.
 fn bare(arguments: &[&str]) -> Ran {
     Ran::of(program().args(arguments))
 }
 
-/// Three that run with the same settings and variables. They joined in the order of their names.
+/// Starts three servers with the same settings and variables. They join in the order of their
+/// names.
 fn three_servers(lines: &str, environment: &[(&'static str, &'static str)]) -> [Machine; 3] {
     let started = |name, lines: &str| {
         let mut machine = Machine::configured(name, lines);

@@ -1,4 +1,5 @@
-//! The bbolt file that we write, before etcd's own tools: status, restore, and a real etcd that starts from it.
+//! Checks the bbolt files that the server writes with etcd's own tools: status, restore, and a real
+//! etcd that starts from one.
 
 use std::fs;
 use std::io::Write as _;
@@ -27,7 +28,7 @@ use crate::support::etcd::{Etcd, Release};
 const MEMBER: NodeId = NodeId::new(0x1234_5678_9abc_def0);
 const COMPACTED: i64 = 3;
 
-/// A history worth restoring: 700 keys of growing values, one of them a megabyte, one deleted, one leased, and a
+/// A history of 700 keys with growing values, plus a 1 MB value, a deletion, a leased key and a
 /// transaction with several writes.
 struct History(Vec<(i64, i64, bool, Vec<u8>)>);
 
@@ -80,7 +81,7 @@ impl Revisions for History {
     }
 }
 
-/// Writes the file as `etcdctl snapshot save` does: with its SHA-256 behind it.
+/// Writes the file as `etcdctl snapshot save` does, followed by its SHA-256.
 fn save(path: &Path) {
     let member = Member {
         id: MEMBER,
@@ -123,7 +124,7 @@ fn run(command: &mut Command) -> String {
 }
 
 #[test]
-fn etcds_own_tool_knows_our_file() {
+fn etcdutl_reads_our_backup() {
     let releases = Release::all();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup.db");
@@ -132,13 +133,14 @@ fn etcds_own_tool_knows_our_file() {
         let said = run(release.etcdutl().args(["snapshot", "status", "-w", "json"]).arg(&file));
         let status: serde_json::Value = serde_json::from_str(&said).unwrap();
         assert_eq!(status["revision"], 707, "{}: {said}", release.version());
-        // All buckets are counted: 705 revisions, 6 facts in meta, a lease, a member, the cluster's version, and 3 of our own.
+        // All buckets count: 705 revisions, 6 entries in meta, a lease, a member, the cluster
+        // version, and 3 entries of k3s-server.
         assert_eq!(status["totalKey"], 705 + 9 + 3, "{}: {said}", release.version());
     }
 }
 
 #[test]
-fn every_etcd_starts_from_our_file_and_has_the_same_data() {
+fn every_etcd_release_restores_our_backup() {
     let releases = Release::all();
     for release in releases {
         let dir = tempfile::tempdir().unwrap();
@@ -188,9 +190,9 @@ fn open(path: &Path) -> Arc<dyn DiskFile> {
     host::env().disk.open(path, Open::Read).unwrap()
 }
 
-/// The small buckets of a real file are what ours are modelled on.
+/// The metadata buckets must have the same shape as in a file that etcd wrote.
 #[test]
-fn a_file_written_by_a_real_etcd_reads_back_and_has_the_buckets_that_ours_has() {
+fn our_backup_has_the_buckets_of_a_real_etcd() {
     let release = Release::newest();
     let etcd = Etcd::start(&release, &Options::default());
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The crate `etcd-client`, written by others, against our server: every service, over TLS with client certificates.
+//! Tests every service with the independent crate `etcd-client`, over TLS with client certificates.
 
 use std::fs;
 use std::time::Duration;
@@ -25,7 +25,7 @@ async fn connect(endpoint: &Endpoint) -> Client {
     Client::connect([endpoint.url()], Some(options)).await.unwrap()
 }
 
-/// Runs a test with a client of a server of its own.
+/// Runs a test with a client that is connected to a new server.
 fn with_client<F: Future<Output = ()>>(test: impl FnOnce(Client) -> F) {
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -17,19 +17,20 @@ use crate::support::etcd::{Etcd, Release};
 use crate::support::seed;
 use crate::support::{Endpoint, Options, Subject};
 
-/// A run without settings is the same every time: this seed, and so many requests.
+/// The seed and the number of requests of a default run, which is the same every time.
 const SEED: u64 = 20_261_120;
 const REQUESTS: usize = 4_000;
-/// Lines per round; every round is a new pair of stores' worth of keys, not of servers.
+/// The number of lines per round. Each round opens new sessions to the same two servers.
 const LINES: usize = 120;
 
-/// Few keys, so that requests meet. Fewer than twelve: etcd's sort is stable only for short lists.
+/// Few keys, so that requests collide. There are fewer than twelve, because etcd's sort is stable
+/// only for short lists.
 const KEYS: [&str; 9] = ["a", "a1", "a2", "b", "b\\0", "c/x", "c/y", "d", "\\xff"];
 const VALUES: [&str; 6] = ["\"\"", "v", "w", "\"\\0\"", "longer-value", "z*300"];
 const LEASES: [i64; 4] = [11, 12, 13, 14];
 const STREAMS: [&str; 2] = ["s", "t"];
 
-/// Makes up requests. Knows just enough of the state to make most of them succeed.
+/// A request generator that tracks enough state to make most requests succeed.
 struct Generator {
     random: Random,
     /// A guess at the current revision.
@@ -37,7 +38,7 @@ struct Generator {
     /// The last revision that was compacted; known exactly.
     compacted: i64,
     watchers: i64,
-    /// Streams used for one watcher each.
+    /// The number of streams that were opened for a single watcher.
     single_streams: usize,
 }
 
@@ -65,7 +66,7 @@ impl Generator {
         }
     }
 
-    /// Mostly revisions that exist; some compacted, some from the future.
+    /// Returns a revision that usually exists, and is sometimes compacted or in the future.
     fn some_revision(&mut self) -> i64 {
         let span = usize::try_from(self.revision.max(1)).unwrap_or(1);
         let back = i64::try_from(self.random.index(span.min(40) + 2)).unwrap_or(0);
@@ -203,7 +204,7 @@ impl Generator {
         vec![line, format!("watch {stream} drain")]
     }
 
-    /// The next few lines.
+    /// Returns the next few lines.
     fn lines(&mut self) -> Vec<String> {
         match self.random.index(60) {
             0..=17 => vec![self.put()],
@@ -229,7 +230,7 @@ impl Generator {
         lines
     }
 
-    /// Corrects the guess from a printed header.
+    /// Updates the guessed revision from the header of a reply.
     fn learn(&mut self, line: &str, reply: &[String]) {
         let digits = reply
             .first()
@@ -256,7 +257,7 @@ fn without_what_crashes_etcd(txn: String) -> String {
     }
 }
 
-/// What two servers answered differently.
+/// A script to which the two servers replied differently, and their replies.
 #[derive(Debug)]
 struct Difference {
     script: Vec<String>,
@@ -273,7 +274,7 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Two servers and what they were both sent.
+/// Sessions with two servers, and the lines that both were sent.
 struct Pair {
     sessions: [Session; 2],
     script: Vec<String>,
@@ -285,7 +286,7 @@ impl Pair {
         Self { sessions, script: Vec::new() }
     }
 
-    /// Sends a line to both. The reply, or how they differ.
+    /// Sends a line to both servers, and returns their common reply or the difference.
     async fn send(&mut self, line: &str) -> Result<Vec<String>, Box<Difference>> {
         self.script.push(line.to_owned());
         let [one, two] = &mut self.sessions;
@@ -326,7 +327,7 @@ fn differ_in_order_of_checks(line: &str, one: &[String], two: &[String]) -> bool
     line.starts_with("txn ") && checked(one) && checked(two)
 }
 
-/// Runs rounds until so many requests were sent or the time is up. The first difference ends it.
+/// Runs rounds until `requests_max` requests were sent, the time is up, or the replies differ.
 async fn run(
     endpoints: [&Endpoint; 2],
     random: Random,
@@ -377,7 +378,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn random_requests_get_the_same_answers_as_from_a_real_etcd() {
+fn random_requests_get_the_same_replies_as_from_etcd() {
     let release = Release::newest();
     let seconds = std::env::var("DIFFERENTIAL_SECONDS").ok();
     let seed = match &seconds {
@@ -401,7 +402,7 @@ fn random_requests_get_the_same_answers_as_from_a_real_etcd() {
     }
 }
 
-/// A comparison that finds nothing proves something only if it would have found something.
+/// A check of the comparison itself.
 #[test]
 fn a_planted_difference_is_found() {
     let release = Release::newest();
@@ -419,7 +420,7 @@ fn a_planted_difference_is_found() {
     });
 }
 
-/// Watches are compared as thoroughly as replies.
+/// A check that the comparison also covers watch events.
 #[test]
 fn a_watched_event_that_differs_is_found() {
     let release = Release::newest();

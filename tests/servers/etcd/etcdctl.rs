@@ -1,4 +1,5 @@
-//! etcd's own command line against our server, over TLS: Debian's 3.4 and the newest there is.
+//! Tests the server with `etcdctl` over TLS, in Debian's version 3.4 and the newest available
+//! version.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -16,10 +17,10 @@ use crate::support::etcd::{Etcd, Release};
 use crate::support::events::assert_mentions;
 use crate::support::{Endpoint, Options, Subject};
 
-/// A process that prints nothing for so long hangs.
+/// The time after which a silent process counts as hung.
 const HANGS: Duration = Duration::from_secs(60);
 
-/// Runs `test` with the oldest and the newest client, each against a server of its own.
+/// Runs `test` with the oldest and the newest client, each against a new server.
 fn with_each_client(test: impl Fn(&Client)) {
     let releases = Release::all();
     let (oldest, newest) = (&releases[0], &releases[releases.len() - 1]);
@@ -45,20 +46,21 @@ impl Client {
         let mut command = self.release.etcdctl(&self.endpoint);
         command.args(arguments.split_whitespace());
         if let Some(tls) = &self.endpoint.tls {
-            // What `check datascale` reads the page with trusts the host's CAs only.
+            // `check datascale` reads the metrics page with a client that trusts only the host's
+            // CAs.
             command.env("SSL_CERT_FILE", &tls.ca);
         }
         command
     }
 
-    /// What it printed on success.
+    /// Returns the output of a command that must succeed.
     fn run(&self, arguments: &str) -> String {
         let (ok, said) = self.attempt(arguments, "");
         assert!(ok, "etcdctl {arguments}: {said}");
         said
     }
 
-    /// What it printed on failure.
+    /// Returns the output of a command that must fail.
     fn fail(&self, arguments: &str) -> String {
         let (ok, said) = self.attempt(arguments, "");
         assert!(!ok, "etcdctl {arguments} was expected to fail: {said}");
@@ -84,14 +86,14 @@ impl Client {
         serde_json::from_str(&self.run(&format!("{arguments} -w json"))).unwrap()
     }
 
-    /// Starts one that keeps running.
+    /// Starts a command that keeps running.
     fn start(&self, arguments: &str) -> Running {
         let mut child =
             self.command(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let printed = BufReader::new(child.stdout.take().unwrap()).lines();
-        let (tell, lines) = mpsc::channel();
-        // It ends with the child, or when the receiver is gone.
-        thread::spawn(move || printed.map_while(Result::ok).try_for_each(|line| tell.send(line)));
+        let (sender, lines) = mpsc::channel();
+        // The thread ends when the child exits or the receiver is dropped.
+        thread::spawn(move || printed.map_while(Result::ok).try_for_each(|line| sender.send(line)));
         Running { child, lines }
     }
 
@@ -100,21 +102,21 @@ impl Client {
     }
 }
 
-/// A client that waits for something.
+/// A running `etcdctl`.
 struct Running {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Running {
-    /// The next line it prints.
+    /// Returns the next line of its output.
     fn line(&mut self) -> String {
         let line = self.lines.recv_timeout(HANGS).expect("a line from etcdctl");
         line.trim_end().to_owned()
     }
 
-    /// Has it end in an orderly way. Not by Ctrl-C, which is ignored where the tests run in a
-    /// shell's background.
+    /// Stops the command with SIGTERM. SIGINT would be ignored when the tests run in a shell's
+    /// background.
     fn end(mut self) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
         kill(pid, Signal::SIGTERM).unwrap();
@@ -124,7 +126,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The child may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -154,7 +156,7 @@ fn put_get_del_and_txn() {
 }
 
 #[test]
-fn watch_shows_the_past_and_the_present() {
+fn watch_delivers_old_and_new_events() {
     with_each_client(|client| {
         client.run("put w/1 old");
         let mut watch = client.start("watch --prefix w/ --rev=2 --prev-kv");
@@ -198,7 +200,7 @@ fn leases_are_granted_kept_alive_listed_and_revoked() {
 }
 
 #[test]
-fn a_lease_that_is_not_kept_alive_expires_and_takes_its_keys() {
+fn expired_lease_deletes_its_keys() {
     with_each_client(|client| {
         let mut watch = client.start("watch short --rev=1");
         // On a busy machine a short lease may expire before the second client has started.
@@ -285,7 +287,7 @@ fn lock_and_elect() {
         let mut first = client.start("lock printer");
         let key = first.line();
         assert!(key.starts_with("printer/"), "{key}");
-        // The second waits until the first lets go.
+        // The second client waits until the first one releases the lock.
         let mut second = client.start("lock printer");
         let mut waiting = client.start("watch --prefix printer --rev=1");
         // Creation of both keys is in the history once the second has queued.
@@ -306,22 +308,22 @@ fn lock_and_elect() {
     });
 }
 
-/// The newest client only: it takes a minute at its smallest size.
+/// Only the newest client is used, because the smallest load takes a minute.
 #[test]
 fn check_perf_runs_to_its_end() {
     let release = Release::newest();
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
-    // It judges the machine too, so its verdict is only printed.
+    // The verdict depends on the speed of the machine, so it is only printed.
     let (_, said) = client.attempt("check perf --load=s --auto-compact --auto-defrag", "");
     println!("{said}");
     assert!(said.contains("Throughput") && said.contains("Slowest request"), "{said}");
     assert_eq!(client.run("get --prefix /etcdctl-check-perf/ --limit=1"), "");
 }
 
-/// It reads the server's memory from `/metrics` on the client port, with the client's certificate.
+/// `check datascale` reads the server's memory use from `/metrics` on the client port.
 #[test]
-fn check_datascale_finds_the_memory_that_its_data_takes() {
+fn check_datascale_reports_memory_use() {
     let release = Release::newest();
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
@@ -330,7 +332,7 @@ fn check_datascale_finds_the_memory_that_its_data_takes() {
     assert_eq!(client.run("get --prefix /etcdctl-check-datascale/ --limit=1"), "");
 }
 
-/// Pages that etcd has on this port for load balancers, scripts and scrape jobs.
+/// etcd serves these pages on the client port for load balancers, scripts and scrape jobs.
 #[test]
 fn client_port_has_the_pages_for_metrics_and_health() {
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
@@ -406,7 +408,7 @@ fn restore(release: &Release, file: &Path, dir: tempfile::TempDir, check: impl F
 }
 
 #[test]
-fn a_client_without_a_certificate_is_turned_away() {
+fn client_without_a_certificate_is_refused() {
     with_each_client(|client| {
         let mut endpoint = client.endpoint.clone();
         let Some(tls) = endpoint.tls.take() else { return };

@@ -1,4 +1,4 @@
-//! Old revisions go when a client asks for it, or by themselves, and not before.
+//! Old revisions are compacted on request or by auto-compaction, and not earlier.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use etcd_client::{Client, Error, GetOptions};
 
 use crate::support::{Options, Subject};
 
-/// What a key was at a revision.
+/// Returns the value of a key at a revision.
 async fn at(client: &Client, key: &str, revision: i64) -> Result<String, Error> {
     let wanted = GetOptions::new().with_revision(revision);
     let found = client.clone().get(key, Some(wanted)).await?;
@@ -46,16 +46,16 @@ async fn write(client: &Client, keys: usize, rounds: usize) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_history_is_compacted_while_others_write_though_the_client_has_left() {
+async fn compaction_continues_after_the_client_cancels() {
     let subject = Subject::start(&Options::default());
     let client = Client::connect([subject.endpoint().url()], None).await.unwrap();
     let newest = write(&client, 50, 100).await;
     let refused = client.clone().compact(newest + 1, None).await.unwrap_err();
     assert!(refused.to_string().contains("is a future revision"), "{refused}");
-    assert!(!is_gone(&at(&client, "k0", 2).await), "what is refused compacts nothing");
+    assert!(!is_gone(&at(&client, "k0", 2).await), "a refused compaction must compact nothing");
 
     let mut later = newest;
-    // On a busy machine it may leave before the server has heard it.
+    // On a busy machine the client may cancel before the server has received the request.
     while !is_gone(&at(&client, "k0", newest - 2).await) {
         let mut hurried = client.clone();
         let asked = hurried.compact(newest - 1, None);
@@ -74,7 +74,7 @@ async fn large_history_is_compacted_while_others_write_though_the_client_has_lef
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_goes_by_itself_after_the_time_that_is_said() {
+async fn periodic_auto_compaction_removes_old_revisions() {
     let settings = ["auto-compaction-mode=periodic", "auto-compaction-retention=1s"];
     let etcd_settings = settings.map(str::to_owned).to_vec();
     let subject = Subject::start(&Options { etcd_settings, ..Options::default() });

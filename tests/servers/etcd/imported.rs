@@ -1,9 +1,9 @@
-//! Datastores that real releases of K3s have left: they come in whole, go out into a real etcd, and
-//! come back.
+//! Datastores of real K3s releases are imported, exported to a real etcd, and imported again.
 //!
-//! They are no part of the project: `$K3S_SAMPLES` names their directory. Each has a listing of what
-//! a running K3s showed of it: a first line about the whole, then one for each key. In the listings of SQLite datastores a lease is its
-//! length in seconds, as K3s shows it, and there are no versions.
+//! The samples are not part of the project: `$K3S_SAMPLES` names their directory. Each has a
+//! listing that was read from a running K3s, with one line about the datastore and then one line
+//! per key. In the listings of SQLite datastores, a lease is its length in seconds and there are no
+//! versions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,10 +21,10 @@ use crate::support::{Endpoint, Options};
 
 const SAMPLES: &str = "K3S_SAMPLES";
 
-/// A key that K3s wrote once more after a listing was made.
+/// A sample and a key prefix that K3s wrote again after the listing was made.
 const WRITTEN_LATER: (&str, &str) = ("2-sqlite-killed", "/registry/masterleases/");
 
-/// One datastore, as it was packed, and its listing.
+/// A packed datastore and its listing.
 #[derive(Debug)]
 struct Sample {
     name: String,
@@ -60,8 +60,8 @@ fn run(command: &mut Command) -> String {
 }
 
 impl Sample {
-    /// Puts it where a K3s has it that keeps its data in `k3s`, or names the file if it is a
-    /// snapshot.
+    /// Unpacks the datastore into the K3s data directory `k3s`. Returns the file's path if the
+    /// sample is a snapshot.
     fn unpack(&self, k3s: &Path) -> Option<PathBuf> {
         let db = k3s.join("server/db");
         fs::create_dir_all(&db).unwrap();
@@ -121,7 +121,7 @@ impl Sample {
     }
 }
 
-/// What a client sees of a key.
+/// The attributes of a key that a client can see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Seen {
     create: i64,
@@ -135,12 +135,11 @@ struct Seen {
 struct Listing {
     revision: i64,
     compacted: i64,
-    /// With the seconds that the key's lease was granted for.
+    /// Each key with its attributes and the TTL with which its lease was granted.
     keys: BTreeMap<String, (Seen, i64)>,
 }
 
-/// Holds a server against a listing. As of the listing's revision, because leases run out
-/// meanwhile.
+/// Compares a server with a listing, at the listing's revision because leases expire meanwhile.
 async fn compare(sample: &Sample, endpoint: &Endpoint, who: &str) {
     let who = format!("{} in {who}", sample.name);
     let listing = sample.listing();
@@ -168,7 +167,7 @@ async fn compare(sample: &Sample, endpoint: &Endpoint, who: &str) {
     assert!(more.is_empty(), "{who} has more: {more:?}");
     for (seen, ttl) in listing.keys.values().filter(|(seen, _)| seen.lease != 0) {
         let lease = client.lease_time_to_live(seen.lease, None).await.unwrap();
-        // One that has run out is gone.
+        // An expired lease has a TTL of 0.
         assert!([*ttl, 0].contains(&lease.granted_ttl()), "{who}: {} s", lease.granted_ttl());
     }
     if 1 < listing.compacted {
@@ -211,7 +210,7 @@ fn restored(release: &Release, backup: &Path) -> Etcd {
 
 #[test]
 #[ignore = "needs datastores of K3s: K3S_SAMPLES=/path/to/directory"]
-fn every_datastore_comes_in_whole_goes_into_a_real_etcd_and_comes_back() {
+fn k3s_datastores_survive_a_round_trip_through_etcd() {
     let release = Release::newest();
     let samples = samples();
     assert!(!samples.is_empty(), "{SAMPLES} names a directory without datastores of K3s");

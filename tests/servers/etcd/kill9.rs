@@ -1,8 +1,10 @@
-//! Kills the real process with SIGKILL under load, again and again: what was acknowledged must be there.
+//! Kills the server with SIGKILL repeatedly under load, and checks that no acknowledged write is
+//! lost.
 //!
-//! The page cache survives the kill, so this is about the process's own state; power cuts are in the crash tests.
+//! The page cache survives the kill, so this tests only the state of the process. The crash tests
+//! cover power cuts.
 //!
-//! - `KILL9_SEED=n` repeats the moments of the kills, `KILL9_SECONDS=n` runs longer.
+//! `KILL9_SEED=n` repeats the times of the kills, and `KILL9_SECONDS=n` runs longer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,7 +23,7 @@ const SECONDS: u64 = 8;
 const WRITERS: usize = 8;
 const KEYS_PER_WRITER: u64 = 5;
 
-/// What one writer knows of one key.
+/// A writer's record of one key.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
     /// The last value sent, whether or not it was answered.
@@ -30,7 +32,7 @@ struct Known {
     acknowledged: Option<(u64, i64)>,
 }
 
-/// Everything that was promised to the writers, by key.
+/// The records of all writers, by key.
 type Ledger = Arc<Mutex<BTreeMap<String, Known>>>;
 
 /// Writes numbers, each to a key and to its twin in one transaction, until the server is gone.
@@ -60,7 +62,7 @@ async fn connect(endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error
     Channel::from_shared(endpoint.url()).expect("a URL").connect().await
 }
 
-/// Reads everything back and compares it with what was promised. Returns how many promises were checked.
+/// Compares the server's data with the acknowledged writes, and returns how many it checked.
 async fn check(endpoint: &Endpoint, ledger: &Ledger) -> usize {
     let mut kv = KvClient::new(connect(endpoint).await.unwrap());
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -91,7 +93,7 @@ async fn check(endpoint: &Endpoint, ledger: &Ledger) -> usize {
     ledger.values().filter(|known| known.acknowledged.is_some()).count()
 }
 
-/// An acknowledged revision shows its value for ever, whatever was written over it.
+/// Asserts that each acknowledged revision still has its value, whatever was written later.
 async fn check_old_revisions(kv: &mut KvClient<Channel>, ledger: &BTreeMap<String, Known>) {
     for (key, known) in ledger {
         let Some((value, revision)) = known.acknowledged else { continue };
@@ -123,7 +125,7 @@ fn acknowledged_writes_survive_being_killed_under_load() {
                 runtime.spawn(write(endpoint, writer, next[writer], Arc::clone(&ledger)))
             })
             .collect();
-        // The load, not a synchronisation: any moment is as good as another.
+        // The sleep picks the crash point. It does not wait for anything.
         std::thread::sleep(Duration::from_millis(30 + random.next_u64() % 400));
         subject.kill();
         kills += 1;
@@ -133,7 +135,10 @@ fn acknowledged_writes_survive_being_killed_under_load() {
         subject.restart();
         checked += runtime.block_on(check(subject.endpoint(), &ledger));
     }
-    println!("{kills} kills, {checked} promises checked, {} writes", next.iter().sum::<u64>());
+    println!(
+        "{kills} kills, {checked} acknowledged writes checked, {} writes",
+        next.iter().sum::<u64>()
+    );
     assert!(0 < checked, "nothing was acknowledged, so nothing was tested");
     subject.stop();
     subject.restart();

@@ -1,8 +1,8 @@
-//! Our server against etcd: etcd's own replies, etcd's own tools, and another client than ours.
+//! Compares the server with etcd, using recorded replies, etcd's own tools and an independent
+//! client.
 //!
-//! Everything here talks to real processes. `HARNESS_SUBJECT=3.5.30 cargo test --test servers etcd::` puts
-//! that real etcd in our server's place: a test that a real etcd fails says something about the
-//! test.
+//! All tests use real processes. `HARNESS_SUBJECT=3.5.30` runs them against that release of etcd
+//! instead: a test that a real etcd fails is wrong.
 
 mod backup;
 mod client_crate;

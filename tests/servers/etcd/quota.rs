@@ -1,4 +1,5 @@
-//! `quota-backend-bytes`: as much fits under it as into a real etcd, and what an operator does when it is full helps.
+//! Tests of `quota-backend-bytes`: as much data fits as into a real etcd, and compaction frees
+//! space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,14 +11,14 @@ use crate::support::etcd::{Etcd, Release};
 use crate::support::machine::Machine;
 use crate::support::{Endpoint, Options};
 
-/// What is written until there is no room.
+/// The writes that fill the store.
 #[derive(Clone, Copy)]
 struct Load {
     quota: u64,
     value_bytes: usize,
-    /// Values go to so many keys in turn.
+    /// The number of keys that are written in turn.
     keys: u64,
-    /// Clients that write at the same time.
+    /// The number of concurrent clients.
     writers: u64,
 }
 
@@ -35,7 +36,7 @@ async fn fill(client: &Client, load: Load) -> u64 {
         tokio::spawn(async move {
             let mut random = Random::new(seed);
             loop {
-                // Not to be compressed: etcd does not.
+                // Random bytes, because this server compresses values and etcd does not.
                 let mut value = Vec::with_capacity(load.value_bytes + 8);
                 while value.len() < load.value_bytes {
                     value.extend_from_slice(&random.next_u64().to_le_bytes());
@@ -56,14 +57,14 @@ async fn fill(client: &Client, load: Load) -> u64 {
     written.load(Ordering::Relaxed)
 }
 
-/// How many values fit.
+/// The number of values that fit under the quota.
 #[derive(Debug)]
 struct Fills {
-    /// Into an empty store.
+    /// The values that fit into an empty store.
     first: u64,
-    /// Keys that were deleted then, and their room given back.
+    /// The keys that were then deleted, compacted and defragmented.
     deleted: u64,
-    /// And once more.
+    /// The values that fit afterwards.
     second: u64,
 }
 
@@ -94,11 +95,12 @@ fn assert_as_much_fits_as_into_etcd(load: Load) {
     let ours = Machine::like_etcd(&options).started();
     let ours = runtime.block_on(fills(&release, &ours.endpoint(), load));
     println!("values of {} bytes: etcd {theirs:?}, ours {ours:?}", load.value_bytes);
-    assert!(theirs.first * 9 <= ours.first * 10, "what etcd takes is taken here");
-    // etcd's file has gaps between large values, ours has none: more fits, but no more than it says.
+    assert!(theirs.first * 9 <= ours.first * 10, "less fits than into etcd");
+    // etcd's file has gaps between large values and ours has none, so more may fit, up to the
+    // quota.
     assert!(ours.first * load.value_bytes as u64 <= load.quota);
     // A page holds 512 KiB.
-    assert!(ours.deleted * 7 <= ours.second * 10, "what was deleted is given back");
+    assert!(ours.deleted * 7 <= ours.second * 10, "deleted space was not reclaimed");
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Data directories as earlier releases left them, opened by this one.
+//! Opens data directories that earlier releases wrote.
 //!
-//! `tests/released/` has them, packed with `tar -S`, without what a start makes again
-//! (certificates, token, ballast).
+//! `tests/released/` holds them, packed with `tar -S` and without the files that a start creates
+//! again (certificates, token and ballast).
 
 use std::path::Path;
 use std::process::Command;
@@ -28,8 +28,9 @@ fn texts(kvs: &[KeyValue]) -> Vec<(&str, &str, i64)> {
     kvs.iter().map(|kv| (kv.key_str().unwrap(), kv.value_str().unwrap(), kv.version())).collect()
 }
 
-/// Its server was stopped at revision 36, started again, and killed at 48: half of this is in the state file, half in the
-/// log. `value n` went to map `n % 10`, for n from 1 to 40.
+/// The server was stopped at revision 36, restarted, and killed at revision 48, so the data is
+/// partly in the state file and partly in the log. `value n` was written to map `n % 10`, for n
+/// from 1 to 40.
 #[test]
 fn data_of_release_0_1_0_that_was_killed_opens_whole() {
     let mut ours = Machine::like_etcd(&Options::default());
@@ -41,7 +42,7 @@ fn data_of_release_0_1_0_that_was_killed_opens_whole() {
         let maps = |at| GetOptions::new().with_prefix().with_revision(at);
 
         let now = get(&mut client, MAPS, maps(0)).await.unwrap();
-        // The third was deleted.
+        // Map 3 was deleted.
         let expected: Vec<_> = (30..40)
             .map(|n| if n == 30 { 40 } else { n })
             .filter(|n| *n != 33)

@@ -1,5 +1,5 @@
-//! Streamed ranges beside writes: a client that lists and then watches from the answer's revision
-//! misses nothing.
+//! Tests of streamed ranges with concurrent writes. A client that lists and then watches from the
+//! response's revision must miss nothing.
 
 use futures_util::{StreamExt, stream};
 use k3s_server::proto::etcdserverpb as pb;
@@ -10,12 +10,11 @@ use tonic::transport::Channel;
 
 use crate::support::{Options, Subject};
 
-/// More than a connection holds unread, so that the server still reads from its store when the
-/// write comes.
+/// More data than a connection buffers, so that the server is still reading when the write arrives.
 const KEYS: usize = 1_500;
 const VALUE_BYTES: usize = 4 << 10;
 
-/// What a stream said in the end, and how many keys it had.
+/// A summary of a streamed range.
 #[derive(Debug, PartialEq, Eq)]
 struct Listed {
     keys: usize,
@@ -29,8 +28,8 @@ async fn put(kv: &mut KvClient<Channel>, key: String, value: Vec<u8>) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
-/// Lists everything below `k/`, and writes another key there when the first keys have arrived.
-/// Returns that write's revision, too.
+/// Lists the prefix `k/` and writes another key there after the first message. Returns the summary
+/// and the revision of that write.
 async fn list_beside_a_write(
     kv: &mut KvClient<Channel>,
     revision: i64,
@@ -58,7 +57,8 @@ async fn list_beside_a_write(
     (listed, written)
 }
 
-/// The first event after `revision`. As with `grpcurl`, the client ends its side when it has asked.
+/// Returns the first event after `revision`. Like `grpcurl`, the client closes its side after the
+/// request.
 async fn next_event(channel: Channel, revision: i64) -> (String, i64) {
     let create = pb::WatchCreateRequest {
         key: "k/".into(),
@@ -82,7 +82,7 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(16 << 20);
-    // Many at a time share an fsync.
+    // Concurrent writes share an fsync.
     let puts = stream::iter(0..KEYS).map(|number| {
         let mut kv = kv.clone();
         async move { put(&mut kv, format!("k/{number:05}"), vec![b'v'; VALUE_BYTES]).await }
@@ -91,19 +91,20 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
     let last = revisions.into_iter().max().unwrap();
     let count = i64::try_from(KEYS).unwrap();
 
-    // The newest state: it does not show the write, so the answer must lead a watch to it.
+    // A list of the newest state lacks the write, so a watch from its revision must deliver the
+    // write.
     let (listed, written) = list_beside_a_write(&mut kv, 0, "k/a").await;
     assert_eq!(listed, Listed { keys: KEYS, revision: last, count, has_new_key: false });
     assert_eq!(next_event(channel.clone(), listed.revision).await, ("k/a".to_owned(), written));
 
-    // A pinned revision: the keys are of that one, the header tells where the store was when the
-    // stream began.
+    // With a pinned revision, the keys are those of that revision, and the header has the revision
+    // at which the stream began.
     let (listed, other) = list_beside_a_write(&mut kv, last, "k/b").await;
     assert_eq!(listed, Listed { keys: KEYS, revision: written, count, has_new_key: false });
     assert_eq!(next_event(channel, listed.revision).await, ("k/b".to_owned(), other));
 }
 
-/// Each piece is read on its own, and the next one begins behind its last key.
+/// Each message is read separately, and the next one begins after its last key.
 #[tokio::test]
 async fn sort_target_without_an_order_neither_repeats_nor_leaves_out_keys() {
     let subject = Subject::start(&Options::default());

@@ -1,11 +1,12 @@
-//! Replays what a real etcd answered, line for line, errors included.
+//! Replays recorded exchanges with a real etcd, including errors.
 //!
-//! A file of `tests/transcripts` starts with the version that recorded it. `> line` is a request in the language of
-//! [`crate::etcd::script`], the lines beneath are the reply. `>3.6 line` is sent only to servers that report 3.6 or later;
-//! its reply was written by hand where no such etcd could be had. Each file starts with an empty store; comments
-//! start with `#`; what etcd's settings must be is in a line `settings: a=1 b=2`.
+//! A file in `tests/transcripts` starts with the version that recorded it. `> line` is a request in
+//! the language of [`crate::etcd::script`], and the lines below it are the reply. `>3.6 line` is
+//! sent only to servers that report 3.6 or later; its reply was written by hand where no such etcd
+//! was available. Each file starts with an empty store. Comments start with `#`, and a line
+//! `settings: a=1 b=2` gives etcd's settings.
 //!
-//! `UPDATE_TRANSCRIPTS=1` records the files again from the newest real etcd that `.ci/setup` found.
+//! `UPDATE_TRANSCRIPTS=1` records the files again from the newest etcd that `.ci/setup` found.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -43,7 +44,7 @@ fn directory() -> PathBuf {
 /// One line of a transcript.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Line {
-    /// A comment, a setting or nothing: kept as it is.
+    /// A comment, a setting or an empty line.
     Text(String),
     /// A request and its reply.
     Exchange { newer_only: bool, request: String, reply: Vec<String> },
@@ -92,7 +93,7 @@ fn print(lines: &[Line]) -> String {
     out
 }
 
-/// The replies of one server to the requests of a transcript.
+/// Returns a transcript with the replies of this server.
 async fn replay(lines: &[Line], endpoint: &Endpoint) -> Vec<Line> {
     let mut session = Session::connect(endpoint).await;
     let mut replayed = Vec::new();

@@ -1,6 +1,5 @@
-//! Secrets that must not be found anywhere but in their own files: not in logs, however talkative,
-//! not in the output of commands or the text of errors, not in what the kernel or the metrics tell,
-//! not in backups, and not in files that others can read.
+//! Secrets must appear only in their own files: not in trace logs, command output, errors, `/proc`,
+//! metrics, backups or world-readable files.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
@@ -23,13 +22,13 @@ use crate::support::etcd::http_get;
 use crate::support::events::{Code, EventId, Marker};
 use crate::support::machine::{CONFIGURATION, Machine, program};
 
-/// Everything, of all crates.
-const TALKATIVE: (&str, &str) = ("K3S_SERVER_LOG", "trace");
+/// The variable that turns on trace logging for all crates.
+const TRACE: (&str, &str) = ("K3S_SERVER_LOG", "trace");
 
-/// Clients' values are what is kept; they may be where the data is, and nowhere else.
+/// Secrets that clients store as values. They may appear in the data, and nowhere else.
 const DATA: [&str; 1] = ["value"];
 
-/// A secret that can be told from all others.
+/// Returns a unique secret.
 fn canary(name: &str) -> String {
     let mut bytes = [0; 12];
     host::env().entropy.fill(&mut bytes);
@@ -37,17 +36,17 @@ fn canary(name: &str) -> String {
     format!("canary-{unique}-{name}")
 }
 
-/// The secrets of one test, and how many places were searched.
-struct Hunt {
+/// The secrets of one test, and the number of places that were searched for them.
+struct Search {
     secrets: Secrets,
     places: usize,
 }
 
-impl Hunt {
-    /// A new secret to look for.
+impl Search {
+    /// Creates a secret and adds it to the search.
     fn canary(&mut self, name: &str) -> String {
         let canary = canary(name);
-        // The name is no secret.
+        // The name is not part of the secret.
         self.secrets.add(name, canary.strip_suffix(name).unwrap().as_bytes());
         canary
     }
@@ -67,8 +66,8 @@ impl Hunt {
     }
 }
 
-/// Every secret that a configuration may hold, except the token and what is refused.
-fn secret_lines(hunt: &mut Hunt, receiver: &TcpListener) -> String {
+/// Returns configuration lines for every secret key, except the token and keys that are refused.
+fn secret_lines(search: &mut Search, receiver: &TcpListener) -> String {
     let mut lines = String::new();
     let mut count = 0;
     for key in KEYS.iter().filter(|key| key.is_secret()) {
@@ -77,14 +76,14 @@ fn secret_lines(hunt: &mut Hunt, receiver: &TcpListener) -> String {
         }
         let url = key.name.ends_with("-url").then(|| receiver.local_addr().unwrap());
         let url = url.map(|address| format!("http://{address}/")).unwrap_or_default();
-        lines.push_str(&format!("{}: \"{url}{}\"\n", key.name, hunt.canary(key.name)));
+        lines.push_str(&format!("{}: \"{url}{}\"\n", key.name, search.canary(key.name)));
         count += 1;
     }
     assert!(4 <= count, "{lines}");
     lines
 }
 
-/// Files below a directory.
+/// Returns all paths below a directory.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in dir.read_dir().unwrap() {
@@ -97,19 +96,19 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What only the owner may touch.
-fn nobody_else_can_read(dir: &Path) {
+/// Asserts that only the owning account has access to a directory and its contents.
+fn assert_private(dir: &Path) {
     let all = [files(dir), vec![dir.to_owned()]].concat();
     assert!(15 < all.len(), "{all:?}");
     for path in all {
         let mode = fs::symlink_metadata(&path).unwrap().permissions().mode() & 0o7777;
         let expected = if path.is_dir() { 0o700 } else { 0o600 };
-        // A lock holds nothing, but is a file like any other.
+        // The lock file is empty, but gets the same mode.
         assert_eq!(mode, expected, "{} has mode {mode:04o}", path.display());
     }
 }
 
-/// A client's own secrets: values, and a password for etcd's users, which are not supported.
+/// Sends a client's secrets: a value, and a password for etcd's unsupported user management.
 async fn writes_secrets(server: &Machine, value: &str) {
     let channel = server.channel().await;
     let bytes = || value.as_bytes().to_vec();
@@ -143,33 +142,33 @@ async fn backup(server: &Machine) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_secret_is_found_anywhere_but_in_its_own_file() {
-    let mut hunt = Hunt { secrets: Secrets::new(), places: 0 };
-    let token = hunt.canary("token");
+async fn secrets_appear_only_in_their_own_files() {
+    let mut search = Search { secrets: Secrets::new(), places: 0 };
+    let token = search.canary("token");
     let receiver = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let secrets = secret_lines(&mut hunt, &receiver);
-    let value = hunt.canary("value");
+    let secrets = secret_lines(&mut search, &receiver);
+    let value = search.canary("value");
     let mut servers = Cluster::empty();
 
     let first = servers.add();
     first.configure(&format!("cluster-init: true\ntoken: \"{token}\"\n{secrets}"));
-    start_talkative(first);
+    start_with_trace(first);
     first.ready();
     let address = first.address;
     let ca_key = fs::read_to_string(first.tls_dir().join("ca.key")).unwrap();
-    hunt.secrets.add_key("the authority's key", &ca_key);
+    search.secrets.add_key("the authority's key", &ca_key);
     let full = fs::read_to_string(first.token_file()).unwrap();
 
     let join = format!("server: https://{address}:6443\n");
     let second = servers.add();
     second.configure(&format!("{join}token: {full}{secrets}"));
-    start_talkative(second);
+    start_with_trace(second);
     second.ready();
     writes_secrets(&servers.machines[1], &value).await;
 
     let refused = [
         (
-            format!("token: \"{}\"\n", hunt.canary("wrong")),
+            format!("token: \"{}\"\n", search.canary("wrong")),
             Code("join-wrong-password").text_field(),
         ),
         (
@@ -184,37 +183,37 @@ async fn no_secret_is_found_anywhere_but_in_its_own_file() {
     for (lines, words) in refused {
         let joiner = servers.add();
         joiner.configure(&format!("{join}{lines}{secrets}"));
-        start_talkative(joiner);
+        start_with_trace(joiner);
         let (status, printed) = servers.machines.pop().unwrap().ended();
         assert_eq!(status, CONFIGURATION, "{printed}");
         assert!(printed.contains(&words), "{printed}");
-        hunt.search(&words, printed.as_bytes());
+        search.search(&words, printed.as_bytes());
     }
 
-    commands(&mut hunt, &servers.machines[0], address);
+    commands(&mut search, &servers.machines[0], address);
     for server in &servers.machines {
         serves(server.channel().await, "meanwhile").await.unwrap();
-        everywhere(&mut hunt, server);
-        assert!(server.printed().contains("TRACE"), "the log is not talkative");
+        search_process(&mut search, server);
+        assert!(server.printed().contains("TRACE"), "trace logging is off");
     }
-    hunt.search_but("a backup", &backup(&servers.machines[0]).await, &DATA);
+    search.search_but("a backup", &backup(&servers.machines[0]).await, &DATA);
     for server in &servers.machines {
-        on_disk(&mut hunt, server);
-        nobody_else_can_read(server.db_dir());
+        search_disk(&mut search, server);
+        assert_private(server.db_dir());
     }
-    println!("{} forms of secrets in {} places", hunt.secrets.count(), hunt.places);
+    println!("{} forms of secrets in {} places", search.secrets.count(), search.places);
     servers.stop();
 }
 
-/// Without a umask, so that the modes of files are the program's own.
-fn start_talkative(server: &mut Machine) {
+/// Starts with trace logging and umask 0, so that the file modes are those that the server chose.
+fn start_with_trace(server: &mut Machine) {
     server.shell = Some("umask 0");
-    server.environment.push(TALKATIVE);
+    server.environment.push(TRACE);
     server.start();
 }
 
-/// Every command that there is, and the same with mistakes in the configuration.
-fn commands(hunt: &mut Hunt, server: &Machine, address: Ipv4Addr) {
+/// Searches the output of the commands, also with mistakes in the configuration.
+fn commands(search: &mut Search, server: &Machine, address: Ipv4Addr) {
     let db_dir = server.db_dir();
     let wal = ["wal", "verify", db_dir.to_str().unwrap()];
     let dump = ["wal", "dump", db_dir.to_str().unwrap()];
@@ -235,22 +234,25 @@ fn commands(hunt: &mut Hunt, server: &Machine, address: Ipv4Addr) {
         &["token"],
     ];
     for arguments in all {
-        let output = server.program(arguments).env(TALKATIVE.0, TALKATIVE.1).output().unwrap();
-        hunt.search_output(&arguments.join(" "), &output, &[]);
+        let output = server.program(arguments).env(TRACE.0, TRACE.1).output().unwrap();
+        search.search_output(&arguments.join(" "), &output, &[]);
     }
     for arguments in [wal, dump] {
         let output = program().args(arguments).output().unwrap();
-        hunt.search_output(&arguments.join(" "), &output, &DATA);
+        search.search_output(&arguments.join(" "), &output, &DATA);
     }
     let shown = server.program(&["token", "--show"]).output().unwrap();
-    assert!(hunt.secrets.found_in(&shown.stdout, &[]).is_some(), "what is there is not found");
-    mistakes(hunt, server);
+    assert!(
+        search.secrets.found_in(&shown.stdout, &[]).is_some(),
+        "the search misses a secret that is there"
+    );
+    mistakes(search, server);
 }
 
-/// Mistakes in the lines that hold secrets.
-fn mistakes(hunt: &mut Hunt, server: &Machine) {
+/// Searches the errors about mistakes in lines that hold secrets.
+fn mistakes(search: &mut Search, server: &Machine) {
     let config = server.config().with_file_name("mistaken.yaml");
-    let mut secret = || hunt.canary("mistaken");
+    let mut secret = || search.canary("mistaken");
     let hash = "0".repeat(64);
     let texts = [
         format!("token: [\"{}\"]\n", secret()),
@@ -287,50 +289,53 @@ fn mistakes(hunt: &mut Hunt, server: &Machine) {
         for arguments in [&["check"][..], &["config", "show"], &["server"]] {
             let mut command = program();
             command.args(arguments).arg("--config").arg(&config);
-            // Nothing of this may really start.
+            // An unusable directory keeps the server from starting.
             command.args(
                 ["--db-dir", "/proc/nowhere"].iter().filter(|_| arguments != ["config", "show"]),
             );
-            command.env(TALKATIVE.0, TALKATIVE.1);
+            command.env(TRACE.0, TRACE.1);
             let output = command.output().unwrap();
-            hunt.search_output(&format!("{arguments:?} of {text}"), &output, &[]);
+            search.search_output(&format!("{arguments:?} of {text}"), &output, &[]);
         }
     }
     for ([flag, mistake], secret) in flags {
         let mut command = program();
         command.args(["check", flag, &secret, mistake]).args(["--db-dir", "/proc/nowhere"]);
-        hunt.search_output(flag, &command.output().unwrap(), &[]);
+        search.search_output(flag, &command.output().unwrap(), &[]);
     }
     let mut command = program();
     command.args(["check", "--service-cidr", "x"]).env("K3S_TOKEN", environment);
-    hunt.search_output("the environment", &command.output().unwrap(), &[]);
+    search.search_output("the environment", &command.output().unwrap(), &[]);
 }
 
-/// What a running server shows to any process that looks.
-fn everywhere(hunt: &mut Hunt, server: &Machine) {
-    hunt.search("the log", server.printed().as_bytes());
+/// Searches everything that a running server exposes to other processes.
+fn search_process(search: &mut Search, server: &Machine) {
+    search.search("the log", server.printed().as_bytes());
     for file in ["cmdline", "environ", "status", "maps"] {
         let path = format!("/proc/{}/{file}", server.pid());
-        hunt.search(&path, &fs::read(&path).unwrap());
+        search.search(&path, &fs::read(&path).unwrap());
     }
     let pages = ["/metrics", "/version", "/health", "/livez?verbose", "/readyz?verbose"];
     for page in pages.into_iter().chain(["/", "/nothing"]) {
-        hunt.search(page, http_get(&server.at(2381), page).unwrap().as_bytes());
+        search.search(page, http_get(&server.at(2381), page).unwrap().as_bytes());
     }
 }
 
-/// What is kept, but for the files that are there to hold a secret.
-fn on_disk(hunt: &mut Hunt, server: &Machine) {
+/// Searches the data directory, except the files whose purpose is to hold a secret.
+fn search_disk(search: &mut Search, server: &Machine) {
     for path in files(server.db_dir()) {
         // The ballast is 32 MiB of random bytes.
         let own = ["token", "tls/ca.key", "ballast"].map(|name| server.db_dir().join(name));
         if path.is_file() && !own.contains(&path) {
             let bytes = fs::read(&path).unwrap();
             if !bytes.is_empty() {
-                hunt.search_but(&path.display().to_string(), &bytes, &DATA);
+                search.search_but(&path.display().to_string(), &bytes, &DATA);
             }
         }
     }
     let token = fs::read(server.token_file()).unwrap();
-    assert!(hunt.secrets.found_in(&token, &DATA).is_some(), "what is there is not found");
+    assert!(
+        search.secrets.found_in(&token, &DATA).is_some(),
+        "the search misses a secret that is there"
+    );
 }

@@ -1,5 +1,5 @@
-//! Certificates that have ended, and boards that do not know what day it is: the rules of `pki::validity`, with real handshakes
-//! and, where a real clock will do, real servers.
+//! Tests of `pki::validity` with real TLS handshakes: expired certificates, and boards whose clock
+//! is wrong.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +28,7 @@ use crate::support::machine::Machine;
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const DAY: u64 = 24 * 60 * 60;
 
-/// What a board believes.
+/// Returns the time that lies `number` days after the release date.
 fn day(number: i64) -> SystemTime {
     let seconds = u64::try_from(RELEASED).unwrap();
     let days = Duration::from_secs(number.unsigned_abs() * DAY);
@@ -36,10 +36,10 @@ fn day(number: i64) -> SystemTime {
     if number < 0 { released - days } else { released + days }
 }
 
-/// 1970: no network has told it yet.
+/// The time on a board whose clock has not been set.
 const UNSET: SystemTime = SystemTime::UNIX_EPOCH;
 
-/// A node with a clock of its own.
+/// A node with its own clock.
 struct Board {
     id: NodeId,
     clock: ManualClock,
@@ -54,10 +54,10 @@ impl Board {
         let env = Env { clock: Arc::new(clock.clone()), ..host::env() };
         let id = NodeId::new(number);
         fs::create_dir_all(&tls).unwrap();
-        let founder = dir.join("1");
+        let first = dir.join("1");
         if number != 1 {
             for file in ["ca.crt", "ca.key"] {
-                fs::copy(founder.join(file), tls.join(file)).unwrap();
+                fs::copy(first.join(file), tls.join(file)).unwrap();
             }
         }
         let owner = CertificateOwner { cluster: CLUSTER, node: id };
@@ -69,23 +69,23 @@ impl Board {
         self.pki.renew(&Names::loopback()).await.unwrap().len()
     }
 
-    fn door(&self) -> Arc<ServerConfig> {
+    fn acceptor(&self) -> Arc<ServerConfig> {
         self.pki.accept(Port::Peers).unwrap()
     }
 
-    fn key_to(&self, other: &Self) -> Arc<ClientConfig> {
+    fn connector_to(&self, other: &Self) -> Arc<ClientConfig> {
         self.pki.call_peer(other.id).unwrap()
     }
 
-    /// Whether it can call the other one.
+    /// Returns whether this board can connect to the other one.
     async fn reaches(&self, other: &Self) -> bool {
-        shake_hands(self.key_to(other), other.door()).await.is_some()
+        shake_hands(self.connector_to(other), other.acceptor()).await.is_some()
     }
 }
 
 type Ends = (client::TlsStream<DuplexStream>, server::TlsStream<DuplexStream>);
 
-/// A connection over which a byte has gone each way, if both ends want it.
+/// Returns a connection that has carried one byte each way, if both ends accept the handshake.
 async fn shake_hands(caller: Arc<ClientConfig>, callee: Arc<ServerConfig>) -> Option<Ends> {
     let (near, far) = tokio::io::duplex(64 << 10);
     let name = ServerName::try_from("127.0.0.1").unwrap();
@@ -127,11 +127,11 @@ async fn boards_in_1970_and_boards_of_today_form_a_cluster() {
     }
 }
 
-/// Its own certificates last; it is the others' that have ended, as far as it knows. No other
-/// server is disturbed, and with its clock put right it belongs to them again, with what it issued
-/// meanwhile.
+/// To a board whose clock is years ahead, the other boards' certificates have expired. The others
+/// are not disturbed, and once the clock is corrected, the certificates that the board issued
+/// meanwhile still work.
 #[tokio::test]
-async fn a_board_years_ahead_is_alone_until_its_clock_is_right_and_spoils_nothing() {
+async fn board_years_ahead_is_isolated_until_its_clock_is_corrected() {
     let dir = tempfile::tempdir().unwrap();
     let first = Board::new(dir.path(), 1, day(10)).await.unwrap();
     let second = Board::new(dir.path(), 2, day(10)).await.unwrap();
@@ -147,9 +147,9 @@ async fn a_board_years_ahead_is_alone_until_its_clock_is_right_and_spoils_nothin
     assert!(ahead.reaches(&first).await && first.reaches(&ahead).await);
 }
 
-/// Ten years are the CA's lifetime, and no clock can make it longer.
+/// The CA is valid for ten years, whatever the clock shows.
 #[tokio::test]
-async fn a_board_beyond_the_authoritys_life_says_so() {
+async fn clock_beyond_the_lifetime_of_the_ca_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let _first = Board::new(dir.path(), 1, day(0)).await.unwrap();
     let refused = Board::new(dir.path(), 2, day(3_653 + 1)).await.err();
@@ -157,28 +157,31 @@ async fn a_board_beyond_the_authoritys_life_says_so() {
 }
 
 #[tokio::test]
-async fn all_clocks_jump_ahead_and_connections_stay_while_certificates_are_renewed() {
+async fn connections_survive_renewal_after_a_clock_jump() {
     let dir = tempfile::tempdir().unwrap();
     let one = Board::new(dir.path(), 1, UNSET).await.unwrap();
     let two = Board::new(dir.path(), 2, UNSET).await.unwrap();
-    // Made once, as a server makes them, and never again.
-    let (key, door) = (one.key_to(&two), two.door());
-    let mut old = shake_hands(Arc::clone(&key), Arc::clone(&door)).await.unwrap();
+    // A server builds its TLS configurations once, so they must pick up renewed certificates.
+    let (key, acceptor) = (one.connector_to(&two), two.acceptor());
+    let mut old = shake_hands(Arc::clone(&key), Arc::clone(&acceptor)).await.unwrap();
 
     for board in [&one, &two] {
         board.clock.set_wall(day(400));
     }
-    assert!(shake_hands(Arc::clone(&key), Arc::clone(&door)).await.is_none(), "they had ended");
+    assert!(
+        shake_hands(Arc::clone(&key), Arc::clone(&acceptor)).await.is_none(),
+        "the certificates have expired"
+    );
     assert_eq!(one.renew().await + two.renew().await, 2 * CertificateRole::ALL.len());
 
-    let new = shake_hands(key, door).await.expect("renewed");
+    let new = shake_hands(key, acceptor).await.expect("renewed");
     assert_ne!(shown(&old), shown(&new));
     assert!(speaks(&mut old).await, "the old connection was cut");
 }
 
-/// The hour of `keep_fresh` passes in no time.
+/// The manual clock skips the hour between two checks of `keep_fresh`.
 #[tokio::test]
-async fn renewal_comes_by_itself_within_the_hour() {
+async fn certificates_are_renewed_within_an_hour() {
     let dir = tempfile::tempdir().unwrap();
     let board = Board::new(dir.path(), 1, UNSET).await.unwrap();
     let (_names, names) = tokio::sync::watch::channel(Names::loopback());
@@ -190,7 +193,7 @@ async fn renewal_comes_by_itself_within_the_hour() {
     board.clock.set_wall(day(300));
     let mut roles = Vec::new();
     while roles.len() < CertificateRole::ALL.len() {
-        // It may have looked before the clock was set, and sleep now.
+        // The task may have checked before the clock was set, and be asleep now.
         board.clock.advance_to_next();
         match tokio::time::timeout(Duration::from_millis(20), renewed.recv()).await {
             Ok(role) => roles.push(role.unwrap()),
@@ -202,7 +205,7 @@ async fn renewal_comes_by_itself_within_the_hour() {
     keeping.abort();
 }
 
-/// Gives a server certificates with this end, for the keys it has.
+/// Replaces a server's certificates with ones for the same keys that expire at `until`.
 fn replace_certificates(server: &Machine, until: OffsetDateTime) {
     let tls = server.tls_dir();
     let issuer = authority(&tls);
@@ -214,15 +217,16 @@ fn replace_certificates(server: &Machine, until: OffsetDateTime) {
         let key = fs::read_to_string(tls.join(format!("{role}.key"))).unwrap();
         let key = KeyPair::from_pem(&key).unwrap();
         let wish = Wish { until, usages, ..Wish::of(&uri(&tls, role)) };
-        // From the first second that ours have, as the check of a certificate's signature expects.
+        // The same start of validity as the product's certificates, which its signature check
+        // expects.
         let wish = Wish { from: OffsetDateTime::UNIX_EPOCH + time::Duration::days(18_262), ..wish };
         fs::write(tls.join(format!("{role}.crt")), wish.issue_for(&key, &issuer)).unwrap();
     }
 }
 
-/// Three boards that lay in a drawer for longer than their certificates last.
+/// Three boards were switched off for longer than their certificates are valid.
 #[tokio::test(flavor = "multi_thread")]
-async fn three_servers_whose_certificates_have_ended_start_and_serve() {
+async fn servers_with_expired_certificates_start() {
     let mut servers = Cluster::of(3, "");
     servers.machines.iter_mut().for_each(Machine::stop);
     let now =

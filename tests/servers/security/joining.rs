@@ -1,4 +1,4 @@
-//! The door for newcomers: a man in the middle, guesses, and noise.
+//! Attacks on the join service: a man in the middle, password guessing, and malformed requests.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::security::middle::{Middle, Ruse, Visit};
+use crate::security::middle::{Attack, Middle, Visit};
 use crate::security::secrets::Secrets;
 use crate::support::certificates::uri;
 use crate::support::client::{self, serves};
@@ -31,12 +31,12 @@ fn cluster(server: &Machine) -> ClusterId {
     uri(&server.tls_dir(), "peer").parse::<CertificateIdentity>().unwrap().cluster
 }
 
-/// What follows `server:`.
+/// Returns the password part of the server's token.
 fn password(server: &Machine) -> String {
     server.token().rsplit_once(':').unwrap().1.to_owned()
 }
 
-/// The secrets that a join is about.
+/// Returns the secrets that a join must protect.
 fn secrets(server: &Machine) -> Secrets {
     let mut secrets = Secrets::new();
     secrets.add("the password", password(server).as_bytes());
@@ -45,8 +45,8 @@ fn secrets(server: &Machine) -> Secrets {
     secrets
 }
 
-/// What a joiner that was refused leaves behind: no file of the cluster.
-fn has_nothing(joiner: &Machine) {
+/// Asserts that a refused joiner has none of the cluster's files.
+fn assert_has_no_files(joiner: &Machine) {
     for file in ["tls", "token", "node.json", "wal", "state.redb"] {
         assert!(!joiner.db_dir().join(file).exists(), "{file} is there");
     }
@@ -56,13 +56,19 @@ fn count(log: &str, marker: impl Marker) -> usize {
     find(log, marker, &[]).len()
 }
 
-/// Joins through the middle with this token and is refused, in these words.
-async fn is_refused(servers: &mut Cluster, ruse: Ruse, token: &str, code: events::Code) -> String {
+/// Joins through the attacker, asserts that the join fails with `code` and leaks nothing, and
+/// returns what the real server logged meanwhile.
+async fn is_refused(
+    servers: &mut Cluster,
+    attack: Attack,
+    token: &str,
+    code: events::Code,
+) -> String {
     let first = &servers.machines[0];
-    let (door, cluster, before) = (first.at(2380), cluster(first), first.printed());
+    let (address, cluster, before) = (first.at(2380), cluster(first), first.printed());
     let secrets = secrets(first);
     let at = servers.street().address(99);
-    let middle = Middle::start(ruse, at, door, cluster).await;
+    let middle = Middle::start(attack, at, address, cluster).await;
     let joiner = servers.add();
     joiner.configure(&format!("server: https://{at}:6443\ntoken: \"{token}\"\n"));
     joiner.start();
@@ -70,39 +76,39 @@ async fn is_refused(servers: &mut Cluster, ruse: Ruse, token: &str, code: events
     let (status, printed) = tokio::task::block_in_place(|| joiner.ended());
     let captured = middle.captured();
 
-    assert_eq!(status, CONFIGURATION, "{ruse:?}: {printed}");
-    assert_eq!(count(&printed, code), 1, "{ruse:?}: {printed}");
-    assert!(printed.contains("fix: "), "{ruse:?}: {printed}");
-    assert!(!captured.is_empty(), "{ruse:?}: nothing went through the middle");
-    secrets.are_not_in(&format!("what {ruse:?} captured"), &captured);
-    secrets.are_not_in(&format!("what the joiner printed ({ruse:?})"), printed.as_bytes());
-    has_nothing(&joiner);
+    assert_eq!(status, CONFIGURATION, "{attack:?}: {printed}");
+    assert_eq!(count(&printed, code), 1, "{attack:?}: {printed}");
+    assert!(printed.contains("fix: "), "{attack:?}: {printed}");
+    assert!(!captured.is_empty(), "{attack:?}: nothing went through the middle");
+    secrets.are_not_in(&format!("what {attack:?} captured"), &captured);
+    secrets.are_not_in(&format!("what the joiner printed ({attack:?})"), printed.as_bytes());
+    assert_has_no_files(&joiner);
     fs::remove_dir_all(joiner.db_dir()).ok();
     let log = servers.machines[0].printed()[before.len()..].to_owned();
-    assert_eq!(count(&log, GIVEN), 0, "{ruse:?}: {log}");
+    assert_eq!(count(&log, GIVEN), 0, "{attack:?}: {log}");
     log
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_man_in_the_middle_of_a_join_learns_nothing_and_gets_nothing() {
+async fn man_in_the_middle_of_a_join_gets_no_secret() {
     let mut servers = Cluster::of(1, "");
     let (full, bare) = (servers.machines[0].token(), password(&servers.machines[0]));
 
-    // The token names the CA: an impostor is found out before anything secret happens.
-    for ruse in [Ruse::Guess, Ruse::RelayExchange] {
-        let log = is_refused(&mut servers, ruse, &full, events::Code("join-ca-mismatch")).await;
+    // The full token pins the CA, so an impostor is detected before any secret is used.
+    for attack in [Attack::Guess, Attack::RelayExchange] {
+        let log = is_refused(&mut servers, attack, &full, events::Code("join-ca-mismatch")).await;
         assert_eq!(count(&log, REFUSED), 0, "{log}");
     }
     for token in [&full, &bare] {
         let code = events::Code("join-untrusted-certificate");
-        is_refused(&mut servers, Ruse::Relay, token, code).await;
+        is_refused(&mut servers, Attack::Relay, token, code).await;
     }
-    // A password alone: a caller that does not know it proves nothing, and one that hands it on is
-    // another connection.
+    // With a bare password, an attacker who does not know it cannot prove it, and a relayed proof
+    // is bound to another connection.
     let code = events::Code("join-password-not-proved");
-    is_refused(&mut servers, Ruse::Guess, &bare, code).await;
+    is_refused(&mut servers, Attack::Guess, &bare, code).await;
     let code = events::Code("join-wrong-password");
-    let log = is_refused(&mut servers, Ruse::RelayExchange, &bare, code).await;
+    let log = is_refused(&mut servers, Attack::RelayExchange, &bare, code).await;
     assert_eq!(count(&log, REFUSED), 1, "one line for the one attempt: {log}");
 
     serves(servers.machines[0].channel().await, "after all").await.unwrap();
@@ -110,12 +116,12 @@ async fn a_man_in_the_middle_of_a_join_learns_nothing_and_gets_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiretap_on_a_join_that_succeeds_hears_no_secret() {
+async fn successful_join_sends_no_secret_in_the_clear() {
     let mut servers = Cluster::of(1, "");
     let first = &servers.machines[0];
     let (secrets, token_file) = (secrets(first), first.token_file());
     let at = servers.street().address(99);
-    let middle = Middle::start(Ruse::Wiretap, at, first.at(2380), cluster(first)).await;
+    let middle = Middle::start(Attack::Wiretap, at, first.at(2380), cluster(first)).await;
     let joiner = servers.add();
     let token_file = token_file.display();
     joiner.configure(&format!("server: https://{at}:6443\ntoken-file: {token_file}\n"));
@@ -133,19 +139,19 @@ async fn a_wiretap_on_a_join_that_succeeds_hears_no_secret() {
     servers.stop();
 }
 
-/// How an attempt ended.
+/// The result of a join attempt.
 #[derive(Debug)]
 enum Guess {
     Right(Credentials),
     Wrong,
-    /// Not even looked at.
+    /// The rate limit rejected the attempt before the password was checked.
     TooMany,
 }
 
-/// What any caller can know of a server.
+/// The public information about a server.
 #[derive(Clone)]
 struct Target {
-    door: String,
+    address: String,
     authority: AuthorityHash,
     cluster: ClusterId,
 }
@@ -154,13 +160,13 @@ impl Target {
     fn of(server: &Machine) -> Self {
         let ca = fs::read(server.tls_dir().join("ca.crt")).unwrap();
         let authority = AuthorityHash::of(&ca);
-        Self { door: server.at(2380), authority, cluster: cluster(server) }
+        Self { address: server.at(2380), authority, cluster: cluster(server) }
     }
 }
 
-/// One attempt to join with a password.
+/// Makes one attempt to join with a password.
 async fn guess(source: Ipv4Addr, target: &Target, password: &str) -> Guess {
-    let mut visit = Visit::from(source, &target.door).await.unwrap();
+    let mut visit = Visit::from(source, &target.address).await.unwrap();
     let Target { authority, cluster, .. } = *target;
     let context = ExchangeContext { authority, cluster, exporter: *visit.binding.bytes() };
     let password = Token::parse(password).unwrap().password;
@@ -193,8 +199,8 @@ async fn guess(source: Ipv4Addr, target: &Target, password: &str) -> Guess {
     }
 }
 
-/// `count` wrong guesses, each from the next of these addresses, some at a time; how many were
-/// looked at, of how many, and how long it took.
+/// Makes `count` wrong guesses from `sources` addresses, several at a time. Returns how many the
+/// server checked, and how long that took.
 async fn wrong_guesses(target: &Target, count: u32, sources: u32) -> (usize, Duration) {
     const AT_ONCE: usize = 8;
     let began = Instant::now();
@@ -219,30 +225,30 @@ async fn wrong_guesses(target: &Target, count: u32, sources: u32) -> (usize, Dur
     (wrong, began.elapsed())
 }
 
-/// Bounds are those of the gate: five at once and one in two seconds for one source; twenty and
-/// five a second for all.
+/// The rate limit allows one address a burst of five and then one guess in two seconds. For all
+/// addresses together it allows a burst of twenty and then five a second.
 #[tokio::test(flavor = "multi_thread")]
-async fn guesses_are_few_whoever_guesses() {
+async fn password_guesses_are_rate_limited() {
     let servers = Cluster::of(1, "");
     let server = &servers.machines[0];
     let target = Target::of(server);
 
-    let (looked_at, took) = wrong_guesses(&target, 100, 1).await;
-    println!("one address: 100 guesses, {looked_at} looked at, in {took:?}");
+    let (checked, took) = wrong_guesses(&target, 100, 1).await;
+    println!("one address: 100 guesses, {checked} checked, in {took:?}");
     let most = 5 + took.as_millis() as usize / 2_000 + 1;
-    assert!((1..=most).contains(&looked_at), "{looked_at}, expected at most {most}");
+    assert!((1..=most).contains(&checked), "{checked}, expected at most {most}");
 
-    let (looked_at, took) = wrong_guesses(&target, 400, 200).await;
-    println!("200 addresses: 400 guesses, {looked_at} looked at, in {took:?}");
+    let (checked, took) = wrong_guesses(&target, 400, 200).await;
+    println!("200 addresses: 400 guesses, {checked} checked, in {took:?}");
     let most = 20 + took.as_millis() as usize / 200 + 1;
-    assert!((1..=most).contains(&looked_at), "{looked_at}, expected at most {most}");
+    assert!((1..=most).contains(&checked), "{checked}, expected at most {most}");
 
-    // A server that knows it gets in meanwhile, when there is room again.
+    // A server with the right token gets in as soon as the rate limit allows.
     let began = Instant::now();
     let credentials = loop {
         match guess(Ipv4Addr::new(127, 2, 2, 2), &target, &server.token()).await {
             Guess::Right(credentials) => break credentials,
-            Guess::TooMany => assert!(began.elapsed() < LONG, "there is never room"),
+            Guess::TooMany => assert!(began.elapsed() < LONG, "the rate limit never ends"),
             Guess::Wrong => panic!("the right password was wrong"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -257,7 +263,7 @@ async fn guesses_are_few_whoever_guesses() {
     servers.stop();
 }
 
-/// What may be asked at the door without knowing anything, and the status it has to have.
+/// Returns requests that need no credentials, each with the status code that it must get.
 fn noise() -> Vec<(&'static str, Bytes, Code)> {
     const INTRODUCE: &str = "/node.Join/Introduce";
     const BEGIN: &str = "/node.Join/Begin";
@@ -287,7 +293,7 @@ fn noise() -> Vec<(&'static str, Bytes, Code)> {
         (BEGIN, begin(0), Code::InvalidArgument),
         (BEGIN, begin(MESSAGE_BYTES - 1), Code::InvalidArgument),
         (BEGIN, begin(3_000), Code::InvalidArgument),
-        // Of the right form: after the first few it is not even looked at.
+        // A well-formed request, which the rate limit rejects after the first few.
         (BEGIN, begin(MESSAGE_BYTES), Code::ResourceExhausted),
         (BEGIN, Bytes::from_static(b"\x0a\xff\xff"), Code::Internal),
         (FINISH, finish(0), Code::NotFound),
@@ -299,7 +305,7 @@ fn noise() -> Vec<(&'static str, Bytes, Code)> {
     ]
 }
 
-/// Sends so many requests, a few at a time.
+/// Sends this many bad requests, several at a time.
 async fn make_noise(server: &Machine, requests: usize) {
     const CONNECTIONS: usize = 4;
     const STREAMS: usize = 4;
@@ -313,11 +319,11 @@ async fn make_noise(server: &Machine, requests: usize) {
                     noise().into_iter().cycle().take(requests / CONNECTIONS / STREAMS)
                 {
                     let status = client::call(&channel, path, message).await.unwrap_err();
-                    // The door looks at one in two seconds of the right form, and finds it to be
-                    // none.
-                    let looked_at =
+                    // The rate limit lets one well-formed request through every two seconds, and
+                    // that one is invalid.
+                    let checked =
                         code == Code::ResourceExhausted && status.code() == Code::InvalidArgument;
-                    assert!(status.code() == code || looked_at, "{path}: {status}");
+                    assert!(status.code() == code || checked, "{path}: {status}");
                 }
             });
         }
@@ -334,7 +340,7 @@ async fn ten_thousand_bad_requests_cost_little() {
     make_noise(server, 800).await;
 
     let (began, before, printed) = (Instant::now(), server.usage(), server.printed());
-    // In rounds, because the server ends a connection after a minute.
+    // Several rounds, because the server closes a connection after a minute.
     for _ in 0..5 {
         make_noise(server, REQUESTS / 5).await;
     }

@@ -1,5 +1,5 @@
-//! Sits between a server and one that wants to join, with everything an attacker on the network
-//! has: a CA of its own, the real server's door, and time.
+//! A man in the middle between a server and a joiner. The attacker has its own CA and can reach the
+//! real server.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -31,20 +31,20 @@ use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-/// What it does.
+/// The attacker's strategy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ruse {
-    /// Listens.
+pub enum Attack {
+    /// Records the TCP stream.
     Wiretap,
-    /// Speaks TLS to both and hands on what they say, every byte.
+    /// Terminates TLS on both sides and relays every byte.
     Relay,
-    /// Introduces itself with its own CA and tries a password of its own.
+    /// Presents its own CA and guesses the password.
     Guess,
-    /// Introduces itself with its own CA and hands the exchange on, message by message.
+    /// Presents its own CA and relays the password exchange, message by message.
     RelayExchange,
 }
 
-/// Sits between a server and a joiner until it is dropped.
+/// A running attacker, which stops on drop.
 pub struct Middle {
     captured: Arc<Mutex<Vec<u8>>>,
     tasks: Vec<JoinHandle<()>>,
@@ -58,35 +58,36 @@ impl Drop for Middle {
 }
 
 impl Middle {
-    /// Stands at this address, in the way to the server's.
-    pub async fn start(ruse: Ruse, at: Ipv4Addr, server: String, cluster: ClusterId) -> Self {
+    /// Listens on `at` and intercepts connections to `server`.
+    pub async fn start(attack: Attack, at: Ipv4Addr, server: String, cluster: ClusterId) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let env = host::env();
         let owner = CertificateOwner { cluster, node: NodeId::new(0xbad) };
         let pki = Pki::establish(&env, dir.path(), owner, &Names::loopback()).await.unwrap().0;
         let captured = Arc::new(Mutex::new(Vec::new()));
         let address = SocketAddr::new(IpAddr::V4(at), 2380);
-        let task = match ruse {
-            Ruse::Wiretap | Ruse::Relay => {
+        let task = match attack {
+            Attack::Wiretap | Attack::Relay => {
                 let listener = TcpListener::bind(address).await.unwrap();
-                let tls = (ruse == Ruse::Relay).then(|| pki.accept(Port::Join).unwrap());
+                let tls = (attack == Attack::Relay).then(|| pki.accept(Port::Join).unwrap());
                 tokio::spawn(between(listener, tls, server, Arc::clone(&captured)))
             }
-            Ruse::Guess | Ruse::RelayExchange => {
-                let actor = Actor { ruse, pki: pki.clone(), server, captured: captured.clone() };
-                let actor = Routes::new(JoinServer::new(actor));
+            Attack::Guess | Attack::RelayExchange => {
+                let impostor =
+                    Impostor { attack, pki: pki.clone(), server, captured: captured.clone() };
+                let impostor = Routes::new(JoinServer::new(impostor));
                 let listeners = Listeners::bind(&[address], Security::ClosedUntilTls, "the middle");
                 let versions = Versions { server: "", cluster: "", daemon: "" };
                 let metrics = Metrics::new(versions, std::time::SystemTime::UNIX_EPOCH);
-                let doors = InboundPeers {
+                let acceptors = InboundPeers {
                     nodes: pki.accept(Port::Peers).unwrap(),
                     newcomers: pki.accept(Port::Join).unwrap(),
                 };
-                let incoming = listeners.unwrap().accept_peers(doors, metrics.connections);
+                let incoming = listeners.unwrap().accept_peers(acceptors, metrics.connections);
                 tokio::spawn(async move {
                     let _nodes = incoming.nodes;
                     let served =
-                        peers::serve_join(actor, incoming.newcomers, std::future::pending());
+                        peers::serve_join(impostor, incoming.newcomers, std::future::pending());
                     served.await.unwrap();
                 })
             }
@@ -94,13 +95,13 @@ impl Middle {
         Self { captured, tasks: vec![task], _dir: dir }
     }
 
-    /// Everything that it has seen, both ways, as plainly as it could.
+    /// Returns everything that the attacker saw in both directions, decrypted where it could be.
     pub fn captured(&self) -> Vec<u8> {
         self.captured.lock().unwrap().clone()
     }
 }
 
-/// Passes on what comes, and keeps it.
+/// Relays connections and records their bytes.
 async fn between(
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
@@ -130,10 +131,10 @@ async fn pass(
     server: impl AsyncRead + AsyncWrite,
     captured: Arc<Mutex<Vec<u8>>>,
 ) -> io::Result<()> {
-    let (joiner_says, joiner_hears) = tokio::io::split(joiner);
-    let (server_says, server_hears) = tokio::io::split(server);
-    let one = copy(joiner_says, server_hears, &captured);
-    let other = copy(server_says, joiner_hears, &captured);
+    let (from_joiner, to_joiner) = tokio::io::split(joiner);
+    let (from_server, to_server) = tokio::io::split(server);
+    let one = copy(from_joiner, to_server, &captured);
+    let other = copy(from_server, to_joiner, &captured);
     tokio::select! {
         ended = one => ended,
         ended = other => ended,
@@ -157,36 +158,36 @@ async fn copy(
     }
 }
 
-/// The server's part, played by an impostor.
-struct Actor {
-    ruse: Ruse,
+/// An impostor that implements the join service.
+struct Impostor {
+    attack: Attack,
     pki: Pki,
     server: String,
     captured: Arc<Mutex<Vec<u8>>>,
 }
 
-/// Where an exchange is, between two calls; the name of the session is its place in [`PLAYS`].
-enum Play {
+/// The state of an exchange between two calls. The session id is its index in [`EXCHANGES`].
+enum Exchange {
     Guessing(pake::Session),
     Relaying(JoinClient<Channel>, Bytes),
 }
 
-static PLAYS: Mutex<Vec<Option<Play>>> = Mutex::new(Vec::new());
+static EXCHANGES: Mutex<Vec<Option<Exchange>>> = Mutex::new(Vec::new());
 
-impl Actor {
+impl Impostor {
     fn saw(&self, message: &impl Message) {
         self.captured.lock().unwrap().extend(message.encode_to_vec());
     }
 
-    fn put(play: Play) -> Bytes {
-        let mut plays = PLAYS.lock().unwrap();
-        plays.push(Some(play));
-        Bytes::copy_from_slice(&(plays.len() - 1).to_be_bytes())
+    fn put(play: Exchange) -> Bytes {
+        let mut exchanges = EXCHANGES.lock().unwrap();
+        exchanges.push(Some(play));
+        Bytes::copy_from_slice(&(exchanges.len() - 1).to_be_bytes())
     }
 }
 
 #[tonic::async_trait]
-impl Join for Actor {
+impl Join for Impostor {
     async fn introduce(
         &self,
         request: Request<IntroduceRequest>,
@@ -205,7 +206,7 @@ impl Join for Actor {
         self.saw(request.get_ref());
         let caller = request.extensions().get::<pki::Caller>().cloned().unwrap();
         let exchange = request.into_inner().exchange;
-        if self.ruse == Ruse::Guess {
+        if self.attack == Attack::Guess {
             let context = pake::ExchangeContext {
                 authority: AuthorityHash::of(self.pki.authority_pem().as_bytes()),
                 cluster: self.pki.identity(pki::CertificateRole::Peer).cluster,
@@ -214,13 +215,13 @@ impl Join for Actor {
             let guess = Token::parse("what-people-take-for-a-secret").unwrap().password;
             let (session, message) =
                 pake::answer(&*host::env().entropy, &guess, &context, &exchange).unwrap();
-            let session = Self::put(Play::Guessing(session));
+            let session = Self::put(Exchange::Guessing(session));
             return Ok(Response::new(BeginReply { session, exchange: message }));
         }
         let mut client = Visit::from(Ipv4Addr::LOCALHOST, &self.server).await.unwrap().client;
         let begun = client.begin(BeginRequest { exchange }).await?.into_inner();
         self.saw(&begun);
-        let session = Self::put(Play::Relaying(client, begun.session));
+        let session = Self::put(Exchange::Relaying(client, begun.session));
         Ok(Response::new(BeginReply { session, exchange: begun.exchange }))
     }
 
@@ -231,15 +232,15 @@ impl Join for Actor {
         let request = request.into_inner();
         self.saw(&request);
         let place = usize::from_be_bytes(request.session[..].try_into().unwrap());
-        let play = PLAYS.lock().unwrap()[place].take().unwrap();
+        let play = EXCHANGES.lock().unwrap()[place].take().unwrap();
         let confirmation = request.confirmation;
         match play {
-            Play::Guessing(session) => {
+            Exchange::Guessing(session) => {
                 assert!(session.confirm(&confirmation).is_err(), "it guessed right");
                 let (confirmation, sealed) = (vec![7; 32].into(), vec![7; 200].into());
                 Ok(Response::new(FinishReply { confirmation, sealed }))
             }
-            Play::Relaying(mut client, session) => {
+            Exchange::Relaying(mut client, session) => {
                 let answer = client
                     .finish(FinishRequest {
                         session,
@@ -257,7 +258,7 @@ impl Join for Actor {
     }
 }
 
-/// A caller at a server's door for newcomers.
+/// A connection to a server's join service.
 pub struct Visit {
     pub client: JoinClient<Channel>,
     pub channel: Channel,
@@ -265,7 +266,7 @@ pub struct Visit {
 }
 
 impl Visit {
-    /// From any address of loopback.
+    /// Connects from the given loopback address.
     pub async fn from(source: Ipv4Addr, server: &str) -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(SocketAddr::new(IpAddr::V4(source), 0))?;
@@ -282,7 +283,7 @@ impl Visit {
     }
 }
 
-/// Gives tonic a connection that is there already.
+/// A connector that gives tonic an existing connection.
 struct Once<S>(Option<S>);
 
 impl<S> tonic::codegen::Service<http::Uri> for Once<S> {

@@ -1,13 +1,13 @@
-//! Who must not come in, what must not get out, and what strangers must not be able to stop.
+//! Tests of authentication, confidentiality and resistance to unauthenticated clients.
 //!
-//! [`shown`] makes every kind of certificate that may be shown to a server, [`middle`] sits between
-//! a server and one that joins, [`secrets`] looks for a secret in bytes. The other files are the
-//! tests:
+//! [`shown`] builds every kind of client certificate, [`middle`] is a man in the middle of a join,
+//! and [`secrets`] searches bytes for a secret. The other files are the tests:
 //!
-//! - [`table`]: every RPC, at every door, with every kind of credentials; [`removed`]: those of a server that was removed.
-//! - [`joining`]: the man in the middle, guesses, and noise at the door for newcomers.
-//! - [`canary`]: secrets that must not be found anywhere, and modes of files.
-//! - [`clocks`]: certificates that have ended, and boards that do not know the time.
+//! - [`table`]: every RPC on every port with every kind of credentials.
+//! - [`removed`]: the credentials of a removed server.
+//! - [`joining`]: attacks on the join service.
+//! - [`canary`]: leaks of secrets, and file modes.
+//! - [`clocks`]: expired certificates and wrong clocks.
 #![allow(clippy::cast_possible_truncation, reason = "numbers of a test are small")]
 
 mod middle;

@@ -1,4 +1,4 @@
-//! A server that was removed: its card opens nothing any more.
+//! The certificates of a removed server are refused everywhere.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ fn identity(server: &Machine) -> CertificateIdentity {
     uri(&server.tls_dir(), "peer").parse().unwrap()
 }
 
-/// A member as others have it on record.
+/// Returns the member record that the other servers have for a server.
 fn member(server: &Machine) -> Member {
     Member {
         id: identity(server).node,
@@ -35,8 +35,8 @@ fn member(server: &Machine) -> Member {
     }
 }
 
-/// What a server with this one's files can call the others with.
-async fn voice_of(server: &Machine) -> Peers {
+/// Returns a peer transport that uses this server's certificates.
+async fn transport_of(server: &Machine) -> Peers {
     let env = host::env();
     let CertificateIdentity { cluster, node, .. } = identity(server);
     let owner = CertificateOwner { cluster, node };
@@ -47,10 +47,10 @@ async fn voice_of(server: &Machine) -> Peers {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_of_a_removed_server_open_nothing() {
+async fn certificates_of_a_removed_server_are_refused() {
     let mut servers = Cluster::of(3, "");
     let mut removed = servers.machines.pop().unwrap();
-    // A client that was there before.
+    // A client that connected before the removal.
     let files = removed.endpoint().tls.unwrap();
     let shown = || client::tls_with(&files, from_files(&removed.tls_dir(), "client"));
     let first = &servers.machines[0];
@@ -60,12 +60,12 @@ async fn certificates_of_a_removed_server_open_nothing() {
     first.run(&["member", "remove", "--yes", &removed.name]);
 
     for server in &servers.machines {
-        let door = server.at(2379);
-        let channel = client::channel_with(&door, Some(shown())).await.unwrap();
+        let address = server.at(2379);
+        let channel = client::channel_with(&address, Some(shown())).await.unwrap();
         let health = "/grpc.health.v1.Health/Check";
         let until = Instant::now() + LONG;
         while client::call(&channel, health, Bytes::new()).await.is_ok() {
-            assert!(Instant::now() < until, "{} still lets it in", server.name);
+            assert!(Instant::now() < until, "{} still accepts the certificate", server.name);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let mut calls = JoinSet::new();
@@ -83,21 +83,21 @@ async fn certificates_of_a_removed_server_open_nothing() {
     let refused = serves(early, "after").await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     removed.kill();
-    nobody_hears(&removed, &servers.machines).await;
+    assert_peers_refuse(&removed, &servers.machines).await;
 
     serves(first.channel().await, "still").await.unwrap();
     servers.stop();
 }
 
-async fn nobody_hears(removed: &Machine, others: &[Machine]) {
-    let voice = voice_of(removed).await;
+async fn assert_peers_refuse(removed: &Machine, others: &[Machine]) {
+    let transport = transport_of(removed).await;
     for other in others {
         let to = member(other);
         for method in Method::ALL {
             if [Method::Hello, Method::Admit].contains(method) {
                 continue;
             }
-            let answer = voice.call(&to, *method, Bytes::new(), SOON).await;
+            let answer = transport.call(&to, *method, Bytes::new(), SOON).await;
             assert!(
                 matches!(answer, Err(CallError::Refused(Refused::Removed(_)))),
                 "{method:?} to {}: {answer:?}",
@@ -106,7 +106,7 @@ async fn nobody_hears(removed: &Machine, others: &[Machine]) {
         }
         for method in StreamMethod::ALL {
             let requests = Box::pin(tokio_stream::iter([Bytes::from_static(b"x")]));
-            let answer = voice.stream(&to, *method, requests).await;
+            let answer = transport.stream(&to, *method, requests).await;
             let refused = answer.err();
             assert!(
                 matches!(refused, Some(CallError::Refused(Refused::Removed(_)))),
@@ -114,7 +114,7 @@ async fn nobody_hears(removed: &Machine, others: &[Machine]) {
                 other.name
             );
         }
-        // It may ask who it is, and hears that it is out.
+        // The startup check is still allowed, and reports the removal.
         let own = identity(removed);
         let hello = HelloRequest {
             cluster: own.cluster.get(),
@@ -126,7 +126,7 @@ async fn nobody_hears(removed: &Machine, others: &[Machine]) {
             ..HelloRequest::default()
         };
         let hello = hello.encode_to_vec().into();
-        let reply = voice.call(&to, Method::Hello, hello, SOON).await.unwrap();
+        let reply = transport.call(&to, Method::Hello, hello, SOON).await.unwrap();
         assert!(HelloReply::decode(reply).unwrap().retired);
     }
 }

@@ -1,26 +1,27 @@
-//! Looks for secrets in bytes, in every form in which one escapes by accident.
+//! Searches bytes for secrets, in every encoding in which a secret could leak by accident.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use ring::digest;
 
-/// What is passed over when it is all zeros.
+/// A block of zeros, which the search skips.
 const BLOCK: &[u8] = &[0; 4_096];
 
-/// A part of this length is as bad as the whole.
+/// The length from which a part of a secret counts as a leak.
 const PART_BYTES: usize = 10;
 
-/// One form of one secret.
+/// One encoding of one secret.
 struct Form {
     secret: String,
     name: &'static str,
     bytes: Vec<u8>,
 }
 
-/// Secrets in all their forms.
+/// A set of secrets with all their encodings.
 pub struct Secrets {
     forms: Vec<Form>,
-    /// Which forms begin with two bytes: logs at their most talkative and preallocated files are read once, for all.
+    /// The indices of the forms, by their first two bytes, so that one pass over a large file finds
+    /// any of them.
     beginnings: Vec<Vec<usize>>,
 }
 
@@ -47,7 +48,7 @@ impl Secrets {
         self.form(name, "hex", hex(secret));
         self.form(name, "HEX", hex(secret).to_uppercase());
         for (form, engine) in [("base64", &STANDARD), ("base64url", &URL_SAFE)] {
-            // What stands before it decides how its bits fall into characters.
+            // The base64 text depends on how many bytes precede the secret.
             for (before, lost) in [(0, 0), (1, 2), (2, 3)] {
                 let text = engine.encode([&vec![0; before], secret].concat());
                 self.form(name, form, &text.as_bytes()[lost..text.len() - 4]);
@@ -64,8 +65,8 @@ impl Secrets {
         }
     }
 
-    /// The private part of a key of the cluster, as bytes and as it stands in its file. What surrounds it is the same for all
-    /// keys, and the public part is in certificates.
+    /// Adds the private scalar of a key, as bytes and as PEM text. The rest of the file is the same
+    /// for all keys, or public.
     pub fn add_key(&mut self, name: &str, pem: &str) {
         const BEFORE: &[u8] = &[2, 1, 1, 4, 32];
         const LINE_CHARACTERS: usize = 64;
@@ -79,12 +80,12 @@ impl Secrets {
         self.add(name, &body.as_bytes()[LINE_CHARACTERS..to]);
     }
 
-    /// How many forms are looked for.
+    /// Returns the number of forms in the search.
     pub fn count(&self) -> usize {
         self.forms.len()
     }
 
-    /// A secret and the form in which it is there. One that is `allowed` there is passed over.
+    /// Returns the name and encoding of the first secret in `bytes` that is not `allowed`.
     pub fn found_in(&self, bytes: &[u8], allowed: &[&str]) -> Option<(&str, &str)> {
         // Preallocated files are mostly zeros.
         let blocks = (0..bytes.len())
@@ -92,7 +93,7 @@ impl Secrets {
             .filter(|from| bytes.get(*from..from + BLOCK.len()).is_none_or(|block| block != BLOCK));
         let beginnings = self.beginnings.as_slice();
         for from in blocks {
-            // Plain loops: unoptimised, a chain of iterators takes seconds for these megabytes.
+            // Plain loops, because unoptimised iterator chains take seconds for megabytes.
             let (mut at, end) = (from, (from + BLOCK.len()).min(bytes.len() - 1));
             while at < end {
                 let forms = &beginnings[beginning(bytes, at)];
@@ -110,12 +111,12 @@ impl Secrets {
         None
     }
 
-    /// Fails if one is there.
+    /// Asserts that `bytes` contain no secret.
     pub fn are_not_in(&self, place: &str, bytes: &[u8]) {
         self.are_not_in_but(place, bytes, &[]);
     }
 
-    /// The same for all but some.
+    /// Asserts that `bytes` contain no secret except the `allowed` ones.
     pub fn are_not_in_but(&self, place: &str, bytes: &[u8], allowed: &[&str]) {
         if let Some((secret, form)) = self.found_in(bytes, allowed) {
             panic!("{secret} is in {place}, as {form}");

@@ -1,4 +1,4 @@
-//! Every kind of credentials that a caller may show at a door.
+//! Builds every kind of credentials that a client may present.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,16 +10,15 @@ use crate::support::TlsFiles;
 use crate::support::certificates::{Shown, Wish, authority, from_files, stranger, uri};
 use crate::support::client;
 
-/// What a caller shows.
+/// The credentials of one client.
 pub struct Credentials {
     pub what: &'static str,
     pub config: Arc<ClientConfig>,
-    /// The port that they open.
+    /// The port that must accept them, if any.
     pub opens: Option<u16>,
 }
 
-/// All kinds, for a server with this directory of certificates. All but two are refused everywhere, and these at the other
-/// door.
+/// Returns all kinds of credentials for a server with this certificate directory.
 pub fn all_kinds(tls: &Path) -> Vec<Credentials> {
     let files = TlsFiles {
         ca: tls.join("ca.crt"),
@@ -60,7 +59,7 @@ pub fn all_kinds(tls: &Path) -> Vec<Credentials> {
         ("no name", Wish { uri: None, ..wish("") }.issue(&own), None),
         ("two names", two_names.issue(&own), None),
     ]);
-    // The same contents as the good ones: the others fail for their own faults.
+    // Valid certificates built the same way, to show that the others fail for the intended reason.
     kinds.push(("made by this test (client)", wish(&client).issue(&own), Some(2379)));
     kinds.push(("made by this test (peer)", wish(&peer).issue(&own), Some(2380)));
     kinds

@@ -1,8 +1,7 @@
-//! Every RPC at every door with every kind of credentials: only the right ones are heard, and only
-//! what belongs behind that door is there.
+//! Calls every RPC on every port with every kind of credentials. Each port must accept only its own
+//! credentials and serve only its own services.
 //!
-//! The RPCs come from the compiled protocol, so that a new one is in the table before a test is
-//! written for it.
+//! The RPCs come from the compiled protocol, so a new RPC is covered automatically.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,19 +31,19 @@ use crate::support::wire::{END_STREAM, SETTINGS, call, frame, message};
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
 
-/// Longest wait for an answer that may never come.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The time to wait for a response that may never come.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const PEER_SERVICE: &str = "/node.Peers/";
 
-/// Whether an RPC is for callers without a certificate.
+/// Returns whether an RPC is meant for callers without a certificate.
 fn is_for_newcomers(path: &str) -> bool {
     ["/node.Join/", "/node.Visits/", "/node.UpgradeFiles/"]
         .iter()
         .any(|service| path.starts_with(service))
 }
 
-/// The path of every RPC there is, those of the helpers of gRPC included.
+/// Returns the path of every RPC, including gRPC's health and reflection services.
 pub fn every_rpc() -> Vec<String> {
     let sets = [
         DESCRIPTORS,
@@ -68,27 +67,27 @@ pub fn every_rpc() -> Vec<String> {
     paths
 }
 
-/// A call of HTTP/2, from the first byte on.
+/// Returns all bytes of an HTTP/2 connection with one call.
 fn whole_call(path: &str) -> Vec<u8> {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice();
     [preface, &frame(SETTINGS, 0, 0, &[]), &call(1, path), &message(1, END_STREAM, b"")].concat()
 }
 
-/// What a server says, inside of TLS, to a caller; nothing if it hangs up.
-async fn heard(address: &str, config: Arc<ClientConfig>, path: &str) -> Vec<u8> {
+/// Returns the first bytes that a server sends inside TLS, or nothing if it closes the connection.
+async fn response_bytes(address: &str, config: Arc<ClientConfig>, path: &str) -> Vec<u8> {
     let Ok(mut stream) = client::dial(address, Some(config)).await else { return Vec::new() };
-    // It may have hung up already.
+    // The server may have closed the connection already.
     drop(stream.write_all(&whole_call(path)).await);
     drop(stream.flush().await);
     let mut answer = vec![0; 4_096];
     let read = timeout(LONG, stream.read(&mut answer)).await;
-    let count = read.expect("it answers or hangs up").unwrap_or(0);
+    let count = read.expect("a response or a closed connection").unwrap_or(0);
     answer.truncate(count);
     answer
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_rpc_is_heard_without_the_right_certificate() {
+async fn no_rpc_is_served_without_the_right_certificate() {
     let servers = Cluster::of(1, "");
     let server = &servers.machines[0];
     let kinds = all_kinds(&server.tls_dir());
@@ -102,7 +101,7 @@ async fn no_rpc_is_heard_without_the_right_certificate() {
                 let (what, opens, at_once) = (kind.what, kind.opens == Some(port), at_once.clone());
                 calls.spawn(async move {
                     let _turn = at_once.acquire().await.unwrap();
-                    let answer = heard(&address, config, &path).await;
+                    let answer = response_bytes(&address, config, &path).await;
                     assert_eq!(
                         !answer.is_empty(),
                         opens,
@@ -114,14 +113,14 @@ async fn no_rpc_is_heard_without_the_right_certificate() {
         }
     }
     let count = calls.join_all().await.len();
-    println!("{count} calls: {} RPCs, 2 doors, {} kinds of credentials", paths.len(), kinds.len());
+    println!("{count} calls: {} RPCs, 2 ports, {} kinds of credentials", paths.len(), kinds.len());
     assert_eq!(count, paths.len() * 2 * kinds.len());
     serves(server.channel().await, "after all").await.unwrap();
     servers.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_rpc_is_heard_without_tls_or_with_an_old_one() {
+async fn no_rpc_is_served_without_a_supported_tls_version() {
     let servers = Cluster::of(1, "");
     let server = &servers.machines[0];
     let files = server.endpoint().tls.unwrap();
@@ -130,24 +129,23 @@ async fn no_rpc_is_heard_without_tls_or_with_an_old_one() {
             let mut stream = TcpStream::connect(server.at(port)).await.unwrap();
             stream.write_all(&whole_call(&path)).await.unwrap();
             let mut answer = Vec::new();
-            // An alert of TLS at most, then the end.
+            // The server sends at most a TLS alert, and closes the connection.
             let end = timeout(LONG, stream.read_to_end(&mut answer)).await;
-            drop(end.expect("it hangs up"));
+            drop(end.expect("a closed connection"));
             assert!(answer.len() <= 7, "{path} on {port}: {}", answer.escape_ascii());
         }
     }
     let shown = from_files(&server.tls_dir(), "peer");
     let old = old_tls(&files, shown);
-    assert!(heard(&server.at(PEERS), old, "/node.Peers/Call").await.is_empty(), "TLS 1.2");
-    // Debian's tools may not speak a newer one to the client API; there it is not the version that
-    // keeps a client out.
+    assert!(response_bytes(&server.at(PEERS), old, "/node.Peers/Call").await.is_empty(), "TLS 1.2");
+    // The client port accepts TLS 1.2, because Debian's tools may not support a newer version.
     let old = old_tls(&files, from_files(&server.tls_dir(), "client"));
-    assert!(!heard(&server.at(CLIENTS), old, "/etcdserverpb.KV/Range").await.is_empty());
-    assert!(heard(&server.at(CLIENTS), old_tls(&files, None), "/x/y").await.is_empty());
+    assert!(!response_bytes(&server.at(CLIENTS), old, "/etcdserverpb.KV/Range").await.is_empty());
+    assert!(response_bytes(&server.at(CLIENTS), old_tls(&files, None), "/x/y").await.is_empty());
     servers.stop();
 }
 
-/// TLS 1.2 only.
+/// Returns a client configuration that is limited to TLS 1.2.
 fn old_tls(files: &TlsFiles, shown: Shown) -> Arc<ClientConfig> {
     let mut config = client::tls_with(files, None);
     if let Some((chain, key)) = shown {
@@ -174,37 +172,37 @@ fn roots(ca: &Path) -> rustls::RootCertStore {
     roots
 }
 
-/// Whether a service answered, be it with a refusal: `false` says that there is no such RPC behind
-/// this door.
-async fn is_there(channel: &Channel, path: &str) -> bool {
+/// Returns whether the port has this RPC. An error from the service counts as yes.
+async fn is_served(channel: &Channel, path: &str) -> bool {
     loop {
-        // Some wait for more, or for something to happen: these are there.
-        let status = match timeout(PATIENCE, client::call(channel, path, Bytes::new())).await {
-            Ok(Ok(_)) | Err(_) => return true,
-            Ok(Err(status)) => status,
-        };
+        // An RPC that waits for more input or for an event exists.
+        let status =
+            match timeout(RESPONSE_TIMEOUT, client::call(channel, path, Bytes::new())).await {
+                Ok(Ok(_)) | Err(_) => return true,
+                Ok(Err(status)) => status,
+            };
         let failure = std::error::Error::source(&status).map(|source| format!("{source:?}"));
         let Some(failure) = failure else { return !is_unknown(&status) };
-        // The door has a few places for calls, and the one of a call that has just ended may not be
-        // free yet.
+        // The port allows few concurrent streams, and the slot of a finished call may not be free
+        // yet.
         assert!(failure.contains("REFUSED_STREAM"), "{path}: the connection failed: {status:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// gRPC says nothing more of a method that does not exist; etcd's door has words of its own for it.
+/// Returns whether a status means that the method does not exist, in gRPC's or etcd's form.
 fn is_unknown(status: &Status) -> bool {
     let text = status.message();
     status.code() == Code::Unimplemented && (text.is_empty() || text.starts_with("unknown "))
 }
 
-/// Which RPCs are behind a door, asked all at once.
-async fn behind(address: &str, config: &ClientConfig) -> Vec<String> {
+/// Returns the RPCs that a port serves, probing all of them concurrently.
+async fn served_rpcs(address: &str, config: &ClientConfig) -> Vec<String> {
     let channel = client::channel_with(address, Some(config.clone())).await.unwrap();
     let mut asked = JoinSet::new();
     for path in every_rpc() {
         let channel = channel.clone();
-        asked.spawn(async move { is_there(&channel, &path).await.then_some(path) });
+        asked.spawn(async move { is_served(&channel, &path).await.then_some(path) });
     }
     let mut found: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
     found.sort();
@@ -212,7 +210,7 @@ async fn behind(address: &str, config: &ClientConfig) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_door_leads_to_its_own_services_and_to_no_others() {
+async fn each_port_serves_only_its_own_services() {
     let servers = Cluster::of(1, "");
     let server = &servers.machines[0];
     let tls = server.tls_dir();
@@ -224,32 +222,32 @@ async fn each_door_leads_to_its_own_services_and_to_no_others() {
         paths
     };
     let peer = client::tls_with(&files, from_files(&tls, "peer"));
-    let found = behind(&server.at(PEERS), &peer).await;
+    let found = served_rpcs(&server.at(PEERS), &peer).await;
     assert_eq!(found, expected(&|path| path.starts_with(PEER_SERVICE)));
 
-    // A caller that asks to join gets to the Join service, whatever else it asks for and whatever
-    // it shows.
+    // A client that offers the join protocol reaches only the join services, whatever else it
+    // offers or presents.
     for protocols in [&["k3s-join"][..], &["k3s-join", "h2"], &["h2", "k3s-join"]] {
         for shown in [None, from_files(&tls, "peer"), from_files(&tls, "client")] {
             let mut config = client::tls_with(&files, shown);
             config.alpn_protocols =
                 protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-            let found = behind(&server.at(PEERS), &config).await;
+            let found = served_rpcs(&server.at(PEERS), &config).await;
             assert_eq!(found, expected(&is_for_newcomers), "{protocols:?}");
         }
     }
-    // There is no such door for clients.
+    // The client port does not support the join protocol.
     for shown in [None, from_files(&tls, "client")] {
         let mut config = client::tls_with(&files, shown);
         config.alpn_protocols = vec![b"k3s-join".to_vec()];
         let config = Arc::new(config);
         for path in every_rpc() {
-            assert!(heard(&server.at(CLIENTS), config.clone(), &path).await.is_empty());
+            assert!(response_bytes(&server.at(CLIENTS), config.clone(), &path).await.is_empty());
         }
     }
 
     let client = client::tls_with(&files, from_files(&tls, "client"));
-    let found = behind(&server.at(CLIENTS), &client).await;
+    let found = served_rpcs(&server.at(CLIENTS), &client).await;
     let inside = |path: &str| !path.starts_with(PEER_SERVICE) && !is_for_newcomers(path);
     assert_eq!(found, expected(&inside));
     servers.stop();

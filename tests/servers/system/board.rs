@@ -1,9 +1,9 @@
-//! What the program does about the board itself: `doctor`, the sensors, and names of mDNS.
+//! Tests of the features that concern the board itself: `doctor`, sensors and mDNS names.
 
 use serde_json::Value as Json;
 
 use super::host::{Host, UNIT, until};
-use super::journal::{status_json, wait_for};
+use super::journal::wait_for;
 use super::k3s::{self, TOKEN, handed_over, journal, property, ready};
 use super::lab::Lab;
 use super::story::CONFIG;
@@ -21,7 +21,7 @@ fn add_sensors(host: &Host) {
     ));
 }
 
-fn dips(host: &Host) -> Json {
+fn under_voltage(host: &Host) -> Json {
     let (_, text) = host.command(&["cat", "/run/k3s-server/supply.json"]);
     serde_json::from_str(&text).unwrap_or_default()
 }
@@ -36,14 +36,14 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
         host.write(CONFIG, config);
         host.run(&["systemctl", "restart", UNIT]);
         host.shell(&format!("echo 1 >{ALARM}"));
-        until("the dip is counted", || dips(host)["count"] == count);
+        until("the under-voltage event is counted", || under_voltage(host)["count"] == count);
         wait_for(host, Code("under-voltage"), &[&format!("\"K3S_COUNT\":\"{count}\"")]);
         host.shell(&format!("echo 0 >{ALARM}"));
-        until("its end is seen", || dips(host)["lasting"] == false);
+        until("the event has ended", || under_voltage(host)["lasting"] == false);
     }
     let page = host.run(&["k3s-server", "status"]);
     assert_mentions(&page, &["61 °C", "UNDER-VOLTAGE"]);
-    let json = status_json(host);
+    let json = host.status().json;
     assert_eq!(json["supply"]["under_voltage_count"], 2);
     assert_eq!(json["temperature_celsius"], 61.3);
     let doctor = "k3s-server doctor --seconds 1 -o json 2>/dev/null";
@@ -55,7 +55,7 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
 }
 
 #[test]
-fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
+fn doctor_leaks_no_secret_and_changes_nothing() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("{TOKEN}server: a-long-random-text\n"));
@@ -83,15 +83,15 @@ fn doctor_tests_a_host_tells_no_secret_and_leaves_nothing() {
 
     let (network, fsync, _) = verdict("setpriv --reuid=65534", "pod network");
     assert_eq!((network, fsync), ("untested".into(), "untested".into()));
-    // A veth that never reaches the bridge.
+    // Makes `ip` leave the veth off the bridge.
     host.write("/opt/ip", "#!/bin/sh\nexec /bin/ip $(echo \"$@\" | sed 's/master cni0//')\n");
     host.shell("chmod 755 /opt/ip");
     assert_eq!(verdict("PATH=/opt:$PATH", "pod network").0, "failed");
 }
 
-/// `/etc/hosts` stands in for avahi: both answer through the C library. There is no DNS server.
+/// `/etc/hosts` replaces avahi: both resolve through the C library. There is no DNS server.
 #[test]
-fn k3s_of_a_worker_gets_the_address_of_a_server_that_comes_late_moves_and_is_off() {
+fn worker_follows_the_mdns_name_of_its_server() {
     let mut lab = k3s::boot(1);
     let host = &lab.hosts[0];
     let joins = |host: &Host, address: &str| {

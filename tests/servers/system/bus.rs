@@ -1,4 +1,5 @@
-//! D-Bus on a whole host: logind's lock, our own object under its policy, and the check that decides about an update.
+//! Tests of D-Bus on a whole host: the server's object under its real policy, polkit, and the
+//! health check after an update.
 
 use crate::system::host::{Host, UNIT, until};
 use crate::system::story::{CONFIG, cluster, leader, leader_of};
@@ -6,7 +7,7 @@ use crate::system::story::{CONFIG, cluster, leader, leader_of};
 const OBJECT: &[&str] = &["io.k3s.Server1", "/io/k3s/Server1", "io.k3s.Server1"];
 const HEALTH: &str = "k3s-server-health.service";
 
-/// `busctl` as this user.
+/// Runs `busctl` on the server's object as this user.
 fn busctl(host: &Host, user: &str, verb: &str, arguments: &[&str]) -> (i32, String) {
     let mut all = vec!["setpriv", "--reuid", user, "--clear-groups", "busctl", verb];
     all.extend(OBJECT);
@@ -21,11 +22,11 @@ fn property(host: &Host, name: &str) -> String {
 }
 
 #[test]
-fn everybody_may_look_and_only_root_may_move_leadership() {
+fn only_root_may_transfer_leadership() {
     let lab = cluster();
     let old = leader_of(&lab);
     let host = &lab.hosts[old];
-    until("the bus says so, too", || property(host, "Role") == "s \"leader\"");
+    until("the property has changed", || property(host, "Role") == "s \"leader\"");
     assert_eq!(property(host, "State"), "s \"ready\"");
     assert_eq!(property(host, "LeaderName"), format!("s \"{}\"", host.name()));
     assert!(property(host, "Members").contains("pi-3"));
@@ -36,11 +37,11 @@ fn everybody_may_look_and_only_root_may_move_leadership() {
     assert_eq!(status, 0, "{said}");
     let others: Vec<_> = (0..3).filter(|at| *at != old).map(|at| &lab.hosts[at]).collect();
     leader(&others);
-    until("the bus says so, too", || property(host, "Role") == "s \"follower\"");
+    until("the property has changed", || property(host, "Role") == "s \"follower\"");
 }
 
 #[test]
-fn examples_of_the_man_page_work_as_they_stand_there() {
+fn dbus_examples_of_the_man_page_work() {
     let lab = cluster();
     let page = include_str!("../../../man/io.k3s.Server1.5").replace("\\-", "-");
     let examples: Vec<_> =
@@ -48,7 +49,7 @@ fn examples_of_the_man_page_work_as_they_stand_there() {
     assert!(examples.len() > 4, "{examples:#?}");
     for example in examples {
         let host = &lab.hosts[leader_of(&lab)];
-        // What follows changes has no end of its own.
+        // `busctl monitor` runs until it is stopped.
         let endless = example.starts_with("busctl monitor");
         let line = if endless { format!("timeout 2 {example}") } else { example.to_owned() };
         let (status, said) = host.command(&["sh", "-c", &line]);
@@ -56,9 +57,9 @@ fn examples_of_the_man_page_work_as_they_stand_there() {
     }
 }
 
-/// The daemon is not root, and asks polkit about another user.
+/// The daemon does not run as root, and asks polkit about other users.
 #[test]
-fn polkit_lets_others_do_what_the_administrator_granted_and_no_more() {
+fn polkit_rule_grants_only_its_own_action() {
     let lab = cluster();
     let host = &lab.hosts[0];
     let (status, said) = busctl(host, "nobody", "call", &["Checkpoint"]);
@@ -79,14 +80,14 @@ fn polkit_lets_others_do_what_the_administrator_granted_and_no_more() {
 }
 
 #[test]
-fn update_is_judged_by_this_host_and_not_by_its_peers() {
+fn health_check_ignores_missing_peers() {
     let lab = cluster();
     let [host, others @ ..] = &lab.hosts[..] else { unreachable!("three hosts") };
     for other in others {
         other.run(&["systemctl", "stop", UNIT]);
     }
     host.run(&["systemctl", "restart", "--no-block", UNIT]);
-    // No quorum: the unit does not become ready. The release is not to blame.
+    // Without a quorum the unit does not become ready, which is not the release's fault.
     host.run(&["systemctl", "start", HEALTH]);
     assert!(!host.is_active());
 

@@ -1,4 +1,4 @@
-//! A K3s from its installer, with its settings in its unit, is imported with one line of
+//! A K3s that its installer set up, with settings in its unit file, is imported with one line of
 //! configuration.
 
 use sha2::{Digest, Sha256};
@@ -16,10 +16,11 @@ const INSTALLED: &str = "[Service]\nEnvironmentFile=-/etc/systemd/system/%N.serv
     \t'--cluster-cidr=10.52.0.0/16' \\\n\t'--disable' \\\n\t'traefik' \\\n\
     \t'--etcd-snapshot-dir=/srv/usb disk' \\\n\n";
 
-/// More than are read at once.
+/// More snapshot objects than the import reads in one batch.
 const SNAPSHOT_FILES: usize = 20;
 
-/// A datastore that opens with [`PASSWORD`], and has objects with a finalizer of K3s' etcd.
+/// Returns a SQLite datastore that [`PASSWORD`] opens, with objects that have a finalizer of K3s'
+/// etcd.
 fn datastore() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state.db");
@@ -49,10 +50,10 @@ fn datastore() -> Vec<u8> {
 }
 
 #[test]
-fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
+fn import_keeps_the_settings_from_the_k3s_unit() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
-    // The datastore and `db-dir` are links, and the disk of the backups is root's.
+    // The datastore and `db-dir` are symbolic links, and root owns the backup disk.
     host.shell(
         "mkdir -p /srv/ssd/k3s/server/db && chmod 755 /srv && install -d -m 700 '/srv/usb disk' \
          && ln -s /srv/ssd/state.db /srv/ssd/k3s/server/db/ \
@@ -83,9 +84,9 @@ fn k3s_with_its_settings_in_its_unit_keeps_data_networks_and_backups() {
         flags.contains("10.52.0.0/16") && flags.contains("disable: [servicelb, traefik]"),
         "{flags}"
     );
-    let told = host.shell("cat /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml");
+    let generated = host.shell("cat /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml");
     for line in ["cluster-cidr: []", "disable: [\"servicelb\"]", "/srv/ssd/k3s/server/token"] {
-        assert!(told.contains(line), "{line}: {told}");
+        assert!(generated.contains(line), "{line}: {generated}");
     }
     host.run(&["k3s-server", "etcd-snapshot", "save"]);
     host.shell("ls '/srv/usb disk' | grep on-demand");

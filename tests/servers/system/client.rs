@@ -18,10 +18,10 @@ use crate::system::lab::Lab;
 
 pub const ADDRESS: &str = "10.88.0.50";
 
-/// Sends a signal to the network unit of the cluster address.
+/// A command that sends a signal to the unit that holds the cluster address.
 pub const SIGNAL_UNIT: &str = "systemctl kill 'k3s-server-cluster-address@*' --signal";
 
-/// Follows `tc qdisc add dev NAME`: nothing leaves by that interface any more.
+/// Arguments for `tc qdisc add dev NAME` that drop all outgoing packets.
 pub const DROP_ALL: &str = "root pfifo limit 0";
 
 /// Three servers with the fake K3s. Only the first one's file has the address; the others
@@ -47,19 +47,19 @@ pub fn serves(host: &Host) {
     until("K3s is ready", || host.command(&["systemctl", "is-active", "k3s"]).0 == 0);
 }
 
-/// Whether the host's kernel has this address.
+/// Returns whether the host has this address on an interface.
 pub fn has(host: &Host, address: &str) -> bool {
     host.run(&["ip", "-4", "-o", "address"]).contains(&format!(" {address}/"))
 }
 
-/// One connection that was accepted.
+/// One accepted connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {
     pub at: Instant,
     pub host: usize,
 }
 
-/// Calls the cluster's address again and again, and keeps the answers.
+/// A client that connects to the cluster address repeatedly and records the results.
 pub struct Client {
     answers: Arc<Mutex<Vec<Answer>>>,
     ends: Arc<AtomicBool>,
@@ -67,7 +67,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Tries to connect at this interval, each time for as long.
+    /// Starts connecting. `interval` is both the period and the timeout.
     pub fn start(lab: &Lab, interval: Duration) -> Self {
         let mac = |host: &Host| host.shell("ip -br link show eth0 | awk '{ printf $3 }'");
         let macs: Vec<String> = lab.hosts.iter().map(mac).collect();
@@ -86,12 +86,12 @@ impl Client {
         Self { answers, ends, thread: Some(thread) }
     }
 
-    /// The answers to the connections that began after a moment.
+    /// Returns the accepted connections that began after `moment`.
     pub fn since(&self, moment: Instant) -> Vec<Answer> {
         self.answers.lock().unwrap().iter().filter(|one| moment < one.at).copied().collect()
     }
 
-    /// Waits until a host answers for which this holds.
+    /// Waits until a host that satisfies `is_wanted` accepts a connection, and returns its index.
     pub fn answered_by(&self, what: &str, is_wanted: impl Fn(usize) -> bool) -> usize {
         let (began, mut found) = (Instant::now(), None);
         until(what, || {
@@ -101,7 +101,7 @@ impl Client {
         found.unwrap()
     }
 
-    /// Waits until one host answers and no other has the address. All must be on.
+    /// Waits until one host responds and no other host has the address. All hosts must be on.
     pub fn settled(&self, lab: &Lab) -> usize {
         let is_only = |holder: usize| {
             lab.hosts.iter().enumerate().all(|(at, host)| has(host, ADDRESS) == (at == holder))

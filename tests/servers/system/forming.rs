@@ -1,13 +1,13 @@
-//! Three hosts, a text editor and `systemctl start`.
+//! Tests of forming a cluster with nothing but a configuration file and `systemctl start`.
 
 use super::journal::{logged, wait_for, wait_for_voters};
 use crate::support::events::EventId;
 use crate::system::host::{UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::story::{CONFIG, cluster, found, leader_of};
+use crate::system::story::{CONFIG, bootstrap, cluster, leader_of};
 
 #[test]
-fn three_hosts_become_a_cluster_and_say_so() {
+fn three_hosts_form_a_cluster() {
     let lab = cluster();
     let leader = leader_of(&lab);
     for (at, host) in lab.hosts.iter().enumerate() {
@@ -63,10 +63,10 @@ fn assert_start_is_logged_in_order(host: &Host) {
 }
 
 #[test]
-fn server_runs_as_its_own_user_and_shows_its_files_to_nobody_else() {
+fn server_runs_unprivileged_with_private_files() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
-    found(host);
+    bootstrap(host);
     let pid = host.main_pid();
     assert_eq!(host.shell(&format!("ps -o user= -p {pid}")).trim(), "k3s-server");
     assert_eq!(host.shell("stat -c '%U %a' /var/lib/k3s-server").trim(), "k3s-server 700");
@@ -77,14 +77,14 @@ fn server_runs_as_its_own_user_and_shows_its_files_to_nobody_else() {
 }
 
 #[test]
-fn host_without_a_configuration_does_not_found_anything() {
+fn host_without_a_configuration_does_not_bootstrap() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.run(&["systemctl", "start", UNIT]);
     assert_eq!(host.property("ActiveState"), "inactive");
     assert_eq!(host.property("ConditionResult"), "no");
     host.shell("test ! -e /var/lib/k3s-server/node.json");
-    // An empty file is one.
+    // An empty file counts as a configuration.
     host.write(CONFIG, "");
     host.run(&["systemctl", "start", UNIT]);
     assert!(host.is_active());

@@ -1,7 +1,6 @@
-//! Three servers of a K3s with embedded etcd become three of ours, as docs/import.md says it.
+//! Three K3s servers with embedded etcd are migrated as docs/import.md describes.
 //!
-//! In the place of K3s runs what is in it: a real etcd, as `k3s.service`, with its data where K3s
-//! keeps them.
+//! A real etcd runs as `k3s.service`, with its data where K3s keeps it.
 
 use std::fs;
 
@@ -12,19 +11,19 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
 
-/// Where K3s' installer puts its unit.
+/// The path at which K3s' installer writes its unit.
 const K3S: &str = "/etc/systemd/system/k3s.service";
 const DB: &str = "/var/lib/rancher/k3s/server/db";
 const TOKEN: &str = "token: a-long-random-text\n";
-/// Enough that the database file and the log are both needed.
+/// Enough writes that the import needs both the database file and the log.
 const WRITES: usize = 40;
 
-/// K3s would start again, on our datastore. This one knows only its own.
+/// Stops and removes the unit. A real K3s would restart on the new datastore, but this etcd cannot.
 fn stop_k3s(host: &Host) {
     host.shell(&format!("systemctl stop k3s && rm {K3S} && systemctl daemon-reload"));
 }
 
-/// `etcdctl` with the etcd in K3s' place.
+/// Runs `etcdctl` against the etcd that plays K3s.
 fn old(host: &Host, arguments: &[&str]) -> (i32, String) {
     let mut all = vec!["env", "ETCDCTL_API=3", "etcdctl", "--command-timeout=5s"];
     all.extend(arguments);
@@ -55,7 +54,7 @@ fn start_k3s(lab: &Lab, release: &Release) {
 }
 
 #[test]
-fn three_servers_of_k3s_become_three_of_ours_with_everything() {
+fn embedded_etcd_cluster_is_migrated_with_all_data() {
     let release = Release::newest();
     let lab = Lab::boot(3);
     start_k3s(&lab, &release);
@@ -64,7 +63,7 @@ fn three_servers_of_k3s_become_three_of_ours_with_everything() {
         let (key, value) = (format!("/registry/things/{}", at % 7), at.to_string());
         assert_eq!(old(first, &["put", &key, &value]).0, 0);
     }
-    // Bootstraps nothing beside a K3s that runs, and imports as soon as it does not.
+    // The server does not bootstrap while K3s runs, and imports as soon as K3s has stopped.
     first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     first.run(&["systemctl", "start", "--no-block", UNIT]);
     until("it waits for K3s", || contains_all(&first.journal(), &[DB, "systemctl stop k3s"]));
@@ -89,11 +88,11 @@ fn three_servers_of_k3s_become_three_of_ours_with_everything() {
         let mut things: Vec<&str> = things.split_whitespace().collect();
         things.sort_by_key(|text| text.parse::<usize>().unwrap());
         assert_eq!(things, expected, "on {}", host.name());
-        // K3s would go on with its own.
+        // With the old directory in place, K3s would keep using its embedded etcd.
         host.shell(&format!("test ! -e {DB}/etcd && test -d {DB}/etcd.before-k3s-server/member"));
     }
 
-    // The way back, on a board that joined.
+    // The import can be undone on a board that joined.
     second.run(&["systemctl", "stop", UNIT]);
     second.run(&["k3s-server", "import", "--back"]);
     second.shell(&format!("test -d {DB}/etcd/member/wal && test ! -e {DB}/etcd.before-k3s-server"));

@@ -1,4 +1,4 @@
-//! Reads a host's journal by event id or code, and its `status` as JSON.
+//! Reads a host's journal by event id or code.
 
 use serde_json::Value;
 
@@ -45,16 +45,10 @@ pub fn wait_for(host: &Host, marker: impl Marker, data: &[&str]) -> Entry {
     found.unwrap()
 }
 
-/// Returns the output of `k3s-server status -o json`, or null if that is not JSON.
-pub fn status_json(host: &Host) -> Value {
-    let (_, output) = host.command(&["sh", "-c", "k3s-server status -o json 2>/dev/null"]);
-    serde_json::from_str(&output).unwrap_or_default()
-}
-
 /// Waits until the host's server serves as one of `count` voters.
 pub fn wait_for_voters(host: &Host, count: u64) {
     until(&format!("{} is one of {count} voters", host.name()), || {
-        let status = status_json(host);
-        status["serves"] == true && status["server"]["members"]["voters"] == count
+        let status = host.status();
+        status.serves && status.json["server"]["members"]["voters"] == count
     });
 }

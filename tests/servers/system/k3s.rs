@@ -4,7 +4,7 @@ mod restoring;
 
 use std::fs;
 
-use super::journal::{logged, status_json, wait_for};
+use super::journal::{logged, wait_for};
 use crate::support::events::{Code, EventId, assert_mentions};
 use crate::support::require;
 use crate::system::fake;
@@ -16,7 +16,7 @@ pub const K3S: &str = "k3s.service";
 const HANDED_OVER: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
 pub const TOKEN: &str = "token: a-long-random-text\n";
 
-/// Hosts with a K3s that is not configured.
+/// Boots hosts that have the fake K3s and no configuration.
 pub fn boot(count: usize) -> Lab {
     boot_with(count, fake::script().as_bytes())
 }
@@ -41,7 +41,7 @@ pub fn journal(host: &Host, unit: &str) -> String {
     host.shell(&format!("journalctl --sync; journalctl --no-pager -b -o cat -u {unit}"))
 }
 
-/// Waits until K3s has said that it is ready.
+/// Waits until K3s has reported readiness to systemd.
 pub fn ready(host: &Host, unit: &str) {
     until(&format!("{unit} on {}", host.name()), || {
         let state = property(host, unit, "ActiveState");
@@ -51,7 +51,7 @@ pub fn ready(host: &Host, unit: &str) {
     });
 }
 
-/// One server with its K3s.
+/// Starts one server with its K3s.
 fn one() -> Lab {
     let lab = boot(1);
     lab.hosts[0].write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
@@ -87,7 +87,7 @@ fn three_hosts_run_k3s_from_one_file_and_one_token() {
 }
 
 #[test]
-fn k3s_ends_with_the_store_and_outlives_its_restarts_and_crashes() {
+fn k3s_stops_with_the_datastore_but_survives_its_restarts() {
     let lab = one();
     let host = &lab.hosts[0];
     let k3s = || property(host, K3S, "MainPID");
@@ -107,7 +107,7 @@ fn k3s_ends_with_the_store_and_outlives_its_restarts_and_crashes() {
     host.run(&["systemctl", "start", UNIT]);
     ready(host, K3S);
 
-    // An operator who stops K3s alone wants it stopped.
+    // A K3s that the operator stopped stays stopped when the datastore restarts.
     host.run(&["systemctl", "stop", K3S]);
     host.run(&["systemctl", "restart", UNIT]);
     handed_over(host);
@@ -115,7 +115,7 @@ fn k3s_ends_with_the_store_and_outlives_its_restarts_and_crashes() {
     host.run(&["systemctl", "start", K3S]);
 }
 
-/// Waits until nothing is told to K3s any more.
+/// Waits until the handover unit has finished.
 pub fn handed_over(host: &Host) {
     until("the handover ends", || {
         let state = property(host, "k3s-server-handover.service", "ActiveState");
@@ -123,9 +123,9 @@ pub fn handed_over(host: &Host) {
     });
 }
 
-/// The handover begins while the store is down, and ends when it serves.
+/// The handover begins while the datastore is down, and ends when it serves.
 #[test]
-fn k3s_starts_with_a_store_whose_start_has_failed_before() {
+fn k3s_starts_after_a_failed_start_of_the_datastore() {
     let lab = one();
     let host = &lab.hosts[0];
     handed_over(host);
@@ -139,9 +139,9 @@ fn k3s_starts_with_a_store_whose_start_has_failed_before() {
     ready(host, K3S);
 }
 
-/// It once went on, and started the store again.
+/// A K3s that kept starting would start the datastore again.
 #[test]
-fn k3s_that_is_still_starting_ends_with_the_store() {
+fn starting_k3s_stops_with_the_datastore() {
     let lab = one();
     let host = &lab.hosts[0];
     let slow = "[Service]\nExecStartPre=/bin/sleep 600\n";
@@ -150,7 +150,8 @@ fn k3s_that_is_still_starting_ends_with_the_store() {
     host.run(&["systemctl", "stop", UNIT]);
     host.run(&["systemctl", "start", UNIT]);
     let is = |unit, state| property(host, unit, "ActiveState") == state;
-    // Not a step before it: systemd goes on to the next one if a stop ends one that may fail.
+    // Wait for this step: systemd ignores the failure of the earlier steps, even if a stop caused
+    // it.
     until("K3s is in its slow step", || {
         let step = format!("/proc/{}/comm", property(host, K3S, "ControlPID"));
         host.command(&["cat", &step]).1.trim() == "sleep"
@@ -158,13 +159,13 @@ fn k3s_that_is_still_starting_ends_with_the_store() {
 
     host.run(&["systemctl", "stop", UNIT]);
 
-    // What was cut short while it started counts as failed.
+    // systemd marks a unit as failed if it is stopped while it starts.
     assert!(is(K3S, "failed") || is(K3S, "inactive"), "{}", property(host, K3S, "ActiveState"));
     assert!(is(UNIT, "inactive"), "{}", property(host, UNIT, "ActiveState"));
 }
 
 #[test]
-fn both_come_back_after_a_reboot() {
+fn k3s_starts_after_a_reboot() {
     let mut lab = one();
     lab.hosts[0].run(&["systemctl", "enable", "--quiet", UNIT]);
     lab.hosts[0].reboot();
@@ -173,19 +174,19 @@ fn both_come_back_after_a_reboot() {
 }
 
 #[test]
-fn a_flag_of_the_cluster_reaches_a_k3s_whose_file_has_the_old_one() {
+fn k3s_gets_a_changed_flag_despite_an_outdated_file() {
     let lab = one();
     let host = &lab.hosts[0];
     assert!(journal(host, K3S).contains("serving with disable:\n"));
 
-    // Where the command finds no K3s, it leaves the rest to the operator.
+    // Without a K3s binary, the command only prints the remaining steps.
     host.shell(
         "mv /usr/local/bin/k3s /run/k3s-away; systemctl stop k3s; systemctl restart k3s-server",
     );
-    let told = host.run(&["k3s-server", "flags", "set", "disable", "traefik"]);
+    let steps = host.run(&["k3s-server", "flags", "set", "disable", "traefik"]);
     // `k3s` alone, not `k3s-server`.
-    let mut restarts = told.split("systemctl restart k3s").skip(1);
-    assert!(restarts.any(|rest| !rest.starts_with('-')), "{told}");
+    let mut restarts = steps.split("systemctl restart k3s").skip(1);
+    assert!(restarts.any(|rest| !rest.starts_with('-')), "{steps}");
     host.shell("mv /run/k3s-away /usr/local/bin/k3s");
     wait_for(host, EventId::FlagsOutdated, &["traefik"]);
     host.run(&["systemctl", "restart", K3S]);
@@ -193,19 +194,19 @@ fn a_flag_of_the_cluster_reaches_a_k3s_whose_file_has_the_old_one() {
     until("K3s disables it", || journal(host, K3S).contains("serving with disable: [traefik]"));
 }
 
-/// As the manual had it before `k3s-server` configured K3s.
+/// A hand-written K3s configuration that points at this datastore.
 pub const OWN: &str = "token: another-long-random-text\ndatastore-endpoint: https://127.0.0.1:2379\n\
                    datastore-cafile: /var/lib/k3s-server/tls/ca.crt\n\
                    datastore-certfile: /var/lib/k3s-server/tls/client.crt\n\
                    datastore-keyfile: /var/lib/k3s-server/tls/client.key\nkubelet-arg: max-pods=50\n";
 
-/// What K3s' installer writes.
+/// The unit file that K3s' installer writes.
 pub const INSTALLED: &str = "[Unit]\nAfter=network-online.target\n[Install]\nWantedBy=multi-user.target\n\
                          [Service]\nType=notify\nKillMode=process\nRestart=always\nRestartSec=5s\n\
                          ExecStart=/usr/local/bin/k3s \\\n    server \\\n";
 
 #[test]
-fn k3s_with_its_owners_configuration_keeps_it_until_one_command_and_gets_it_back_by_another() {
+fn k3s_configuration_is_adopted_and_released_on_command() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     host.write("/etc/systemd/system/k3s.service", INSTALLED);
@@ -218,7 +219,11 @@ fn k3s_with_its_owners_configuration_keeps_it_until_one_command_and_gets_it_back
     let before = token();
     assert!(before.ends_with("another-long-random-text\n"), "{before}");
     host.run(&["systemctl", "stop", UNIT]);
-    assert_eq!(property(host, K3S, "ActiveState"), "active", "it is its owner's");
+    assert_eq!(
+        property(host, K3S, "ActiveState"),
+        "active",
+        "a K3s that the operator configured keeps running"
+    );
     host.run(&["systemctl", "start", UNIT]);
     host.shell(&format!("test ! -e {HANDED_OVER}"));
 
@@ -237,7 +242,7 @@ fn k3s_with_its_owners_configuration_keeps_it_until_one_command_and_gets_it_back
 }
 
 #[test]
-fn k3s_from_its_installer_begins_no_datastore_of_its_own() {
+fn k3s_from_its_installer_uses_this_datastore() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
@@ -251,8 +256,8 @@ fn k3s_from_its_installer_begins_no_datastore_of_its_own() {
     host.ctl(&["get", "--prefix", "--keys-only", "/bootstrap/"]);
 }
 
-/// Its owner stops it for the import. It has been active since the boot, so a start of the store
-/// once left it stopped.
+/// The operator stops K3s for the import. The datastore must start it again although it has been
+/// active during this boot.
 #[test]
 fn k3s_that_was_stopped_to_be_imported_starts_with_the_store() {
     let lab = boot(1);
@@ -272,7 +277,7 @@ fn k3s_that_was_stopped_to_be_imported_starts_with_the_store() {
 }
 
 #[test]
-fn fourth_host_becomes_a_worker_by_one_more_line() {
+fn agent_setting_makes_a_worker() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     let worker =
@@ -287,7 +292,7 @@ fn fourth_host_becomes_a_worker_by_one_more_line() {
     until("the unit's status names the server", || host.property("StatusText").contains("pi-9"));
     wait_for(host, EventId::ConfigurationWarning, &["storage-medium"]);
     assert_mentions(&host.run(&["k3s-server", "status"]), &["https://pi-9:6443"]);
-    assert_eq!(status_json(host)["worker_of"], "https://pi-9:6443");
+    assert_eq!(host.status().json["worker_of"], "https://pi-9:6443");
     host.shell("test ! -e /var/lib/k3s-server/node.json");
     host.run(&["systemctl", "stop", UNIT]);
     assert_eq!(property(host, "k3s-agent.service", "ActiveState"), "inactive");
@@ -314,9 +319,9 @@ fn host_that_joins_another_cluster_takes_its_k3s_along() {
     assert_eq!(token(old), token(other));
 }
 
-/// K3s outlives the restart by which its store joins.
+/// K3s keeps running during the restart in which its datastore joins another cluster.
 #[test]
-fn k3s_of_a_cluster_founded_by_mistake_follows_into_the_right_one() {
+fn k3s_follows_the_join_command_to_another_cluster() {
     let lab = boot(2);
     let [lone, right] = &lab.hosts[..] else { unreachable!("two hosts") };
     for host in &lab.hosts {
@@ -337,9 +342,9 @@ fn k3s_of_a_cluster_founded_by_mistake_follows_into_the_right_one() {
     assert_eq!(property(lone, K3S, "ActiveState"), "active", "{}", journal(lone, K3S));
 }
 
-/// `k3s token rotate` changes K3s' token only. It must not lead the operator into a dead end.
+/// `k3s token rotate` changes only K3s' token, so the datastore has to adopt it.
 #[test]
-fn token_that_k3s_has_changed_becomes_that_of_every_server() {
+fn token_rotated_by_k3s_reaches_every_server() {
     let lab = boot(2);
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
@@ -356,13 +361,13 @@ fn token_that_k3s_has_changed_becomes_that_of_every_server() {
         until("the store has it", || {
             host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-random-text\n")
         });
-        // One that is under way may have read the old token, and K3s would need a second start.
+        // A running handover may have read the old token, and K3s would then need a second start.
         until("no hand-over runs", || {
             property(host, "k3s-server-handover.service", "ActiveState") == "inactive"
         });
         host.run(&["systemctl", "restart", K3S]);
         ready(host, K3S);
-        // Its configuration still has the old one.
+        // The configuration file still has the old token.
         host.run(&["k3s-server", "check"]);
         host.run(&["systemctl", "restart", UNIT]);
     }

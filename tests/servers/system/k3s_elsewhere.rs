@@ -1,7 +1,7 @@
-//! A K3s that came another way: under another unit's name, in another directory, on a host without
-//! D-Bus, or with its own etcd on our ports.
+//! Tests of a K3s that was installed differently: under another unit name, in another directory, on
+//! a host without D-Bus, or with its embedded etcd on the datastore's ports.
 
-use super::journal::{status_json, wait_for};
+use super::journal::wait_for;
 use crate::support::events::{EventId, contains_all};
 use crate::support::fixes::quoted;
 use crate::system::fake;
@@ -20,7 +20,7 @@ fn install_as(host: &Host, unit: &str, program: &str) {
 }
 
 #[test]
-fn unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without_dbus() {
+fn k3s_unit_with_another_name_is_managed_without_dbus() {
     let lab = Lab::boot(1);
     let (host, garden) = (&lab.hosts[0], "k3s-garden.service");
     host.shell("systemctl mask --now --quiet dbus.socket dbus.service");
@@ -42,11 +42,13 @@ fn unit_of_another_name_is_the_one_that_is_started_watched_and_restarted_without
     host.run(&["k3s-server", "restart"]);
     assert_ne!(property(host, garden, "MainPID"), first);
     host.run(&["systemctl", "stop", garden]);
-    until("it is missed", || status_json(host)["cluster"]["boards"][0]["k3s"] == "down");
+    until("status reports that K3s is down", || {
+        host.status().json["cluster"]["boards"][0]["k3s"] == "down"
+    });
 }
 
 #[test]
-fn unit_of_k3s_with_our_name_gets_another_one_by_the_printed_line() {
+fn k3s_unit_named_k3s_server_is_renamed_by_the_printed_command() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     install_as(host, UNIT, "/usr/local/bin/k3s");
@@ -60,7 +62,7 @@ fn unit_of_k3s_with_our_name_gets_another_one_by_the_printed_line() {
 }
 
 #[test]
-fn k3s_with_its_own_etcd_on_our_ports_is_named_and_the_start_is_not_tried_again() {
+fn embedded_etcd_on_the_same_port_is_a_configuration_error() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     let etcd = "#!/bin/sh\nexec systemd-socket-activate --listen=127.0.0.1:2379 --accept true\n";

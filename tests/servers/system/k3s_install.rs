@@ -1,4 +1,4 @@
-//! `k3s-server k3s install` on a host, from files and from a web server on the host's loopback.
+//! Tests of `k3s-server k3s install`, from files and from a web server on the host's loopback.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -44,7 +44,7 @@ fn install_again(host: &Host, arguments: &[&str]) -> String {
     output
 }
 
-/// What it says when it refuses. The directory of programs must be as before.
+/// Returns the output of an installation that must fail without changing /usr/local/bin.
 fn refused(host: &Host, arguments: &[&str]) -> String {
     let programs = || host.shell("ls -Al --full-time /usr/local/bin");
     let before = programs();
@@ -54,14 +54,14 @@ fn refused(host: &Host, arguments: &[&str]) -> String {
     said
 }
 
-/// Serves whole HTTP answers by their path, at the URL that is returned.
+/// Serves complete HTTP responses by path, and returns the server's URL.
 fn serve(host: &Host, answers: BTreeMap<String, String>) -> String {
     let network = File::open(format!("/proc/{}/ns/net", host.parts.network)).unwrap();
-    let (tell, address) = mpsc::channel();
+    let (sender, address) = mpsc::channel();
     thread::spawn(move || {
         setns(network, CloneFlags::CLONE_NEWNET).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        tell.send(listener.local_addr().unwrap()).unwrap();
+        sender.send(listener.local_addr().unwrap()).unwrap();
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
@@ -79,7 +79,7 @@ fn whole(body: &str) -> String {
 }
 
 #[test]
-fn download_is_installed_only_whole_and_with_its_checksum() {
+fn download_must_be_complete_and_match_its_checksum() {
     let lab = Lab::boot(1);
     let (host, own) = (&lab.hosts[0], Architecture::own().unwrap());
     let path = |version: &str, file: &str| format!("/{}/{file}", version.replace('+', "%2B"));
@@ -99,7 +99,7 @@ fn download_is_installed_only_whole_and_with_its_checksum() {
     let mirror = serve(host, answers).replace("://", "://user:a-password@");
     let from = |more: &[&'static str]| [&["--mirror", mirror.as_str()], more].concat();
 
-    // The pinned release has the checksum that is built in, whatever the server lists.
+    // The pinned release must match the built-in checksum, whatever the server lists.
     let said = refused(host, &from(&[]));
     assert_mentions(&said, &[&own.pinned(PINNED).unwrap().to_string(), &checksum(forged)]);
     assert!(!said.contains("a-password"), "{said}");
@@ -122,7 +122,7 @@ fn download_is_installed_only_whole_and_with_its_checksum() {
 }
 
 #[test]
-fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
+fn install_replaces_a_foreign_binary_only_with_replace() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     for (name, version) in [("old", "v1.35.2+k3s1"), ("now", "v1.36.3+k3s1"), ("next", NEXT)] {
@@ -150,7 +150,8 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
     let (_, said) = host.command(&["sh", "-c", as_user]);
     expect_fix(&said, &["sudo k3s-server k3s install"]);
 
-    // An owner's K3s and kubectl, and what a power cut has left of an installation.
+    // A K3s and a crictl that the operator installed, and the remains of an interrupted
+    // installation.
     host.shell("install /root/old /usr/local/bin/k3s && install /bin/true /usr/bin/crictl");
     let said = refused(host, &["--file", "/root/now"]);
     assert_mentions(&said, &["/usr/local/bin/k3s", "v1.35.2+k3s1"]);
@@ -182,7 +183,7 @@ fn one_command_starts_k3s_and_replaces_only_its_own_program_unasked() {
     install_and_start(host, &["--file", "/root/old", "--replace"]);
 }
 
-/// A handover that starts K3s would cancel the stop that the installation waits for.
+/// A handover that started K3s would cancel the stop job that the installation waits for.
 #[test]
 fn program_is_replaced_while_a_handover_is_under_way() {
     let lab = Lab::boot(1);
@@ -192,7 +193,7 @@ fn program_is_replaced_while_a_handover_is_under_way() {
     host.write("/root/next", k3s(NEXT));
     install_and_start(host, &["--file", "/root/now"]);
 
-    // The next handover goes on when K3s begins to stop, and that takes a while.
+    // The next handover continues when K3s begins to stop, and that stop is slow.
     let held = "ExecStartPre=+/bin/sh -c 'until [ -e /run/stopping ]; do sleep 0.1; done'";
     let slow = "ExecStop=/bin/sh -c 'touch /run/stopping; sleep 5'";
     for (unit, line) in [(HANDOVER, held), (K3S, slow)] {

@@ -1,4 +1,4 @@
-//! Remedies about K3s and the data that it had, done as they are printed.
+//! Follows the printed fixes for problems with K3s and its earlier data.
 
 use crate::support::events::{assert_mentions, contains_all};
 use crate::support::fixes::{expect_fix, quoted, word_with};
@@ -9,7 +9,7 @@ use crate::system::story::CONFIG;
 const K3S_FILE: &str = "/etc/rancher/k3s/config.yaml";
 const K3S_UNIT: &str = "/etc/systemd/system/k3s.service";
 
-/// What a command of ours prints when it refuses.
+/// Returns the output of a `k3s-server` command that must fail.
 fn refused(host: &Host, arguments: &[&str]) -> String {
     let (status, said) = host.command(&[&["k3s-server"], arguments].concat());
     assert_ne!(status, 0, "{said}");
@@ -17,7 +17,7 @@ fn refused(host: &Host, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn k3s_of_an_owner_comes_onto_the_datastore_and_back_by_the_printed_steps() {
+fn existing_k3s_is_adopted_by_the_printed_steps() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     let said = refused(host, &["kubeconfig"]);
@@ -48,15 +48,15 @@ fn k3s_of_an_owner_comes_onto_the_datastore_and_back_by_the_printed_steps() {
     }
 }
 
-/// As after a backup of a cluster whose token was another one.
+/// This happens after restoring a backup of a cluster that had another token.
 #[test]
-fn k3s_reads_its_data_again_with_the_token_that_it_is_said_to_need() {
+fn k3s_decrypts_its_data_once_the_named_file_has_the_token() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.run(&["systemctl", "start", UNIT]);
     ready(host, K3S);
-    // K3s has written its token, and that is looked at.
+    // Wait until the handover has processed the token that K3s wrote.
     handed_over(host);
     host.run(&["systemctl", "stop", K3S]);
     let hash = host.shell("printf the-token-of-the-backup | sha256sum | cut -c -12");
@@ -66,9 +66,10 @@ fn k3s_reads_its_data_again_with_the_token_that_it_is_said_to_need() {
     host.ctl(&["del", &key]);
 
     host.run(&["systemctl", "restart", UNIT]);
-    let told = || journal(host, "k3s-server-handover");
-    let advice =
-        || told().lines().find(|it| it.contains("k3s-server token rotate")).map(str::to_owned);
+    let handover_log = || journal(host, "k3s-server-handover");
+    let advice = || {
+        handover_log().lines().find(|it| it.contains("k3s-server token rotate")).map(str::to_owned)
+    };
     until("the handover reports the token", || advice().is_some());
     let advice = advice().unwrap();
     let file = word_with(&advice, "/token");
@@ -77,7 +78,7 @@ fn k3s_reads_its_data_again_with_the_token_that_it_is_said_to_need() {
     ready(host, K3S);
 }
 
-/// kine's table, with one key.
+/// Returns a SQLite datastore in kine's schema, with one key.
 fn sqlite() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state.db");
@@ -95,7 +96,7 @@ fn sqlite() -> Vec<u8> {
 }
 
 #[test]
-fn k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines() {
+fn k3s_with_custom_settings_is_imported_by_the_printed_fixes() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     host.shell("mkdir -p /srv/k3s/server/db /srv/small && chmod 755 /srv/small");
@@ -124,7 +125,7 @@ fn k3s_in_another_place_with_other_networks_is_imported_by_the_printed_lines() {
     is_refused("data-dir: /srv/k3s\ncluster-cidr: 10.60.0.0/16\n", data);
     host.write(CONFIG, format!("cluster-init: true\n{theirs}"));
 
-    // A card that is too small.
+    // A disk that is too small.
     host.shell("mount -t tmpfs -o size=8m tmpfs /srv/small");
     let trial = ["import", "--dry-run", "--db-dir=/srv/small"];
     let said = refused(host, &trial);

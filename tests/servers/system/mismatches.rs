@@ -1,11 +1,11 @@
-//! A configuration that differs from the cluster's: refused once, with everything that has to be known.
+//! A wrong configuration fails the unit once, without restarts, and the journal has all details.
 
 use crate::support::events::EventId;
 use crate::system::host::{LONG, UNIT};
 use crate::system::story::{CONFIG, cluster};
 
 #[test]
-fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
+fn differing_flag_fails_the_unit_once_with_status_78() {
     let lab = cluster();
     let host = &lab.hosts[2];
     let right = host.shell(&format!("cat {CONFIG}"));
@@ -15,7 +15,7 @@ fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
 
     let (status, _) = host.command(&["systemctl", "start", UNIT]);
     assert_ne!(status, 0, "it started");
-    // A unit that waits for another try is "activating".
+    // A unit that waits for a restart would be "activating".
     assert_eq!(host.property("ActiveState"), "failed");
     assert_eq!(host.property("ExecMainStatus"), "78");
     assert_eq!(host.property("NRestarts"), "0");
@@ -31,7 +31,7 @@ fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
         assert!(journal.contains(part), "no {part:?} in\n{journal}");
     }
 
-    // The others did not mind, and the corrected file is all it takes.
+    // The other servers keep serving, and correcting the file is enough.
     lab.hosts[0].put("meanwhile", "2");
     host.write(CONFIG, &right);
     let limit = LONG.as_secs().to_string();
@@ -40,7 +40,7 @@ fn wrong_setting_fails_once_with_78_and_the_table_is_in_status_and_journal() {
 }
 
 #[test]
-fn mistake_in_the_file_fails_once_with_78_and_its_line() {
+fn invalid_file_fails_the_unit_once_with_status_78() {
     let lab = crate::system::lab::Lab::boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, "cluster-init: true\ncluster-cidr: 10.42.0.0/33\nno-such-key: 1\n");

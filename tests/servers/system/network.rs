@@ -1,6 +1,5 @@
-//! Cables.
+//! Tests of unplugged network cables.
 
-use super::journal::status_json;
 use crate::support::machine::until;
 use crate::system::story::{cluster, leader, leader_of};
 
@@ -14,14 +13,14 @@ fn unplugged_leader_is_replaced_and_comes_back_as_a_follower() {
     lab.unplug(old);
     let new = leader(&others);
     others[new].put("during", "2");
-    // Its quorum is gone: it must not acknowledge.
+    // The old leader has no quorum, so it must not acknowledge a write.
     let (status, said) = lab.hosts[old].etcdctl(&["put", "alone", "3", "--command-timeout=2s"]);
     assert_ne!(status, 0, "{said}");
     assert!(lab.hosts[old].is_active(), "a server without its peers keeps running");
 
     lab.plug(old);
     until("the old leader follows", || {
-        let status = status_json(&lab.hosts[old]);
+        let status = lab.hosts[old].status().json;
         status["serves"] == true && status["server"]["role"] == "follower"
     });
     for host in &lab.hosts {

@@ -1,4 +1,5 @@
-//! Nodes follow their boards and members: a new address, a new card, a removal.
+//! Kubernetes Nodes follow their boards and members through a new address, a new SD card and a
+//! removal.
 
 use prost::encoding::bytes::encode;
 
@@ -9,7 +10,8 @@ use crate::system::k3s::{K3S, TOKEN, boot_with, handed_over, journal, property, 
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
 
-/// A pod's container below its shim, as containerd leaves them. It takes a second to end.
+/// A script that starts a container process below a containerd shim. The process takes a second to
+/// stop.
 const CONTAINER: &str = "cp -n /bin/dash /usr/local/bin/app
     cp -n /bin/dash /usr/local/bin/containerd-shim-runc-v2
     echo \"trap 'sleep 1; touch /run/ended-in-order; exit' TERM; while sleep 0.2; do :; done\" >/run/app
@@ -39,7 +41,7 @@ fn nodes(host: &Host) -> String {
     keys.replace("/fake-k3s/nodes/", "").split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// A field of a protobuf message, with these parts as its content.
+/// Encodes a protobuf field whose content is these parts.
 fn field(number: u32, parts: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode(number, &parts.concat(), &mut bytes);
@@ -82,7 +84,7 @@ fn runs_at(host: &Host, unit: &str, address: &str) {
 }
 
 #[test]
-fn k3s_follows_its_board_to_another_address_while_it_runs_and_over_a_power_cut() {
+fn k3s_follows_its_board_to_a_new_address() {
     let mut lab = cluster(1, 1, "");
     let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
     worker.write(CONFIG, server.run(&["k3s-server", "config", "new-board", "--worker"]));
@@ -104,7 +106,7 @@ fn k3s_follows_its_board_to_another_address_while_it_runs_and_over_a_power_cut()
     server.booted();
     runs_at(server, K3S, "10.88.0.21");
 
-    // A Node with the right address is left as it is.
+    // A Node that has the right address is not changed.
     register(server, "10.88.0.21");
     server.run(&["systemctl", "restart", K3S]);
     handed_over(server);
@@ -112,7 +114,7 @@ fn k3s_follows_its_board_to_another_address_while_it_runs_and_over_a_power_cut()
 }
 
 #[test]
-fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_along() {
+fn node_follows_the_replacement_and_removal_of_its_member() {
     let lab = cluster(3, 0, "disable: [traefik]\ncluster-domain: k8s.local\n");
     let [first, second, third] = &lab.hosts[..] else { unreachable!("three hosts") };
     until("all Nodes have their label", || nodes(first) == "pi-1 pi-2 pi-3");
@@ -148,12 +150,12 @@ fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_
     let has_pod =
         |host: &Host| host.command(&["pgrep", "-f", "^([^ ]*containerd-shim|app )"]).0 == 0;
 
-    // Without a terminal the answer is no.
+    // Without a terminal, the confirmation prompt counts as declined.
     let (status, said) = first.command(&["k3s-server", "member", "remove", "pi-3"]);
     assert!(status == 1 && contains_all(&said, &["apps/db", "2Gi", "/storage/db"]), "{said}");
     assert_eq!(done(first), [""; 0]);
 
-    // On the very board that leaves, whose K3s cannot delete the Node any more.
+    // The command runs on the leaving board, whose K3s can no longer delete the Node.
     third.run(&["k3s-server", "member", "remove", "pi-3", "--yes"]);
     until("its Node is deleted", || nodes(first) == "pi-1 pi-2");
     assert_eq!(done(first), ["cordon pi-3"]);
@@ -161,7 +163,7 @@ fn new_card_needs_its_file_alone_and_a_removed_member_takes_node_and_containers_
     third.shell("test -e /run/ended-in-order");
     assert_ne!(property(third, K3S, "ActiveState"), "active");
 
-    // It joins again, and is removed while it hears nothing, by etcd's own client.
+    // The server joins again, and `etcdctl` removes it while it is stopped.
     third.shell("systemctl stop k3s-server; mv /var/lib/k3s-server /var/lib/k3s-server.old");
     until("the containers' unit ends", || {
         property(third, "k3s-server-removed.service", "ActiveState") == "inactive"

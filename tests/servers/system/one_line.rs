@@ -1,5 +1,5 @@
-//! `curl …/install.sh | sh` on hosts that have nothing of ours, from what `packaging/repository`
-//! makes of the package, served on their own network.
+//! Tests of `curl …/install.sh | sh` on bare hosts. The output of `packaging/repository` is served
+//! on the hosts' network.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,23 +17,23 @@ use crate::system::k3s::{K3S, property, ready};
 use crate::system::lab::Lab;
 use crate::system::layout::root;
 use crate::system::package;
-use crate::system::rollouts::{TURN, WRAPPER, all_well, patience, succeeds};
+use crate::system::rollouts::{TURN, WRAPPER, all_well, set_step_timeout, succeeds};
 use crate::system::story::CONFIG;
 use crate::system::upgrading::repository::Repository;
 
-/// Not the pinned one, whose checksum is built in.
+/// A K3s release other than the pinned one, whose checksum is built in.
 const RELEASE: &str = "v1.36.4+k3s1";
 const TOKEN: &str = "K3S_TOKEN='a-long-\"random\"-$text' INSTALL_K3S_CHANNEL=stable";
 
-/// Every file that the script or the program could write, and the processes of the units. The
-/// stand-in for K3s makes no node password, so each handover has a note of that for a moment.
+/// A script that lists every file that the installation could write, and the units' processes. The
+/// fake K3s creates no node password, so each handover briefly leaves a note in /etc/rancher/node.
 const STATE: &str = "
     find /etc /usr/bin /usr/local /var/lib/dpkg/status /var/lib/apt/lists \\
         -path /etc/rancher/node -prune -o -type f -printf '%p %i %T@\\n'
     ls /var/cache
     systemctl show -p MainPID k3s-server.service k3s.service k3s-agent.service";
 
-/// The publisher's keys `old` and `new`, and the web server.
+/// A package repository with its web server and the signing keys `old` and `new`.
 struct Publisher {
     site: Repository,
     home: TempDir,
@@ -45,7 +45,7 @@ fn run(command: &mut Command) {
 }
 
 impl Publisher {
-    /// Has published release 1, signed with the old key, and a stand-in for K3s.
+    /// Publishes release 1, signed with the old key, and a fake K3s.
     fn of(hosts: &[Host]) -> Self {
         static FIRST: OnceLock<Vec<u8>> = OnceLock::new();
         let publisher = Self { site: Repository::unknown_to(hosts), home: TempDir::new().unwrap() };
@@ -64,7 +64,7 @@ impl Publisher {
         publisher.site.release(RELEASE, &wrapper);
         publisher.site.put("channels/stable", RELEASE);
         for host in hosts {
-            [UNIT, TURN].into_iter().for_each(|unit| patience(host, unit, 600));
+            [UNIT, TURN].into_iter().for_each(|unit| set_step_timeout(host, unit, 600));
         }
         publisher
     }
@@ -77,14 +77,14 @@ impl Publisher {
         run(command.env("REPOSITORY_URL", &self.site.url));
     }
 
-    /// The line of K3s' manual, with our address, and with K3s from this server.
+    /// Returns the command line from K3s' manual, pointed at this repository and its K3s mirror.
     fn line(&self, variables: &str, arguments: &str) -> String {
         let url = &self.site.url;
         format!("curl -sfL {url}/install.sh | {variables} sh -s - {arguments} --k3s-mirror {url}")
     }
 }
 
-/// Does something that must leave the host as it was.
+/// Runs `act` and asserts that the host has not changed.
 fn unchanged<T>(host: &Host, act: impl FnOnce() -> T) -> T {
     let state = || host.shell(STATE).lines().map(str::to_owned).collect::<BTreeSet<_>>();
     let (before, done, after) = (state(), act(), state());
@@ -93,7 +93,7 @@ fn unchanged<T>(host: &Host, act: impl FnOnce() -> T) -> T {
     done
 }
 
-/// What a line says that must fail, and change nothing.
+/// Returns the output of a command line that must fail and change nothing.
 fn refused(host: &Host, line: &str) -> String {
     let (status, said) = unchanged(host, || host.command(&["sh", "-c", line]));
     assert_ne!(status, 0, "{line}: {said}");
@@ -101,7 +101,7 @@ fn refused(host: &Host, line: &str) -> String {
 }
 
 #[test]
-fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_key() {
+fn cluster_installed_by_the_script_gets_the_next_release_and_key() {
     let lab = Lab::boot_bare(4);
     let (hosts, publisher) = (&lab.hosts, Publisher::of(&lab.hosts));
     let first = format!("https://{}:6443", hosts[0].parts.address);
@@ -111,7 +111,7 @@ fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_
         publisher.line(&format!("{TOKEN} INSTALL_K3S_EXEC='server --server {first}'"), ""),
         publisher.line(&format!("{TOKEN} K3S_URL={first} INSTALL_K3S_VERSION={RELEASE}"), ""),
     ];
-    // As on a Pi, the second one is typed by an account that may use sudo.
+    // As on Raspberry Pi OS, the second host is installed by an account that may use sudo.
     hosts[1].shell("useradd owner; echo 'owner ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/owner");
     hosts[1].write("/etc/hosts", "127.0.0.1 localhost pi-2\n");
     let install = |at: usize| {
@@ -136,7 +136,7 @@ fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_
     fs::copy(package::build(&hosts[0], "2"), publisher.home.path().join("k3s-server.deb")).unwrap();
     publisher.publish("both");
     succeeds(&hosts[0], &["upgrade", "--no-wait"]);
-    // The limit is for a rollout that hangs, on however busy a machine.
+    // The timeout only ends a rollout that hangs.
     hosts[0].shell("timeout 900 k3s-server rollout status --watch");
     publisher.publish("new");
     for host in hosts {
@@ -147,12 +147,13 @@ fn three_servers_and_a_worker_install_by_k3s_lines_and_get_the_next_release_and_
 }
 
 #[test]
-fn line_that_cannot_work_changes_nothing() {
+fn failed_installation_changes_nothing() {
     let lab = Lab::boot_bare(1);
     let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
     let (site, good) = (&publisher.site, publisher.line(TOKEN, "server --cluster-init"));
 
-    // Cut off after every line, and at each of the last bytes. `sh -x` marks what it runs.
+    // Truncate the script after every line, and at each of its last bytes. `sh -x` marks what it
+    // runs.
     host.shell(&format!("curl -sfL {}/install.sh >/root/whole", site.url));
     let cuts = "cd /root; for n in $(seq $(($(wc -l <whole) - 1))); do head -n $n whole | sh -x || true; done
                 for n in $(seq 2 30); do head -c -$n whole | sh -x || true; done";
@@ -164,14 +165,14 @@ fn line_that_cannot_work_changes_nothing() {
     let said = refused(host, &publisher.line(&format!("{TOKEN} INSTALL_K3S_NAME=a"), "server"));
     assert_mentions(&said, &["INSTALL_K3S_NAME", "fix: "]);
 
-    // One byte of the package is another one.
+    // One byte of the package is corrupt.
     let path = site.directory().join("apt/k3s-server_1_all.deb");
     let mut bytes = fs::read(&path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&path, bytes).unwrap();
     assert!(refused(host, &good).contains("Hash Sum mismatch"));
 
-    // The whole repository is another publisher's.
+    // The repository is signed with a key that the script does not trust.
     let script = fs::read(site.directory().join("install.sh")).unwrap();
     publisher.publish("new");
     site.put("install.sh", script);
@@ -179,7 +180,7 @@ fn line_that_cannot_work_changes_nothing() {
 }
 
 #[test]
-fn board_with_other_plans_is_left_alone() {
+fn script_does_not_override_an_existing_configuration() {
     let lab = Lab::boot_bare(1);
     let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
     host.shell("mount -t tmpfs model /sys/firmware");
@@ -204,19 +205,19 @@ fn board_with_other_plans_is_left_alone() {
     let said = host.shell(&line("server --token a-long-random-text --server https://10.88.0.9"));
     assert!(said.contains("sudo reboot") && !host.is_active(), "{said}");
 
-    let mended = line("--token a-long-random-text").replace("START=true", "START=false");
-    let said = refused(host, &mended.replace("random", "other"));
+    let corrected = line("--token a-long-random-text").replace("START=true", "START=false");
+    let said = refused(host, &corrected.replace("random", "other"));
     assert_mentions(&said, &["token"]);
     expect_fix(&said, &[CONFIG]);
     host.run(&["systemctl", "start", "--no-block", UNIT]);
     wait_for(host, EventId::Joining, &[]);
     host.run(&["rm", CONFIG]);
-    host.shell(&mended);
+    host.shell(&corrected);
     ready(host, K3S);
 }
 
 #[test]
-fn beside_a_k3s_that_runs_it_names_the_import() {
+fn script_refuses_a_host_with_a_running_k3s() {
     let lab = Lab::boot_bare(1);
     let (host, publisher) = (&lab.hosts[0], Publisher::of(&lab.hosts));
     host.write("/usr/local/bin/k3s", "#!/bin/sh\nexec sleep infinity\n");

@@ -1,5 +1,7 @@
-//! The package's life on a host: installed, upgraded, removed, purged. Its scripts are the real ones, its files the listed ones;
-//! only the program is the one that was built for this test. The same for k3s-server-board, on a card from before that package.
+//! Tests of installing, upgrading, removing and purging the packages.
+//!
+//! The maintainer scripts and the file list are the real ones, with the binary that was built for
+//! the tests. k3s-server-board is installed on an SD card image from before that package existed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,11 +12,12 @@ use crate::system::lab::Lab;
 use crate::system::layout::{install, lay_out, root};
 use crate::system::story::CONFIG;
 
-/// Builds the package with this version, and puts it onto the host's disk.
+/// Builds the package with this version in the host's directory, and returns its path.
 pub fn build(host: &Host, version: &str) -> PathBuf {
     let tree = host.parts.disk.join(format!("package-{version}"));
     lay_out(&tree);
-    // Two thirds less to pack and unpack. What was laid out is a link to the program of all tests.
+    // Stripping saves two thirds of the size. The laid-out file is a hard link to the binary of all
+    // tests, so it must be replaced and not modified.
     let program = tree.join("usr/bin/k3s-server");
     fs::remove_file(&program).unwrap();
     let mut strip = Command::new("strip");
@@ -54,13 +57,13 @@ fn is_enabled(host: &Host) -> bool {
 }
 
 #[test]
-fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
+fn package_follows_the_debian_life_cycle() {
     let lab = Lab::boot_bare(1);
     let host = &lab.hosts[0];
     let first = build(host, "1");
     let second = build(host, "2");
 
-    // Installed: enabled, and doing nothing until there is a configuration.
+    // After installation the unit is enabled, but does not run without a configuration.
     dpkg(host, "-i", &first);
     assert!(is_enabled(host));
     assert_eq!(host.property("ActiveState"), "inactive");
@@ -72,20 +75,20 @@ fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
     host.run(&["systemctl", "start", UNIT]);
     host.put("kept", "1");
 
-    // Upgraded: restarted, and ready when dpkg returns.
+    // After an upgrade the server has restarted and is ready when dpkg returns.
     let before = host.main_pid();
     dpkg(host, "-i", &second);
     assert!(host.is_active());
     assert_ne!(host.main_pid(), before);
     assert_eq!(host.value("kept"), "1");
 
-    // What an operator has switched off stays off.
+    // A unit that the operator disabled stays disabled.
     host.run(&["systemctl", "disable", "--now", "--quiet", UNIT]);
     dpkg(host, "-i", &second);
     assert!(!is_enabled(host) && !host.is_active());
     host.run(&["systemctl", "enable", "--now", "--quiet", UNIT]);
 
-    // Removed: stopped; data and configuration stay, and a new installation goes on with them.
+    // Removal stops the server and keeps data and configuration for a later installation.
     host.run(&["dpkg", "--remove", "k3s-server"]);
     host.shell("test ! -e /usr/bin/k3s-server && test -e /var/lib/k3s-server/node.json && test -e /etc/k3s/config.yaml");
     assert_ne!(host.property("ActiveState"), "active");
@@ -93,7 +96,7 @@ fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
     assert!(host.is_active() && is_enabled(host));
     assert_eq!(host.value("kept"), "1");
 
-    // Purged: a disk that is mounted among the data keeps its files.
+    // A purge does not touch a disk that is mounted inside the data directory.
     let disk = "/var/lib/k3s-server/backups/usb";
     host.shell(&format!("mkdir -p {disk}; mount -t tmpfs usb {disk}; echo mine >{disk}/file"));
     host.run(&["dpkg", "--purge", "k3s-server"]);
@@ -101,7 +104,7 @@ fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
     host.run(&["umount", disk]);
     dpkg(host, "-i", &second);
 
-    // Purged: nothing stays.
+    // A purge removes everything else.
     host.run(&["dpkg", "--purge", "k3s-server"]);
     host.shell("test ! -e /var/lib/k3s-server && test ! -e /etc/k3s");
     let left =
@@ -109,7 +112,7 @@ fn package_is_installed_upgraded_removed_and_purged_as_debian_users_expect() {
     assert_eq!(left.trim(), "");
 }
 
-/// What matters of a card that was flashed before the package existed. No package owns these files.
+/// A script that recreates an SD card from before the board package. No package owns these files.
 const OLDER_CARD: &str = "
     mkdir -p /boot/firmware /etc/systemd/system/sysinit.target.wants
     echo 'root=LABEL=ROOT rw cgroup_enable=memory panic=10' >/boot/firmware/cmdline.txt
@@ -121,11 +124,11 @@ const OLDER_CARD: &str = "
     echo old >/usr/libexec/k3s-server-adopt
     ln -s /usr/lib/systemd/system/k3s-server-adopt.service /etc/systemd/system/sysinit.target.wants/
     systemctl enable --now --quiet systemd-networkd k3s-server";
-/// Every setting of the host, but for the link that the older card had made.
+/// A script that lists the host's settings, except the link that the old card created.
 const SETTINGS: &str = "find /etc /boot ! -name k3s-server-adopt.service ! -name hosts | sort; \
                         cat /etc/fstab /boot/firmware/cmdline.txt";
 
-/// Adds a veth to a bridge as flannel does. Whether networkd claims it.
+/// Adds a veth to a bridge as flannel does, and returns whether networkd manages it.
 fn is_claimed(host: &Host, veth: &str) -> bool {
     host.shell(&format!(
         "ip link add cni0 type bridge 2>/dev/null || true
@@ -140,7 +143,7 @@ fn is_claimed(host: &Host, veth: &str) -> bool {
 }
 
 #[test]
-fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
+fn board_package_upgrades_an_old_card_reversibly() {
     let mut lab = Lab::boot(1);
     let host = &mut lab.hosts[0];
     let out = tempfile::tempdir().unwrap();
@@ -148,14 +151,14 @@ fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
     assert!(built.unwrap().success());
     let package = fs::read_dir(out.path()).unwrap().next().unwrap().unwrap().path();
     host.write("/root/board.deb", fs::read(package).unwrap());
-    // Edited on the board since it was adopted.
+    // The file was edited on the board after it was adopted.
     host.write(CONFIG, b"cluster-init: true\nnode-name: pi-1\n# mine\n");
     host.shell(OLDER_CARD);
     host.put("kept", "1");
     assert!(is_claimed(host, "veth1"), "the fault of the older card");
     let before = host.shell(SETTINGS);
 
-    // The lab lays k3s-server out without dpkg.
+    // The lab installs k3s-server without dpkg.
     let install = "dpkg --force-depends --install /root/board.deb";
     host.shell(install);
     host.shell("grep -qx k3s-server-board /run/reboot-required.pkgs");
@@ -171,7 +174,7 @@ fn older_card_takes_the_package_as_an_upgrade_and_removal_takes_it_back() {
     let realtime = "cd /proc/$(systemctl show --value --property=MainPID k3s-server)/task; \
         for id in *; do ionice -p $id 2>&1 | grep -q ^realtime && cat $id/comm; done | grep -v client-io | sort";
     assert_eq!(host.shell(realtime), "io-priority\nwal-filler\nwal-writer\n");
-    // These hosts have no card, so its script only takes back what it finds noted.
+    // These hosts have no SD card, so the script only reverts the changes that are recorded.
     let noted = "touch /root/queue; echo write $$ /root/queue >/run/k3s-server-board.card";
     let is_taken_back = "grep -qx $$ /root/queue";
     host.shell(&format!("set -e; {noted}; systemctl restart k3s-server; {is_taken_back}"));

@@ -1,19 +1,19 @@
-//! A real K3s on the store, where the environment names one: `K3S=/path/to/k3s`. It runs without
-//! kubelets, which need more than these hosts have.
+//! Tests with a real K3s, named by `K3S=/path/to/k3s`. K3s runs without kubelets, which these hosts
+//! cannot support.
 
 use crate::support::events::{assert_mentions, contains_all};
 use crate::support::fixes::expect_fix;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready, real_binary};
 use crate::system::lab::Lab;
-use crate::system::rollouts::{TURN, patience};
+use crate::system::rollouts::{TURN, set_step_timeout};
 use crate::system::story::{CONFIG, leader_of};
 
-/// What these hosts can run.
+/// The settings that let K3s run on these hosts.
 pub const WITHOUT_KUBELET: &str =
     "disable-agent: true\nflannel-backend: none\nsnapshotter: native\n";
 
-/// Waits until the API server of this host reads and writes.
+/// Waits until the host's API server serves reads and writes.
 pub fn serves(host: &Host) {
     until(&format!("the API server of {}", host.name()), || {
         let line = "k3s kubectl get --raw /readyz && k3s kubectl annotate --overwrite \
@@ -22,7 +22,7 @@ pub fn serves(host: &Host) {
     });
 }
 
-/// What a kubelet and the K3s beside it make of their Node at each start.
+/// A script that registers the host's Node as a kubelet and its K3s would at each start.
 const REGISTER: &str = r#"#!/bin/sh -e
 node=$(hostname) state=/var/lib/rancher/k3s/server/cred/encryption-state.json
 until k3s kubectl get --raw /readyz; do sleep 1; done
@@ -35,7 +35,7 @@ k3s kubectl patch node "$node" --subresource=status --patch='{"status":{
     "conditions":[{"type":"Ready","status":"'$ready'","lastHeartbeatTime":"'$(date -u +%FT%TZ)'"}]}}'
 "#;
 
-/// Servers whose K3s serves. `prepare` sees each host before its first start.
+/// Starts servers with a real K3s. `prepare` runs on each host before its first start.
 fn cluster(count: usize, prepare: impl Fn(&Host)) -> Lab {
     let lab = boot_with(count, &real_binary());
     let join = format!("server: https://{}:6443\n", lab.hosts[0].parts.address);
@@ -54,13 +54,13 @@ fn cluster(count: usize, prepare: impl Fn(&Host)) -> Lab {
 
 #[test]
 #[ignore = "needs a real K3s: K3S=/path/to/k3s"]
-fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() {
+fn real_k3s_changes_its_secrets_encryption() {
     let with_node = |host: &Host| {
         host.write("/usr/local/bin/register", REGISTER);
         host.shell("chmod 755 /usr/local/bin/register");
         let lines = "[Service]\nEnvironment=NODE_NAME=%H\nExecStartPost=/usr/local/bin/register\n";
         host.write("/etc/systemd/system/k3s.service.d/node.conf", lines);
-        patience(host, TURN, 600);
+        set_step_timeout(host, TURN, 600);
     };
     let lab = cluster(2, with_node);
     let first = &lab.hosts[0];
@@ -81,7 +81,7 @@ fn secrets_of_a_real_k3s_are_encrypted_and_get_another_cipher_by_way_of_plain() 
     }
 
     first.shell("echo True >/node-is; register; echo False >/node-is");
-    patience(first, TURN, 120);
+    set_step_timeout(first, TURN, 120);
     let (status, said) = first.command(&["timeout", "900", "k3s-server", "restart", "pi-1"]);
     assert!(status == 1 && contains_all(&said, &["pi-1", "Node", "120"]), "{said}");
 }
@@ -108,8 +108,8 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
     expect_fix(&said, &["root"]);
     lab.hosts[0].run(&["systemctl", "start", K3S]);
     serves(&lab.hosts[0]);
-    let told = lab.hosts[0].run(&rotate);
-    assert_mentions(&told, &["k3s-server token --show"]);
+    let rotated = lab.hosts[0].run(&rotate);
+    assert_mentions(&rotated, &["k3s-server token --show"]);
     assert_eq!(super::rollouts::progress(&lab.hosts[0]), "token rotate done 3/3");
     let token = lab.hosts[0].shell("cat /var/lib/rancher/k3s/server/token");
     assert!(!token.contains("a-long-random-text"));

@@ -1,11 +1,11 @@
-//! Hosts that stop: in order, or because the power went.
+//! Tests of hosts that stop, restart, reboot or lose power.
 
 use super::journal::{logged, logged_in};
 use crate::support::events::EventId;
 use crate::support::machine::until;
 use crate::system::host::{Host, UNIT};
 use crate::system::lab::Lab;
-use crate::system::story::{CONFIG, cluster, found, leader_of, while_writing};
+use crate::system::story::{CONFIG, bootstrap, cluster, leader_of, while_writing};
 
 /// Asserts that another server became the leader before this one stopped.
 ///
@@ -45,10 +45,10 @@ const REFUSED: &str = "connect() { (exec 3<>/dev/tcp/127.0.0.1/2379) 2>/dev/null
 rm /run/done /run/connecting";
 
 #[test]
-fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
+fn restart_refuses_no_connection() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
-    found(host);
+    bootstrap(host);
     let refused = |happens: &[&str]| {
         std::thread::scope(|scope| {
             let connecting = scope.spawn(|| host.run(&["bash", "-c", REFUSED]));
@@ -69,9 +69,9 @@ fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
         })
     };
     assert_eq!(refused(&["systemctl", "restart", UNIT]), 0);
-    // systemd would take connections in for a process that has crashed.
+    // If systemd kept the sockets, it would accept connections for a process that has crashed.
     assert_eq!(host.property("NFileDescriptorStore"), "0");
-    // What the process before listened on is in the way of another address with the same port.
+    // The previous process' socket must not block another address with the same port.
     for address in ["client-listen: 0.0.0.0:2379\n", ""] {
         host.write(CONFIG, format!("cluster-init: true\n{address}"));
         host.run(&["systemctl", "restart", UNIT]);
@@ -79,7 +79,7 @@ fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
     }
     assert_ne!(refused(&["systemctl", "stop", UNIT]), 0);
 
-    // One that is still starting, because it waits for others, is restarted with another configuration.
+    // A server that is still waiting for others also keeps its socket during a restart.
     let absent = "server: https://127.0.0.9:6443\ntoken: of-no-cluster-here\n";
     host.write(CONFIG, format!("{absent}db-dir: /var/lib/k3s-server/joining\n"));
     host.run(&["systemctl", "start", "--no-block", UNIT]);
@@ -92,7 +92,7 @@ fn restarted_server_refuses_no_connection_and_a_stopped_one_does() {
 }
 
 #[test]
-fn rebooted_host_hands_leadership_over_first_and_is_back_by_itself() {
+fn rebooted_leader_hands_over_first() {
     let mut lab = cluster();
     let old = leader_of(&lab);
     let mut host = lab.hosts.remove(old);
@@ -105,7 +105,7 @@ fn rebooted_host_hands_leadership_over_first_and_is_back_by_itself() {
     written.assert_went_on();
     host.ready();
     let handed_over = assert_handed_over(&host, "-1", &[&lab.hosts[0], &lab.hosts[1]]);
-    // While logind still waited, so before systemd stopped anything.
+    // The handover happened while logind was waiting, before systemd stopped anything.
     let [prepared, stopping] = [EventId::ShutdownPrepared, EventId::Stopping]
         .map(|event| logged_in(&host, "-1", event).pop().expect("the event").time());
     assert!(prepared < stopping && handed_over < stopping);
@@ -113,7 +113,7 @@ fn rebooted_host_hands_leadership_over_first_and_is_back_by_itself() {
 }
 
 #[test]
-fn power_cut_of_all_hosts_loses_nothing_that_was_acknowledged() {
+fn power_cut_loses_no_acknowledged_write() {
     let mut lab = cluster();
     for (at, host) in lab.hosts.iter().enumerate() {
         host.put(&format!("kept/{at}"), "yes");

@@ -1,4 +1,4 @@
-//! `flags set` and `token rotate` finish the job on every board, and the owner edits no file.
+//! `flags set` and `token rotate` reconfigure every board, and the operator edits no file.
 
 use crate::support::events::contains_all;
 use crate::system::host::{Host, UNIT, until};
@@ -18,7 +18,7 @@ fn rolls(host: &Host, flag: &str, value: &str) {
 }
 
 #[test]
-fn flag_reaches_the_file_and_k3s_and_the_same_command_finishes_a_cancelled_change() {
+fn flags_set_finishes_a_cancelled_change() {
     let lab = cluster(1, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n");
     let host = &lab.hosts[0];
     host.shell("mkdir /etc/k3s/config.yaml.new");
@@ -79,7 +79,7 @@ fn encryption_that_was_half_switched_off_is_switched_on_again() {
 }
 
 #[test]
-fn token_reaches_a_worker_that_was_off_and_its_new_card_needs_no_password() {
+fn rotated_token_reaches_a_worker_that_was_off() {
     const AGENT: &str = "k3s-agent.service";
     const NEW: &str = "another-long-random-text";
     const PASSWORD: &str = "/registry/secrets/kube-system/pi-2.node-password.k3s";
@@ -96,7 +96,7 @@ fn token_reaches_a_worker_that_was_off_and_its_new_card_needs_no_password() {
     ready(worker, AGENT);
     worker.run(&["systemctl", "stop", UNIT]);
 
-    // K3s has the new token, as after a command that was cut off before its rollout.
+    // K3s already has the new token, as after a command that was interrupted before its rollout.
     server.run(&["k3s", "token", "rotate", NEW]);
     server.write("/run/new", NEW);
     server.shell(

@@ -1,6 +1,6 @@
-//! Remedies that name accounts, units and paths of a real host, done as they are printed.
+//! Follows the printed fixes that name accounts, units and paths of a real host.
 //!
-//! `tests/servers/commands/remedies` follows all others.
+//! `commands::remedies` follows the other fixes.
 
 use k3s_server::events::EventId;
 
@@ -11,27 +11,26 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
 
-/// What a command of ours prints, on one line, whatever its status.
+/// Returns the output of a `k3s-server` command as one line, whatever its exit status.
 fn said(host: &Host, arguments: &[&str]) -> String {
     let (_, said) = host.command(&[&["k3s-server"], arguments].concat());
     said.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The operator bootstraps on the second host by mistake, and goes the way that is printed from
-/// there on.
+/// The operator bootstraps the second host by mistake, and then follows the printed steps.
 #[test]
-fn two_hosts_become_a_cluster_by_doing_what_they_print() {
+fn two_hosts_form_a_cluster_by_the_printed_steps() {
     let lab = Lab::boot(2);
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.run(&["systemctl", "start", UNIT]);
     assert_mentions(&first.journal(), &[CONFIG, "cluster-init: true"]);
     let steps = said(first, &["status"]);
-    let [found, server, token, show, start] =
+    let [init, server, token, show, start] =
         ["cluster-init:", "server:", "token:", "k3s-server token", "systemctl start"]
             .map(|start| quoted(&steps, start));
-    first.write(CONFIG, format!("{found}\n"));
+    first.write(CONFIG, format!("{init}\n"));
     first.shell(start);
-    second.write(CONFIG, format!("{found}\n"));
+    second.write(CONFIG, format!("{init}\n"));
     second.shell(start);
 
     let server = server.replace("ADDRESS", &first.parts.address);
@@ -45,9 +44,9 @@ fn two_hosts_become_a_cluster_by_doing_what_they_print() {
     wait_for_voters(first, 2);
 }
 
-/// One server, on which root does what root does.
+/// Root creates files with the wrong owner or mode on one server.
 #[test]
-fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
+fn wrong_permissions_are_corrected_by_the_printed_commands() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     let fix = |command: &str| {
@@ -87,7 +86,7 @@ fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
     host.shell("systemctl restart k3s-server");
     assert_eq!(host.value("kept"), "yes");
 
-    // The command that is printed where a quorum is lost.
+    // The command that is printed when the quorum is lost.
     host.run(&["systemctl", "stop", UNIT]);
     let remedy = EventId::MajorityForgot.remedy().unwrap();
     let reset = quoted(remedy, "runuser");
@@ -95,7 +94,7 @@ fn what_root_has_left_behind_is_put_right_by_the_printed_commands() {
     host.run(&["systemctl", "start", UNIT]);
     assert_eq!(host.value("kept"), "yes");
 
-    // A place for backups that the unit's sandbox closes.
+    // A backup directory that the unit's sandbox makes read-only.
     let line = "cluster-init: true\ntoken-file: /etc/k3s/token\netcd-snapshot-dir: /srv/backups\n";
     host.write(CONFIG, line);
     host.shell("mkdir /srv/backups && chown k3s-server: /srv/backups");

@@ -1,10 +1,10 @@
-//! Rollouts on hosts with the real units: restarts and reboots in turn, a K3s that never becomes
-//! ready, a board that stays off, and certificates that are about to end.
+//! Tests of rollouts with the real units: restarts, reboots, a K3s that never becomes ready, a
+//! board that stays off, and certificates that are about to expire.
 
 use k3s_server::timings::SMALL;
 use serde_json::Value;
 
-use super::journal::{status_json, wait_for};
+use super::journal::wait_for;
 use crate::support::events::{EventId, assert_mentions, contains_all};
 use crate::support::fixes::expect_fix;
 use crate::system::fake::{self, Start};
@@ -38,7 +38,7 @@ esac
 exec /usr/local/lib/fake-k3s "$@"
 "#;
 
-/// Servers, then workers, all of them well.
+/// Starts servers and workers, and waits until all are ready for a rollout.
 pub fn cluster(servers: usize, workers: usize) -> Lab {
     let lab = Lab::boot(servers + workers);
     let joins = format!("server: https://{}:6443\n", lab.hosts[0].parts.address);
@@ -50,19 +50,19 @@ pub fn cluster(servers: usize, workers: usize) -> Lab {
             _ => format!("{joins}agent: true\n"),
         };
         host.write(CONFIG, format!("{start}{TOKEN}"));
-        patience(host, TURN, 600);
+        set_step_timeout(host, TURN, 600);
         host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
     }
     all_well(&lab.hosts[0], lab.hosts.len());
     lab
 }
 
-/// From the unit's next start on.
-pub fn patience(host: &Host, unit: &str, seconds: u32) {
+/// Sets the timeout of a rollout step, from the unit's next start on.
+pub fn set_step_timeout(host: &Host, unit: &str, seconds: u32) {
     let text = format!(
         "[Service]\nEnvironment={SMALL}=1 STEADY_SECONDS=1 K3S_SERVER_TEST_TURN={seconds}\n"
     );
-    host.write(&format!("/etc/systemd/system/{unit}.d/patience.conf"), text);
+    host.write(&format!("/etc/systemd/system/{unit}.d/timeout.conf"), text);
     host.run(&["systemctl", "daemon-reload"]);
 }
 
@@ -97,7 +97,7 @@ pub fn all_well(host: &Host, count: usize) {
     });
 }
 
-/// A command that follows a rollout to its end.
+/// Runs a command that follows a rollout to its end.
 pub fn follow(host: &Host, arguments: &[&str]) -> (i32, String) {
     host.command(&[&["timeout", "240", "k3s-server"], arguments].concat())
 }
@@ -112,14 +112,15 @@ fn is_cordoned(asked: &Host, node: &str) -> bool {
     asked.value(&format!("/node/{node}")).contains("\"unschedulable\":true")
 }
 
-/// When a unit has last begun to stop, and become ready. The hosts have one clock.
+/// Returns when a unit last began to stop, and when it last became ready. The hosts share one
+/// clock.
 fn restart_of(host: &Host, unit: &str) -> [u64; 2] {
     let time = |name| property(host, unit, name).parse().unwrap();
     ["ActiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic"].map(time)
 }
 
 #[test]
-fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops_that() {
+fn restart_rollout_stops_at_a_k3s_that_never_gets_ready() {
     let lab = cluster(2, 1);
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
 
@@ -132,7 +133,7 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     assert_eq!(first.ctl(&["get", "--prefix", "/drained/"]), "");
 
     fake::set_start(second, Start::Hang);
-    patience(second, TURN, 3);
+    set_step_timeout(second, TURN, 3);
     let (code, said) = follow(first, &["restart", "pi-2", "pi-3"]);
     assert_eq!(code, 1, "{said}");
     assert_stopped(first, &["pi-2", K3S]);
@@ -143,53 +144,53 @@ fn k3s_restarts_on_one_board_after_the_other_and_one_that_never_gets_ready_stops
     assert!(code == 1 && said.contains("k3s-server rollout status"), "{said}");
 
     fake::set_start(second, Start::Normal);
-    patience(second, TURN, 600);
+    set_step_timeout(second, TURN, 600);
     succeeds(first, &["rollout", "resume", "--no-wait"]);
     succeeds(second, &["rollout", "status", "--watch"]);
     assert!(times[5] < restart_of(worker, AGENT)[0]);
 
-    // Only a Node that the turn itself has broken stops it.
+    // The rollout stops only for a Node that was ready before its step.
     worker.write("/var/lib/rancher/k3s/agent/kubelet.kubeconfig", "True");
     succeeds(first, &["restart", "pi-3"]);
     worker.write("/node-fails", "");
-    patience(worker, TURN, 20);
+    set_step_timeout(worker, TURN, 20);
     let (code, said) = follow(first, &["restart", "pi-3"]);
     assert_eq!(code, 1, "{said}");
     assert_stopped(first, &["pi-3", "Node"]);
-    patience(worker, TURN, 600);
+    set_step_timeout(worker, TURN, 600);
     succeeds(first, &["rollout", "resume"]);
 }
 
 #[test]
-fn worker_that_is_away_is_told_and_holds_a_rollout_until_it_is_forgotten() {
+fn unreachable_worker_blocks_a_rollout_until_it_is_forgotten() {
     let mut lab = cluster(1, 1);
     let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
-    let is_told = || {
-        let conditions = status_json(server)["cluster"]["conditions"].to_string();
+    let is_reported = || {
+        let conditions = server.status().json["cluster"]["conditions"].to_string();
         contains_all(&conditions, &["\"worker-away\"", "k3s-server rollout forget pi-2"])
     };
 
     worker.power_cut();
 
-    until("the condition", is_told);
+    until("the condition", is_reported);
     succeeds(server, &["restart", "--no-wait"]);
     assert_eq!(progress(server), "restart running 0/2");
     succeeds(server, &["rollout", "forget", "pi-2"]);
     succeeds(server, &["rollout", "status", "--watch"]);
-    until("its end", || !is_told());
+    until("its end", || !is_reported());
 }
 
 #[test]
-fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
+fn board_that_stays_off_stops_the_rollout_and_is_uncordoned() {
     let mut lab = cluster(3, 0);
     let mut off = lab.hosts.remove(1);
     let [asked, other] = &lab.hosts[..] else { unreachable!("two hosts") };
 
     succeeds(asked, &["reboot", "pi-2", "--no-wait"]);
     off.goes_down();
-    // The rollout outlives its leader.
+    // The rollout survives a restart of the leader.
     for host in &lab.hosts {
-        patience(host, UNIT, 5);
+        set_step_timeout(host, UNIT, 5);
         host.run(&["systemctl", "restart", UNIT]);
     }
     until("the rollout stops", || status(other)["rollout"]["state"] == "stopped");
@@ -202,7 +203,7 @@ fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
     assert_stopped(other, &["pi-2"]);
     wait_for(other, EventId::RolloutStopped, &["pi-2"]);
 
-    // The next rollout waits for it by itself, and its job is no second reboot.
+    // The next rollout waits for the board, and does not repeat the cancelled reboot.
     succeeds(asked, &["rollout", "cancel"]);
     succeeds(asked, &["restart", "pi-3", "--no-wait"]);
     let before = restart_of(other, K3S);
@@ -216,7 +217,7 @@ fn board_that_stays_off_stops_the_reboots_and_is_not_left_cordoned() {
     assert_eq!(restart_of(other, K3S), before);
 }
 
-/// A certificate of the kubelet that ends in so many days, and that day.
+/// Writes a kubelet certificate that expires in `days` days, and returns that date.
 fn certificate(host: &Host, path: &str, days: u32) -> String {
     host.shell(&format!(
         "mkdir -p \"$(dirname {path})\"; openssl req -x509 -newkey ec -nodes -subj /CN=kubelet \
@@ -228,13 +229,13 @@ fn certificate(host: &Host, path: &str, days: u32) -> String {
 }
 
 #[test]
-fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a_reboot() {
+fn rollouts_on_a_single_server_survive_power_cuts_and_reboots() {
     let mut lab = cluster(1, 0);
     let host = &mut lab.hosts[0];
     certificate(host, "/var/lib/rancher/k3s/agent/client-kubelet.crt", 89);
     let renewed = certificate(host, "/renewed.crt", 365);
 
-    // The daemon has the dates read when it starts, and then daily.
+    // The daemon has the expiry dates read when it starts, and then daily.
     host.run(&["systemctl", "restart", UNIT]);
 
     until("the renewal has ended", || status(host)["rollout"]["state"] == "done");
@@ -252,7 +253,7 @@ fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a
     succeeds(host, &["rollout", "status", "--watch"]);
     assert_eq!(progress(host), "restart done 1/1");
 
-    // A job that root cannot put on the card does not begin.
+    // A job does not begin if it cannot be recorded on disk.
     host.shell("mount --bind -o ro /var/lib/k3s-server-turn /var/lib/k3s-server-turn");
     let (code, said) = follow(host, &["restart"]);
     assert_eq!(code, 1, "{said}");
@@ -260,7 +261,7 @@ fn single_server_renews_its_certificates_and_its_turn_outlasts_a_power_cut_and_a
     host.shell("umount /var/lib/k3s-server-turn");
     succeeds(host, &["rollout", "cancel"]);
 
-    // A cordon of the owner stays.
+    // A cordon that the operator set is kept.
     host.put("/node/pi-1", r#"{"spec":{"unschedulable":true}}"#);
     succeeds(host, &["reboot", "--no-wait"]);
     host.goes_down();

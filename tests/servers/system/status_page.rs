@@ -1,5 +1,5 @@
-//! What only a whole host can show on the status page: the cluster's address, a rollout, and K3s'
-//! certificates.
+//! Tests of the parts of the status page that need a whole host: the cluster address, a rollout,
+//! and K3s' certificates.
 
 use serde_json::Value;
 
@@ -9,7 +9,7 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::rollouts::{all_well, cluster, status};
 use crate::system::story::CONFIG;
 
-/// Waits until a page at the cluster's address has all these texts.
+/// Waits until a page at the cluster address contains all these texts.
 fn shows(host: &Host, path: &str, texts: &[&str]) {
     let get = format!(
         "exec 3<>/dev/tcp/{ADDRESS}/2381 && printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3 && cat <&3"
@@ -21,7 +21,7 @@ fn shows(host: &Host, path: &str, texts: &[&str]) {
 }
 
 #[test]
-fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed() {
+fn status_page_shows_a_failed_certificate_renewal() {
     let lab = cluster(1, 0);
     let host = &lab.hosts[0];
     host.shell(&format!("echo 'status-page: true' >>{CONFIG}; systemctl restart {UNIT}"));
@@ -30,7 +30,7 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
     shows(host, "/", &[ADDRESS]);
     until("no rollout runs", || status(host)["rollout"]["state"] != "running");
 
-    // K3s' stand-in renews nothing, and the daemon has the dates read when it starts.
+    // The fake K3s renews nothing. The restart makes the daemon read the expiry dates.
     host.shell(&format!(
         "mkdir -p /var/lib/rancher/k3s/agent; openssl req -x509 -newkey ec -nodes -subj /CN=kubelet \
          -pkeyopt ec_paramgen_curve:P-256 -keyout /dev/null -days 60 2>/dev/null \
@@ -47,7 +47,7 @@ fn page_at_the_clusters_address_shows_a_renewal_of_certificates_that_has_failed(
     shows(host, "/metrics", &gauges);
     let end = status(host)["boards"][0]["certificates_end"].take();
     shows(host, "/", &[end.as_str().unwrap(), "<progress max=\"1\" value=\"0\""]);
-    until("status and D-Bus say the same", || {
+    until("status and D-Bus agree", || {
         let (_, json) = host.command(&["k3s-server", "status", "-o", "json"]);
         let all = &serde_json::from_str::<Value>(&json).unwrap_or_default()["cluster"];
         let object = ["io.k3s.Server1", "/io/k3s/Server1", "io.k3s.Server1"];

@@ -1,4 +1,5 @@
-//! What the tests have in common: a cluster that three hosts form as an operator would do it, and a client that writes meanwhile.
+//! Shared steps of the system tests: forming a cluster as an operator would, and a client that
+//! writes meanwhile.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -7,14 +8,14 @@ use std::time::{Duration, Instant};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 
-/// The file an operator edits.
+/// The configuration file that an operator edits.
 pub const CONFIG: &str = "/etc/k3s/config.yaml";
 const TOKEN: &str = "/etc/k3s/token";
 
 /// Three hosts whose servers are one cluster, all of them ready.
 pub fn cluster() -> Lab {
     let lab = Lab::boot(3);
-    found(&lab.hosts[0]);
+    bootstrap(&lab.hosts[0]);
     let token = lab.hosts[0].shell("cat /var/lib/k3s-server/token");
     for host in &lab.hosts[1..] {
         host.write(TOKEN, &token);
@@ -31,8 +32,8 @@ pub fn cluster() -> Lab {
     lab
 }
 
-/// The first server of a cluster, ready.
-pub fn found(host: &Host) {
+/// Bootstraps a cluster on this host, and waits until it is ready.
+pub fn bootstrap(host: &Host) {
     host.write(CONFIG, "cluster-init: true\n");
     host.run(&["systemctl", "enable", "--now", "--quiet", UNIT]);
 }
@@ -42,30 +43,31 @@ pub fn leader(hosts: &[&Host]) -> usize {
     until("a leader", || hosts.iter().position(|host| host.kv().leads()))
 }
 
-/// The lab's leader, as a position.
+/// Waits for a leader in the lab, and returns its index.
 pub fn leader_of(lab: &Lab) -> usize {
     leader(&lab.hosts.iter().collect::<Vec<_>>())
 }
 
-/// What a client lived through.
+/// The results of a writing client.
 #[derive(Debug)]
 pub struct Written {
     pub acknowledged: u32,
-    /// What clients were told instead.
+    /// The error of each failed write.
     pub failed: Vec<String>,
-    /// The longest time from one answer to the next.
+    /// The longest time between two responses.
     pub gap: Duration,
 }
 
 impl Written {
-    /// Leadership changed in the orderly way: a write that was on its way then may be told so, and no other.
+    /// Asserts an orderly leadership transfer: at most one write failed, with etcd's error for that
+    /// case.
     pub fn assert_went_on(&self) {
         let known = self.failed.iter().all(|said| said.contains("etcdserver: leader changed"));
         assert!(known && self.failed.len() <= 1, "{self:#?}");
     }
 }
 
-/// Writes one value after another through a host while something happens, and reads the last one back.
+/// Writes successive values through a host while `happens` runs, and reads the last one back.
 pub fn while_writing<T>(through: &Host, happens: impl FnOnce() -> T) -> (Written, T) {
     let stop = AtomicBool::new(false);
     let (written, happened) = thread::scope(|scope| {

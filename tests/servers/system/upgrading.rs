@@ -1,4 +1,4 @@
-//! A new release, one host after the other: by hand, and by `upgrade`.
+//! Tests of rolling upgrades, by hand and with `upgrade`.
 
 mod k3s;
 mod packages;
@@ -10,7 +10,8 @@ use crate::system::story::{cluster, while_writing};
 #[test]
 fn cluster_is_upgraded_one_host_at_a_time_while_clients_write() {
     let lab = cluster();
-    // The way dpkg replaces a program that runs. Bytes behind the end of a program make it another file, and nothing else.
+    // Replaces a running binary as dpkg does. Trailing bytes make the file differ without changing
+    // its behaviour.
     let replace = "cp /usr/bin/k3s-server /usr/bin/k3s-server.dpkg-new && echo new >>/usr/bin/k3s-server.dpkg-new && \
                    mv /usr/bin/k3s-server.dpkg-new /usr/bin/k3s-server";
     for (at, host) in lab.hosts.iter().enumerate() {
@@ -20,7 +21,7 @@ fn cluster_is_upgraded_one_host_at_a_time_while_clients_write() {
         let (written, _) =
             while_writing(other, || host.run(&["timeout", &limit, "systemctl", "restart", UNIT]));
         written.assert_went_on();
-        // systemctl returned, so it is ready: the next one may go.
+        // `systemctl` has returned, so the server is ready and the next one may restart.
         let running = host.shell(&format!("tail -c 4 /proc/{}/exe", host.main_pid()));
         assert_eq!(running, "new\n");
         assert_eq!(host.value("written"), written.acknowledged.to_string());

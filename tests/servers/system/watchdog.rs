@@ -1,4 +1,4 @@
-//! A server that hangs.
+//! Tests of systemd's watchdog with a server that hangs.
 
 use std::fs;
 
@@ -9,16 +9,15 @@ use nix::unistd::Pid;
 use crate::support::events::EventId;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::story::found;
+use crate::system::story::bootstrap;
 
-/// A bootstrapped server whose watchdog is as the unit has it, only sooner; and its process id on
-/// the host.
+/// Bootstraps a server with a short watchdog interval, and returns its host and process id.
 fn watched(lab: &Lab) -> (&Host, String) {
     let host = &lab.hosts[0];
     let dropin = format!("/etc/systemd/system/{UNIT}.d/test.conf");
     host.write(&dropin, "[Service]\nWatchdogSec=3\nRestartSec=1\n");
     host.run(&["systemctl", "daemon-reload"]);
-    found(host);
+    bootstrap(host);
     host.put("kept", "1");
     (host, host.main_pid())
 }
@@ -33,7 +32,7 @@ fn assert_restarted(host: &Host, old: &str) {
 }
 
 #[test]
-fn hung_server_is_ended_by_the_watchdog_and_starts_again() {
+fn watchdog_restarts_a_stopped_process() {
     let lab = Lab::boot(1);
     let (host, pid) = watched(&lab);
     host.run(&["kill", "-STOP", &pid]);
@@ -41,15 +40,16 @@ fn hung_server_is_ended_by_the_watchdog_and_starts_again() {
     assert_restarted(host, &pid);
 }
 
-/// Only the loops hang, and the thread that feeds the watchdog lives: it must not feed.
+/// Only the runtime's threads hang. The thread that feeds the watchdog still runs, and must stop
+/// feeding.
 #[test]
-fn server_whose_loops_hang_says_so_and_is_ended_by_the_watchdog() {
+fn watchdog_restarts_a_server_whose_runtime_hangs() {
     let lab = Lab::boot(1);
     let (host, pid) = watched(&lab);
     let stopped = stop_loops(host.outer_pid());
     assert!(stopped.len() > 1, "{stopped:?}");
     until("systemd restarted it", || {
-        // A stopped thread that was ended is gone only when who stopped it has looked.
+        // A traced thread that was killed disappears only after its tracer has waited for it.
         for thread in &stopped {
             let _ = waitpid(*thread, Some(WaitPidFlag::WNOHANG | WaitPidFlag::__WALL));
         }
@@ -59,7 +59,7 @@ fn server_whose_loops_hang_says_so_and_is_ended_by_the_watchdog() {
     assert!(!super::journal::logged(host, EventId::LoopSilent).is_empty(), "{}", host.journal());
 }
 
-/// Stops every thread of the runtime where it is, as a debugger does.
+/// Stops every thread of the runtime with ptrace.
 fn stop_loops(process: i32) -> Vec<Pid> {
     let tasks = format!("/proc/{process}/task");
     let threads = fs::read_dir(tasks).unwrap().map(|entry| entry.unwrap().path());

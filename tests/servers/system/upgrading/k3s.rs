@@ -1,4 +1,5 @@
-//! `upgrade --k3s` from a mirror: steps that are refused, and releases that never become ready.
+//! Tests of `upgrade --k3s` from a mirror: refused version steps, and releases that never become
+//! ready.
 
 use k3s_server::k3s::install::release::Architecture;
 
@@ -6,13 +7,13 @@ use super::repository::Repository;
 use crate::support::events::contains_all;
 use crate::system::host::{Host, until};
 use crate::system::k3s::{K3S, property};
-use crate::system::rollouts::{TURN, cluster, follow, patience, succeeds};
+use crate::system::rollouts::{TURN, cluster, follow, set_step_timeout, succeeds};
 
 const FIRST: &str = "v1.36.3+k3s1";
 pub const PATCH: &str = "v1.36.4+k3s1";
 const MINOR: &str = "v1.37.0+k3s1";
 
-/// A release of the stand-in.
+/// Returns a fake K3s of this version.
 pub fn program(version: &str, gets_ready: bool) -> String {
     let start = if gets_ready { "/usr/local/lib/fake-k3s \"$@\"" } else { "sleep infinity" };
     format!(
@@ -21,19 +22,19 @@ pub fn program(version: &str, gets_ready: bool) -> String {
     )
 }
 
-/// Of the program in place.
+/// Returns the version of the installed binary.
 fn in_place(host: &Host) -> String {
     host.shell("k3s --version | cut -d' ' -f3").trim().to_owned()
 }
 
-/// Of the program that was started last, which has to be the one in place.
+/// Returns the version that was started last, which must be the installed one.
 pub fn version(host: &Host) -> String {
     assert_eq!(host.shell("cat /run/started").trim(), in_place(host));
     in_place(host)
 }
 
 #[test]
-fn k3s_that_never_gets_ready_is_taken_back_unless_it_is_a_new_minor_version() {
+fn failed_k3s_upgrade_is_rolled_back_only_for_a_patch_release() {
     let lab = cluster(1, 1);
     let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
     let repository = Repository::of(&lab.hosts);
@@ -55,19 +56,19 @@ fn k3s_that_never_gets_ready_is_taken_back_unless_it_is_a_new_minor_version() {
     fails(&["upgrade", "--k3s", PATCH], &[&super::repository::checksum("#!/bin/sh\n")]);
 
     repository.release(PATCH, &program(PATCH, false));
-    patience(server, TURN, 3);
+    set_step_timeout(server, TURN, 3);
     fails(&["rollout", "resume"], &["pi-1", K3S]);
     assert_eq!([server, worker].map(in_place), [FIRST; 2]);
-    until("the former K3s runs", || property(server, K3S, "ActiveState") == "active");
+    until("the previous K3s runs", || property(server, K3S, "ActiveState") == "active");
 
     repository.release(PATCH, &program(PATCH, true));
-    patience(server, TURN, 600);
+    set_step_timeout(server, TURN, 600);
     succeeds(server, &["rollout", "resume"]);
     assert_eq!([server, worker].map(version), [PATCH; 2]);
     server.shell("test ! -e /usr/local/bin/.k3s.former");
 
     repository.release(MINOR, &program(MINOR, false));
-    patience(server, TURN, 3);
+    set_step_timeout(server, TURN, 3);
     fails(&["upgrade", "--k3s", MINOR], &[MINOR, PATCH, ".k3s.former"]);
     assert_eq!([server, worker].map(in_place), [MINOR, PATCH]);
     succeeds(server, &["rollout", "cancel"]);

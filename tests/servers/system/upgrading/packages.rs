@@ -1,4 +1,5 @@
-//! `upgrade` with the hosts' real apt and dpkg: from a repository, from a file, and by itself.
+//! Tests of `upgrade` with the hosts' real apt and dpkg: from a repository, from a file, and on a
+//! schedule.
 
 use k3s_server::versions::{FORMAT_HOLD_KEY, PRETEND};
 
@@ -11,7 +12,7 @@ use crate::system::journal::logged;
 use crate::system::rollouts::{all_well, cluster, follow, status, succeeds};
 use crate::system::story::CONFIG;
 
-/// Version and state of the package `app`.
+/// Returns the version and state of the package `app`.
 fn installed(host: &Host) -> String {
     host.command(&["dpkg-query", "-Wf", "${Version} ${db:Status-Status}", "app"]).1
 }
@@ -23,11 +24,11 @@ fn install_first(hosts: &[Host]) {
     }
 }
 
-/// Lines for a maintainer script: it waits for the test, which tells it the status to end with.
+/// Lines for a maintainer script that waits until the test provides its exit status.
 const ASKS: &str = "touch /run/asks; until [ -s /run/answer ]; do sleep 0.2; done
     answer=$(cat /run/answer); rm /run/asks /run/answer; exit $answer";
 
-/// The one host whose dpkg waits for the test.
+/// Waits until dpkg is blocked on exactly one host, and returns that host's index.
 fn asking(hosts: &[Host]) -> usize {
     let mut found = Vec::new();
     until("dpkg is at work", || {
@@ -53,11 +54,11 @@ fn has_next_format(hosts: &[Host]) -> bool {
 }
 
 #[test]
-fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_format_rises() {
+fn data_format_rises_only_after_an_interrupted_upgrade_has_finished() {
     let mut lab = cluster(3, 0);
     let repository = Repository::of(&lab.hosts);
     install_first(&lab.hosts);
-    // As our own package would with a release that has a new format.
+    // The package acts like a k3s-server release with a new data format.
     let restarts = format!(
         "echo {PRETEND}=next >/etc/default/k3s-server; systemctl try-restart {UNIT}\n{ASKS}"
     );
@@ -76,7 +77,7 @@ fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_forma
     assert_eq!(installed(&lab.hosts[last]), "2 half-configured");
     assert_eq!(installed(&lab.hosts[other]), "2 installed");
 
-    // The next version is mended. The power fails while it is unpacked.
+    // The next version fixes the package. The power fails while it is unpacked.
     let cut_once = format!("[ ! -e /cut ] || exit 0; touch /cut; {ASKS}");
     let scripts = [("preinst", cut_once.as_str()), ("postinst", "touch /run/reboot-required")];
     repository.publish("app", 3, &scripts);
@@ -90,7 +91,7 @@ fn updates_outlast_a_package_that_breaks_and_a_power_cut_and_only_then_the_forma
     host.goes_down();
     assert_eq!(lab.hosts[other].value(&format!("/drained/pi-{}", last + 1)), "yes");
     lab.hosts.swap(last, 0);
-    assert!(!has_next_format(&lab.hosts[1..]), "all servers have read it for a long time");
+    assert!(!has_next_format(&lab.hosts[1..]), "the format must not rise during the rollout");
 
     lab.hosts[0].switch_on();
     lab.hosts[0].booted();
@@ -151,7 +152,7 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
 }
 
 #[test]
-fn window_brings_updates_and_a_patch_release_of_k3s_once() {
+fn auto_upgrade_runs_once_per_window() {
     let lab = cluster(1, 0);
     let (host, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
     install_first(&lab.hosts);

@@ -1,4 +1,4 @@
-//! A web server on the hosts' network: an apt repository, and a mirror of K3s' releases.
+//! A web server on the hosts' network that serves an apt repository and a mirror of K3s' releases.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -27,7 +27,7 @@ fn control(name: &str, version: u32) -> String {
     )
 }
 
-/// A package with these maintainer scripts. It takes several pieces to reach another board.
+/// Builds a package with these maintainer scripts. It is large enough to be sent in several chunks.
 pub fn package(name: &str, version: u32, scripts: &[(&str, &str)]) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let (tree, file) = (dir.path().join("tree"), dir.path().join("package.deb"));
@@ -54,7 +54,7 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// It is every host's only source, and needs no signature.
+    /// Starts an unsigned repository, and makes it the only apt source of every host.
     pub fn of(hosts: &[Host]) -> Self {
         let repository = Self::unknown_to(hosts);
         let line = format!("deb [trusted=yes] {}/ ./\n", repository.url);
@@ -62,16 +62,17 @@ impl Repository {
         repository
     }
 
-    /// At the first host's address, also while that host is off. The hosts have no source at all.
+    /// Starts the server at the first host's address, where it stays reachable while that host is
+    /// off. The hosts are left without any apt source.
     pub fn unknown_to(hosts: &[Host]) -> Self {
         let files = tempfile::tempdir().unwrap();
         let (root, parts) = (files.path().to_owned(), hosts[0].parts.clone());
-        let (tell, address) = mpsc::channel();
+        let (sender, address) = mpsc::channel();
         thread::spawn(move || {
             let network = File::open(format!("/proc/{}/ns/net", parts.network)).unwrap();
             setns(network, CloneFlags::CLONE_NEWNET).unwrap();
             let listener = TcpListener::bind((parts.address.as_str(), 0)).unwrap();
-            tell.send(listener.local_addr().unwrap()).unwrap();
+            sender.send(listener.local_addr().unwrap()).unwrap();
             for mut stream in listener.incoming().flatten() {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
@@ -94,7 +95,7 @@ impl Repository {
         Self { url, files }
     }
 
-    /// What is served.
+    /// Returns the directory that is served.
     pub fn directory(&self) -> &Path {
         self.files.path()
     }
