@@ -7,8 +7,8 @@ mod node;
 
 mod addresses;
 mod calls;
-mod doors;
-mod ducts;
 mod floods;
+mod listeners;
+mod raw_streams;
 mod refusals;
 mod streams;

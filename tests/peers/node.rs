@@ -128,7 +128,7 @@ impl Node {
                     peers.close();
                     std::future::pending::<()>().await;
                 };
-                let join = crate::acceptors::join_routes();
+                let join = crate::listeners::join_routes();
                 let nodes = peers::serve(&peers, answer, statuses, incoming.nodes);
                 let newcomers = peers::serve_join(join, incoming.newcomers, std::future::pending());
                 tokio::select! {

@@ -120,7 +120,7 @@ fn joins_survive_crashes_of_the_first_server() {
         cluster.machines[0].start();
     }
     let ready: Vec<_> = cluster.machines.iter_mut().map(Machine::ready).collect();
-    println!("ready {ready:?} after the founder's last start");
+    println!("ready {ready:?} after the first server's last start");
     cluster.settled(3);
     cluster.serves("after");
 }
@@ -235,7 +235,7 @@ fn joiner_waits_for_a_server_that_is_not_there_yet() {
     joiner.wait_for(Code("waiting-to-join"));
     assert_untouched(joiner.db_dir());
     cluster.machines[0].up();
-    println!("joined {:?} after the founder was ready", cluster.machines[1].ready());
+    println!("joined {:?} after the first server was ready", cluster.machines[1].ready());
     until("two voters", || members(&cluster.machines[0]).len() == 2);
 }
 

@@ -1,4 +1,5 @@
-//! The same random requests into a real etcd and into our server: every reply and every watched event must agree.
+//! Sends the same random requests to a real etcd and to this server. All replies and watch events
+//! must agree.
 //!
 //! Requests are lines of [`crate::etcd::script`], so a difference is reported as the shortest script that could be found
 //! for it, ready to be pasted into a transcript.

@@ -24,7 +24,7 @@ pub const SIGNAL_UNIT: &str = "systemctl kill 'k3s-server-cluster-address@*' --s
 /// Arguments for `tc qdisc add dev NAME` that drop all outgoing packets.
 pub const DROP_ALL: &str = "root pfifo limit 0";
 
-/// Three servers with the fake K3s. Only the first one's file has the address; the others
+/// Starts three servers with the fake K3s. Only the first one's file has the address; the others
 /// join through it.
 pub fn cluster() -> Lab {
     let lab = Lab::boot(3);

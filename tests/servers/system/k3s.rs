@@ -1,4 +1,5 @@
-//! K3s on the store: one file, one token, one `systemctl`. The hosts run the fake K3s.
+//! Tests of K3s on the datastore, set up with one file, one token and one `systemctl` command. The
+//! hosts run the fake K3s.
 
 mod restoring;
 

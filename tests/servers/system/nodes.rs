@@ -30,7 +30,7 @@ pub fn cluster(servers: usize, others: usize, lines: &str) -> Lab {
     lab
 }
 
-/// What the fake K3s was told to do on any host, in order.
+/// Returns the commands that the fake K3s ran on any host, in order.
 pub fn done(host: &Host) -> Vec<String> {
     let all = host.ctl(&["get", "--prefix", "--print-value-only", "/fake-k3s/done/"]);
     all.lines().map(str::to_owned).collect()

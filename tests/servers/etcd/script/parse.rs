@@ -1,4 +1,4 @@
-//! From a line to a request message.
+//! Parses a line of a script into a request message.
 
 use bytes::Bytes;
 use k3s_server::proto::authpb;
@@ -61,7 +61,7 @@ pub enum Call {
     HasLeader(Box<Call>),
 }
 
-/// The Auth service. None of it works here, so only the requests matter.
+/// A request to the Auth service, which the server does not implement.
 #[derive(Clone, Debug)]
 pub enum AuthCall {
     Enable,
@@ -280,7 +280,7 @@ fn call(words: &mut Words<'_>) -> Result<Call, String> {
     }
 }
 
-/// The end of a prefix: the first key that does not begin with it.
+/// Returns the end of a prefix: the first key that does not begin with it.
 fn prefix_end(key: &[u8]) -> Bytes {
     let mut end = key.to_vec();
     while let Some(last) = end.pop() {
@@ -292,7 +292,7 @@ fn prefix_end(key: &[u8]) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// `prefix`, `from` or `end=`: what goes into range_end.
+/// Returns the `range_end` for the option `prefix`, `from` or `end=`.
 fn range_end(key: &Bytes, name: &str, bytes: &Bytes) -> Option<Bytes> {
     match name {
         "prefix" => Some(prefix_end(key)),

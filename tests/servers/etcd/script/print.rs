@@ -1,4 +1,5 @@
-//! From a reply to lines of text: every field that is not zero, and names for what differs between servers.
+//! Prints a reply as text: every field that is not zero, with names in place of the values that
+//! differ between servers.
 
 use std::fmt::Write as _;
 
@@ -39,7 +40,7 @@ impl Ids {
         line
     }
 
-    /// Replaces what [`Ids::fill_in`] fills in by names again.
+    /// Reverses [`Ids::fill_in`].
     pub fn name_in(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for (index, id) in self.leases.iter().enumerate() {
@@ -52,7 +53,7 @@ impl Ids {
         text.replace(&self.client_url, "<client-url>").replace(&self.peer_url, "<peer-url>")
     }
 
-    /// `rev 5`, and what is wrong with the rest of the header if anything is.
+    /// Prints `rev 5`, followed by any unexpected value in the rest of the header.
     pub fn header(&self, header: Option<&pb::ResponseHeader>) -> String {
         let Some(header) = header else { return "no header".into() };
         let mut out = format!("rev {}", header.revision);
@@ -66,7 +67,7 @@ impl Ids {
     }
 }
 
-/// Bytes as the script language spells them.
+/// Prints bytes in the syntax of the script language.
 pub fn quote(bytes: &[u8]) -> String {
     // A long run of one byte is what transcripts use for large values.
     if let [first, rest @ ..] = bytes
@@ -96,7 +97,7 @@ pub fn quote(bytes: &[u8]) -> String {
     out
 }
 
-/// ` name value` for each that is not zero.
+/// Prints ` name value` for each field that is not zero.
 fn numbers(fields: &[(&str, i64)]) -> String {
     fields.iter().filter(|(_, value)| *value != 0).fold(String::new(), |mut out, (name, value)| {
         let _ = write!(out, " {name} {value}");
@@ -239,7 +240,7 @@ pub fn leases(ids: &Ids, reply: &pb::LeaseLeasesResponse) -> Vec<String> {
     lines
 }
 
-/// Stands for a number that must be there but differs.
+/// Prints a placeholder for a number that must be present but differs between servers.
 fn some(name: &str, number: i64) -> String {
     if 0 < number { format!(" <{name}>") } else { format!(" {name} {number}") }
 }

@@ -29,7 +29,7 @@ use crate::support::Endpoint;
 
 /// Longest time for one reply. Generous: the machine may be busy.
 const REPLY_MAX: Duration = Duration::from_secs(15);
-/// How long `watch quiet` listens.
+/// The time for which `watch quiet` listens.
 const QUIET: Duration = Duration::from_millis(250);
 /// Replies may be large in some tests.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -52,7 +52,7 @@ struct WatchStream {
     unanswered: usize,
     /// Watchers that were created and not canceled.
     live: BTreeSet<i64>,
-    /// Those of them whose cancellation was sent and not confirmed. Of an unknown id it never is.
+    /// Watchers whose cancellation is not confirmed yet. etcd never confirms an unknown id.
     canceling: BTreeSet<i64>,
 }
 
@@ -152,7 +152,7 @@ impl Session {
         }
     }
 
-    /// Prints the chunks as one reply: how the server cuts it is its own business.
+    /// Prints the chunks as one reply: servers may choose different chunk sizes.
     async fn range_stream(&self, range: pb::RangeRequest) -> Lines {
         let mut kv =
             KvClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -434,7 +434,7 @@ impl Session {
                     let lines = response.map_or_else(|what| what, |r| print::watch(&self.ids, &r));
                     all.push((id, lines));
                 }
-                // Which of several watchers hears first is left to chance in etcd.
+                // etcd notifies several watchers in no fixed order.
                 all.sort_by_key(|(id, _)| *id);
                 all.into_iter().flat_map(|(_, lines)| lines).collect()
             }
@@ -454,8 +454,8 @@ impl Session {
             .or_insert_with(|| WatchStream::open(channel.clone(), with_leader))
     }
 
-    /// Everything up to the current revision, by watcher. How a server cuts history into responses is its own
-    /// business, so only events and the ends of watchers are printed.
+    /// Prints all events up to the current revision, by watcher. Servers may batch events
+    /// differently, so only events and the ends of watchers are printed.
     async fn drain(&mut self, name: &str) -> Lines {
         let now = KvClient::new(self.channel.clone())
             .range(self.request(pb::RangeRequest { key: "~".into(), ..Default::default() }))
@@ -556,7 +556,7 @@ impl WatchStream {
         let _ = self.requests.send(pb::WatchRequest { request_union: Some(request) }).await;
     }
 
-    /// The next response, or what to print instead.
+    /// Returns the next response, or the text to print instead.
     async fn next(&mut self, longest: Duration) -> Result<pb::WatchResponse, Lines> {
         match tokio::time::timeout(longest, self.responses.recv()).await {
             Err(_) => Err(vec!["nothing".into()]),
@@ -580,7 +580,7 @@ impl WatchStream {
         self.unanswered == 0 && self.canceling.is_empty()
     }
 
-    /// Leaves no answer to an earlier progress request behind.
+    /// Consumes the responses to all earlier progress requests.
     async fn discard_progress(&mut self) {
         while let Ok(Some(Ok(response))) =
             tokio::time::timeout(Duration::from_millis(1), self.responses.recv()).await
