@@ -134,7 +134,11 @@ fn tests_do_not_match_the_products_sentences() {
     let (foreign, own): (Vec<_>, Vec<_>) = product_literals().into_iter().partition(is_foreign);
     let [foreign, own] =
         [foreign, own].map(|all| all.iter().flat_map(|it| phrases(it)).collect::<BTreeSet<_>>());
-    let product = &own - &foreign;
+    // The fake K3s is part of the tests, so its messages may be matched.
+    let fake = text::files(&crate::root().join("tests/fake-k3s"));
+    let fake: String = fake.iter().map(|path| fs::read_to_string(path).unwrap()).collect();
+    let fake: BTreeSet<String> = literals(&fake).flat_map(|(_, it)| phrases(it)).collect();
+    let product = &(&own - &foreign) - &fake;
     let mut errors = Vec::new();
     for path in suite_files() {
         for (line, phrase) in quotations(&fs::read_to_string(&path).unwrap(), &product) {

@@ -176,7 +176,7 @@ fn failed_installation_changes_nothing() {
     let script = fs::read(site.directory().join("install.sh")).unwrap();
     publisher.publish("new");
     site.put("install.sh", script);
-    assert!(refused(host, &good).contains("is not signed"));
+    assert!(refused(host, &good).contains("not signed"));
 }
 
 #[test]
