@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 use crate::support::machine::until;
 use crate::system::host::UNIT;
-use crate::system::k3s::{handed_over, journal};
+use crate::system::k3s::handed_over;
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
 

@@ -8,8 +8,6 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use serde_json::Value;
-
 use crate::support::kv::Kv;
 pub use crate::support::machine::{LONG, until};
 use crate::support::process::{Process, Ran};
@@ -187,18 +185,6 @@ impl Host {
         self.shell(&format!("journalctl --sync; journalctl --no-pager -b -o cat -u {UNIT}"))
     }
 
-    /// Returns the times, in microseconds, of the unit's messages that contain `text`. `boot` is
-    /// journalctl's boot offset, such as `0` or `-1`.
-    pub fn when(&self, boot: &str, text: &str) -> Vec<u64> {
-        let line = format!("journalctl --sync; journalctl -b {boot} -o json -u {UNIT}");
-        let lines = self.shell(&line);
-        let entries = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let said =
-            |entry: &Value| entry["MESSAGE"].as_str().is_some_and(|said| said.contains(text));
-        let time = |entry: Value| entry["__REALTIME_TIMESTAMP"].as_str().unwrap().parse().unwrap();
-        entries.filter(said).map(time).collect()
-    }
-
     /// Returns whether the unit is active, which for this unit means that the server is ready.
     pub fn is_active(&self) -> bool {
         self.property("ActiveState") == "active"
@@ -212,13 +198,6 @@ impl Host {
             let done = state == "failed";
             assert!(!done, "{name} failed:\n{}", self.journal());
             state == "active"
-        });
-    }
-
-    /// Waits until the unit's status line in `systemctl status` contains this text.
-    pub fn says(&self, text: &str) {
-        until(&format!("status {text:?} on {}", self.name()), || {
-            self.property("StatusText").contains(text)
         });
     }
 

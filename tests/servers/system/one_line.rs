@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::journal::wait_for;
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::expect_fix;
-use crate::system::host::{Host, UNIT, until};
+use crate::system::host::{Host, UNIT};
 use crate::system::k3s::{K3S, property, ready};
 use crate::system::lab::Lab;
 use crate::system::layout::root;

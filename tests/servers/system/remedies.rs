@@ -7,7 +7,7 @@ use k3s_server::events::EventId;
 use super::journal::{logged, wait_for, wait_for_voters};
 use crate::support::events::assert_mentions;
 use crate::support::fixes::{expect_fix, quoted};
-use crate::system::host::{Host, UNIT, until};
+use crate::system::host::{Host, UNIT};
 use crate::system::lab::Lab;
 use crate::system::story::CONFIG;
 
