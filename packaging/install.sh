@@ -4,9 +4,9 @@
 #   curl -sfL @URL@/install.sh | K3S_TOKEN=SECRET sh -s - server --cluster-init
 #   curl -sfL @URL@/install.sh | K3S_TOKEN=SECRET sh -s - server --server https://pi-1:6443
 #   curl -sfL @URL@/install.sh | K3S_TOKEN=SECRET K3S_URL=https://pi-1:6443 sh -
-#   curl -sfL @URL@/install.sh | sh -s - packages       the repository and the packages, and nothing else
+#   curl -sfL @URL@/install.sh | sh -s - packages       installs only the repository and the packages
 #
-# `k3s-server install` reads them, and has the details. Packages that are installed stay: `k3s-server upgrade` renews them.
+# `k3s-server install` interprets the arguments. Installed packages are kept; `k3s-server upgrade` updates them.
 #
 # The shell reads up to the last brace before it runs anything, so a download that is cut off does nothing.
 {
@@ -32,14 +32,14 @@
         fi
     }
 
-    # Shows what apt says only if it fails: the packages' advice is for an installation by hand.
+    # Shows apt's output only on failure, because the packages print advice for a manual installation.
     apt_get() {
-        said=$(as_root env DEBIAN_FRONTEND=noninteractive apt-get --quiet --yes -o DPkg::Lock::Timeout=600 "$@" 2>&1) && return 0
-        printf '%s\n' "$said" >&2
+        output=$(as_root env DEBIAN_FRONTEND=noninteractive apt-get --quiet --yes -o DPkg::Lock::Timeout=600 "$@" 2>&1) && return 0
+        printf '%s\n' "$output" >&2
         return 1
     }
 
-    # An apt that knows our repository alone, and leaves nothing outside of $WORK.
+    # Runs apt with only our repository, and without writing outside of $WORK.
     own_apt_get() {
         (cd "$WORK" && apt_get -o Dir::Etc::SourceList=/dev/null -o Dir::Etc::SourceParts="$WORK/sources" \
             -o Dir::State::Lists="$WORK/lists" -o Dir::Cache="$WORK/cache" -o Dir::State::Status=/dev/null "$@")
@@ -47,16 +47,16 @@
 
     is_installed() { [ "$(dpkg-query --show --showformat='${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 
-    # The names of the packages that this host lacks.
+    # Prints the names of the packages that this host lacks.
     wanted() {
         is_installed k3s-server-repository && [ "$(cat "$SOURCE_FILE" 2>/dev/null)" = "$SOURCE" ] || echo k3s-server-repository
-        # One from before this script has to be renewed.
+        # A release without the `install` command must be upgraded.
         is_installed k3s-server && /usr/bin/k3s-server help install >/dev/null 2>&1 || echo k3s-server
         ! grep -qs '^Raspberry Pi' /sys/firmware/devicetree/base/model || is_installed k3s-server-board || echo k3s-server-board
     }
 
     download() { # packages
-        # Not /tmp, which may forbid programs or be in a small memory.
+        # /tmp may be mounted noexec, or be a small tmpfs.
         WORK=$(as_root mktemp -d /var/cache/k3s-server-install.XXXXXX)
         trap 'as_root rm -rf "$WORK"' EXIT
         trap 'exit 1' INT TERM HUP
@@ -74,15 +74,15 @@
         for package in $packages; do
             apt_get install --no-remove --reinstall "$WORK/$package"_*.deb ||
                 fail "apt has failed; correct what it names, and run this again"
-            # A repository that is down must not be in the way: the next package fails if it needs it.
+            # An unreachable repository is not fatal here. The next package fails if it depends on it.
             [ "$package" != k3s-server-repository ] || apt_get update || true
         done
     }
 
     main() {
-        case $SOURCE in @*) fail "this is a template; \`make repository\` makes target/publish/install.sh of it" ;; esac
+        case $SOURCE in @*) fail "this is a template; \`make repository\` builds target/publish/install.sh from it" ;; esac
         command -v apt-get >/dev/null ||
-            fail "found no apt-get, expected Raspberry Pi OS, Debian 12 or later, or Ubuntu 22.04 or later"
+            fail "found no apt-get, expected Raspberry Pi OS, Debian 12 or later, or Ubuntu 24.04 or later"
         [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || fail "found no sudo; run this as root"
         umask 022
         packages=$(wanted) program=/usr/bin/k3s-server

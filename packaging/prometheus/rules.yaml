@@ -1,7 +1,7 @@
 # Alert rules for Prometheus; see /usr/share/doc/k3s-server/docs/messages.md.
 #
-# The servers find the conditions themselves, and each exports those of the whole cluster. So a few rules cover
-# all of them, and `k3s-server status` has the sentence and the remedy. One job is one cluster.
+# Every server exports the conditions of the whole cluster, so a few rules cover all of them. `k3s-server status`
+# shows the description and the fix of each condition. One Prometheus job corresponds to one cluster.
 groups:
   - name: k3s-server
     rules:
@@ -23,7 +23,7 @@ groups:
           summary: '{{ $labels.id }} on {{ or $labels.board "the cluster" }}'
           description: "`k3s-server status` on any server says what is wrong and what helps."
 
-      # Also when no server is left that could report it.
+      # This alert covers the case in which no server is left to export a condition.
       - alert: K3sServerSilent
         expr: count by (job) (last_over_time(k3s_server_conditions[1d])) unless count by (job) (k3s_server_conditions)
         for: 3m
@@ -33,7 +33,7 @@ groups:
           summary: no server of the cluster reports
           description: "The boards are off, or Prometheus does not reach port 2381."
 
-      # A reboot of every board in turn changes the leader less often.
+      # The threshold is above the number of changes that a rolling reboot causes.
       - alert: K3sServerLeaderChanges
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total[1h]) and k3s_server_raft_members) > 6
         for: 5m

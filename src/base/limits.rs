@@ -175,6 +175,12 @@ pub const WAL_CACHE_BYTES: u64 = 8 * MIB;
 /// How long entries that only renew leases may wait for company (`wal-linger`).
 pub const WAL_LINGER: Duration = Duration::from_millis(250);
 
+/// The longest `wal-linger`. With [`WAL_GRACE`] it stays below one second, above which Kubernetes'
+/// latency objective counts a write as failed.
+pub const WAL_LINGER_MAX: Duration = Duration::from_millis(700);
+
+const _: () = assert!(WAL_LINGER_MAX.as_millis() + WAL_GRACE.as_millis() < 1_000);
+
 /// How much longer a leader's own card waits than those of its followers, which normally have a
 /// renewal before that, also on slow cards.
 pub const WAL_GRACE: Duration = Duration::from_millis(250);

@@ -6,12 +6,14 @@
 //!     supply.json            under-voltage since the boot
 //!     hand-over-address      a socket: K3s' unit asks for the cluster address to move
 //!     server-address         on a worker, where the `.local` name of its server leads
+//!     server-link            on a worker, the result of its last report to a server
 //!     members                its own id, and those of removed members
 //!     handover, role, look   requests to root; see `k3s_server_host::root_requests`
 //!     order, abort           a job for root, and the id of a drain that is to end
 //!     removed                why the cluster has removed this server
 //! /run/k3s-server-handover/  root's, around K3s
 //!     terms.json             what the datastore may do when this board is lost
+//!     conflicts              the settings of K3s that contradict ours
 //!     k3s-lease.env          variables for K3s' unit
 //!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit keeps
 //!     own-address, server-address           what K3s has started with

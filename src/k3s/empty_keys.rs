@@ -1,26 +1,26 @@
-//! Deletes the keys and certificates of K3s that a power cut has left empty.
+//! Deletes the key and certificate files of K3s that a power cut has left empty.
 //!
-//! K3s writes them without an fsync. It makes a missing one again, or takes it from the datastore,
-//! but with an empty one it never becomes ready.
+//! K3s writes these files without an fsync. It recreates a missing file or restores it from the
+//! datastore, but never becomes ready with an empty one.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Deletes them while K3s does not run. `tell` hears of each.
-pub fn delete(data_dir: &Path, tell: &mut dyn FnMut(String)) -> io::Result<()> {
-    // `agent` holds more than keys, and whole images further down.
+/// Deletes the empty files, and reports each one. K3s must not be running.
+pub fn delete(data_dir: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
+    // `agent` also holds other files, and container images in its subdirectories.
     let is_key = |file: &PathBuf| file.extension().is_some_and(|end| end == "key" || end == "crt");
     let of_agent = empty_files(&data_dir.join("agent"), 0).into_iter().filter(is_key);
     let of_server = ["server/cred", "server/tls"].map(|dir| empty_files(&data_dir.join(dir), 1));
     for file in of_agent.chain(of_server.into_iter().flatten()) {
-        tell(format!("deleting {}: it is empty, and K3s makes it again", file.display()));
+        report(format!("deleting the empty file {}, which K3s will recreate", file.display()));
         fs::remove_file(file)?;
     }
     Ok(())
 }
 
-/// In `dir` and in `depth` levels below it. Links are not followed.
+/// Returns the empty files in `dir` and up to `depth` levels below it, without following links.
 fn empty_files(dir: &Path, depth: u32) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -59,10 +59,10 @@ mod tests {
             fs::write(file, text).unwrap();
         }
 
-        let mut told = Vec::new();
-        delete(dir.path(), &mut |line| told.push(line)).unwrap();
+        let mut reported = Vec::new();
+        delete(dir.path(), &mut |line| reported.push(line)).unwrap();
 
-        assert_eq!(told.len(), 4, "{told:?}");
+        assert_eq!(reported.len(), 4, "{reported:?}");
         for (name, _, stays) in files {
             assert_eq!(dir.path().join(name).exists(), stays, "{name}");
         }

@@ -1,118 +1,169 @@
-//! Lets the server's account at what K3s has used as root: settings that may hold secrets, and the
-//! directory of the backups.
+//! Gives the daemon's unprivileged account access to files and directories that root provides:
+//! configuration files, a `db-dir` outside the unit's state directory, and the backup directory.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::K3sPaths;
+use super::{K3sPaths, disks};
 use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_host::systemctl;
 use k3s_server_settings::config::Config;
+use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
-/// The account that the package makes.
-const SERVICE: &str = "k3s-server";
+/// The account that the package creates.
+pub(crate) const SERVICE_ACCOUNT: &str = "k3s-server";
 
-/// What the unit's sandbox hides.
+/// The directories that the unit's sandbox hides.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
-/// Opens the sandbox for the directory of the backups.
-const UNIT_DROPIN: &str = "k3s-server.service.d/00-from-k3s.conf";
+/// The drop-in that makes the backup directory writable inside the sandbox.
+pub(crate) const BACKUP_DROPIN: &str = "k3s-server.service.d/00-from-k3s.conf";
 
-/// Everything for the group; and the sticky bit, so that it cannot delete what root has there.
-const SHARED: u32 = 0o1070;
+/// The drop-in that makes `db-dir` writable inside the sandbox.
+pub(crate) const DB_DIR_DROPIN: &str = "k3s-server.service.d/00-db-dir.conf";
 
-/// Who runs the server, if this is root and that is not.
-fn runner(config: &Config) -> Option<User> {
+/// Full access for the group, and the sticky bit, so that the group cannot delete root's files.
+const SHARED_MODE: u32 = 0o1070;
+
+/// Returns the user that runs the daemon, if this process is root and the daemon is not.
+fn daemon_user(config: &Config) -> Option<User> {
     let owner = fs::metadata(&config.db_dir).ok().map(|dir| Uid::from_raw(dir.uid()));
     let user = match owner.filter(|owner| !owner.is_root()) {
         Some(owner) => User::from_uid(owner),
-        None => User::from_name(SERVICE),
+        None => User::from_name(SERVICE_ACCOUNT),
     };
     user.ok().flatten().filter(|_| Uid::effective().is_root())
 }
 
 fn is_service(config: &Config) -> bool {
-    runner(config).is_some() && config.settings().items("config").is_empty()
+    daemon_user(config).is_some() && config.settings().items("config").is_empty()
+}
+
+fn is_hidden_by_sandbox(path: &Path) -> bool {
+    HIDDEN.iter().any(|hidden| path.starts_with(hidden))
 }
 
 fn access(config: &Config, path: &Path) -> Access {
-    let is_sandboxed = is_service(config) && HIDDEN.iter().any(|hidden| path.starts_with(hidden));
-    if is_sandboxed || path.is_relative() {
+    if (is_service(config) && is_hidden_by_sandbox(path)) || path.is_relative() {
         return Access::Hidden;
     }
-    let account = runner(config).and_then(|user| Account::named(&user.name));
+    let account = daemon_user(config).and_then(|user| Account::named(&user.name));
     account.and_then(|account| account.access(path)).unwrap_or(Access::Reads)
 }
 
-/// Whether the server cannot get to a path, whatever its own mode is.
+/// Returns whether the daemon cannot reach a path, regardless of the path's own mode.
 pub(crate) fn is_hidden(config: &Config, path: &Path) -> bool {
     access(config, path) == Access::Hidden
 }
 
-/// Whether the server can read a file.
+/// Returns whether the daemon can read a file.
 pub(crate) fn is_readable(config: &Config, path: &Path) -> bool {
     access(config, path) == Access::Reads
 }
 
-/// Replaces a file of the configuration, durably. The server can read it, other users never.
-pub fn file(config: &Config, path: &Path, text: &str) -> io::Result<()> {
-    replace(path, text, runner(config).map(|user| user.gid.as_raw()), 0o640)
+/// Returns the parent directory that keeps the daemon from reaching `dir`, which need not exist.
+/// The installer's dry run calls this before the package has created the account.
+pub(crate) fn blocking_parent(dir: &Path) -> Option<PathBuf> {
+    let (dir, account) = (disks::resolve(dir), Account::named(SERVICE_ACCOUNT));
+    let is_closed = |parent: &Path| {
+        let denies_others = fs::metadata(parent).is_ok_and(|found| found.mode() & 0o001 == 0);
+        let access = || account.as_ref().and_then(|account| account.access(&parent.join(".")));
+        denies_others && access().is_none_or(|access| access == Access::Hidden)
+    };
+    let hidden = HIDDEN.iter().map(Path::new).find(|hidden| dir.starts_with(hidden));
+    hidden.or_else(|| dir.ancestors().skip(1).find(|parent| is_closed(parent))).map(Path::to_owned)
 }
 
-fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Result<()> {
-    let open_up = |path: &Path, mode| {
+/// Durably replaces a configuration file. The daemon can read the file, and other users cannot.
+pub fn file(config: &Config, path: &Path, text: &str) -> io::Result<()> {
+    replace(path, text, daemon_user(config).map(|user| user.gid.as_raw()), 0o640)
+}
+
+/// Durably replaces a file, and creates its directory if necessary.
+pub(crate) fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Result<()> {
+    let set_access = |path: &Path, mode| {
         chown(path, None, group)?;
         fs::set_permissions(path, Permissions::from_mode(mode))
     };
     let (disk, dir) = (host::env().disk, path.parent().unwrap_or(Path::new("/")));
     if !dir.exists() {
         fs::create_dir_all(dir)?;
-        // It can be entered by those who can read the file.
-        open_up(dir, mode | ((mode & 0o444) >> 2))?;
+        // Users who may read the file may also enter the directory.
+        set_access(dir, mode | ((mode & 0o444) >> 2))?;
         disk.sync_dir(&dir.join(".."))?;
     }
-    block_on(small_file::replace_with(&*disk, path, text.as_bytes(), |new| open_up(new, mode)))?
+    block_on(small_file::replace_with(&*disk, path, text.as_bytes(), |new| set_access(new, mode)))?
 }
 
-/// Lets the server write into a directory, and says what was changed for that.
-pub(crate) fn directory(
+/// Creates a `db-dir` that lies outside the unit's state directory, and opens the sandbox for it.
+/// A directory that already has content keeps its owner and its mode.
+pub fn db_dir(config: &Config, places: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
+    let user = User::from_name(SERVICE_ACCOUNT).ok().flatten().filter(|_| is_service(config));
+    let (Some(user), dir) = (user, disks::resolve(&config.db_dir)) else { return Ok(()) };
+    if dir.starts_with(disks::resolve(Path::new(DEFAULT_DB_DIR))) || is_hidden_by_sandbox(&dir) {
+        return Ok(());
+    }
+    let missing: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();
+    for path in missing.into_iter().rev() {
+        fs::create_dir(path)?;
+        // The unit's umask would lock the daemon out of the parent directories.
+        fs::set_permissions(path, Permissions::from_mode(0o755))?;
+        host::env().disk.sync_dir(&path.join(".."))?;
+    }
+    let is_unused = fs::read_dir(&dir)?.flatten().all(|entry| entry.file_name() == "lost+found");
+    if is_unused && fs::metadata(&dir)?.uid() != user.uid.as_raw() {
+        fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
+        chown(&dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
+        writeln!(out, "{} now belongs to the user {}", dir.display(), user.name)?;
+    }
+    open_sandbox(places, DB_DIR_DROPIN, "db-dir", &dir, out)
+}
+
+/// Lets the daemon write to the backup directory, and reports the changes that this needed.
+pub(crate) fn backup_dir(
     config: &Config,
     places: &K3sPaths,
     dir: &Path,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let Some(user) = runner(config) else { return Ok(()) };
-    if let Some(units) = places.units.first().filter(|_| is_service(config)) {
-        // JSON's quotes and escapes are systemd's, too.
-        let quoted = serde_json::Value::from(format!("-{}", dir.display())).to_string();
-        let text = format!(
-            "# Written by k3s-server for the etcd-snapshot-dir of K3s.\n[Service]\nReadWritePaths={}\n",
-            quoted.replace('%', "%%")
-        );
-        let path = units.join(UNIT_DROPIN);
-        if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
-            replace(&path, &text, None, 0o644)?;
-            writeln!(out, "{} opens the unit's sandbox for {}", path.display(), dir.display())?;
-            reload_units()?;
-        }
+    let Some(user) = daemon_user(config) else { return Ok(()) };
+    if is_service(config) {
+        open_sandbox(places, BACKUP_DROPIN, "etcd-snapshot-dir", dir, out)?;
     }
     let found = fs::metadata(dir)?;
-    let is_groups = found.gid() == user.gid.as_raw() && found.mode() & 0o070 == 0o070;
-    if found.uid() != user.uid.as_raw() && !is_groups && found.mode() & 0o007 != 0o007 {
+    let group_has_access = found.gid() == user.gid.as_raw() && found.mode() & 0o070 == 0o070;
+    if found.uid() != user.uid.as_raw() && !group_has_access && found.mode() & 0o007 != 0o007 {
         chown(dir, None, Some(user.gid.as_raw()))?;
-        fs::set_permissions(dir, Permissions::from_mode(found.mode() | SHARED))?;
-        writeln!(out, "the group of {} may now add files to {}", user.name, dir.display())?;
+        fs::set_permissions(dir, Permissions::from_mode(found.mode() | SHARED_MODE))?;
+        writeln!(out, "the group {} may now add files to {}", user.name, dir.display())?;
     }
     Ok(())
 }
 
-/// Also counts for a start that is under way.
-fn reload_units() -> io::Result<()> {
+/// Writes a drop-in that makes `dir` writable for the unit, even for a start that is in progress.
+fn open_sandbox(
+    places: &K3sPaths,
+    dropin: &str,
+    key: &str,
+    dir: &Path,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let Some(path) = places.units.first().map(|units| units.join(dropin)) else { return Ok(()) };
+    // systemd accepts JSON's quoting and escapes.
+    let quoted = serde_json::Value::from(format!("-{}", dir.display())).to_string();
+    let quoted = quoted.replace('%', "%%");
+    let text =
+        format!("# Written by k3s-server for `{key}`.\n[Service]\nReadWritePaths={quoted}\n");
+    if fs::read_to_string(&path).is_ok_and(|found| found == text) {
+        return Ok(());
+    }
+    replace(&path, &text, None, 0o644)?;
+    writeln!(out, "{} opens the unit's sandbox for {}", path.display(), dir.display())?;
     if systemctl::is_booted() { systemctl::run(&["daemon-reload"]) } else { Ok(()) }
 }

@@ -1,6 +1,7 @@
-//! Finds out which of the package's units, and which files under `/run`, this board has lost.
+//! Detects units of the package and files under `/run` that have disappeared from this board.
 //!
-//! The daemon asks root by files and is told by files, so a part that is gone fails no call.
+//! The daemon and root's units communicate through files, so a missing part causes no error by
+//! itself.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::K3sPaths;
 use k3s_server_base::run_dir;
 
-/// Those that work for the daemon, or in its place.
+/// The units that perform privileged work for the daemon.
 const UNITS: [&str; 9] = [
     "k3s-server-cluster-address.socket",
     "k3s-server-cluster-address@.service",
@@ -22,8 +23,8 @@ const UNITS: [&str; 9] = [
     "k3s-server-turn.service",
 ];
 
-/// Made by a start of the daemon or of K3s, and not again while these run. Which of them a board
-/// has depends on its role and its settings.
+/// The files that a start of the daemon or of K3s creates once. A board's role and settings
+/// determine which of them it has.
 const FILES: [(&str, &str); 8] = [
     (run_dir::DAEMON, "phase.json"),
     (run_dir::DAEMON, "hand-over-address"),
@@ -35,17 +36,17 @@ const FILES: [(&str, &str); 8] = [
     (run_dir::HANDOVER, "server-address"),
 ];
 
-/// What this board is expected to have.
+/// The units and files that this board is expected to have.
 #[derive(Debug)]
 pub struct Inventory {
     unit_directories: Vec<PathBuf>,
     files: Vec<PathBuf>,
-    /// Those of `files` that were there while this run of K3s served.
+    /// The files that have existed during the current run of K3s.
     seen: BTreeSet<PathBuf>,
 }
 
 impl Inventory {
-    /// `None` for a daemon that the package's unit has not started.
+    /// Returns the inventory, or `None` if the daemon was not started by the package's unit.
     pub fn of_daemon() -> Option<Self> {
         (run_dir::own()? == Path::new(run_dir::DAEMON)).then(|| Self {
             unit_directories: K3sPaths::default().units,
@@ -54,12 +55,12 @@ impl Inventory {
         })
     }
 
-    /// K3s does not serve. Its next start may leave other files.
+    /// Forgets the files that were seen, because the next start of K3s may create other ones.
     pub fn forget(&mut self) {
         self.seen.clear();
     }
 
-    /// The units and files that are gone, on a board whose K3s serves.
+    /// Returns the missing units and files. K3s must be ready.
     pub fn missing(&mut self) -> Vec<String> {
         let is_there = |path: &&PathBuf| fs::symlink_metadata(path).is_ok();
         self.seen.extend(self.files.iter().filter(is_there).cloned());
@@ -68,7 +69,8 @@ impl Inventory {
         units.chain(files.map(|path| path.display().to_string())).collect()
     }
 
-    /// As for systemd, the first file of that name counts, and an empty one or `/dev/null` masks.
+    /// Returns whether a unit exists. As in systemd, the first file with its name applies, and an
+    /// empty file or `/dev/null` masks the unit.
     fn has_unit(&self, unit: &str) -> bool {
         let mut files = self.unit_directories.iter().map(|directory| directory.join(unit));
         files.find_map(|file| fs::metadata(file).ok()).is_some_and(|file| 0 < file.len())
@@ -82,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masked_and_deleted_units_are_missed_and_so_is_a_file_that_was_there() {
+    fn masked_units_deleted_units_and_vanished_files_are_reported() {
         let root = tempfile::tempdir().unwrap();
         let [own, package, had, never] =
             ["etc", "lib", "had", "never"].map(|name| root.path().join(name));

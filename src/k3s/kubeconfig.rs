@@ -1,4 +1,4 @@
-//! Makes of K3s' kubeconfig, which is for the board itself, one for the owner's PC.
+//! Converts K3s' kubeconfig, which works only on the board, into one for the operator's PC.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,16 +10,16 @@ use serde_yaml::Value;
 
 use k3s_server_settings::config::Config;
 
-/// Where K3s writes it unless told otherwise.
+/// The default path of K3s' kubeconfig.
 const DEFAULT_PATH: &str = "/etc/rancher/k3s/k3s.yaml";
 
-/// Where K3s writes the administrator's kubeconfig.
+/// Returns the path at which K3s writes the administrator's kubeconfig.
 pub fn path(config: &Config) -> PathBuf {
     let written = config.text("write-kubeconfig");
     PathBuf::from(if written.is_empty() { DEFAULT_PATH } else { written })
 }
 
-/// Where a PC finds the API server: the host that was asked for, else this board's address.
+/// Returns the API server's URL for a PC, with the requested host or else this board's address.
 pub fn server(config: &Config, host: Option<&str>) -> Option<String> {
     let found = config.node_external_ips.first().or(config.node_ips.first());
     let host = host.map(str::to_owned).or_else(|| found.map(ToString::to_string))?;
@@ -33,7 +33,7 @@ pub fn server(config: &Config, host: Option<&str>) -> Option<String> {
 pub struct Kubeconfig(Value);
 
 impl Kubeconfig {
-    /// K3s' text, with another server. `None` if it names none.
+    /// Parses K3s' kubeconfig and replaces its server. Returns `None` if it names no server.
     pub fn with_server(text: &str, server: &str) -> Option<Self> {
         let mut file: Value = serde_yaml::from_str(text).ok()?;
         *file.get_mut("clusters")?.get_mut(0)?.get_mut("cluster")?.get_mut("server")? =
@@ -41,7 +41,7 @@ impl Kubeconfig {
         Some(Self(file))
     }
 
-    /// Adds a cluster and a context of this name, for the same user at another server.
+    /// Adds a cluster and a context with this name, for the same user at another server.
     pub fn add_context(&mut self, name: &str, server: &str) {
         for (list, part, key, value) in
             [("clusters", "cluster", "server", server), ("contexts", "context", "cluster", name)]
@@ -59,7 +59,7 @@ impl Kubeconfig {
         }
     }
 
-    /// When the user's certificate ends.
+    /// Returns the time at which the user's certificate expires.
     pub fn certificate_end(&self) -> Option<Timestamp> {
         let pem = STANDARD.decode(self.0["users"][0]["user"]["client-certificate-data"].as_str()?);
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem.ok()?).ok()?;

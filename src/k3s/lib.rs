@@ -1,32 +1,30 @@
-//! Runs K3s on the datastore of this board, from the same file and with the same token.
+//! Runs K3s on the datastore of this board, with one configuration file and one token for both.
 //!
 //! # Shape
 //!
-//! [`detect`] finds its unit and its program. [`handover`] writes K3s' configuration before
-//! each of its starts. [`existing_config`] reads what a K3s that was there before is told by its unit and
-//! its files. [`token`] keeps one token for K3s and the datastore. [`objects`] reads Kubernetes'
-//! objects in the datastore. On a board with `agent: true` there is no datastore, and K3s becomes a
-//! [`worker`].
+//! [`install`] installs K3s, and [`detect`] finds its unit and its binary. [`handover`] writes K3s'
+//! configuration before each of its starts. [`existing_config`] reads the settings in K3s' own unit
+//! and files. [`token`] keeps the tokens of K3s and the datastore equal. [`objects`] reads
+//! Kubernetes objects in the datastore. A board with `agent: true` has no datastore, and runs K3s
+//! as a [`worker`]. The units in `systemd/` determine when K3s starts and stops.
 //!
 //! # Invariants
 //!
-//! - A K3s that its owner has configured with a datastore is left alone, whatever else happens.
-//! - What the daemon's user can write is checked before root copies it, and no link in its
-//!   directory is followed.
-//! - K3s never starts a datastore of its own on a board that was handed over: the file that names
-//!   ours stays there.
-//!
-//! # Not here
-//!
-//! When K3s is started and stopped: the units in `systemd/`.
+//! - A K3s that the operator has configured with a datastore is always left alone.
+//! - Root validates every file that the daemon's user can write before copying it, and follows no
+//!   link in that user's directory.
+//! - After a handover, K3s never creates a datastore of its own, because the file that names ours
+//!   stays in place.
 
 pub mod detect;
+pub mod disks;
 pub mod empty_keys;
 pub mod existing_config;
 pub mod grant;
 pub mod handover;
 pub mod kubeconfig;
 pub mod kubectl;
+pub mod node_sync;
 pub mod objects;
 pub mod own_address;
 pub mod owner_file;
@@ -39,30 +37,31 @@ pub mod worker;
 
 pub mod install;
 pub mod inventory;
-pub mod node_sync;
 
 use std::path::{Path, PathBuf};
 
-/// Where K3s and this program meet.
+/// The locations of K3s' configuration and units.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct K3sPaths {
     /// K3s' own configuration file.
     pub k3s_file: PathBuf,
-    /// Where systemd looks for units, the administrator's directory first.
+    /// systemd's unit directories, with the administrator's first.
     pub units: Vec<PathBuf>,
-    /// Variables for K3s, which count while it has no unit.
+    /// The environment file that applies while K3s has no unit.
     pub variables: PathBuf,
 }
 
-/// Name of the file that is written for K3s. The last one of a directory wins.
+/// The name of the drop-in that the handover writes. K3s gives precedence to the last drop-in.
 pub const FILE: &str = "99-k3s-server.yaml";
 
-/// Ends the name of a second file, which follows drop-ins of the owner that K3s reads after
-/// [`FILE`].
+/// The suffix of a second drop-in, which follows any drop-ins that K3s reads after [`FILE`].
 const LAST_FILE_END: &str = ".k3s-server.yaml";
 
+/// The start of the comment in [`FILE`] that names the CA to which K3s' state belongs.
+const AUTHORITY_LINE: &str = "authority ";
+
 impl Default for K3sPaths {
-    /// The places of an installed system.
+    /// Returns the locations on an installed system.
     fn default() -> Self {
         Self {
             k3s_file: PathBuf::from(k3s_server_settings::config::keys::UPSTREAM_FILE),
@@ -75,25 +74,33 @@ impl Default for K3sPaths {
 }
 
 impl K3sPaths {
-    /// The directory of K3s' drop-ins.
+    /// Returns the directory of K3s' drop-ins.
     pub fn dropins(&self) -> PathBuf {
         let mut name = self.k3s_file.clone().into_os_string();
         name.push(".d");
         PathBuf::from(name)
     }
 
-    /// What is written for K3s.
+    /// Returns the path of the drop-in that the handover writes.
     pub fn file(&self) -> PathBuf {
         self.dropins().join(FILE)
     }
 
-    /// Whether K3s on this board has been handed over.
+    /// Returns whether K3s on this board has been handed over.
     pub fn is_handed_over(&self) -> bool {
         self.file().exists()
     }
+
+    /// Returns whether K3s has been handed a running datastore. A handover that finds no datastore
+    /// yet writes the file too, but without the line that names the cluster's CA.
+    pub fn has_served(&self) -> bool {
+        let text = std::fs::read_to_string(self.file()).unwrap_or_default();
+        text.lines()
+            .any(|line| line.strip_prefix("# ").is_some_and(|it| it.starts_with(AUTHORITY_LINE)))
+    }
 }
 
-/// A file in K3s' data directory.
+/// Returns the path of a file in the `server` directory of K3s.
 pub fn server_file(data_dir: &Path, name: &str) -> PathBuf {
     data_dir.join("server").join(name)
 }

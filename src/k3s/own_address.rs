@@ -1,13 +1,12 @@
-//! Has K3s restarted when its board has lost the address that it started with.
+//! Restarts K3s when its board has lost the address that K3s started with.
 //!
-//! The kubelet and flannel keep that address for their whole life. So the handover notes it
-//! ([`note`]), and the daemon watches the board's addresses ([`follow`]). When they have changed
-//! and that one is gone, the daemon asks for the handover, which
-//! restarts K3s ([`has_lost`]). Pods run on meanwhile.
+//! The kubelet and flannel keep that address until they exit. The handover therefore records it
+//! ([`note`]), and the daemon watches the board's addresses ([`follow`]). When the recorded address
+//! is gone, the daemon requests a handover, which restarts K3s ([`has_lost`]). Pods keep running.
 //!
 //! # Invariants
 //!
-//! - K3s is not restarted while the board has its address, or has no other one to take.
+//! - K3s is not restarted while the board still has the address, or has no other address.
 
 use std::collections::BTreeSet;
 use std::fs::{self};
@@ -24,15 +23,15 @@ use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_host::root_requests::RootRequest;
 
-/// In the handover's runtime directory.
+/// The file in the handover's runtime directory that holds the address.
 const FILE: &str = "own-address";
 
-/// Between two looks. Addresses count once two looks have found the same.
+/// The polling interval. A set of addresses counts once two polls in a row have found it.
 const INTERVAL: Duration = Duration::from_secs(3);
 
 type Addresses = BTreeSet<IpAddr>;
 
-/// Those of all interfaces, if they can be found out.
+/// Returns the addresses of all interfaces, or `None` if they cannot be read.
 pub fn addresses() -> Option<BTreeSet<IpAddr>> {
     let ip = |one: InterfaceAddress| {
         let address = one.address?;
@@ -42,7 +41,7 @@ pub fn addresses() -> Option<BTreeSet<IpAddr>> {
     Some(getifaddrs().ok()?.filter_map(ip).collect())
 }
 
-/// Whether no interface has the address. What cannot be asked for counts as there.
+/// Returns whether no interface has the address. If the addresses cannot be read, this is false.
 pub fn is_gone(address: IpAddr) -> bool {
     addresses().is_some_and(|all| !all.contains(&address))
 }
@@ -51,22 +50,23 @@ fn noted(runtime_dir: &Path) -> Option<IpAddr> {
     fs::read_to_string(runtime_dir.join(FILE)).ok()?.parse().ok()
 }
 
-/// The address that K3s started with, if the board has lost it.
+/// Returns the address that K3s started with, if the board has lost it.
 pub fn has_lost(runtime_dir: &Path) -> Option<IpAddr> {
     noted(runtime_dir).filter(|address| is_gone(*address))
 }
 
-/// Notes the address that K3s is about to find; `None` where its owner has written one.
+/// Records the address that K3s is about to detect, or `None` if the operator has configured one.
 pub fn note(runtime_dir: &Path, address: Option<IpAddr>) -> io::Result<()> {
     let text = address.map(|address| address.to_string()).unwrap_or_default();
     small_file::publish(&runtime_dir.join(FILE), text.as_bytes(), 0o644)
 }
 
-/// Decides when the handover is called: once for each set of addresses that lacks K3s' own.
+/// The state that limits handover requests to one for each stable set of addresses without K3s'
+/// own.
 #[derive(Default)]
 struct Watch {
     last: Addresses,
-    told: Option<Addresses>,
+    reported: Option<Addresses>,
 }
 
 impl Watch {
@@ -74,14 +74,14 @@ impl Watch {
         let is_steady = self.last == now;
         self.last = now;
         if self.last.contains(&noted) {
-            self.told = None;
+            self.reported = None;
             return false;
         }
-        is_steady && self.told.replace(self.last.clone()).as_ref() != Some(&self.last)
+        is_steady && self.reported.replace(self.last.clone()).as_ref() != Some(&self.last)
     }
 }
 
-/// Runs as long as the daemon does. Without systemd it does nothing.
+/// Watches the addresses for as long as the daemon runs. Without systemd, this does nothing.
 pub async fn follow(clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
@@ -92,7 +92,7 @@ pub async fn follow(clock: &dyn Clock) {
             && watch.see(noted, now)
             && let Err(error) = RootRequest::Handover.make()
         {
-            tracing::warn!(%error, "K3s is not told that this board has lost the address {noted}");
+            tracing::warn!(%error, "cannot request a restart of K3s after this board lost the address {noted}");
         }
     }
 }
@@ -101,7 +101,7 @@ pub async fn follow(clock: &dyn Clock) {
 mod tests {
     use super::*;
 
-    /// The last bytes of the addresses at each look.
+    /// Each poll is given as the last bytes of its addresses.
     type Looks = &'static [&'static [u8]];
 
     #[test]

@@ -1,11 +1,11 @@
-//! Changes one key in the owner's configuration, and leaves every other line as it is.
+//! Changes one key in the operator's configuration, and leaves every other line as it is.
 //!
 //! # Invariants
 //!
-//! - A key is changed by one atomic write, to the last file that sets it: a power cut leaves the
-//!   old value or the new one.
-//! - A text is written only if it reads back with the wanted value, with all other keys as they
-//!   were, and without a new error.
+//! - A key is changed by one atomic write to the last file that sets it, so a power cut leaves
+//!   either the old value or the new one.
+//! - A file is written only if it reads back with the new value, with all other keys unchanged, and
+//!   without a new error.
 
 use std::fs;
 use std::io;
@@ -17,10 +17,10 @@ use k3s_server_settings::config::{
     keys, parse_text,
 };
 
-/// For a configuration that has no lines to change, such as one in JSON.
+/// The drop-in that is used if the configuration cannot be edited by line, as with JSON.
 const DROPIN: &str = "zz-cluster.yaml";
 
-/// What keeps a server from starting with these files, each a name and a text.
+/// Returns the errors that would prevent a start with these files, each given as a name and a text.
 pub fn problems_of(files: &[(String, String)]) -> Option<Problems> {
     let source = |(name, text): &(String, String)| SourceFile {
         name: name.clone(),
@@ -37,27 +37,28 @@ pub fn problems_of(files: &[(String, String)]) -> Option<Problems> {
         .err()
 }
 
-/// Gives a key these values, and returns the file that has them now.
+/// Sets a key to these values, and returns the file that was changed.
 pub fn set(config: &Config, key: &str, values: &[String]) -> io::Result<PathBuf> {
     let mut files = Vec::new();
     for name in config.files() {
         let bytes = fs::read(name)?;
-        let text = config::decode_text(&bytes).map_err(|_| io::Error::other("it is no text"))?;
+        let text =
+            config::decode_text(&bytes).map_err(|_| io::Error::other("the file is not text"))?;
         files.push((name.clone(), text.into_owned()));
     }
     let (name, text) = plan(&files, key, values).map_err(io::Error::other)?;
-    // The owner may keep the file elsewhere, behind a link.
+    // The path may be a link to a file that the operator keeps elsewhere.
     let path = fs::canonicalize(&name).unwrap_or_else(|_| name.into());
     replace(config, &path, &text)?;
     Ok(path)
 }
 
-/// Replaces a file of the configuration, durably. The server can read it, other users never.
+/// Durably replaces a configuration file. The daemon can read the file, and other users cannot.
 pub fn replace(config: &Config, path: &Path, text: &str) -> io::Result<()> {
     grant::file(config, path, text)
 }
 
-/// The file to write, and its text.
+/// Returns the file to write and its new text.
 fn plan(
     files: &[(String, String)],
     key: &str,
@@ -80,13 +81,15 @@ fn plan(
     let second = counts.then(|| second.unwrap_or((dropin, String::new())));
     let edit = |(name, text): (String, String)| Some((name, with_key(&text, key, values)?));
     let edited = first.into_iter().chain(second).find_map(edit);
-    let edited = edited.ok_or_else(|| format!("the lines of `{key}` cannot be told apart"))?;
+    let edited = edited.ok_or_else(|| {
+        format!("the lines that set `{key}` cannot be edited without changing other keys")
+    })?;
     let mut after = files.to_vec();
     match after.iter_mut().find(|(name, _)| *name == edited.0) {
         Some(file) => file.1.clone_from(&edited.1),
         None => after.push(edited.clone()),
     }
-    // What is wrong before, too, only lacks the unit's variables or the host's addresses.
+    // If the files already had errors, those are due to missing variables or host addresses here.
     match problems_of(&after).filter(|_| problems_of(files).is_none()) {
         Some(problems) => Err(problems.to_string()),
         None => Ok(edited),
@@ -102,7 +105,7 @@ fn line(key: &str, values: &[String]) -> Option<String> {
         let is_bare = |c: char| c.is_ascii_lowercase() || c == '-';
         let is_word =
             text.starts_with(|c: char| c.is_ascii_lowercase()) && text.chars().all(is_bare);
-        // JSON's way of quoting is one of YAML's.
+        // A JSON string is also a valid YAML string.
         if is_word && config::upstream_reading(text).is_none() {
             text.clone()
         } else {
@@ -117,7 +120,8 @@ fn line(key: &str, values: &[String]) -> Option<String> {
     })
 }
 
-/// The text with one line in the place of all that set the key. `None`: that would change more.
+/// Replaces all lines that set the key with a single line. Returns `None` if that would change
+/// another key.
 fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
     let before = assignments(text)?;
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
@@ -126,13 +130,14 @@ fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
     let mut lines: Vec<String> = text.lines().map(|line| format!("{line}{end}")).collect();
     for one in before.iter().rev().filter(|one| one.key.name == key) {
         let at = one.position.line - 1;
-        let says_nothing = |line: &str| line.trim().is_empty() || line.trim().starts_with('#');
-        let goes_on = |line: &str| {
+        let is_blank = |line: &str| line.trim().is_empty() || line.trim().starts_with('#');
+        let is_continuation = |line: &str| {
             let rest = line.get(indent.len()..).unwrap_or_default();
             rest.starts_with([' ', '\t', ']']) || rest.starts_with("- ")
         };
-        let below = lines.get(at + 1..)?.iter().take_while(|it| says_nothing(it) || goes_on(it));
-        let last = below.enumerate().filter(|(_, line)| !says_nothing(line)).last();
+        let below =
+            lines.get(at + 1..)?.iter().take_while(|it| is_blank(it) || is_continuation(it));
+        let last = below.enumerate().filter(|(_, line)| !is_blank(line)).last();
         lines.splice(at..=last.map_or(at, |(more, _)| at + 1 + more), new.take());
     }
     let edited: String = lines.into_iter().chain(new).collect();
@@ -186,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_counts_is_written() {
+    fn last_file_that_sets_the_key_is_written() {
         let set = |files| planned(files, "disable", &["traefik"]);
         let (main, added) = (("c", "disable: coredns\n"), ("c.d/1.yaml", "disable+: servicelb\n"));
         let (other, json) =

@@ -1,4 +1,4 @@
-//! The program `k3s` of this board: its version, and the name that it gives its node.
+//! The `k3s` binary of this board: its path, its version, and the name that it gives its Node.
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -9,38 +9,39 @@ use super::detect::{Installation, USUAL_PROGRAM};
 use super::existing_config::effective::Effective;
 use k3s_server_settings::config::Config;
 
-/// The program of this board's K3s, else the place where one is installed.
+/// Returns the path of this board's K3s, or the default path if none is installed.
 pub fn path() -> PathBuf {
     let found = [false, true].into_iter().filter_map(Installation::of_host);
     let found = found.min_by_key(|found| !found.is_foreign);
     found.map_or_else(|| USUAL_PROGRAM.into(), |found| found.program)
 }
 
-/// The release, such as `v1.36.3+k3s1`; `None` where there is no K3s.
+/// Returns the installed release, such as `v1.36.3+k3s1`, or `None` if there is no K3s.
 pub fn version() -> Option<String> {
     version_of(&path())
 }
 
-/// The same of any file. K3s goes by the name that it is called with.
+/// Returns the release of the binary at any path. K3s selects its function by `argv[0]`.
 pub fn version_of(program: &Path) -> Option<String> {
     let mut command = Command::new(program);
     let output = command.arg0("k3s").arg("--version").stdin(Stdio::null()).output().ok()?;
     version_in(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// `k3s version v1.36.3+k3s1 (8f3a2b1c)`
+/// Parses a line such as `k3s version v1.36.3+k3s1 (8f3a2b1c)`.
 fn version_in(text: &str) -> Option<String> {
     let rest = text.lines().next()?.strip_prefix("k3s version ")?;
     rest.split_whitespace().next().map(str::to_owned)
 }
 
-/// The name of this board's Node. An imported K3s keeps the one that its own file gives it.
+/// Returns the name of this board's Node. An imported K3s keeps the name from its own
+/// configuration.
 pub fn own_node(config: &Config, effective: &Effective) -> String {
     let id = fs::read_to_string(NODE_ID).unwrap_or_default();
     node_name(config, effective.values("node-name").pop().as_deref(), &id)
 }
 
-/// What `with-node-id` appends.
+/// The file with the id that `with-node-id` appends.
 const NODE_ID: &str = "/etc/rancher/node/id";
 
 fn node_name(config: &Config, theirs: Option<&str>, id: &str) -> String {
@@ -52,7 +53,7 @@ fn node_name(config: &Config, theirs: Option<&str>, id: &str) -> String {
     if config.boolean("with-node-id") { format!("{name}-{}", id.trim()) } else { name }
 }
 
-/// Whether there is a K3s at all.
+/// Returns whether a K3s binary exists.
 pub fn is_installed() -> bool {
     path().exists()
 }

@@ -1,28 +1,29 @@
-//! What K3s' unit notes of its runs, as links in the handover's runtime directory. So the daemon
-//! knows what K3s does without asking systemd, also on a host without D-Bus.
+//! Reads the state that K3s' unit records as links in the handover's runtime directory. This lets
+//! the daemon follow K3s without querying systemd, even on a host without D-Bus.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
-/// systemd's id of the run, from before its start until after its end.
+/// The link to systemd's invocation id. It exists from before K3s starts until after it has exited.
 const RUN: &str = "k3s.run";
 
-/// There until K3s has told systemd that it is ready.
+/// The link that exists until K3s has notified systemd that it is ready.
 const STARTING: &str = "k3s.starting";
 
-/// systemd's count of restarts, as of the last start.
+/// The link to systemd's restart count at the last start.
 const RESTARTS: &str = "k3s.restarts";
 
-/// There once the board shuts down.
-const FAREWELL: &str = "farewell";
+/// The file that exists once the board is shutting down.
+const SHUTTING_DOWN: &str = "farewell";
 
-/// Whether the board shuts down.
+/// Returns whether the board is shutting down.
 pub fn goes_down(directory: &Path) -> bool {
-    directory.join(FAREWELL).exists()
+    directory.join(SHUTTING_DOWN).exists()
 }
 
-/// Names the K3s that runs; empty if none does. When it changes, the one before has ended.
+/// Returns the id of the running K3s, which is empty if none runs. A new id means that the previous
+/// K3s has exited.
 pub fn current(directory: &Path) -> io::Result<String> {
     match fs::read_link(directory.join(RUN)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
@@ -30,12 +31,12 @@ pub fn current(directory: &Path) -> io::Result<String> {
     }
 }
 
-/// Whether the K3s that runs has yet to say that it is ready.
+/// Returns whether the running K3s has not reported readiness yet.
 pub fn is_starting(directory: &Path) -> bool {
     directory.join(STARTING).is_symlink()
 }
 
-/// How often systemd has restarted K3s since it was started on purpose.
+/// Returns how often systemd has restarted K3s since it was last started on request.
 pub fn restarts(directory: &Path) -> Option<u32> {
     fs::read_link(directory.join(RESTARTS)).ok()?.to_str()?.parse().ok()
 }
@@ -47,7 +48,7 @@ mod tests {
     #[test]
     fn unit_of_k3s_keeps_these_links() {
         let dropin = include_str!("../../systemd/k3s.dropin");
-        for name in [RUN, STARTING, RESTARTS, FAREWELL] {
+        for name in [RUN, STARTING, RESTARTS, SHUTTING_DOWN] {
             assert!(dropin.contains(&format!("{}/{name}", k3s_server_base::run_dir::HANDOVER)));
         }
     }

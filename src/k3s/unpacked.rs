@@ -1,7 +1,7 @@
-//! Looks after the directories `data/HASH`, into which each release of K3s unpacks itself.
+//! Maintains the directories `data/HASH`, into which each release of K3s unpacks itself.
 //!
-//! K3s does that without an fsync, takes a directory that is there for whole, and never deletes
-//! one. It unpacks again whatever is missing, so nothing here holds data.
+//! K3s unpacks without an fsync, assumes that an existing directory is complete, and never deletes
+//! one. It unpacks a missing directory again, so these directories hold no data of value.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,54 +13,57 @@ use std::process::{Command, Stdio};
 
 use k3s_server_base::env::small_file;
 
-/// K3s' own list of what it has unpacked.
+/// K3s' own list of the unpacked files and their checksums.
 const SUMS: &str = ".sha256sums";
 
-/// Ours, in a directory that was whole and on the card.
-const WHOLE: &str = ".k3s-server-whole";
+/// Our marker in a directory that was verified and synced to disk.
+const VERIFIED_MARKER: &str = ".k3s-server-whole";
 
-/// Has the program unpack itself, and sees that the result is whole, on the card, and linked. For
-/// every start of K3s; all but the first of a release only look. `tell` hears what was mended.
+/// Makes K3s unpack itself, and ensures that the result is complete, synced and linked. This runs
+/// at every start of K3s, and writes only at the first start of a release. Reports each repair.
 pub fn make_whole(
     program: &Path,
     data_dir: Option<&Path>,
-    tell: &mut dyn FnMut(String),
+    report: &mut dyn FnMut(String),
 ) -> io::Result<()> {
     let Some(release) = unpack(program, data_dir)? else { return Ok(()) };
-    if !release.join(WHOLE).exists() {
-        if !is_whole(&release)? {
-            tell(format!("deleting {}: K3s has not unpacked it whole", release.display()));
+    if !release.join(VERIFIED_MARKER).exists() {
+        if !is_complete(&release)? {
+            report(format!(
+                "deleting {}, which K3s has not unpacked completely",
+                release.display()
+            ));
             fs::remove_dir_all(&release)?;
             unpack(program, data_dir)?;
         }
-        // The program itself may be as new, on another file system.
+        // The binary may be just as new, and on another file system.
         for path in [&release, program] {
             nix::unistd::syncfs(fs::File::open(path)?)?;
         }
-        fs::write(release.join(WHOLE), "")?;
+        fs::write(release.join(VERIFIED_MARKER), "")?;
     }
-    link(&release, tell)
+    link(&release, report)
 }
 
-/// Any command unpacks, and with `K3S_DEBUG` it says where to. `None`: this program is unpacked
-/// already, as one that was built from source may be.
+/// Runs a command that makes K3s unpack itself, and returns the directory that `K3S_DEBUG` reveals.
+/// Returns `None` for a binary that needs no unpacking, such as one built from source.
 fn unpack(program: &Path, data_dir: Option<&Path>) -> io::Result<Option<PathBuf>> {
     let mut start = [0; 2];
     fs::File::open(program)?.read_exact(&mut start)?;
-    // An owner's wrapper may start K3s, whatever it is asked.
+    // An operator's wrapper script may start K3s regardless of its arguments.
     let mut command = Command::new(if start == *b"#!" { Path::new("timeout") } else { program });
     match start == *b"#!" {
         true => command.args(["--kill-after=1", "10"]).arg(program),
         false => command.arg0("k3s"),
     };
     command.args(["ctr", "--version"]).env("K3S_DEBUG", "true").stdin(Stdio::null());
-    let said = command.envs(data_dir.map(|dir| ("K3S_DATA_DIR", dir))).output()?.stderr;
-    let said = String::from_utf8_lossy(&said);
-    let named = said.lines().find_map(|line| line.split_once("Asset dir ")?.1.split('"').next());
+    let output = command.envs(data_dir.map(|dir| ("K3S_DATA_DIR", dir))).output()?.stderr;
+    let output = String::from_utf8_lossy(&output);
+    let named = output.lines().find_map(|line| line.split_once("Asset dir ")?.1.split('"').next());
     Ok(named.map(PathBuf::from).filter(|release| is_release(release)))
 }
 
-fn is_whole(release: &Path) -> io::Result<bool> {
+fn is_complete(release: &Path) -> io::Result<bool> {
     if !release.join("bin").join(SUMS).exists() {
         return Ok(false);
     }
@@ -69,9 +72,9 @@ fn is_whole(release: &Path) -> io::Result<bool> {
     Ok(check.stdin(Stdio::null()).status()?.success())
 }
 
-/// K3s sets `current` and the links of its network plug-ins only when it unpacks. So after a way
-/// back they lead to the release that has failed.
-fn link(release: &Path, tell: &mut dyn FnMut(String)) -> io::Result<()> {
+/// Points `current` and the links of the CNI plugins at this release. K3s sets them only when it
+/// unpacks, so after a rollback they still point at the failed release.
+fn link(release: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
     let data = release.parent().unwrap_or(release);
     let plugins = fs::read_dir(data.join("cni")).into_iter().flatten().flatten();
     let plugins = plugins.map(|entry| (entry.path(), "bin/cni"));
@@ -83,14 +86,14 @@ fn link(release: &Path, tell: &mut dyn FnMut(String)) -> io::Result<()> {
             small_file::withdraw(&new)?;
             symlink(release.join(below).components().as_path(), &new)?;
             fs::rename(new, &link)?;
-            tell(format!("{} leads to the release that is installed again", link.display()));
+            report(format!("{} points at the installed release again", link.display()));
         }
     }
     Ok(())
 }
 
-/// Deletes the releases before the last two, unless a process still runs from one: the shim of a
-/// container stays that of the release which has started it.
+/// Deletes all releases except the last two and those from which a process still runs. A container
+/// keeps the shim of the release that started it.
 pub fn remove_old(data_dir: &Path) -> io::Result<()> {
     let data = data_dir.join("data");
     let linked = ["current", "previous"].map(|link| fs::canonicalize(data.join(link)));
@@ -98,7 +101,10 @@ pub fn remove_old(data_dir: &Path) -> io::Result<()> {
     let used: Vec<PathBuf> = linked.into_iter().chain(running).flatten().collect();
     for release in releases(&data) {
         if !used.iter().any(|path| path.starts_with(&release)) {
-            tracing::info!("deleting {}: a former K3s has unpacked it", release.display());
+            tracing::info!(
+                "deleting {}, which belongs to an earlier release of K3s",
+                release.display()
+            );
             fs::remove_dir_all(release)?;
         }
     }
@@ -110,7 +116,7 @@ fn releases(data: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).filter(|path| is_release(path)).collect()
 }
 
-/// Whether it is a directory with a SHA-256 for its name.
+/// Returns whether a path is a directory whose name is a SHA-256 hash.
 fn is_release(path: &Path) -> bool {
     let is_hash = |name: &OsStr| name.len() == 64 && hex::decode(name.as_encoded_bytes()).is_ok();
     path.file_name().is_some_and(is_hash) && path.symlink_metadata().is_ok_and(|it| it.is_dir())
@@ -126,8 +132,9 @@ mod tests {
         );
     }
 
-    /// Unpacks as K3s' launcher does: only what is missing, and only then does it set the links.
-    /// A shell writes it: another test's child could inherit a file that this process has open.
+    /// Creates a fake launcher that, like K3s, unpacks and sets the links only if the directory is
+    /// missing. A shell writes the file, because another test's child process could inherit a
+    /// descriptor that this process has open.
     fn launcher(dir: &Path, digit: &str) -> (PathBuf, PathBuf) {
         let (program, release) = (dir.join(digit), dir.join("data").join(digit.repeat(64)));
         let script = format!(
@@ -141,9 +148,9 @@ mod tests {
     }
 
     fn mended(program: &Path) -> Vec<String> {
-        let mut told = Vec::new();
-        make_whole(program, None, &mut |what| told.push(what)).unwrap();
-        told
+        let mut reported = Vec::new();
+        make_whole(program, None, &mut |what| reported.push(what)).unwrap();
+        reported
     }
 
     #[test]
@@ -159,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_to_the_former_release_after_a_way_back() {
+    fn links_point_at_the_previous_release_after_a_rollback() {
         let dir = tempfile::tempdir().unwrap();
         let [(former, release), (failed, _)] = ["a", "b"].map(|digit| launcher(dir.path(), digit));
         mended(&former);

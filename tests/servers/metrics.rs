@@ -335,6 +335,9 @@ async fn barriers(server: &mut Server, client: &mut Client) {
     let after = server.scrape();
     let grown = |sample: &str| after.since(&before, sample);
     assert_eq!(grown("k3s_server_wal_lingered_records_total"), 1.0);
+    let put = "{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"}";
+    assert_eq!(after.value(&format!("k3s_server_batching_wait_seconds_count{put}")), 1.0);
+    assert_eq!(grown(&format!("grpc_server_handling_seconds_count{put}")), 2.0);
     let barriers = grown("k3s_server_wal_barriers_total");
     assert!(2.0 <= barriers, "{barriers} barriers");
     assert_eq!(grown("k3s_server_wal_barrier_seconds_count"), barriers);

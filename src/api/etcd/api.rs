@@ -23,7 +23,7 @@ use k3s_server_base::types::Revision;
 use k3s_server_raft as raft;
 use k3s_server_raft::ReadBarrier;
 use k3s_server_store::apply::{Outcome, QueryError, Refusal, Reply};
-use k3s_server_store::command::Command;
+use k3s_server_store::command::{Class, Command};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// Scans of many keys that run at once, of all connections.
@@ -61,6 +61,13 @@ pub(super) struct Call {
     /// Until when a write may wait for the cards of a quorum.
     pub(super) latest: Instant,
     pub(super) account: Account,
+}
+
+/// Keeps the planned wait of a lease renewal out of the latency that etcd's alert rules watch.
+fn note_batching(class: Class) {
+    if class == Class::Lease {
+        k3s_server_base::metrics::grpc::mark_batched();
+    }
 }
 
 fn applied(outcome: Result<Outcome, raft::ProposeError>) -> Result<Applied, Status> {
@@ -225,12 +232,14 @@ impl Api {
         command: Command,
         deadline: Instant,
     ) -> Result<Applied, Status> {
+        note_batching(command.class());
         applied(self.parts.node.propose(command, deadline).await)
     }
 
     /// Replicates a client's write, which outlasts a pause of the cards if the client does.
     pub(super) async fn write(&self, command: Command, call: &Call) -> Result<Applied, Status> {
         let class = command.class();
+        note_batching(class);
         applied(self.parts.node.propose_until(command, class, call.deadline, call.latest).await)
     }
 

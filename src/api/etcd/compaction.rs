@@ -44,6 +44,8 @@ impl Api {
         request: pb::CompactionRequest,
         patience: Option<Duration>,
     ) -> Result<pb::CompactionResponse, Status> {
+        // The pauses between the steps are planned.
+        k3s_server_base::metrics::grpc::mark_batched();
         let (api, (begun, begins)) = (self.clone(), oneshot::channel());
         let compacting = tokio::spawn(async move { api.compact_in_steps(request, begun).await });
         let clock = &self.parts().env.clock;
@@ -68,6 +70,7 @@ impl Api {
         request: pb::CompactionRequest,
         begun: oneshot::Sender<()>,
     ) -> Result<Revision, Status> {
+        let answered = self.now() + ANSWER;
         let _one_at_a_time = self.compacting().lock().await;
         let to = Revision::new(request.revision);
         let freshness = self.barrier(self.own_deadline()).await?;
@@ -82,8 +85,10 @@ impl Api {
             let from = reached;
             reached = if has_steps { self.look_ahead(from, to, time).await? } else { to };
             let step = pb::CompactionRequest { revision: reached.get(), ..request };
-            // Where others write it shares their fsyncs.
-            let class = if others_write && reached < to { Class::Lease } else { Class::Urgent };
+            // Once the client has had its response, a step may wait to share the fsync of another
+            // write. Before that, each such wait would add to the client's latency.
+            let may_wait = others_write && reached < to && answered <= self.now();
+            let class = if may_wait { Class::Lease } else { Class::Urgent };
             let deadline = self.own_deadline();
             let outcome =
                 self.parts().node.propose_as(Command::Compact(step), class, deadline).await;

@@ -123,6 +123,12 @@ kinds! {
     Restored = "restored",
     /// A server quarantined its data automatically within the last day.
     DataSetAside = "data-set-aside",
+    /// A server's datastore is on tmpfs or on a volatile overlay.
+    DatastoreVolatile = "datastore-volatile",
+    /// A setting in K3s' own configuration contradicts k3s-server's.
+    K3sConfigConflict = "k3s-config-conflict",
+    /// A worker with k3s-server runs pods, but has never reported to a server.
+    WorkerNotReporting = "worker-not-reporting",
 }
 
 /// One current problem. The pair of `id` and `board` identifies it, and is the same on every

@@ -35,6 +35,7 @@ mod resets;
 mod sections;
 mod sensors;
 mod servers;
+mod setup_checks;
 mod task;
 mod task_checks;
 mod tracker;

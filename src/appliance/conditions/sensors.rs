@@ -25,6 +25,8 @@ pub(super) struct Sensors {
     runtime_dir: PathBuf,
     model: Option<String>,
     card: Option<Card>,
+    /// Whether the data directory is stored in memory.
+    pub(super) is_volatile: bool,
     run: u64,
     started: Instant,
 }
@@ -36,7 +38,8 @@ impl Sensors {
             blocking(|| hardware::look(Path::new("/"), &directory));
         let runtime_dir = run_dir::own().map(PathBuf::from).unwrap_or_default();
         let (run, started) = (node.env().entropy.next_u64(), node.env().clock.now());
-        Self { directory, runtime_dir, model, card, run, started }
+        let is_volatile = blocking(|| hardware::is_volatile(&directory));
+        Self { directory, runtime_dir, model, card, is_volatile, run, started }
     }
 
     /// Returns the card's end-of-life warning, if it reports one.

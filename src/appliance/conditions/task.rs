@@ -20,6 +20,7 @@ use super::sections::ConditionsSection;
 use super::sections::MissingServers;
 use super::sensors::Sensors;
 use super::servers::BoardOverview;
+use super::setup_checks;
 use super::tracker::Tracker;
 use super::{cluster_feature_checks, kubernetes, local_checks, resets};
 use crate::boards::{K3sHealth, ReportedBoard};
@@ -170,6 +171,9 @@ impl Checker {
         };
         let (mut found, wall) = (local_checks::judge(&self.facts, &self.own, now), self.facts.wall);
         found.extend(resets::set_aside(&self.facts.name, slow, node.env().clock.wall()));
+        found.extend(
+            self.sensors.is_volatile.then(|| setup_checks::volatile_datastore(&self.facts.name)),
+        );
         let mut of_all = cluster_checks::judge(&facts, &overview, now);
         of_all.extend(
             overview.shared.judge(&self.certificates, |board| clock(&overview, board, wall)),
@@ -178,6 +182,7 @@ impl Checker {
         of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::unreadable_objects::judge(boards.own().unwrap_or_default()));
+        of_all.extend(setup_checks::judge(&view.boards, &boards.own().unwrap_or_default()));
         let mut splits = self.inputs.book.splits.all(now);
         // Ignore a restore that this server is about to resync from.
         splits.retain(|split| !split.is_call || self.inputs.book.serves());

@@ -54,6 +54,8 @@ pub struct NodeSeen {
     /// For a Node that is not ready: the names of the first pods that cannot run elsewhere, and
     /// their total number.
     pub waiting: (Vec<String>, usize),
+    /// Whether the Node is a worker with k3s-server, whose daemon should report to a server.
+    pub must_report: bool,
 }
 
 /// The Nodes in a server's store, by name.
@@ -238,7 +240,8 @@ impl NodeFailureController {
     async fn publish_nodes(&self, stored: &Stored) {
         let seen = |(node, _): &(NodeObject, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
-            (node.metadata.name.clone(), NodeSeen { is_ready, ..NodeSeen::default() })
+            let must_report = k3s_server_k3s::worker::must_report(node);
+            (node.metadata.name.clone(), NodeSeen { is_ready, must_report, ..NodeSeen::default() })
         };
         let nodes = NodesSeen(stored.nodes.iter().map(seen).collect());
         if let Some(nodes) = self.store.read(move |view| with_waiting(view, nodes)).await {

@@ -17,6 +17,7 @@ use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
+use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::inventory::Inventory;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
@@ -90,7 +91,19 @@ impl BoardAgent {
         let wants_renewal = self.renews && is_due && is_ready;
         let goes_down = run_dir::of_handover().is_some_and(|it| runs::goes_down(&it));
         let missing = self.missing(is_ready, now);
-        BoardState { trouble: None, lacks_root, missing, k3s, facts, job, wants_renewal, goes_down }
+        let conflicts =
+            run_dir::of_handover().map(|it| conflicts::published(&it)).unwrap_or_default();
+        BoardState {
+            trouble: None,
+            lacks_root,
+            missing,
+            conflicts,
+            k3s,
+            facts,
+            job,
+            wants_renewal,
+            goes_down,
+        }
     }
 
     /// Returns the missing units and files. Returns none while K3s is not ready, which has its own

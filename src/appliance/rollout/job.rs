@@ -139,6 +139,9 @@ pub struct BoardState {
     /// The package's units and files under `/run` that are missing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
+    /// The settings in K3s' own configuration that contradict k3s-server's.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<String>,
     pub k3s: K3sState,
     /// The facts from the root unit.
     pub facts: RootFacts,

@@ -1,5 +1,5 @@
-//! A worker's part in rollouts: it reports to a server every few seconds, and passes the job in the
-//! answer to root.
+//! A worker's part in rollouts. The worker reports to a server every few seconds, and passes the
+//! job in the response to root's unit.
 
 use std::fs;
 use std::net::IpAddr;
@@ -22,40 +22,44 @@ use k3s_server_cluster::join::worker_session::{VisitError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
 use k3s_server_k3s::own_address;
+use k3s_server_k3s::worker::{MEMBERSHIP_FILE, link};
 use k3s_server_settings::config::needs_scope;
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 
-/// In the data directory.
-const FILE: &str = "worker.json";
-
-/// Between two reports, and the same during a rollout.
+/// The interval between two reports, normally and during a rollout.
 const INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// For a server that is off. The next one must be reached before the last report is too old.
+/// The timeout for a server that is off. The worker must reach the next server before its last
+/// report is too old.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-const VISIT_TIMEOUT: Duration = Duration::from_secs(20);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// So long a board that shuts down tries to say so.
-const FAREWELL_MAX: Duration = Duration::from_secs(5);
+/// The time for which a board that shuts down tries to report its shutdown.
+const SHUTDOWN_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// kube-proxy may give a board the address of every Service.
+/// The number of failed addresses that an error lists: enough for both ports of `server`.
+const FAILURES_SHOWN: usize = 2;
+
+/// The limit for reported addresses. kube-proxy may assign the address of every Service to a board.
 const ADDRESSES_MAX: usize = 32;
 
-/// Between two proofs of the token. Each costs the server a write, or a warning in its journal.
-const PROOF_PAUSE_FIRST: Duration = Duration::from_secs(2);
-const PROOF_PAUSE_LAST: Duration = Duration::from_secs(600);
+/// The backoff between two proofs of the token. Each proof costs the server a write, or a warning
+/// in its journal.
+const PROOF_BACKOFF_MIN: Duration = Duration::from_secs(2);
+const PROOF_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// What a worker keeps of its cluster.
+/// The state that a worker stores about its cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Membership {
-    /// The hash of the CA.
+    /// The hash of the cluster's CA.
     authority: String,
     key: String,
-    /// Peer URLs, for when the configured server is off.
+    /// The peer URLs of all servers, for use while the configured server is off.
     servers: Vec<String>,
-    /// `server` as it was then. Another one may be of another cluster.
+    /// The value of `server` when this state was stored. Another value may belong to another
+    /// cluster.
     configured: String,
 }
 
@@ -63,23 +67,26 @@ struct Worker<'a> {
     config: &'a Config,
     env: &'a Env,
     known: Membership,
-    /// The server that has answered last.
+    /// The server that responded last.
     last: Option<SocketAddr>,
     proof_after: Instant,
-    proof_pause: Duration,
+    proof_backoff: Duration,
 }
 
-/// Takes part until it is dropped.
+/// Reports to the servers until the future is dropped.
 pub async fn run(config: &Config, env: &Env) {
     let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
-    let (mut k3s, mut complaint) = (K3sWatch::new(config), None);
+    let (mut k3s, mut last_error) = (K3sWatch::new(config), None::<Option<String>>);
     loop {
         let state = local.state(k3s.look(env.clock.now()).await.state);
         let answer = worker.report(&state).await;
-        let why_not = answer.as_ref().err().cloned();
-        if complaint.replace(why_not.is_some()) != Some(why_not.is_some()) {
-            match why_not {
+        let error = answer.as_ref().err().cloned();
+        if last_error.as_ref() != Some(&error) {
+            link::publish(error.as_deref());
+        }
+        if last_error.replace(error.clone()).map(|it| it.is_some()) != Some(error.is_some()) {
+            match error {
                 Some(why) => tracing::info!("this worker takes no part in rollouts for now: {why}"),
                 None => tracing::info!("this worker takes part in rollouts"),
             }
@@ -94,17 +101,18 @@ pub async fn run(config: &Config, env: &Env) {
     }
 }
 
-/// Tells a server that this board shuts down, if it does.
+/// Reports to a server that this board is shutting down, if it is.
 pub async fn farewell(config: &Config, env: &Env) {
     let state = BoardAgent::of_host(env, config).state(K3sState::Down);
-    let told = async { Worker::new(config, env).report(&state).await };
-    if state.goes_down && !tokio::time::timeout(FAREWELL_MAX, told).await.is_ok_and(|it| it.is_ok())
+    let sent = async { Worker::new(config, env).report(&state).await };
+    if state.goes_down
+        && !tokio::time::timeout(SHUTDOWN_REPORT_TIMEOUT, sent).await.is_ok_and(|it| it.is_ok())
     {
-        tracing::info!("the cluster was not told that this board shuts down");
+        tracing::info!("cannot report the shutdown of this board to the cluster");
     }
 }
 
-/// Without those that each pod's interface brings.
+/// Returns the board's addresses, without the link-local ones of the pods' interfaces.
 fn addresses() -> Vec<IpAddr> {
     let all = own_address::addresses().unwrap_or_default();
     let all: Vec<_> = all.into_iter().filter(|address| !needs_scope(address)).collect();
@@ -121,16 +129,17 @@ fn text(error: impl ToString) -> String {
 
 impl<'a> Worker<'a> {
     fn new(config: &'a Config, env: &'a Env) -> Self {
-        let bytes = fs::read(config.db_dir.join(FILE)).unwrap_or_default();
+        let bytes = fs::read(config.db_dir.join(MEMBERSHIP_FILE)).unwrap_or_default();
         let mut known: Membership = serde_json::from_slice(&bytes).unwrap_or_default();
         if known.configured != config.text("server") {
             known.servers.clear();
         }
-        let (proof_after, proof_pause) = (env.clock.now(), PROOF_PAUSE_FIRST);
-        Self { config, env, known, last: None, proof_after, proof_pause }
+        let (proof_after, proof_backoff) = (env.clock.now(), PROOF_BACKOFF_MIN);
+        Self { config, env, known, last: None, proof_after, proof_backoff }
     }
 
-    /// To the server that has answered last, else to the configured one, else to any.
+    /// Sends a report to the server that responded last, else to the configured one, else to any
+    /// other.
     async fn report(&mut self, state: &BoardState) -> Result<Answer, String> {
         if let Some(address) = self.last.take()
             && let Ok(answer) = self.visit(address, state).await
@@ -138,25 +147,36 @@ impl<'a> Worker<'a> {
             return Ok(answer);
         }
         let urls = [vec![self.config.text("server").to_owned()], self.known.servers.clone()];
-        let mut failure = None;
-        for url in urls.concat().iter().filter_map(|url| ServerUrl::parse(url).ok()) {
-            let found = names::addresses(url.host(), url.join_port());
+        let urls: Vec<_> =
+            urls.concat().iter().filter_map(|url| ServerUrl::parse(url).ok()).collect();
+        let ports = |url: &ServerUrl| [Some(url.join_port()), url.fallback_port()];
+        let targets = urls
+            .iter()
+            .flat_map(|url| ports(url).into_iter().flatten().map(move |port| (url, port)));
+        let mut failures = Vec::new();
+        for (url, port) in targets.collect::<Vec<_>>() {
+            let found = names::addresses(url.host(), port);
             let found = tokio::time::timeout(CONNECT_TIMEOUT, found).await;
             for address in found.into_iter().flatten().flatten() {
                 match self.visit(address, state).await {
                     Ok(answer) => return Ok(answer),
-                    Err(why) => drop(failure.get_or_insert(format!("{address}: {why}"))),
+                    Err(why) => failures.push(format!("{address}: {why}")),
                 }
             }
         }
-        Err(failure.unwrap_or_else(|| "its server's name is not found".to_owned()))
+        failures.truncate(FAILURES_SHOWN);
+        Err(if failures.is_empty() {
+            "the server's name cannot be resolved".to_owned()
+        } else {
+            failures.join("; ")
+        })
     }
 
     async fn visit(&mut self, address: SocketAddr, state: &BoardState) -> Result<Answer, String> {
         let visit =
             tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address)).await;
-        let visit = visit.map_err(text)?.map_err(text)?;
-        let answer = tokio::time::timeout(VISIT_TIMEOUT, self.ask(&visit, state)).await;
+        let visit = visit.map_err(|_| "the connection timed out")?.map_err(text)?;
+        let answer = tokio::time::timeout(REPORT_TIMEOUT, self.ask(&visit, state)).await;
         let answer: Answer = serde_json::from_slice(&answer.map_err(text)??).map_err(text)?;
         let key = if answer.key.is_empty() { &self.known.key } else { &answer.key };
         let (authority, servers) = (visit.authority().to_string(), answer.servers.clone());
@@ -165,35 +185,37 @@ impl<'a> Worker<'a> {
         if known != self.known {
             self.known = known;
             if let Err(error) = self.keep().await {
-                tracing::warn!(%error, "{} was not written", self.file().display());
+                tracing::warn!(%error, "cannot write {}", self.file().display());
             }
         }
         self.last = Some(address);
         Ok(answer)
     }
 
-    /// With the key if this is its cluster and the key is still known; else with the token.
+    /// Authenticates with the worker's key if the server belongs to the known cluster and still
+    /// accepts the key, and otherwise with the token.
     async fn ask(&mut self, visit: &WorkerSession, state: &BoardState) -> Result<Vec<u8>, String> {
         let name = self.config.node_name.clone();
-        // Another cluster gets no key, and shows by its refusal that it knows of workers.
+        // A server of another cluster must not get the key. Its refusal shows that it supports
+        // workers.
         let is_known = self.known.authority == visit.authority().to_string();
         let own = || (self.known.key.clone(), state.clone(), addresses());
         let (key, state, addresses) = if is_known { own() } else { Default::default() };
         match visit.send(encode(&Question { name: name.clone(), key, state, addresses })).await {
             Ok(answer) if is_known => return Ok(answer.to_vec()),
-            Ok(_) => return Err("it answers without asking for a proof".to_owned()),
+            Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
             Err(VisitError::Refused(status)) if status.code() == Code::Unauthenticated => {}
             Err(VisitError::Refused(status)) if status.code() == Code::Unimplemented => {
-                return Err("its release has no rollouts".to_owned());
+                return Err("the server's release does not support rollouts".to_owned());
             }
             Err(error) => return Err(text(error)),
         }
         let now = self.env.clock.now();
         if now < self.proof_after {
-            return Err("it does not know this worker".to_owned());
+            return Err("the server has not accepted this worker's token".to_owned());
         }
-        self.proof_after = now + self.proof_pause;
-        self.proof_pause = (self.proof_pause * 2).min(PROOF_PAUSE_LAST);
+        self.proof_after = now + self.proof_backoff;
+        self.proof_backoff = (self.proof_backoff * 2).min(PROOF_BACKOFF_MAX);
         let question = encode(&Question { name, ..Question::default() });
         visit.prove(self.env, &self.token()?.password, question).await.map_err(text)
     }
@@ -210,7 +232,7 @@ impl<'a> Worker<'a> {
     }
 
     fn file(&self) -> PathBuf {
-        self.config.db_dir.join(FILE)
+        self.config.db_dir.join(MEMBERSHIP_FILE)
     }
 
     async fn keep(&self) -> std::io::Result<()> {

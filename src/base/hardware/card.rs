@@ -1,7 +1,7 @@
-//! The block device under a directory: what it is, and what it says of its health.
+//! Identifies the block device under a directory, and reads its health registers.
 //!
-//! SD cards tell their name and number, and nothing of their wear. eMMC and newer cards with health
-//! registers do, through the kernel's `life_time` and `pre_eol_info`, in tenths.
+//! Most SD cards report only their name and their id. eMMC and newer cards also report their wear
+//! in tenths, through the kernel's `life_time` and `pre_eol_info`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,24 +10,24 @@ use std::path::Path;
 use super::mount::Mount;
 use super::text;
 
-/// Sectors of the kernel's `size` files.
+/// The unit of the kernel's `size` files.
 const SECTOR_BYTES: u64 = 512;
 
-/// What the data is stored on.
+/// The type of a storage device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
     /// An SD card.
     SdCard,
-    /// Soldered flash behind the same bus.
+    /// Soldered flash memory on the same bus as an SD card.
     Emmc,
-    /// A disk that turns.
+    /// A rotating disk.
     Disk,
-    /// Anything else: SSD, NVMe, a virtual disk.
+    /// Any other device, such as an SSD, NVMe or a virtual disk.
     SolidState,
 }
 
 impl Medium {
-    /// For people.
+    /// Returns the name to display.
     pub const fn words(self) -> &'static str {
         match self {
             Self::SdCard => "SD card",
@@ -37,7 +37,7 @@ impl Medium {
         }
     }
 
-    /// Whether every write counts.
+    /// Returns whether writes wear the medium out noticeably.
     pub const fn wears(self) -> bool {
         matches!(self, Self::SdCard | Self::Emmc)
     }
@@ -46,25 +46,25 @@ impl Medium {
 /// A block device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Card {
-    /// Its name in the kernel, such as `mmcblk0`.
+    /// The kernel's name for the device, such as `mmcblk0`.
     pub device: String,
-    /// What it is.
+    /// The type of the device.
     pub medium: Medium,
-    /// What it calls itself.
+    /// The product name that the device reports.
     pub name: Option<String>,
-    /// Its number (CID): no two cards have the same.
+    /// The card identification (CID), which is unique.
     pub identity: Option<String>,
-    /// Its size.
+    /// The capacity.
     pub bytes: Option<u64>,
-    /// How much of its life is used up, in per cent: at least, and at most. The worse of its two
-    /// parts.
+    /// The lower and upper bound of the used lifetime in percent, for the more worn of the device's
+    /// two memory areas.
     pub used: Option<(u8, u8)>,
-    /// What it says of its spare blocks: 1 normal, 2 warning, 3 urgent.
+    /// The state of the spare blocks: 1 is normal, 2 a warning, and 3 urgent.
     pub spare: Option<u8>,
 }
 
 impl Card {
-    /// In words, if it should be replaced.
+    /// Returns a warning if the device should be replaced.
     pub fn warning(&self) -> Option<String> {
         let name = self.name.as_deref().unwrap_or(&self.device);
         match (self.spare, self.used) {
@@ -78,8 +78,8 @@ impl Card {
     }
 }
 
-/// Major and minor number of the device that holds a directory; where a file system has no device
-/// of its own (btrfs), of what is mounted there.
+/// Returns the major and minor number of the device that holds a directory. For a file system
+/// without a device number of its own, such as btrfs, these are the numbers of the mount's source.
 pub(super) fn number(directory: &Path, mount: Option<&Mount>) -> Option<(u64, u64)> {
     let split = |device: u64| (nix::sys::stat::major(device), nix::sys::stat::minor(device));
     let mounted = mount.and_then(|mount| fs::metadata(&mount.source).ok());
@@ -88,7 +88,7 @@ pub(super) fn number(directory: &Path, mount: Option<&Mount>) -> Option<(u64, u6
         .or_else(|| mounted.map(|found| split(found.rdev())).filter(|(major, _)| *major != 0))
 }
 
-/// The device with this number, or the whole of which it is a partition.
+/// Returns the device with this number, or the whole device if the number is a partition's.
 pub(super) fn of(root: &Path, (major, minor): (u64, u64)) -> Option<Card> {
     let mut path = fs::canonicalize(root.join(format!("sys/dev/block/{major}:{minor}"))).ok()?;
     if path.join("partition").exists() {
@@ -118,8 +118,8 @@ fn hexadecimal(text: &str) -> Option<u8> {
     u8::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok()
 }
 
-/// `0x02 0x01`: the first tenth is over in one part of the flash, and none in the other. 0 says
-/// nothing, 11 is beyond its end.
+/// Parses `life_time`, such as `0x02 0x01`, which gives the current tenth of the lifetime for each
+/// memory area. 0 means unknown, and 11 means that the lifetime is exceeded.
 fn life(text: &str) -> Option<(u8, u8)> {
     let worst = text.split_whitespace().filter_map(hexadecimal).max()?;
     match worst {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn life_is_told_in_tenths_and_the_worse_part_counts() {
+    fn lifetime_is_reported_in_tenths_and_the_more_worn_area_counts() {
         for (text, expected) in [
             ("0x01 0x01", Some((0, 10))),
             ("0x02 0x0a", Some((90, 100))),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_card_near_its_end_says_so() {
+    fn worn_card_produces_a_warning() {
         let card = |used, spare| Card {
             device: "mmcblk0".to_owned(),
             medium: Medium::Emmc,

@@ -1,18 +1,14 @@
-//! What the kernel tells of this board: the card under the data, how it is mounted, and whether K3s
-//! will find what it needs.
+//! Reads what the kernel reports about this board: the device that holds the data, how it is
+//! mounted, and whether the prerequisites of K3s are met.
 //!
-//! Read from `/sys` and `/proc`, which stay readable in the unit's sandbox: no device is opened.
-//! What is not told is left out.
-//!
-//! # Shape
-//!
-//! [`look`] reads; [`card`] and [`mount`] say what the numbers mean; [`prerequisites`] (pure) says
-//! what is missing, and which file to edit.
+//! Everything comes from `/sys` and `/proc`, which stay readable in the unit's sandbox. No device
+//! is opened. A value that the kernel does not report is omitted.
 
 mod card;
 mod mount;
 mod prerequisites;
 mod sensors;
+mod volatile;
 
 use std::path::{Path, PathBuf};
 
@@ -20,21 +16,22 @@ pub use card::{Card, Medium};
 pub use mount::Mount;
 pub use prerequisites::{Missing, Weight};
 pub use sensors::{THROTTLING_CELSIUS, VoltageAlarm, temperature};
+pub use volatile::is_volatile;
 
-/// What was found.
+/// The hardware of a board.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BoardHardware {
-    /// Such as "Raspberry Pi 4 Model B Rev 1.4".
+    /// The model, such as "Raspberry Pi 4 Model B Rev 1.4".
     pub model: Option<String>,
-    /// What the directory is stored on.
+    /// The device that holds the directory.
     pub card: Option<Card>,
-    /// Where that is mounted, and how.
+    /// The mount that holds the directory.
     pub mount: Option<Mount>,
-    /// What is missing.
+    /// The prerequisites that are not met.
     pub missing: Vec<Missing>,
 }
 
-/// Looks at the board below `root` (`/`), for a datastore in `directory`.
+/// Inspects the board for a datastore in `directory`. `root` is `/`, except in tests.
 pub fn look(root: &Path, directory: &Path) -> BoardHardware {
     let mount = mount::of(root, directory);
     let card = card_under(root, directory, mount.as_ref());
@@ -50,7 +47,7 @@ pub fn look(root: &Path, directory: &Path) -> BoardHardware {
     BoardHardware { model: text(&root.join("proc/device-tree/model")), card, mount, missing }
 }
 
-/// Only the card: what `directory` is stored on, on the board below `root`.
+/// Returns the device that holds `directory`.
 pub fn card(root: &Path, directory: &Path) -> Option<Card> {
     card_under(root, directory, mount::of(root, directory).as_ref())
 }
@@ -59,12 +56,19 @@ fn card_under(root: &Path, directory: &Path, mount: Option<&Mount>) -> Option<Ca
     card::number(directory, mount).and_then(|number| card::of(root, number))
 }
 
-/// The board's own number: no two Raspberry Pis have the same.
+/// Returns the mounts of the host. A unit's sandbox adds mounts of its own, so this prefers the
+/// table of the init process.
+pub fn host_mounts() -> Vec<Mount> {
+    let mut tables = ["1", "self"].into_iter().map(|process| mount::all(Path::new("/"), process));
+    tables.find(|mounts| !mounts.is_empty()).unwrap_or_default()
+}
+
+/// Returns the serial number of a Raspberry Pi.
 pub fn serial(root: &Path) -> Option<String> {
     text(&root.join("proc/device-tree/serial-number"))
 }
 
-/// Bytes of memory that the kernel has, on the board below `root`.
+/// Returns the total memory that the kernel manages.
 pub fn memory_bytes(root: &Path) -> Option<u64> {
     memory_total(&text(&root.join("proc/meminfo"))?)
 }
@@ -75,14 +79,14 @@ fn memory_total(meminfo: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// The text of a small file of the kernel, without what ends it.
+/// Reads a small kernel file, without surrounding white space and NUL bytes.
 fn text(path: &Path) -> Option<String> {
     let text = std::fs::read_to_string(path).ok()?;
     let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\0');
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// The first of these that exists.
+/// Returns the first of these paths that exists below `root`.
 fn first_existing(root: &Path, names: &[&str]) -> Option<PathBuf> {
     names
         .iter()
@@ -97,7 +101,7 @@ mod tests {
 
     use super::*;
 
-    /// A Raspberry Pi with an SD card, as the kernel shows it.
+    /// Creates the kernel files of a Raspberry Pi with an SD card.
     fn pi() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
@@ -157,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_anything_tells_nothing_and_asks_for_nothing() {
+    fn empty_root_yields_no_hardware_and_no_advice() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(look(root.path(), Path::new("/nowhere")), BoardHardware::default());
     }

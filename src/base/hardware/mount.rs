@@ -1,43 +1,50 @@
-//! The mount that holds a directory, from the kernel's own table.
+//! Parses the kernel's mount table.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// One mount.
+/// An entry of the mount table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mount {
-    /// What is mounted, such as `/dev/mmcblk0p2`.
+    /// The mounted device, such as `/dev/mmcblk0p2`.
     pub source: String,
-    /// Where.
+    /// The mount point.
     pub point: PathBuf,
-    /// The file system.
+    /// The type of the file system.
     pub kind: String,
-    /// Options of the mount and of the file system.
+    /// The options of the mount and of the file system.
     pub options: Vec<String>,
 }
 
 impl Mount {
-    /// Whether this option is set.
+    /// Returns whether this option is set.
     pub fn has(&self, option: &str) -> bool {
         self.options.iter().any(|one| one == option)
     }
 
-    /// The number behind `name=`.
+    /// Returns the numeric value of the option `name=`.
     pub fn number(&self, name: &str) -> Option<u64> {
         let value = |one: &String| one.strip_prefix(name)?.strip_prefix('=')?.parse().ok();
         self.options.iter().find_map(value)
     }
 }
 
-/// The mount that holds `directory`.
+/// Returns the mounts that a process sees, or none if its table cannot be read.
+pub(super) fn all(root: &Path, process: &str) -> Vec<Mount> {
+    let table = fs::read_to_string(root.join("proc").join(process).join("mountinfo"));
+    table.unwrap_or_default().lines().filter_map(parse).collect()
+}
+
+/// Returns the mount that holds `directory`.
 pub(super) fn of(root: &Path, directory: &Path) -> Option<Mount> {
     let table = fs::read_to_string(root.join("proc/self/mountinfo")).ok()?;
-    // A directory that does not exist yet will be made on the mount of its parent.
+    // A directory that does not exist yet will be created on the mount of its parent.
     let real = directory.ancestors().find_map(|path| fs::canonicalize(path).ok());
     find(&table, &real.unwrap_or_else(|| directory.to_owned()))
 }
 
-/// The last of the deepest: a later mount hides an earlier one at the same place.
+/// Returns the deepest mount above `directory`. Of two mounts at one point, the later one hides the
+/// earlier one.
 fn find(table: &str, directory: &Path) -> Option<Mount> {
     let mounts = table.lines().filter_map(parse);
     mounts
@@ -45,7 +52,7 @@ fn find(table: &str, directory: &Path) -> Option<Mount> {
         .max_by_key(|mount| mount.point.components().count())
 }
 
-/// `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw,errors=continue`
+/// Parses a line such as `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw`.
 fn parse(line: &str) -> Option<Mount> {
     let (mount, system) = line.split_once(" - ")?;
     let mut mount = mount.split(' ').skip(4);
@@ -57,7 +64,7 @@ fn parse(line: &str) -> Option<Mount> {
     Some(Mount { source, point: PathBuf::from(point), kind, options })
 }
 
-/// The kernel writes blanks as octal numbers.
+/// Decodes the octal escapes that the kernel uses for white space.
 fn unescape(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }

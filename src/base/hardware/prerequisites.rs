@@ -1,4 +1,5 @@
-//! What K3s and a card need from the kernel, and which file to edit where it is missing.
+//! Checks what K3s and the SD card need from the kernel, and names the file to edit if something is
+//! missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,41 +8,41 @@ use super::card::Medium;
 use super::first_existing;
 use super::mount::Mount;
 
-/// ext4 writes its journal this often by default.
+/// The default interval at which ext4 commits its journal.
 const COMMIT_SECONDS_DEFAULT: u64 = 5;
 const COMMIT_SECONDS_WANTED: u64 = 30;
 
 const NO_MEMORY_CONTROLLER: &str =
     "the kernel's memory controller is off, and K3s does not start without it";
 
-/// How much it matters.
+/// The importance of a missing prerequisite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weight {
     /// K3s does not start, or the card is about to fail.
     Needed,
-    /// It works, but wears the card more than it has to, or is short of memory.
+    /// The board works, but wears its card more than necessary or is short of memory.
     Advised,
 }
 
-/// Something that is not as it should be.
+/// A prerequisite that is not met.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// How much it matters.
+    /// The importance.
     pub weight: Weight,
-    /// What it is.
+    /// The description of the problem.
     pub what: String,
-    /// What to do, with the file to edit.
+    /// The advice for the operator, including the file to edit.
     pub fix: String,
 }
 
 impl Missing {
-    /// Whether this is the memory controller, without which K3s does not start.
+    /// Returns whether the memory controller is missing, without which K3s does not start.
     pub fn is_memory_controller(&self) -> bool {
         self.what == NO_MEMORY_CONTROLLER
     }
 }
 
-/// What is looked at.
+/// The inputs of [`missing`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct KernelFacts<'a> {
     pub(super) memory_controller: Option<bool>,
@@ -53,11 +54,11 @@ pub(super) struct KernelFacts<'a> {
     pub(super) memory_mib: Option<u64>,
 }
 
-/// Whether control groups can limit memory; `None` if the kernel does not tell.
+/// Returns whether control groups can limit memory, or `None` if the kernel does not report it.
 ///
-/// What the root group offers counts. A controller that it lacks may still be bound to the old
-/// hierarchy; only `/proc/cgroups` tells that. Current Raspberry Pi kernels have no row for memory
-/// there, whether it is on or off.
+/// The controllers of the root group decide. A controller that is not listed there may still be
+/// bound to the v1 hierarchy, which only `/proc/cgroups` shows. Current Raspberry Pi kernels have
+/// no row for memory in that file, whether the controller is on or off.
 pub(super) fn memory_controller(root: &Path) -> Option<bool> {
     let offered = fs::read_to_string(root.join("sys/fs/cgroup/cgroup.controllers")).ok();
     let offers = |text: &String| text.split_whitespace().any(|controller| controller == "memory");
@@ -71,17 +72,17 @@ pub(super) fn memory_controller(root: &Path) -> Option<bool> {
     }
 }
 
-/// A board of 2 GB has more than this, and one of 1 GB less.
+/// A threshold between the usable memory of a 1 GB board and that of a 2 GB board.
 const SERVER_MEMORY_MIB: u64 = 1_400;
 
-/// All the memory that the kernel has.
+/// Returns the total memory that the kernel manages.
 pub(super) fn memory_mib(root: &Path) -> Option<u64> {
     let table = fs::read_to_string(root.join("proc/meminfo")).ok()?;
     let total = table.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     Some(total.trim().strip_suffix(" kB")?.parse::<u64>().ok()? / 1_024)
 }
 
-/// Where a Raspberry Pi's kernel command line is, by age of the system.
+/// Returns the file with a Raspberry Pi's kernel command line. Its path depends on the OS release.
 pub(super) fn command_line(root: &Path) -> Option<PathBuf> {
     if is_hidden(root) {
         return Some("/boot/firmware/cmdline.txt".into());
@@ -90,13 +91,15 @@ pub(super) fn command_line(root: &Path) -> Option<PathBuf> {
     first_existing(root, &[slot, "boot/firmware/cmdline.txt", "boot/cmdline.txt"])
 }
 
-/// The board's package hides the boot partition from the daemon, after it has written that file.
+/// Returns whether the boot partition is hidden. The board package hides it from the daemon after
+/// it has edited the command line.
 fn is_hidden(root: &Path) -> bool {
     let listed = fs::read_dir(root.join("boot/firmware"));
     listed.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
-/// Whether that file switches the memory controller on, and the running kernel was not told so.
+/// Returns whether the command line file enables the memory controller, but the running kernel was
+/// booted without that option.
 pub(super) fn awaits_reboot(root: &Path) -> bool {
     let enables = |file: &Path| {
         let line = fs::read_to_string(root.join(file.strip_prefix("/").unwrap_or(file)));
@@ -111,7 +114,7 @@ pub(super) fn awaits_reboot(root: &Path) -> bool {
     is_written && !enables(Path::new("/proc/cmdline"))
 }
 
-/// Decides.
+/// Returns the prerequisites that are not met.
 pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
     let mut missing = Vec::new();
     if facts.memory_controller == Some(false) {
@@ -134,8 +137,7 @@ pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
         });
     }
     if let Some(worn) = &facts.worn {
-        let fix =
-            "replace it: another card, then the same configuration and `server` with the token";
+        let fix = "install a new card, and configure it as before, with `server` and the token";
         missing.push(Missing { weight: Weight::Needed, what: worn.clone(), fix: fix.to_owned() });
     }
     if let Some(mib) = facts.memory_mib.filter(|mib| *mib < SERVER_MEMORY_MIB) {

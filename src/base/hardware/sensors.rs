@@ -1,14 +1,14 @@
-//! The processor's temperature and the supply's under-voltage alarm, where the kernel has them.
+//! Reads the processor's temperature and the under-voltage alarm, if the kernel provides them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::text;
 
-/// A Raspberry Pi lowers its clock from this temperature on, in degrees Celsius.
+/// The temperature at which a Raspberry Pi starts to throttle, in degrees Celsius.
 pub const THROTTLING_CELSIUS: f64 = 80.0;
 
-/// The processor's temperature in degrees Celsius, on the board below `root`.
+/// Returns the processor's temperature in degrees Celsius.
 pub fn temperature(root: &Path) -> Option<f64> {
     let zones = root.join("sys/class/thermal");
     let zone = named(&zones, "type", "cpu-thermal").unwrap_or_else(|| zones.join("thermal_zone0"));
@@ -21,19 +21,19 @@ pub fn temperature(root: &Path) -> Option<f64> {
 pub struct VoltageAlarm(PathBuf);
 
 impl VoltageAlarm {
-    /// `None` on other boards, and with kernels that lack the driver.
+    /// Finds the alarm. Returns `None` on other boards, and on kernels without the driver.
     pub fn find(root: &Path) -> Option<Self> {
         let device = named(&root.join("sys/class/hwmon"), "name", "rpi_volt")?;
         Some(Self(device.join("in0_lcrit_alarm")))
     }
 
-    /// Whether the voltage was too low in the driver's last period of 2 s.
+    /// Returns whether the voltage was too low during the driver's last 2 s period.
     pub fn is_raised(&self) -> Option<bool> {
         text(&self.0).map(|value| value != "0")
     }
 }
 
-/// The device of a class whose attribute has this value. Their numbers depend on the boot order.
+/// Finds the device of a class by an attribute. Device numbers depend on the boot order.
 fn named(class: &Path, attribute: &str, value: &str) -> Option<PathBuf> {
     let mut devices = fs::read_dir(class).ok()?.flatten().map(|entry| entry.path());
     devices.find(|device| text(&device.join(attribute)).as_deref() == Some(value))

@@ -2,17 +2,35 @@
 //!
 //! The methods are a fixed table: a client that calls made-up paths cannot create time series. A
 //! method's handles are made at its first call and found by one hash lookup afterwards.
+//!
+//! Some calls are delayed on purpose, so that they share an fsync with other writes. etcd's alert
+//! rules would report that as a slow server. The planned delay is therefore left out of
+//! `grpc_server_handling_seconds`, and reported in `k3s_server_batching_wait_seconds`.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
+use crate::limits::WAL_LINGER_MAX;
+
 use super::histogram::Durations;
+
+tokio::task_local! {
+    /// Whether the call that this task serves has waited for a batch.
+    static IS_BATCHED: Cell<bool>;
+}
+
+/// Marks the call that the current task serves as one that waits for a batch on purpose. This has
+/// no effect outside of [`CallTimer::observe`].
+pub fn mark_batched() {
+    IS_BATCHED.try_with(|is_batched| is_batched.set(true)).ok();
+}
 
 /// Streams in neither direction.
 const UNARY: &str = "unary";
@@ -156,6 +174,7 @@ struct Families {
     received: Family<MethodLabels, Counter>,
     sent: Family<MethodLabels, Counter>,
     seconds: Family<MethodLabels, Durations, fn() -> Durations>,
+    batching: Family<MethodLabels, Durations, fn() -> Durations>,
 }
 
 /// Call counters of all methods.
@@ -178,6 +197,7 @@ struct MethodHandles {
     seconds: Durations,
     succeeded: Counter,
     handled: Family<CodeLabels, Counter>,
+    batching: Family<MethodLabels, Durations, fn() -> Durations>,
 }
 
 impl GrpcMetrics {
@@ -189,6 +209,7 @@ impl GrpcMetrics {
             received: Family::default(),
             sent: Family::default(),
             seconds: Family::new_with_constructor(seconds),
+            batching: Family::new_with_constructor(seconds),
         };
         registry.register(
             "grpc_server_started",
@@ -214,6 +235,11 @@ impl GrpcMetrics {
             "grpc_server_handling_seconds",
             "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server",
             families.seconds.clone(),
+        );
+        registry.register(
+            "k3s_server_batching_wait_seconds",
+            "Time that lease renewals and compactions spent within the planned wait for a shared fsync, which grpc_server_handling_seconds leaves out",
+            families.batching.clone(),
         );
         let methods = METHODS
             .iter()
@@ -243,6 +269,7 @@ impl MethodMetrics {
             seconds: families.seconds.get_or_create_owned(&labels),
             succeeded: families.handled.get_or_create_owned(&labels.with_code(0)),
             handled: families.handled.clone(),
+            batching: families.batching.clone(),
             labels,
         }))
     }
@@ -255,7 +282,12 @@ impl MethodMetrics {
     /// Counts a call as started.
     pub fn call(&self) -> CallTimer {
         self.0.started.inc();
-        CallTimer { method: self.clone(), started: Instant::now(), finished: false }
+        CallTimer {
+            method: self.clone(),
+            started: Instant::now(),
+            is_batched: false,
+            finished: false,
+        }
     }
 }
 
@@ -277,10 +309,19 @@ impl MethodLabels {
 pub struct CallTimer {
     method: MethodMetrics,
     started: Instant,
+    is_batched: bool,
     finished: bool,
 }
 
 impl CallTimer {
+    /// Runs the handler of the call, and records whether it calls [`mark_batched`].
+    pub async fn observe<T>(&mut self, handler: impl Future<Output = T>) -> T {
+        let handle = async { (handler.await, IS_BATCHED.with(Cell::get)) };
+        let (response, is_batched) = IS_BATCHED.scope(Cell::new(false), handle).await;
+        self.is_batched = is_batched;
+        response
+    }
+
     /// Counts messages to the client.
     pub fn sent(&self, messages: u64) {
         self.method.0.sent.inc_by(messages);
@@ -293,7 +334,13 @@ impl CallTimer {
         }
         self.finished = true;
         let handles = &self.method.0;
-        handles.seconds.observe(self.started.elapsed());
+        let (elapsed, mut planned) = (self.started.elapsed(), Duration::ZERO);
+        if self.is_batched {
+            // The wait happens on the followers, whose `wal-linger` may be longer than ours.
+            planned = elapsed.min(WAL_LINGER_MAX);
+            handles.batching.get_or_create(&handles.labels).observe(planned);
+        }
+        handles.seconds.observe(elapsed - planned);
         if code == 0 {
             handles.succeeded.inc();
         } else {
@@ -349,6 +396,29 @@ mod tests {
         assert!(page.contains("grpc_method=\"Watch\",grpc_code=\"OutOfRange\"} 1"), "{page}");
         assert!(page.contains("grpc_method=\"Watch\",grpc_code=\"OK\"} 0"), "{page}");
         assert!(page.contains("grpc_server_started_total{grpc_type=\"bidi_stream\""), "{page}");
+    }
+
+    #[tokio::test]
+    async fn only_the_planned_wait_of_a_batched_call_is_left_out_of_its_latency() {
+        let (registry, grpc) = grpc();
+        for (method, is_batched) in [("Txn", true), ("Put", false)] {
+            let mut call = grpc.method(&format!("/etcdserverpb.KV/{method}")).unwrap().call();
+            call.started -= WAL_LINGER_MAX;
+            call.observe(async { is_batched.then(mark_batched) }).await;
+            call.finish(0);
+        }
+        let page = page(&registry);
+        let seconds = |metric: &str, method: &str| -> Option<f64> {
+            let line = page.lines().find(|it| it.starts_with(metric) && it.contains(method))?;
+            line.rsplit(' ').next()?.parse().ok()
+        };
+        let (handling, wait) =
+            ("grpc_server_handling_seconds_sum", "k3s_server_batching_wait_seconds_sum");
+        assert_eq!((seconds(wait, "Txn"), seconds(wait, "Put")), (Some(0.7), None));
+        assert!(
+            seconds(handling, "Txn") < Some(0.7) && Some(0.7) <= seconds(handling, "Put"),
+            "{page}"
+        );
     }
 
     /// The table is written by hand; the compiled protocol says whether it is complete.

@@ -26,9 +26,10 @@ use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
 use k3s_server_data::recovery::configured_server::RelationQuery;
 use k3s_server_k3s::existing_config::effective::Effective;
-use k3s_server_k3s::existing_config::{carry, differences};
-use k3s_server_k3s::worker;
-use k3s_server_settings::config::{self, Config};
+use k3s_server_k3s::existing_config::{carry, conflicts, differences};
+use k3s_server_k3s::install::companions;
+use k3s_server_k3s::{K3sPaths, worker};
+use k3s_server_settings::config::{self, Config, Loaded, Origin, Problem, ProblemSeverity};
 
 /// Validate the configuration and compare it with the cluster's
 ///
@@ -51,37 +52,60 @@ pub(super) struct CheckArgs {
 pub(super) fn run(args: &CheckArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let (mut result, format, places) =
         (config::load(&call.request()), args.format.output, call.places());
-    if let Ok(loaded) = &mut result
-        && worker::is_worker(&loaded.config)
-    {
-        // A worker has no datastore to start, and K3s gets the critical flags from its server. A
-        // data directory that this user cannot read is treated as absent.
-        let identity = Identity::load(&host::env(), &loaded.config.db_dir);
-        let obstacle = worker::obstacle(&loaded.config, matches!(identity, Ok(Some(_))));
-        let is_good = obstacle.is_none();
-        loaded.problems.extend(obstacle);
-        report::check(&result, None, format, call.out)?;
-        return if is_good { Ok(()) } else { Err(CommandFailure::configuration("")) };
-    }
     let carried = result.as_ref().ok().and_then(|loaded| carry::plan(loaded, &places));
     if let Some(carried) = &carried {
-        result = Ok(carried.loaded.clone());
+        let mut loaded = carried.loaded.clone();
+        let refusal = carried.refusal.as_ref().map(|why| Problem::error(Origin::Default, why));
+        loaded.problems.extend(refusal.map(|it| it.fix("correct K3s' configuration")));
+        result = Ok(loaded);
     }
-    let effective = Effective::read(&places);
+    let is_worker = result.as_ref().is_ok_and(|loaded| worker::is_worker(&loaded.config));
+    if let Some(loaded) = result.as_mut().ok().filter(|_| is_worker) {
+        loaded.problems.extend(worker_problem(&loaded.config, &places));
+    }
+    let effective = Effective::of_role(&places, is_worker);
     let is_named = call.given.iter().any(|given| given.key.name == "server");
-    let verdict = result.as_ref().ok().map(|loaded| judge(&loaded.config, &effective, is_named));
+    let valid = result.as_ref().ok().filter(|loaded| !loaded.problems.has_errors());
+    // A worker has no datastore, and its K3s gets the critical flags from a server.
+    let verdict =
+        valid.filter(|_| !is_worker).map(|loaded| judge(&loaded.config, &effective, is_named));
     report::check(&result, verdict.as_ref(), format, call.out)?;
-    if let (Ok(loaded), Format::Text) = (&result, format) {
+    if let (Some(Loaded { config, .. }), Format::Text) = (valid, format) {
         carried.iter().try_for_each(|carried| carried.show(call.out))?;
-        for remark in differences::remarks(&loaded.config, &effective, places.is_handed_over()) {
-            writeln!(call.out, "{remark}")?;
+        let is_handed_over = places.is_handed_over();
+        let mut remarks = if is_worker {
+            Vec::new()
+        } else {
+            differences::remarks(config, &effective, is_handed_over)
+        };
+        if is_handed_over && carried.is_none() {
+            remarks.extend(conflicts::remark(config, &effective, &call.world.host));
         }
+        remarks.iter().try_for_each(|remark| writeln!(call.out, "{remark}"))?;
+    }
+    if is_worker && valid.is_some() {
+        return Ok(());
     }
     match verdict {
         Some(verdict) if verdict.is_good() => Ok(()),
         Some(verdict) if !verdict.is_configuration() => Err(CommandFailure::failed("")),
         Some(_) | None => Err(CommandFailure::configuration("")),
     }
+}
+
+/// Returns the reason why a worker cannot start. A data directory that this user cannot read counts
+/// as empty.
+fn worker_problem(config: &Config, places: &K3sPaths) -> Option<Problem> {
+    let is_member = matches!(Identity::load(&host::env(), &config.db_dir), Ok(Some(_)));
+    let mut problem = worker::obstacle(config, is_member)?;
+    // Provisioning tools install a worker first, and write its token afterwards.
+    let environment_file = companions::environment_file(places, true);
+    if !is_member && environment_file.exists() && !places.is_handed_over() {
+        problem.severity = ProblemSeverity::Warning;
+        problem =
+            problem.fix(format!("set K3S_URL and K3S_TOKEN in {}", environment_file.display()));
+    }
+    Some(problem)
 }
 
 /// Gathers the facts about this host and predicts the start. If `server_named` is set, the flags

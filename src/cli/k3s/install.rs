@@ -1,28 +1,26 @@
-//! `k3s install`: its arguments, and what follows the installation until `kubectl` works.
+//! `k3s install`: installs K3s, and starts it on a configured board.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+
+use crate::cli::call::Call;
+use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::server::is_configured;
 use k3s_server_base::env::host;
-use k3s_server_base::hardware;
+use k3s_server_base::hardware::{self, Missing};
+use k3s_server_base::run_dir;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::install::plan::BOOT_PARTITION_FILE;
 use k3s_server_k3s::install::release::{Checksum, K3sVersion, PINNED, RELEASES};
 use k3s_server_k3s::install::start::{self, StartOutcome};
-use k3s_server_k3s::install::{self, BinaryChange, InstallRequest};
-use k3s_server_settings::config::FIRST_STEPS;
-
-use crate::cli::call::Call;
-use crate::cli::failure::CommandFailure;
-use crate::cli::server::is_configured;
-use k3s_server_base::run_dir;
-use k3s_server_host::systemctl;
-use k3s_server_k3s::install::InstallError;
-
-pub(in crate::cli) const ON_BOOT_PARTITION: &str = "/boot/firmware/k3s-server.yaml";
+use k3s_server_k3s::install::{self, BinaryChange, InstallError, InstallRequest};
+use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 /// Install K3s and kubectl, and start K3s
 ///
@@ -43,7 +41,7 @@ pub(in crate::cli) struct InstallK3sArgs {
     /// else the one published with the release]
     #[arg(long, value_name = "HEX")]
     sha256: Option<Checksum>,
-    #[arg(long, value_name = "URL", value_parser = mirror, conflicts_with = "file")]
+    #[arg(long, value_name = "URL", value_parser = parse_mirror, conflicts_with = "file")]
     #[arg(help = format!("Download from URL/VERSION/FILE [default: {RELEASES}]"))]
     mirror: Option<String>,
     /// Allow overwriting a K3s that this command did not install, downgrading, or skipping a minor
@@ -59,94 +57,104 @@ pub(in crate::cli) struct InstallK3sArgs {
     no_start: bool,
 }
 
-fn mirror(text: &str) -> Result<String, &'static str> {
+fn parse_mirror(text: &str) -> Result<String, &'static str> {
     let url = text.parse::<http::Uri>().ok().filter(|url| url.query().is_none());
-    let is_one = url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    is_one.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
+    let is_http = url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https")));
+    is_http.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
 }
 
 pub(super) fn run(args: InstallK3sArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let request = InstallRequest {
-        file: args.file,
-        version: args.version,
-        checksum: args.sha256,
-        releases: args.mirror.unwrap_or_else(|| RELEASES.to_owned()),
-        replace: args.replace,
-    };
-    let wait = (!args.no_start).then(|| Duration::from_secs(args.wait));
+    let InstallK3sArgs { file, version, sha256, mirror, replace, wait, no_start } = args;
+    let releases = mirror.unwrap_or_else(|| RELEASES.to_owned());
+    let request = InstallRequest { file, version, checksum: sha256, releases, replace };
     let installed =
-        client::block_on(install::install(&host::env(), &request, &mut teller(call.out)))?;
-    finish(call, installed.map_err(refused)?, wait)
+        client::block_on(install::install(&host::env(), &request, &mut progress(call.out)))?;
+    let change = installed.map_err(install_failure)?;
+    save_proxy(call)?;
+    if no_start {
+        return Ok(());
+    }
+    let (is_configured, config) = (is_configured(&call.world.paths), call.config_of_k3s().ok());
+    let mut report = progress(call.out);
+    if !is_configured && Path::new(BOOT_PARTITION_FILE).exists() {
+        report(format!("next: reboot; the board then adopts {BOOT_PARTITION_FILE}"));
+    } else if !is_configured {
+        report(hanging("next: ", FIRST_STEPS));
+    }
+    match is_startable(&mut |line| is_configured.then(|| report(line)).unwrap_or(())) {
+        Err(missing) => report(hanging("next: ", &format!("{}: {}", missing.what, missing.fix))),
+        Ok(true) if is_configured => {
+            begin_start(change == BinaryChange::Replaced)?;
+            if let Some(state) =
+                wait_for_k3s(config.as_ref(), Duration::from_secs(wait), &mut report)?
+            {
+                report(format!("K3s is not ready yet, and goes on starting{state}"));
+            }
+        }
+        Ok(_) => {}
+    }
+    Ok(())
 }
 
-/// Prints lines at once. A terminal that is gone must not stop an installation half way.
-pub(in crate::cli) fn teller(out: &mut dyn io::Write) -> impl FnMut(String) {
+/// Returns a function that prints a line at once. It ignores write errors, because a closed terminal
+/// must not interrupt an installation.
+pub(in crate::cli) fn progress(out: &mut dyn io::Write) -> impl FnMut(String) {
     |text| drop(writeln!(out, "{text}").and_then(|()| out.flush()))
 }
 
-fn refused(error: InstallError) -> CommandFailure {
-    CommandFailure::failed(error.to_string()).remedied(error.remedy())
+pub(super) fn install_failure(error: InstallError) -> CommandFailure {
+    failed(&error).remedied(error.remedy())
 }
 
-/// Starts the K3s that is in place and waits for it, or says what it lacks. Without `wait` nothing
-/// is started.
-pub(in crate::cli) fn finish(
-    call: &mut Call<'_>,
-    change: BinaryChange,
-    wait: Option<Duration>,
-) -> Result<(), CommandFailure> {
-    let (is_configured, mut say) = (is_configured(&call.world.paths), teller(call.out));
-    let proxy = client::block_on(install::keep_proxy(&host::env(), &call.world.variables))?;
-    if let Some(file) = proxy.map_err(refused)? {
-        say(format!("K3s uses the same proxy: see {}", file.display()));
-    }
-    let Some(wait) = wait else { return Ok(()) };
-    let board = hardware::look(Path::new("/"), Path::new("/"));
-    let memory = board.missing.iter().find(|missing| missing.is_memory_controller());
-    if !is_configured && Path::new(ON_BOOT_PARTITION).exists() {
-        say(format!("next: reboot; the board then adopts {ON_BOOT_PARTITION}"));
-    } else if !is_configured {
-        say(hanging("next: ", FIRST_STEPS));
-    }
-    if let Some(memory) = memory {
-        say(hanging("next: ", &format!("{}: {}", memory.what, memory.fix)));
-    }
-    if !is_configured || memory.is_some() {
-        return Ok(());
-    }
-    if !systemctl::is_booted() {
-        say("systemd does not run here; K3s starts when this system boots".to_owned());
-        return Ok(());
-    }
-    start(change, wait, &mut say)
-}
-
-fn start(
-    change: BinaryChange,
-    wait: Duration,
-    say: &mut dyn FnMut(String),
-) -> Result<(), CommandFailure> {
-    let failed =
-        |error: io::Error| CommandFailure::failed(format!("K3s is installed, but {error}"));
-    start::begin(change == BinaryChange::Replaced).map_err(failed)?;
-    say(format!("waiting up to {} s for K3s", wait.as_secs()));
-    let of_store = || {
-        let report = PhaseReport::read(Path::new(run_dir::DAEMON));
-        report.map_or(String::new(), |report| format!("; k3s-server says: {}", report.detail))
-    };
-    match start::wait(&*host::env().clock, wait).map_err(failed)? {
-        StartOutcome::Runs(systemctl::K3S_AGENT) => say("K3s runs as a worker".to_owned()),
-        StartOutcome::Runs(_) => say("K3s runs; see `sudo kubectl get nodes`".to_owned()),
-        StartOutcome::Pending => {
-            say(format!("K3s is not ready yet, and goes on starting{}", of_store()))
-        }
-        StartOutcome::Failed(unit) => {
-            let said = if unit == systemctl::DATASTORE { of_store() } else { String::new() };
-            return Err(CommandFailure::failed(format!(
-                "K3s is installed, but {unit} has failed{said}"
-            ))
-            .fix(format!("correct what `journalctl -b -u {unit}` names, and run this again")));
-        }
+/// Gives K3s the proxy of this command's environment.
+pub(in crate::cli) fn save_proxy(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let saved = client::block_on(install::keep_proxy(&host::env(), &call.world.variables))?;
+    if let Some(file) = saved.map_err(install_failure)? {
+        progress(call.out)(format!("K3s uses the same proxy: see {}", file.display()));
     }
     Ok(())
+}
+
+/// Returns whether systemd can start K3s now, or the kernel feature without which K3s would fail.
+pub(in crate::cli) fn is_startable(report: &mut dyn FnMut(String)) -> Result<bool, Missing> {
+    if !systemctl::is_booted() {
+        report("systemd is not running, so K3s starts when this system boots".to_owned());
+        return Ok(false);
+    }
+    let board = hardware::look(Path::new("/"), Path::new("/"));
+    board.missing.into_iter().find(Missing::is_memory_controller).map_or(Ok(true), Err)
+}
+
+fn not_started(error: io::Error) -> CommandFailure {
+    failed(format!("K3s is installed, but cannot be started: {error}"))
+}
+
+/// Requests the start of the datastore and K3s.
+pub(in crate::cli) fn begin_start(restart: bool) -> Result<(), CommandFailure> {
+    start::begin(restart).map_err(not_started)
+}
+
+/// Waits for K3s. If K3s is still starting after `timeout`, returns the daemon's state as the end of
+/// a sentence.
+pub(in crate::cli) fn wait_for_k3s(
+    config: Option<&Config>,
+    timeout: Duration,
+    report: &mut dyn FnMut(String),
+) -> Result<Option<String>, CommandFailure> {
+    report(format!("waiting up to {} s for K3s", timeout.as_secs()));
+    let daemon_state = || {
+        let phase = PhaseReport::read(Path::new(run_dir::DAEMON));
+        phase.map_or(String::new(), |phase| format!("; k3s-server reports: {}", phase.detail))
+    };
+    match start::wait(&*host::env().clock, config, timeout).map_err(not_started)? {
+        StartOutcome::Runs(systemctl::K3S_AGENT) => report("K3s runs as a worker".to_owned()),
+        StartOutcome::Runs(_) => report("K3s runs; see `sudo kubectl get nodes`".to_owned()),
+        StartOutcome::Pending => return Ok(Some(daemon_state())),
+        StartOutcome::Failed(unit) => {
+            let state = if unit == systemctl::DATASTORE { daemon_state() } else { String::new() };
+            return Err(failed(format!("K3s is installed, but {unit} has failed{state}"))
+                .fix(format!("correct what `journalctl -b -u {unit}` names, and run this again")));
+        }
+    }
+    Ok(None)
 }

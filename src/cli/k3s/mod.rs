@@ -1,4 +1,4 @@
-//! `k3s …`: install K3s, take its configuration over or give it back, and what the units run.
+//! `k3s …`: installs K3s, adopts or releases its configuration, and holds the units' commands.
 
 pub(super) mod install;
 mod prepare;
@@ -23,9 +23,9 @@ use k3s_server_k3s::token::store::Tokens as _;
 use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
-/// How often the node is looked for, and the pause in between.
-const LABEL_TRIES: u32 = 50;
-const LABEL_PAUSE: Duration = Duration::from_secs(5);
+/// The number of attempts to label the node, and the interval between them.
+const LABEL_ATTEMPTS: u32 = 50;
+const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Install or uninstall K3s, or choose whether k3s-server manages its configuration
 #[derive(Subcommand)]
@@ -70,6 +70,15 @@ pub(super) enum K3sCommand {
     /// Make sure that K3s is completely unpacked and has no empty key files
     #[command(hide = true)]
     Unpack,
+    /// Wait for the datastore's disk and create its directory (run by k3s-server.service)
+    #[command(hide = true)]
+    PrepareDatastore,
+    /// Fail unless the disk that holds K3s' data directory is mounted
+    #[command(hide = true)]
+    WaitForDisk,
+    /// Restart k3s-server if K3s' configuration has changed before this board has joined
+    #[command(hide = true)]
+    FollowSettings,
 }
 
 pub(super) fn run(command: K3sCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
@@ -81,7 +90,12 @@ pub(super) fn run(command: K3sCommand, call: &mut Call<'_>) -> Result<(), Comman
         K3sCommand::Locate => return units::locate(call),
         K3sCommand::Alias(args) => return units::alias(&args.directory, call),
         K3sCommand::Unpack => return units::unpack(call),
-        K3sCommand::ShowRole { .. } => return settle(&call.config_of_k3s()?, &places, call.out),
+        K3sCommand::PrepareDatastore => return units::prepare_datastore(call),
+        K3sCommand::WaitForDisk => return units::wait_for_disk(call),
+        K3sCommand::FollowSettings => return units::follow_settings(call),
+        K3sCommand::ShowRole { .. } => {
+            return label_node(&call.config_of_k3s()?, &places, call.out);
+        }
         K3sCommand::Adopt { .. } => {
             let config = call.config_of_k3s()?;
             let holds = client::block_on(holds_data_of_k3s(&config))??;
@@ -92,8 +106,8 @@ pub(super) fn run(command: K3sCommand, call: &mut Call<'_>) -> Result<(), Comman
     Ok(write!(call.out, "{}", done.map_err(failed)?)?)
 }
 
-/// Whether the datastore has what K3s on this board has written. A K3s that has never run has
-/// written nothing that could be missing.
+/// Returns whether the datastore contains the data of this board's K3s. That is trivially true for
+/// a K3s that has never run.
 async fn holds_data_of_k3s(config: &Config) -> Result<bool, CommandFailure> {
     let Some(token) = rotate::token_of_k3s(&config.data_dir) else { return Ok(true) };
     let seen = ClientTarget::of(config).look().await;
@@ -104,20 +118,25 @@ async fn holds_data_of_k3s(config: &Config) -> Result<bool, CommandFailure> {
     Ok(seen.bootstrap.opens_with(token.expose()))
 }
 
-/// What `k3s-server-role.service` runs. K3s is ready some time before its node is registered.
-fn settle(config: &Config, places: &K3sPaths, out: &mut dyn Write) -> Result<(), CommandFailure> {
+/// Labels this board's node. K3s is ready some time before the node is registered, so this retries.
+fn label_node(
+    config: &Config,
+    places: &K3sPaths,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
     // Without a kubelet there is no node.
     let own = program::own_node(config, &Effective::read(places));
     let own = (!config.boolean("disable-agent")).then_some(&*own);
     let (connection, kubectl) = (ClientTarget::of(config), Kubectl::of(config));
-    let tell = &mut |node: &str| drop(writeln!(out, "{node} is deleted: its member was removed"));
+    let report =
+        &mut |node: &str| drop(writeln!(out, "deleted node {node}, whose member was removed"));
     let mut last = String::new();
-    for _ in 0..LABEL_TRIES {
-        match members::settle(&connection, &kubectl, own, tell) {
+    for _ in 0..LABEL_ATTEMPTS {
+        match members::settle(&connection, &kubectl, own, report) {
             Ok(()) => return Ok(()),
             Err(error) => last = error.to_string(),
         }
-        std::thread::sleep(LABEL_PAUSE);
+        std::thread::sleep(LABEL_RETRY_INTERVAL);
     }
-    Err(CommandFailure::failed(format!("this node cannot be labelled with its role: {last}")))
+    Err(CommandFailure::failed(format!("cannot label this node with its role: {last}")))
 }

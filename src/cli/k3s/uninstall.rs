@@ -1,18 +1,19 @@
-//! `k3s uninstall`: the way out.
+//! `k3s uninstall`: removes K3s, and with `--purge` also the datastore and the configuration.
 
 use clap::Args;
 
+use super::install::{install_failure, progress};
 use crate::cli::call::{Call, confirm};
 use crate::cli::failure::CommandFailure;
 use crate::cli::options::ConfigFlags;
 use k3s_server_base::env::host;
-use k3s_server_k3s::install::{InstallError, uninstall};
+use k3s_server_k3s::install::{purge, uninstall};
 
-/// Stop this board's pods and remove the K3s that `k3s install` installed
+/// Stop this board's pods, and remove the K3s that `k3s install` installed
 ///
-/// Also removes the container images, and asks before deleting local volumes. Run it as root. The
-/// datastore and K3s' keys are kept, so `k3s install` returns the board to the cluster. To delete
-/// the datastore too, run `apt purge k3s-server`.
+/// Also removes the container images, and asks before deleting local volumes. Run it as root. Unless
+/// --purge is given, the datastore and K3s' keys are kept, so `k3s install` returns the board to the
+/// cluster.
 #[derive(Args)]
 pub(in crate::cli) struct UninstallArgs {
     #[command(flatten)]
@@ -20,28 +21,33 @@ pub(in crate::cli) struct UninstallArgs {
     /// Delete the local volumes without asking
     #[arg(long)]
     delete_volumes: bool,
+    /// Also delete the volumes, the datastore with its local backups, and the configuration, without
+    /// asking; k3s-uninstall.sh does this
+    #[arg(long)]
+    purge: bool,
 }
 
 pub(super) fn run(args: &UninstallArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let failed =
-        |error: InstallError| CommandFailure::failed(error.to_string()).remedied(error.remedy());
-    let (env, data_dir) = (host::env(), call.config_of_k3s()?.data_dir.clone());
-    uninstall::check(&env).map_err(failed)?;
-    let volumes = uninstall::volumes(&data_dir);
-    for volume in &volumes {
-        writeln!(call.out, "local volume: {}", volume.display())?;
+    let (env, config, places) = (host::env(), call.config_of_k3s()?, call.places());
+    let mut report = progress(call.out);
+    if args.purge {
+        purge::purge(&env, &config, &places, &mut report).map_err(install_failure)?;
+        report("K3s and the datastore are removed. If the cluster has other servers, run \
+                `k3s-server member remove` there for a server, or `kubectl delete node` for a worker".to_owned());
+        return Ok(());
     }
-    call.out.flush()?;
-    let deletes = volumes.is_empty()
+    uninstall::check(&env).map_err(install_failure)?;
+    let volumes = uninstall::volumes(&config.data_dir);
+    volumes.iter().for_each(|volume| report(format!("local volume: {}", volume.display())));
+    let deletes_volumes = volumes.is_empty()
         || args.delete_volumes
         || confirm("Delete these volumes? They have no other copy.");
-    let doomed = if deletes { &volumes[..] } else { &[] };
-    // A terminal that is gone must not stop it half way.
-    let mut say = |text: String| drop(writeln!(call.out, "{text}"));
-    uninstall::uninstall(&env, &data_dir, doomed, &mut say).map_err(failed)?;
-    if !deletes {
-        say("the volumes stay".to_owned());
+    let to_delete = if deletes_volumes { &volumes[..] } else { &[] };
+    uninstall::uninstall(&env, &config.data_dir, to_delete, &mut report)
+        .map_err(install_failure)?;
+    if !deletes_volumes {
+        report("the volumes stay".to_owned());
     }
-    say("K3s is removed. The datastore stays; `apt purge k3s-server` deletes it".to_owned());
+    report("K3s is removed. The datastore stays; `apt purge k3s-server` deletes it".to_owned());
     Ok(())
 }

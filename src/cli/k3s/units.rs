@@ -1,15 +1,21 @@
-//! `k3s locate`, `k3s alias` and `k3s unpack`: what the package's units and its generator ask.
+//! The hidden subcommands of `k3s` that the package's units and its generator run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::cli::call::Call;
 use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::server::is_configured;
+use k3s_server_base::env::host;
+use k3s_server_base::systemd::Notifier;
+use k3s_server_cluster::identity;
+use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::detect::{self, Installation};
+use k3s_server_k3s::existing_config::carry;
 use k3s_server_k3s::existing_config::effective::Effective;
-use k3s_server_k3s::{empty_keys, program, unpacked};
+use k3s_server_k3s::{disks, empty_keys, grant, program, units, unpacked, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
-use k3s_server_settings::config::{Settings, Variables, read_layer};
+use k3s_server_settings::config::{self, Settings, Variables, read_layer};
 
 pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
@@ -25,19 +31,80 @@ pub(super) fn alias(directory: &Path, call: &Call<'_>) -> Result<(), CommandFail
     detect::write_aliases(&call.places(), directory).map_err(failed)
 }
 
-/// It runs in K3s' unit, with K3s' variables, so it reads what K3s reads and not our configuration.
+/// Runs in K3s' unit with K3s' variables, and therefore reads K3s' configuration rather than ours.
 pub(super) fn unpack(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let places = call.places();
-    let (told, _) = read_layer("", &fs::read(places.file()).unwrap_or_default());
-    let told = Settings::merge(&[told], &[], &Variables::new());
-    let effective = Effective::of_role(&places, told.one("server").is_some());
-    let told = told.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
-    let data_dir = told.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
-    let tell = &mut |line| drop(writeln!(call.out, "{line}"));
-    let whole = unpacked::make_whole(&program::path(), data_dir.as_deref(), tell);
+    let (handed_over, _) = read_layer("", &fs::read(places.file()).unwrap_or_default());
+    let handed_over = Settings::merge(&[handed_over], &[], &Variables::new());
+    let effective = Effective::of_role(&places, handed_over.one("server").is_some());
+    let ours = handed_over.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
+    let data_dir = ours.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
+    let report = &mut |line| drop(writeln!(call.out, "{line}"));
+    let unpacked = unpacked::make_whole(&program::path(), data_dir.as_deref(), report);
     if places.is_handed_over() {
-        empty_keys::delete(data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR)), tell)
-            .map_err(|error| failed(format!("an empty key of K3s stays: {error}")))?;
+        empty_keys::delete(data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR)), report)
+            .map_err(|error| failed(format!("cannot delete an empty key file of K3s: {error}")))?;
     }
-    whole.map_err(|error| failed(format!("K3s may not be unpacked whole: {error}")))
+    unpacked.map_err(|error| failed(format!("cannot verify K3s' unpacked files: {error}")))
+}
+
+fn wait_until_mounted(directories: &[&Path]) -> Result<(), CommandFailure> {
+    disks::wait_until_mounted(&*host::env().clock, directories)
+        .map_err(|missing| failed(&missing).fix(missing.fix()))
+}
+
+/// Runs as root before every start of the daemon. The daemon itself reports an invalid
+/// configuration.
+pub(super) fn prepare_datastore(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let (Ok(loaded), places) = (call.load(), call.places()) else { return Ok(()) };
+    let plan = || carry::plan(&loaded, &places);
+    let config = plan().map_or_else(|| loaded.config.clone(), |carried| carried.loaded.config);
+    wait_until_mounted(&[&loaded.config.db_dir, &config.db_dir])?;
+    // A new server imports from K3s' data directory, or places its datastore there. A member starts
+    // without that disk, so that the cluster keeps its quorum.
+    if !worker::is_worker(&config) && !config.db_dir.join(identity::FILE).exists() {
+        wait_until_mounted(&[&Effective::of(&config, &places).with_data_dir(&config).data_dir])?;
+    }
+    // The plan depends on what is on the disks, which may have been mounted only now.
+    let config = match plan() {
+        Some(carry::Carried { refusal: Some(why), .. }) => {
+            // `status` shows the unit's status text.
+            Notifier::from_environment().status(&why);
+            return Err(CommandFailure::configuration(why).fix("correct K3s' configuration"));
+        }
+        Some(carried) => carried.loaded.config,
+        None => loaded.config.clone(),
+    };
+    let config = Effective::of(&config, &places).with_data_dir(&config);
+    grant::db_dir(&config, &places, call.out).map_err(|error| {
+        failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
+    })?;
+    if let Err(error) = disks::record_mounts(&config) {
+        writeln!(call.out, "cannot record the mount points of the data directories: {error}")?;
+    }
+    Ok(())
+}
+
+/// Runs before the handover and before K3s. A K3s that k3s-server does not configure is left alone.
+pub(super) fn wait_for_disk(call: &Call<'_>) -> Result<(), CommandFailure> {
+    // In K3s' unit, this variable names K3s' file.
+    let mut sources = call.request();
+    sources.environment.remove("K3S_CONFIG_FILE");
+    let loaded = config::load_to_run(&sources).ok().filter(|_| is_configured(&call.world.paths));
+    let (Some(loaded), places) = (loaded, call.places()) else { return Ok(()) };
+    let effective = Effective::of(&loaded.config, &places);
+    if !places.is_handed_over() && effective.names_datastore().is_some() {
+        return Ok(());
+    }
+    wait_until_mounted(&[&effective.with_data_dir(&loaded.config).data_dir])
+}
+
+/// Restarts a running daemon whose copy of K3s' settings is outdated, on a board that has not joined.
+pub(super) fn follow_settings(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    let carried = call.load().ok().and_then(|loaded| carry::plan(&loaded, &call.places()));
+    if !(carried.is_some_and(|carried| carried.is_outdated()) && units::runs(DATASTORE)) {
+        return Ok(());
+    }
+    writeln!(call.out, "restarting k3s-server, because K3s' configuration has changed")?;
+    systemctl::run(&["--no-block", "restart", DATASTORE]).map_err(failed)
 }

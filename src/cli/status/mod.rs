@@ -39,9 +39,10 @@ use k3s_server_host::systemctl;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_host::undervoltage::{self, PowerSupply};
 use k3s_server_k3s::detect::Installation;
+use k3s_server_k3s::existing_config::effective::Effective;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
-use k3s_server_k3s::program;
-use k3s_server_k3s::worker::is_worker;
+use k3s_server_k3s::worker::{is_worker, link};
+use k3s_server_k3s::{K3sPaths, disks, program};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 const NO_K3S: &str = "not installed; `k3s-server k3s install` installs and starts it";
@@ -172,6 +173,24 @@ async fn reports(
     Some(all)
 }
 
+/// Returns the board's hardware. An unmounted disk and a blocked port count as missing too.
+fn inspect_board(config: &Config) -> BoardHardware {
+    let mut board = hardware::look(Path::new("/"), &config.db_dir);
+    let effective = Effective::of(config, &K3sPaths::default());
+    let data_dir = effective.with_data_dir(config).data_dir.clone();
+    let disk = disks::find_missing(&[&config.db_dir, &data_dir]);
+    let disk = disk.map(|missing| (missing.to_string(), missing.fix()));
+    let port = link::state().and_then(Result::err).filter(|_| is_worker(config));
+    let port = port.map(|error| (error, link::FIREWALL_FIX.to_owned()));
+    let found = disk.into_iter().chain(port);
+    board.missing.extend(found.map(|(what, fix)| hardware::Missing {
+        weight: Weight::Needed,
+        what,
+        fix,
+    }));
+    board
+}
+
 impl Page {
     async fn gather(config: &Config, connection: &ClientTarget) -> Self {
         let unit = UnitState::of(systemctl::DATASTORE);
@@ -210,7 +229,7 @@ impl Page {
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
             aside: quarantined::list(directory).unwrap_or_default(),
-            board: hardware::look(Path::new("/"), directory),
+            board: inspect_board(config),
             celsius: hardware::temperature(Path::new("/")),
             supply: PowerSupply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
             free_bytes: host::env().disk.free_bytes(directory).ok(),

@@ -296,10 +296,32 @@ impl Enrolment {
         }
     }
 
-    /// Asks every address of the server once, until one lets us in.
+    /// Tries to join once: at the port in the URL, and then at the default peer port if the first
+    /// one does not speak the join protocol.
     pub async fn attempt(&self) -> Result<Enrolled, JoinError> {
-        let (host, port) = (self.server.host(), self.server.join_port());
-        let addresses = self.limited(self.dial.resolve(host, port)).await;
+        let (first, port) =
+            match (self.attempt_at(self.server.join_port()).await, self.server.fallback_port()) {
+                (Err(error), Some(port))
+                    if error.may_pass() || matches!(error, JoinError::Nonsense { .. }) =>
+                {
+                    (error, port)
+                }
+                (result, _) => return result,
+            };
+        match (first, self.attempt_at(port).await) {
+            (first, Err(JoinError::OwnAddress { .. }))
+            | (first @ JoinError::Later { .. }, Err(JoinError::Later { .. })) => Err(first),
+            (
+                JoinError::Unreachable { found, .. },
+                Err(JoinError::Unreachable { found: second, .. }),
+            ) => Err(self.unreachable(format!("{found}; {second}"))),
+            (_, second) => second,
+        }
+    }
+
+    /// Tries every address of the server at this port, until one admits this server.
+    async fn attempt_at(&self, port: u16) -> Result<Enrolled, JoinError> {
+        let addresses = self.limited(self.dial.resolve(self.server.host(), port)).await;
         let addresses =
             addresses.map_err(|found| JoinError::Unknown { server: self.server(), found })?;
         // A name that all servers share has this one's address too.

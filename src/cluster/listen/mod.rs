@@ -199,8 +199,8 @@ pub struct Listeners {
     listeners: Vec<TcpListener>,
     security: Security,
     purpose: &'static str,
-    /// One more address, which may change or be another host's, and the port there.
-    floating: Option<(watch::Receiver<Option<IpAddr>>, u16)>,
+    /// More addresses, which may change or be another host's, each with its port.
+    floating: Vec<(watch::Receiver<Option<IpAddr>>, u16)>,
 }
 
 impl Listeners {
@@ -234,16 +234,17 @@ impl Listeners {
             };
             listeners.push(listener.map_err(|source| listen_error(purpose, address, source))?);
         }
-        Ok(Self { listeners, security, purpose, floating: None })
+        Ok(Self { listeners, security, purpose, floating: Vec::new() })
     }
 
     /// Also accepts at whatever address this names, whenever this host has it. It is not among
     /// [`Listeners::addresses`], and not for plain TCP on loopback. Port 2380 lets only newcomers
     /// in there: a connection between nodes would break whenever the address moves.
     #[must_use]
-    pub fn also_at(self, address: watch::Receiver<Option<IpAddr>>, port: u16) -> Self {
+    pub fn also_at(mut self, address: watch::Receiver<Option<IpAddr>>, port: u16) -> Self {
         let is_allowed = !matches!(self.security, Security::PlainLoopback);
-        Self { floating: is_allowed.then_some((address, port)), ..self }
+        self.floating.extend(is_allowed.then_some((address, port)));
+        self
     }
 
     /// Mutual TLS from here on.
@@ -306,8 +307,8 @@ impl Listeners {
         for listener in self.listeners {
             loops.spawn(acceptor.clone().run(listener, door.closing.subscribe()));
         }
-        if let Some((address, port)) = self.floating {
-            let acceptor = Acceptor { floats: true, ..acceptor };
+        for (address, port) in self.floating {
+            let acceptor = Acceptor { floats: true, ..acceptor.clone() };
             loops.spawn(acceptor.follow(address, port, door.closing.subscribe()));
         }
         IncomingConnections { receiver, door, _loops: loops }

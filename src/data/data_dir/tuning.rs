@@ -56,15 +56,14 @@ pub fn tuning(
         StorageMedium::Sd => DetectedMedium::Card,
         StorageMedium::Ssd => DetectedMedium::Drive,
     };
-    let (linger_ms, fill_pause_ms) = match medium {
-        // A lease renewal has ten seconds to complete, and waiting one second saves two of three
-        // flushes.
-        DetectedMedium::Card => (1_000, 500),
-        DetectedMedium::Drive => (50, 5),
-        DetectedMedium::Unknown => (250, 500),
+    let (default_linger, fill_pause_ms) = match medium {
+        // On an idle cluster, the longest wait saves two of three fsyncs.
+        DetectedMedium::Card => (limits::WAL_LINGER_MAX, 500),
+        DetectedMedium::Drive => (Duration::from_millis(50), 5),
+        DetectedMedium::Unknown => (Duration::from_millis(250), 500),
     };
     Tuning {
-        linger: linger.unwrap_or(Duration::from_millis(linger_ms)),
+        linger: linger.unwrap_or(default_linger),
         fill_pause: Duration::from_millis(fill_pause_ms),
         checkpoint: CheckpointPolicy {
             interval: limits::CHECKPOINT_INTERVAL,
@@ -142,11 +141,11 @@ mod tests {
     fn configured_medium_overrides_the_detected_one() {
         let linger = |configured, found, set| tuning(configured, found, set).linger.as_millis();
 
-        assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Card, None), 1_000);
+        assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Card, None), 700);
         assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Drive, None), 50);
         assert_eq!(linger(StorageMedium::Auto, DetectedMedium::Unknown, None), 250);
         assert_eq!(linger(StorageMedium::Ssd, DetectedMedium::Card, None), 50);
-        assert_eq!(linger(StorageMedium::Sd, DetectedMedium::Drive, None), 1_000);
+        assert_eq!(linger(StorageMedium::Sd, DetectedMedium::Drive, None), 700);
         let set = Some(Duration::from_millis(5));
         assert_eq!(linger(StorageMedium::Sd, DetectedMedium::Card, set), 5);
     }

@@ -87,7 +87,7 @@ where
         let sent_bytes = self.counts.sent_bytes.clone();
         let reply = self.inner.call(request);
         Box::pin(async move {
-            let reply = reply.await?;
+            let reply = call.observe(reply).await?;
             // A reply without a body carries its status in the headers.
             if let Some(code) = status(reply.headers()) {
                 call.finish(code);

@@ -1,9 +1,9 @@
-//! Finds the K3s of this board: its unit and its program. The import, the handover, health,
-//! rollouts and upgrades all ask here.
+//! Finds the unit and the binary of this board's K3s, for the import, the handover, health checks,
+//! rollouts and upgrades.
 //!
-//! K3s' installer may call the unit `k3s-NAME`, a playbook `k3s-node`. A generator then gives it
-//! the usual name as an alias ([`write_aliases`]). So our drop-in applies to it, the package's own
-//! unit is hidden, and `systemctl restart k3s` means the same on every board.
+//! K3s' installer may name the unit `k3s-NAME`, and some playbooks use `k3s-node`. A generator then
+//! adds the usual name as an alias ([`write_aliases`]). As a result our drop-in applies to that
+//! unit, the package's own unit is hidden, and `systemctl restart k3s` works on every board.
 
 pub(crate) mod service;
 mod unit_syntax;
@@ -17,34 +17,36 @@ use super::K3sPaths;
 use super::units::of_k3s;
 use k3s_server_host::systemctl::DATASTORE;
 
-/// Where `k3s install`, K3s' installer and the image put the program.
+/// The path at which `k3s install`, K3s' installer and the image put the binary.
 pub const USUAL_PROGRAM: &str = "/usr/local/bin/k3s";
 
-/// Where a unit finds a program that it names without a directory; the package's units do that.
+/// The directories in which a unit finds a binary that it names without a path, as the package's
+/// units do.
 const SEARCH_PATH: [&str; 5] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/opt/bin"];
 
-/// The K3s of a board.
+/// The K3s installation of a board.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Installation {
-    /// The unit, by the name that the journal knows.
+    /// The name of the unit, as it appears in the journal.
     pub unit: String,
-    /// The program.
+    /// The path of the binary.
     pub program: PathBuf,
-    /// The unit is not the package's.
+    /// Whether the unit comes from somewhere other than our package.
     pub is_foreign: bool,
-    /// Its owner keeps it from starting.
+    /// Whether the operator has masked the unit.
     pub is_masked: bool,
 }
 
-/// A unit that runs K3s and is not the package's.
+/// A unit that runs K3s and does not come from our package.
 struct ForeignUnit {
     name: String,
     path: PathBuf,
     is_worker: bool,
 }
 
-/// The administrator's units of any name, and those of other packages that begin with `k3s`.
+/// Returns the foreign units among the administrator's units, and among other packages' units whose
+/// names start with `k3s`.
 fn foreign_units(places: &K3sPaths) -> Vec<ForeignUnit> {
     let mut found: Vec<ForeignUnit> = Vec::new();
     for (at, dir) in places.units.iter().enumerate() {
@@ -67,7 +69,8 @@ fn has_own_file(places: &K3sPaths, unit: &str) -> bool {
     places.units.first().is_some_and(|dir| dir.join(unit).symlink_metadata().is_ok())
 }
 
-/// The unit for a role. Where several could be meant, it is the one with the usual name.
+/// Returns the unit for a role. If there are several candidates, this is the one with the usual
+/// name.
 pub(crate) fn unit_of(places: &K3sPaths, is_worker: bool) -> String {
     let mut units = foreign_units(places);
     units.retain(|unit| unit.is_worker == is_worker && unit.name != DATASTORE);
@@ -78,16 +81,17 @@ pub(crate) fn unit_of(places: &K3sPaths, is_worker: bool) -> String {
 }
 
 impl Installation {
-    /// That of this host, for a server or a worker; `None` where there is no K3s.
+    /// Finds the installation of this host for a server or a worker. Returns `None` without a K3s
+    /// binary.
     pub fn of_host(is_worker: bool) -> Option<Self> {
         Self::find(&K3sPaths::default(), is_worker)
     }
 
-    /// The same with other places.
+    /// Finds the installation at these paths.
     pub fn find(places: &K3sPaths, is_worker: bool) -> Option<Self> {
         let unit = unit_of(places, is_worker);
         let named = Service::of(places, &unit).program.unwrap_or_else(|| "k3s".to_owned());
-        // Joined to an absolute path, a directory falls away.
+        // If the unit names an absolute path, `join` discards the directory.
         let mut candidates = SEARCH_PATH.iter().map(|dir| Path::new(dir).join(&named));
         let program = candidates.find(|path| path.is_file())?;
         let target = places.units.iter().find_map(|dir| fs::read_link(dir.join(&unit)).ok());
@@ -97,7 +101,7 @@ impl Installation {
     }
 }
 
-/// Why it cannot be told which unit is K3s', or k3s-server cannot run beside it; and what to do.
+/// Returns the problem and its fix if K3s' unit is ambiguous, or prevents k3s-server from running.
 pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
     let units = foreign_units(places);
     if let Some(ForeignUnit { path, is_worker, .. }) = units.iter().find(|it| it.name == DATASTORE)
@@ -128,7 +132,7 @@ pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
     ))
 }
 
-/// Gives units of other names the usual ones, in the directory of a generator.
+/// Writes aliases with the usual unit names to the output directory of a systemd generator.
 pub fn write_aliases(places: &K3sPaths, directory: &Path) -> io::Result<()> {
     for unit in foreign_units(places) {
         let usual = of_k3s(unit.is_worker);
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_start_a_second_k3s_or_hides_our_unit_is_named() {
+    fn second_k3s_unit_and_unit_with_our_name_are_reported() {
         let why = |board: &Board| doubt(&board.places(), false).map(|(why, _)| board.shown(&why));
         let two = board(&[("k3s-a.service", SERVER), ("k3s-b.service", SERVER)]);
         assert!(why(&two).unwrap().starts_with("$D/units/k3s-a.service runs K3s"));

@@ -1,5 +1,5 @@
-//! Finds out with which arguments and variables systemd starts a K3s: its
-//! unit, the unit's drop-ins, and their environment files.
+//! Determines the arguments and variables with which systemd starts K3s, from its unit, the unit's
+//! drop-ins and their environment files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,31 +11,31 @@ use crate::K3sPaths;
 use crate::handover::variables;
 use k3s_server_settings::config::Variables;
 
-/// A file whose settings cannot be told.
+/// A file that cannot be read or parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unread {
-    /// Which.
+    /// The path of the file.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// The cause.
     pub why: String,
 }
 
-/// How K3s is started.
+/// The command and the environment of K3s' unit.
 #[derive(Default)]
 pub(crate) struct Service {
-    /// The file whose `ExecStart=` counts.
+    /// The file that has the effective `ExecStart=`.
     pub(crate) file: PathBuf,
-    /// K3s' program, as the command line names it.
+    /// K3s' binary, as the command line names it.
     pub(super) program: Option<String>,
-    /// What follows the program's name. `None`: the unit runs another program, or there is none.
+    /// The arguments of the binary. This is `None` if there is no unit, or it runs another program.
     pub(crate) arguments: Option<Vec<String>>,
-    /// Each with the file that sets it.
+    /// The variables, each with the file that sets it.
     pub(crate) variables: BTreeMap<String, (String, PathBuf)>,
     pub(crate) unread: Vec<Unread>,
 }
 
 impl Service {
-    /// Whether it runs K3s as a worker; `None` if it is not seen to run K3s.
+    /// Returns whether the unit runs K3s as a worker, or `None` if it does not visibly run K3s.
     pub(super) fn is_worker(&self) -> Option<bool> {
         let mut words = self.arguments.iter().flatten();
         words.find(|word| is_command(word)).map(|word| word == "agent")
@@ -52,7 +52,7 @@ impl Service {
         let (mut command, mut environment_files) = (String::new(), Vec::new());
         let files = unit_files(places, unit);
         if files.is_empty() {
-            // Where the unit of K3s' installer looks, once it is there again.
+            // These are the files that the unit from K3s' installer will read once it exists.
             let beside = places.units.iter().take(1).map(|dir| dir.join(format!("{unit}.env")));
             environment_files.extend([places.variables.clone()].into_iter().chain(beside));
         }
@@ -74,7 +74,8 @@ impl Service {
                 }
             }
         }
-        // They win over `Environment=`, wherever that stands. One is the hand-over's own.
+        // Environment files override `Environment=`, regardless of the order. The handover's own
+        // file is skipped.
         environment_files.retain(|path| !path.ends_with(variables::FILE));
         for path in environment_files {
             for (name, value) in syntax::environment_file(&service.text(&path)) {
@@ -94,7 +95,7 @@ impl Service {
     }
 }
 
-/// A file's content. One that is not there sets nothing.
+/// Reads a file. A missing file is not an error.
 pub(crate) fn read(path: &Path, unread: &mut Vec<Unread>) -> Option<Vec<u8>> {
     let note = |error: io::Error| {
         if error.kind() != ErrorKind::NotFound {
@@ -104,7 +105,8 @@ pub(crate) fn read(path: &Path, unread: &mut Vec<Unread>) -> Option<Vec<u8>> {
     fs::read(path).map_err(note).ok()
 }
 
-/// The unit, then its drop-ins by name. Of two files with one name the first directory's counts.
+/// Returns the unit file, followed by its drop-ins in name order. Of two drop-ins with the same
+/// name, the one in the earlier directory applies.
 fn unit_files(places: &K3sPaths, unit: &str) -> Vec<PathBuf> {
     let main = places.units.iter().map(|dir| dir.join(unit)).find(|path| path.exists());
     let mut dropins = BTreeMap::new();
@@ -116,7 +118,7 @@ fn unit_files(places: &K3sPaths, unit: &str) -> Vec<PathBuf> {
     main.into_iter().chain(dropins.into_values()).collect()
 }
 
-/// The files that a path names, sorted. Its last part may have one `*`.
+/// Returns the sorted files that match a path, whose last component may contain one `*`.
 pub(super) fn matching(pattern: &Path) -> Vec<PathBuf> {
     let name = pattern.file_name().unwrap_or_default().to_string_lossy();
     let (Some((start, end)), Some(dir)) = (name.split_once('*'), pattern.parent()) else {
@@ -132,7 +134,8 @@ pub(super) fn matching(pattern: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// The program `k3s` of an `ExecStart=` and its arguments, also by way of `env` or `sh -c`.
+/// Extracts K3s' binary and its arguments from an `ExecStart=`, even if it runs K3s through `env`
+/// or `sh -c`.
 fn arguments(
     command: &str,
     variables: &Variables,
@@ -163,7 +166,7 @@ fn arguments(
     Ok(found.filter(|(_, rest)| rest.iter().any(|word| is_command(word))))
 }
 
-/// Whether a word says in which role K3s runs.
+/// Returns whether a word is one of the subcommands that select K3s' role.
 pub(crate) fn is_command(word: &str) -> bool {
     matches!(word, "server" | "agent")
 }

@@ -1,7 +1,7 @@
-//! Reads the texts of systemd by its own rules: unit files, command lines, environment files.
+//! Parses unit files, command lines and environment files by systemd's rules.
 //!
-//! `systemctl show` is no substitute: it prints a command line without its quotes, and needs a
-//! running systemd. The rules are those of systemd.syntax(7), systemd.service(5) and
+//! `systemctl show` cannot replace this module, because it prints a command line without its quotes
+//! and needs a running systemd. The rules are those of systemd.syntax(7), systemd.service(5) and
 //! systemd.exec(5).
 
 use std::iter::Peekable;
@@ -9,7 +9,7 @@ use std::str::Chars;
 
 use k3s_server_settings::config::Variables;
 
-/// The assignments of a unit file's `[Service]` section, in order.
+/// Returns the assignments in the `[Service]` section of a unit file, in order.
 pub(crate) fn service_section(text: &str) -> Vec<(String, String)> {
     let mut is_service = false;
     let mut assignments = Vec::new();
@@ -24,7 +24,8 @@ pub(crate) fn service_section(text: &str) -> Vec<(String, String)> {
     assignments
 }
 
-/// A backslash joins a line to the next one, across comments but not across an empty line.
+/// Joins the lines that end in a backslash. A continuation skips comments, and ends at an empty
+/// line.
 fn joined_lines(text: &str) -> Vec<String> {
     let mut lines = vec![String::new()];
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
@@ -42,7 +43,8 @@ fn joined_lines(text: &str) -> Vec<String> {
     lines
 }
 
-/// Splits at white space outside of quotes, and resolves escapes. `None`: a quote is not closed.
+/// Splits at white space outside of quotes, and decodes escapes. Returns `None` if a quote is not
+/// closed.
 pub(crate) fn words(text: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = text.chars().peekable();
@@ -62,7 +64,7 @@ pub(crate) fn words(text: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(words)
 }
 
-/// What follows a backslash. An escape that systemd does not know stays as it is written.
+/// Decodes the escape after a backslash. An escape that systemd does not know is kept as written.
 fn unescape(chars: &mut Peekable<Chars<'_>>, word: &mut String) {
     let number = |skip: usize, digits: usize, radix: u32| {
         let text: String = chars.clone().skip(skip).take(digits).collect();
@@ -90,7 +92,7 @@ fn unescape(chars: &mut Peekable<Chars<'_>>, word: &mut String) {
     }
 }
 
-/// Fills in the specifiers that units of K3s use. Others stay as they are written.
+/// Expands the specifiers that units for K3s use. Other specifiers are kept as written.
 pub(crate) fn with_specifiers(text: &str, unit: &str, host: &str) -> String {
     let mut filled = String::new();
     let mut chars = text.chars();
@@ -114,7 +116,8 @@ pub(crate) fn with_specifiers(text: &str, unit: &str, host: &str) -> String {
     filled
 }
 
-/// `$NAME` as a word of its own becomes any number of words, `${NAME}` a part of one.
+/// Expands variables. `$NAME` as a whole word becomes any number of words, and `${NAME}` becomes
+/// part of one word.
 pub(crate) fn with_variables(command: &[String], variables: &Variables) -> Vec<String> {
     let value = |name: &str| variables.get(name).map_or("", String::as_str);
     let mut expanded = Vec::new();
@@ -145,7 +148,8 @@ fn is_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// The variables of an environment file, in order. systemd skips `export NAME=…`, and so does this.
+/// Returns the variables of an environment file, in order. Like systemd, this skips `export
+/// NAME=…`.
 pub(crate) fn environment_file(text: &str) -> Vec<(String, String)> {
     let mut variables = Vec::new();
     let mut chars = text.chars().peekable();
@@ -165,7 +169,8 @@ pub(crate) fn environment_file(text: &str) -> Vec<(String, String)> {
     }
 }
 
-/// Quoted parts may span lines. Once a value has gone on without quotes, quotes are text.
+/// Parses one value. Quoted parts may span lines. After the first unquoted character, quotes are
+/// ordinary characters.
 fn environment_value(chars: &mut Peekable<Chars<'_>>) -> String {
     let (mut value, mut kept, mut is_bare) = (String::new(), 0, false);
     while let Some(c) = chars.next() {

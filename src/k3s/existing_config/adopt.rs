@@ -1,12 +1,12 @@
-//! Takes over the configuration of a K3s that its owner has pointed at this datastore, and gives it
-//! back.
+//! Takes over the configuration of a K3s that the operator has pointed at this datastore by hand,
+//! and undoes that takeover.
 //!
 //! # Invariants
 //!
-//! - Nothing is deleted that an owner has written: K3s' files get another name, and [`release`]
-//!   gives them their own back.
-//! - A critical flag in which K3s' files differ from the cluster is not overruled by taking over:
-//!   the owner decides first.
+//! - No file that the operator has written is deleted. K3s' files are renamed, and [`release`]
+//!   restores their names.
+//! - If K3s' files differ from the cluster in a critical flag, nothing is changed until the
+//!   operator has resolved the difference.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -21,65 +21,66 @@ use crate::handover::settings::{self, K3sSetting};
 use crate::{FILE, K3sPaths, grant};
 use k3s_server_settings::config::{Assignment, Config, read_layer};
 
-/// Ends the names of K3s' files while they rest.
-const RESTING: &str = ".before-k3s-server";
+/// The suffix of K3s' files while k3s-server configures K3s.
+const RENAMED_SUFFIX: &str = ".before-k3s-server";
 
-/// Our drop-in with what only K3s' files had.
+/// Our drop-in for the settings that only K3s' files had.
 const COPIED: &str = "50-from-k3s.yaml";
 
-/// Where K3s' settings go on its release, if its owner has a file of its own.
+/// The drop-in that receives K3s' settings on release, if the operator has a main file.
 const RELEASED: &str = "90-datastore.yaml";
 
-/// K3s reads its configuration when it starts.
+/// The next step for the operator. K3s reads its configuration only when it starts.
 const NEXT: &str = "now, on this board: systemctl restart k3s\n";
 
-/// Why everything stays as it was.
+/// The reason why nothing was changed.
 #[derive(Debug, Error)]
 pub enum AdoptK3sError {
-    /// A file.
+    /// A file cannot be read, written or renamed.
     #[error("{path}: {source}")]
     Io {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file of K3s that cannot be understood.
+    /// A file of K3s cannot be parsed.
     #[error("{0}")]
     Unreadable(String),
-    /// Both files say something, and not the same.
+    /// The two configurations give a setting different values.
     #[error(
         "nothing was changed, because the two configurations differ:\n{0}  fix: make them equal, or remove the key from one of them"
     )]
     Differ(String),
-    /// K3s would seem to have lost everything.
+    /// The datastore does not hold the data of this K3s.
     #[error(
         "the data of this K3s is not in this datastore, so it would begin an empty cluster; import it first"
     )]
     Elsewhere,
-    /// What a command line says counts more than any file.
+    /// K3s' command line names the datastore, and no file can override that.
     #[error(
         "{0} has `--datastore-endpoint`: remove the flag there, then run `systemctl daemon-reload` and this again"
     )]
     Unit(PathBuf),
-    /// A file of the owner would be overwritten.
+    /// A file of the operator would be overwritten.
     #[error("nothing was changed, because {0} is in the way")]
     Occupied(PathBuf),
-    /// It was done before, or there is nothing to do.
+    /// K3s is already in the requested state.
     #[error("{0}")]
     Nothing(&'static str),
 }
 
-/// Settings that only K3s' YAML files have and that K3s needs on. Its unit stays as it is.
+/// Returns the settings that only K3s' YAML files have and that K3s still needs. The unit is not
+/// changed, so its flags are not copied.
 fn only_theirs(config: &Config, effective: &Effective) -> Vec<K3sSetting> {
     let missing = effective.files.set().filter(|(key, _)| {
-        settings::is_owners(key) && !key.critical && config.settings().items(key.name).is_empty()
+        settings::is_passed_on(key) && !key.critical && config.settings().items(key.name).is_empty()
     });
     missing.map(|(key, items)| K3sSetting::new(key.name, texts(items))).collect()
 }
 
-/// Takes K3s' configuration over. `holds`: whether the data of this K3s is in the datastore.
-/// Returns what was done, for people.
+/// Takes over K3s' configuration, and returns a description of the changes. `holds` states whether
+/// the datastore holds the data of this K3s.
 pub fn adopt(
     config: &Config,
     places: &K3sPaths,
@@ -113,8 +114,8 @@ pub fn adopt(
     }
     let mut done = String::new();
     let copied = only_theirs(config, &effective);
-    vacant(effective.yaml_files.iter().map(|(path, _)| resting(path)))?;
-    vacant((!copied.is_empty()).then(|| dropin(own_file)))?;
+    ensure_absent(effective.yaml_files.iter().map(|(path, _)| renamed(path)))?;
+    ensure_absent((!copied.is_empty()).then(|| dropin(own_file)))?;
     if !copied.is_empty() {
         let path = dropin(own_file);
         let head = format!("From K3s' own files, by `k3s-server k3s adopt`. See also {FILE}.");
@@ -123,11 +124,11 @@ pub fn adopt(
         let _always = writeln!(done, "copied to {}: {}", path.display(), names.join(", "));
     }
     for (path, _) in effective.yaml_files {
-        let away = resting(&path);
+        let away = renamed(&path);
         fs::rename(&path, &away).map_err(error(&path))?;
         let _always = writeln!(done, "{} is now {}", path.display(), away.display());
     }
-    // From here on K3s is this program's, whatever its unit says. The next handover fills the file.
+    // This file marks K3s as handed over, regardless of its unit. The next handover fills it.
     let file = places.file();
     fs::create_dir_all(places.dropins()).map_err(error(&places.dropins()))?;
     fs::write(&file, "").map_err(error(&file))?;
@@ -148,16 +149,16 @@ pub fn release(places: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sErr
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             let name = path.to_string_lossy().into_owned();
-            back.extend(name.strip_suffix(RESTING).map(|name| (path, PathBuf::from(name))));
+            back.extend(name.strip_suffix(RENAMED_SUFFIX).map(|name| (path, PathBuf::from(name))));
         }
     }
-    vacant(back.iter().map(|(_, name)| name.clone()))?;
+    ensure_absent(back.iter().map(|(_, name)| name.clone()))?;
     if back.is_empty() {
-        // Its owner has never named a datastore, so K3s goes on with what it was told here. A file
-        // of the owner stays as it is: K3s reads this one after it.
+        // The operator never configured a datastore, so K3s keeps the settings from the handover.
+        // An existing main file stays unchanged, because K3s reads the drop-in after it.
         let main = &places.k3s_file;
         let yours = if main.exists() { places.dropins().join(RELEASED) } else { main.clone() };
-        vacant([yours.clone()])?;
+        ensure_absent([yours.clone()])?;
         let text = fs::read_to_string(&file).map_err(error(&file))?;
         let settings = text.lines().filter(|line| !line.starts_with('#'));
         let settings: String = settings.map(|line| format!("{line}\n")).collect();
@@ -188,12 +189,12 @@ pub fn release(places: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sErr
     Ok(done)
 }
 
-fn vacant(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptK3sError> {
+fn ensure_absent(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptK3sError> {
     let taken = paths.into_iter().find(|path| fs::symlink_metadata(path).is_ok());
     taken.map_or(Ok(()), |path| Err(AdoptK3sError::Occupied(path)))
 }
 
-/// Whether K3s' own files have every setting of this one.
+/// Returns whether K3s' own files have every setting of the file at `path`.
 fn has_nothing_of_its_own(path: &Path, effective: &Effective) -> bool {
     let (layer, problems) = read_layer("", &fs::read(path).unwrap_or_default());
     let is_theirs =
@@ -207,9 +208,9 @@ fn dropin(own_file: &Path) -> PathBuf {
     PathBuf::from(dir).join(COPIED)
 }
 
-fn resting(path: &Path) -> PathBuf {
+fn renamed(path: &Path) -> PathBuf {
     let mut name = path.to_owned().into_os_string();
-    name.push(RESTING);
+    name.push(RENAMED_SUFFIX);
     PathBuf::from(name)
 }
 
@@ -257,10 +258,9 @@ mod tests {
         assert!(release(&board.places(), &board.path("own/config.yaml")).is_err());
     }
 
-    /// An imported K3s has a file of its owner and a datastore from here. A release once put the
-    /// one in the place of the other.
+    /// An imported K3s has both a file from the operator and a datastore from the handover.
     #[test]
-    fn a_file_that_its_owner_has_kept_survives_the_release() {
+    fn release_keeps_the_operators_main_file() {
         let own = "kubelet-arg: [max-pods=50]\n";
         let ours = "# Written by k3s-server\ndatastore-endpoint: \"https://127.0.0.1:2379\"\n";
         let settings = ours.lines().last().unwrap().to_owned() + "\n";
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_owner_has_written_since_is_neither_overwritten_nor_deleted() {
+    fn later_edits_are_neither_overwritten_nor_deleted() {
         let board = Board::new(&[("k3s/config.yaml", THEIRS)]);
         let release = || release(&board.places(), &board.path("own/config.yaml"));
         board.adopt("").unwrap();
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_k3s_without_files_of_its_own_gets_what_it_was_told_as_its_own() {
+    fn release_turns_the_handover_file_into_the_main_file() {
         let board = Board::new(&[("k3s/config.yaml.d/99-k3s-server.yaml", THEIRS)]);
 
         release(&board.places(), &board.path("own/config.yaml")).unwrap();

@@ -1,14 +1,18 @@
-//! Carries the settings of an existing K3s over into this program's configuration, before the first
-//! start: those of the whole cluster, the data directory, the node's name and address, and backups.
+//! Copies the settings that k3s-server acts on from K3s' configuration into a drop-in of our own,
+//! before the first start. The sources are K3s' file, its drop-ins, its unit and the unit's
+//! environment files.
 //!
-//! All others stay where they are, because K3s goes on reading them there.
+//! All other settings stay where they are, because K3s keeps reading them there.
 //!
 //! # Invariants
 //!
-//! - What the owner has set here wins. A contradiction that matters refuses the import
-//!   ([`super::differences::objection`]).
-//! - The result is a valid configuration: what would not be is left out, and named.
-//! - Until there is a node the file is made again by every attempt. Then it is the owner's.
+//! - A setting in k3s-server's own configuration wins. For a K3s with data, a contradiction that
+//!   matters refuses the import ([`super::differences::objection`]).
+//! - The result is a valid configuration. An invalid setting is left out and reported. On a new
+//!   board it prevents the start if it decides which cluster the board belongs to, or how that
+//!   cluster is configured.
+//! - Every start attempt regenerates the drop-in until the board has joined. From then on the
+//!   drop-in belongs to the operator.
 
 use std::fs;
 use std::io::{self, Write};
@@ -17,17 +21,19 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use super::differences::{is_datastores, same};
-use super::effective::Effective;
+use super::differences::{is_datastore_setting, same};
+use super::effective::{Effective, texts};
+use super::membership::{self, MEMBERSHIP_KEYS};
 use crate::handover::settings::{self, K3sSetting};
-use crate::{K3sPaths, grant, server_file};
+use crate::{K3sPaths, disks, grant, server_file, worker};
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::{
-    self, Config, ConfigKey, ConfigSources, Loaded, ProblemSeverity, REDACTED, StartMode, keys,
+    self, Config, ConfigKey, ConfigSources, KeyRole, Loaded, Origin, ProblemSeverity, REDACTED,
+    StartMode, keys,
 };
 
-/// Keys of one node that this program acts on, too.
-const OF_THE_NODE: [&str; 9] = [
+/// The settings of a single node that both K3s and k3s-server act on.
+const NODE_KEYS: [&str; 9] = [
     "data-dir",
     "node-name",
     "with-node-id",
@@ -40,115 +46,202 @@ const OF_THE_NODE: [&str; 9] = [
 ];
 
 const BACKUP_DIR: &str = "etcd-snapshot-dir";
+const DB_DIR: &str = "db-dir";
 
-const HEAD: [&str; 2] = [
-    "What K3s ran with before k3s-server first started on this board. Yours to edit from then on.",
-    "Read before the main file, so every line there wins.",
+const HEADER: [&str; 2] = [
+    "Copied from K3s' configuration before k3s-server first started on this board. You may edit it.",
+    "This file is read before the main file, so the main file takes precedence.",
 ];
 
-/// What is carried over. Nothing is written before [`Self::keep`].
+/// The part of the header that every release has written.
+const HEADER_MARK: &str = "before k3s-server first started on this board";
+
+/// The settings to copy. Nothing is written until [`Self::keep`] is called.
 #[derive(Debug)]
 pub struct Carried {
-    /// The configuration with it.
+    /// The configuration including the copied settings.
     pub loaded: Loaded,
+    /// The reason why this new board must not start with K3s' configuration as it is.
+    pub refusal: Option<String>,
     path: PathBuf,
     taken: Vec<K3sSetting>,
-    /// What its owner should know.
-    odd: Vec<String>,
+    /// Remarks for the operator.
+    notes: Vec<String>,
     effective: Effective,
 }
 
-/// `None`: this is no first start of a server, or K3s' settings are none of its business.
+/// Returns the settings to copy, or `None` if the board has already joined or K3s uses a datastore
+/// that the operator has configured.
 pub fn plan(loaded: &Loaded, places: &K3sPaths) -> Option<Carried> {
     let (config, request) = (&loaded.config, &loaded.request);
     let path = config::carried_file(request)?;
-    let is_node = config.db_dir.join(identity::FILE).exists();
-    if is_node || config.boolean("agent") || (places.is_handed_over() && path.exists()) {
-        return None;
-    }
-    let effective = Effective::read(places);
-    if effective.names_datastore().is_some() {
+    let has_joined = if worker::is_worker(config) {
+        places.is_handed_over() && config.db_dir.join(worker::MEMBERSHIP_FILE).exists()
+    } else {
+        config.db_dir.join(identity::FILE).exists() || (places.has_served() && path.exists())
+    };
+    let effective = Effective::of(config, places);
+    if has_joined || effective.names_datastore().is_some() {
         return None;
     }
     let loaded = config::load_carrying(request, "").ok()?;
-    let mut odd = Vec::new();
-    if effective.is_wrapped {
-        let unit = effective.unit.display();
-        odd.push(format!("{unit} does not run `k3s server` itself, so flags of K3s are not known"));
+    let own = loaded.config.clone();
+    let mut carried =
+        Carried { loaded, refusal: None, path, taken: Vec::new(), notes: Vec::new(), effective };
+    if carried.effective.is_wrapped {
+        let unit = carried.effective.unit.display();
+        carried.notes.push(format!("the flags of K3s are unknown, because {unit} runs a wrapper"));
     }
-    let wanted = wanted(&loaded.config, &effective, &mut odd);
-    let mut carried = Carried { loaded, path, taken: Vec::new(), odd, effective };
-    // Networks are valid only together.
-    if carried.add(request, &wanted).is_err() {
-        let (critical, others): (Vec<_>, Vec<_>) = wanted
-            .into_iter()
-            .partition(|one| keys::find(&one.key).is_some_and(|key| key.critical));
-        for part in [&critical[..]].into_iter().chain(others.chunks(1)) {
-            if let Err(why) = carried.add(request, part) {
-                let names: Vec<_> = part.iter().map(|one| one.key.as_str()).collect();
-                carried.odd.push(format!("not carried over: {}, because {why}", names.join(", ")));
-            }
-        }
+    let data_dir = carried.effective.with_data_dir(&own).data_dir.clone();
+    let datastore = K3sDatastore::in_directory(&data_dir);
+    let mut wanted = carried.wanted(&own, &data_dir, datastore);
+    wanted.extend(appended_lists(&own, &carried.effective, request));
+    // The import of an existing datastore must be requested in k3s-server's own configuration.
+    if datastore == K3sDatastore::None {
+        wanted.extend(membership::from_k3s(&own, &carried.effective, &request.host));
+        let unread = carried.effective.unread.first();
+        carried.refusal = unread.map(|it| format!("cannot read {}: {}", it.path.display(), it.why));
+    }
+    carried.add_valid(request, wanted, datastore);
+    if datastore == K3sDatastore::None && !places.has_served() {
+        carried.place_datastore(request, &data_dir);
     }
     Some(carried)
 }
 
-/// What K3s has and the owner's configuration lacks.
-fn wanted(own: &Config, effective: &Effective, odd: &mut Vec<String>) -> Vec<K3sSetting> {
-    let ours = |key: &ConfigKey| super::effective::texts(own.settings().items(key.name));
-    let is_s3 = |key: &ConfigKey| key.name.starts_with("etcd-s3");
-    // Halves of two places in S3 make none.
-    let has_other_s3 = effective.all.set().any(|(key, _)| {
-        let names_place = ["etcd-s3-endpoint", "etcd-s3-bucket"].contains(&key.name);
-        names_place && !ours(key).is_empty() && !same(key, &ours(key), &effective.values(key.name))
-    });
-    // The files of a K3s that joins speak of the same cluster only if it was one of its servers.
-    let data_dir = effective.with_data_dir(own).data_dir.clone();
-    let was_member = || {
-        let entries = fs::read_dir(server_file(&data_dir, "db")).into_iter().flatten().flatten();
-        entries.into_iter().any(|entry| entry.file_name().to_string_lossy().starts_with("etcd"))
-    };
-    let is_same_cluster = !matches!(own.start, StartMode::Join(_)) || was_member();
-    let is_wanted = |key: &ConfigKey| {
-        if key.critical {
-            return is_same_cluster || effective.is_argument(key.name);
+/// The datastore that K3s has used on this board.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum K3sDatastore {
+    None,
+    Sqlite,
+    Etcd,
+}
+
+impl K3sDatastore {
+    fn in_directory(data_dir: &Path) -> Self {
+        let entries = fs::read_dir(server_file(data_dir, "db")).into_iter().flatten().flatten();
+        let names: Vec<_> = entries.map(|entry| entry.file_name()).collect();
+        let has = |prefix| names.iter().any(|name| name.to_string_lossy().starts_with(prefix));
+        match (has("etcd"), has("state.")) {
+            (true, _) => Self::Etcd,
+            (false, true) => Self::Sqlite,
+            (false, false) => Self::None,
         }
-        OF_THE_NODE.contains(&key.name) || (is_datastores(key) && !(is_s3(key) && has_other_s3))
-    };
-    let mut wanted = Vec::new();
-    for (key, _) in effective.all.set().filter(|(key, _)| is_wanted(key) && ours(key).is_empty()) {
-        let mut values = effective.values(key.name);
-        let Some(first) = values.first().map(PathBuf::from) else { continue };
-        if key.name == BACKUP_DIR
-            && (first.starts_with(data_dir.join("server")) || grant::is_hidden(own, &first))
-        {
-            let dir = first.display();
-            odd.push(format!(
-                "not carried over: {BACKUP_DIR}, because only root can reach {dir}; backups go to `db-dir`"
-            ));
-            continue;
-        }
-        // K3s has read it as root. The key takes the certificate itself, too.
-        if key.name == "etcd-s3-endpoint-ca"
-            && !grant::is_readable(own, &first)
-            && let Ok(certificate) = fs::read(&first)
-        {
-            values = vec![BASE64.encode(certificate)];
-        }
-        wanted.push(K3sSetting::new(key.name, values));
     }
-    wanted
+}
+
+/// Returns whether a key is a lasting setting that only k3s-server acts on, such as
+/// `etcd-snapshot-retention` or `cluster-address`.
+pub(super) fn is_own_setting(key: &ConfigKey) -> bool {
+    let is_about_one_start = ["cluster-init", "cluster-reset", "datastore-"]
+        .iter()
+        .any(|prefix| key.name.starts_with(prefix));
+    let is_excluded = ["server", "agent", "config", "kine-tls", "disable-etcd"].contains(&key.name);
+    key.role == KeyRole::Ours && !is_about_one_start && !is_excluded
+}
+
+/// Returns K3s' values of the lists that our configuration extends with `key+`. The installer
+/// writes lists that way, because K3s adds a list on its command line to the one in its files.
+fn appended_lists(own: &Config, effective: &Effective, request: &ConfigSources) -> Vec<K3sSetting> {
+    let appended = |(key, ours): (&ConfigKey, _)| {
+        let (ours, mut theirs) = (texts(ours), texts(effective.files.items(key.name)));
+        theirs.retain(|value| settings::adds_up(key) && !ours.contains(value));
+        let first = theirs.first()?.clone();
+        let setting = [K3sSetting::new(key.name, theirs)];
+        let trial = config::load_carrying(request, &text(&setting)).ok()?;
+        trial.config.texts(key.name).contains(&first.as_str()).then_some(setting)
+    };
+    own.settings().set().filter_map(appended).flatten().collect()
 }
 
 fn text(settings: &[K3sSetting]) -> String {
     if settings.is_empty() {
         return String::new();
     }
-    settings::file(&HEAD.map(str::to_owned), settings)
+    settings::file(&HEADER.map(str::to_owned), settings)
+}
+
+/// Returns the values of a key in our configuration. The `db-dir` that systemd supplies is only a
+/// default.
+fn own_values(own: &Config, key: &str) -> Vec<String> {
+    let is_default = own.origin(key) == Origin::Environment("STATE_DIRECTORY");
+    if is_default { Vec::new() } else { texts(own.settings().items(key)) }
 }
 
 impl Carried {
-    /// Takes more settings, if the configuration stays valid with them.
+    /// Returns the settings that K3s has and our configuration lacks.
+    fn wanted(
+        &mut self,
+        own: &Config,
+        data_dir: &Path,
+        datastore: K3sDatastore,
+    ) -> Vec<K3sSetting> {
+        let (effective, ours) = (&self.effective, |key: &ConfigKey| own_values(own, key.name));
+        // Settings for two different S3 locations must not be mixed.
+        let has_other_s3 = effective.all.set().any(|(key, _)| {
+            let is_location = ["etcd-s3-endpoint", "etcd-s3-bucket"].contains(&key.name);
+            is_location
+                && !ours(key).is_empty()
+                && !same(key, &ours(key), &effective.values(key.name))
+        });
+        // A K3s with SQLite was a cluster of its own, so its files do not describe the cluster that
+        // this board joins.
+        let is_same_cluster =
+            !matches!(own.start, StartMode::Join(_)) || datastore != K3sDatastore::Sqlite;
+        let is_wanted = |key: &ConfigKey| match key.name {
+            name if worker::is_worker(own) => key.agent && NODE_KEYS.contains(&name),
+            name if key.critical => is_same_cluster || effective.is_argument(name),
+            name if name.starts_with("etcd-s3") => !has_other_s3,
+            name => NODE_KEYS.contains(&name) || is_datastore_setting(key) || is_own_setting(key),
+        };
+        let mut wanted = Vec::new();
+        for (key, _) in
+            effective.all.set().filter(|(key, _)| is_wanted(key) && ours(key).is_empty())
+        {
+            let mut values = effective.values(key.name);
+            let Some(first) = values.first().map(PathBuf::from) else { continue };
+            if key.name == BACKUP_DIR
+                && (first.starts_with(data_dir.join("server")) || grant::is_hidden(own, &first))
+            {
+                self.notes.push(format!(
+                    "not carried over: {BACKUP_DIR}, because only root can reach {}; backups go to `db-dir`",
+                    first.display()
+                ));
+                continue;
+            }
+            // K3s read this file as root. The key also accepts the certificate itself.
+            if key.name == "etcd-s3-endpoint-ca"
+                && !grant::is_readable(own, &first)
+                && let Ok(certificate) = fs::read(&first)
+            {
+                values = vec![BASE64.encode(certificate)];
+            }
+            wanted.push(K3sSetting::new(key.name, values));
+        }
+        wanted
+    }
+
+    /// Adds those of the settings with which the configuration stays valid.
+    fn add_valid(&mut self, request: &ConfigSources, all: Vec<K3sSetting>, found: K3sDatastore) {
+        if self.add(request, &all).is_ok() {
+            return;
+        }
+        // The networks are only valid together, so the cluster-wide settings form one group.
+        let (essential, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|setting| {
+            MEMBERSHIP_KEYS.contains(&&*setting.key)
+                || keys::find(&setting.key).is_some_and(|key| key.critical)
+        });
+        for (index, group) in [&essential[..]].into_iter().chain(others.chunks(1)).enumerate() {
+            let Err(why) = self.add(request, group) else { continue };
+            let names: Vec<_> = group.iter().map(|setting| setting.key.as_str()).collect();
+            self.notes.push(format!("not carried over: {}, because {why}", names.join(", ")));
+            if index == 0 && found == K3sDatastore::None {
+                self.refusal = Some(format!("K3s' configuration is not valid: {why}"));
+            }
+        }
+    }
+
+    /// Adds settings if the configuration stays valid with all of them.
     fn add(&mut self, request: &ConfigSources, more: &[K3sSetting]) -> Result<(), String> {
         let all = [&self.taken[..], more].concat();
         self.loaded = config::load_carrying(request, &text(&all)).map_err(|problems| {
@@ -159,7 +252,23 @@ impl Carried {
         Ok(())
     }
 
-    /// Lists the settings with the files that they come from. Secrets are not shown.
+    /// Puts the datastore of a new server on the disk of `data-dir`, unless `db-dir` is set.
+    fn place_datastore(&mut self, request: &ConfigSources, data_dir: &Path) {
+        let config = &self.loaded.config;
+        let is_free = !worker::is_worker(config) && own_values(config, DB_DIR).is_empty();
+        let Some(dir) = disks::db_dir_beside(data_dir).filter(|_| is_free) else { return };
+        let placed = match grant::blocking_parent(&dir) {
+            Some(parent) => Err(format!("the user k3s-server cannot enter {}", parent.display())),
+            None => self.add(request, &[K3sSetting::new(DB_DIR, vec![dir.display().to_string()])]),
+        };
+        if let Err(why) = placed {
+            let default = self.loaded.config.db_dir.display();
+            self.notes
+                .push(format!("the datastore stays in {default}, because {why}; see `db-dir`"));
+        }
+    }
+
+    /// Lists the settings with the files that they come from. Secrets are hidden.
     pub fn show(&self, out: &mut dyn Write) -> io::Result<()> {
         if !self.taken.is_empty() {
             writeln!(out, "settings of K3s for {}", self.path.display())?;
@@ -167,163 +276,49 @@ impl Carried {
         for K3sSetting { key, values, .. } in &self.taken {
             let is_secret = keys::find(key).is_some_and(ConfigKey::is_secret);
             let value = if is_secret { REDACTED.to_owned() } else { values.join(",") };
-            let source = self.effective.source(key);
-            writeln!(out, "  {key}: {}  ({})", value.escape_debug(), source.display())?;
+            let source = match (self.effective.all.one(key), key.as_str()) {
+                (None, DB_DIR) => "on the disk of data-dir".to_owned(),
+                (None, _) => self.effective.source("token-file").display().to_string(),
+                (Some(_), _) => self.effective.source(key).display().to_string(),
+            };
+            writeln!(out, "  {key}: {}  ({source})", value.escape_debug())?;
         }
-        self.odd.iter().try_for_each(|odd| writeln!(out, "  odd: {odd}"))
+        self.notes.iter().try_for_each(|note| writeln!(out, "  note: {note}"))
     }
 
-    /// Writes the file, and lets the server into the directory of the backups. A start that is
-    /// tried every few seconds writes and says this once.
+    /// Returns whether the drop-in on disk differs from the one that [`Self::keep`] would write.
+    pub fn is_outdated(&self) -> bool {
+        let (before, text) =
+            (fs::read_to_string(&self.path).unwrap_or_default(), text(&self.taken));
+        before != text && (!text.is_empty() || before.contains(HEADER_MARK))
+    }
+
+    /// Writes the drop-in, and gives the daemon access to the directories that it names. A start
+    /// that is retried every few seconds writes and reports the drop-in only once.
     pub fn keep(&self, places: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
         let (config, text) = (&self.loaded.config, text(&self.taken));
-        if let Some(dir) = self.taken.iter().find(|one| one.key == BACKUP_DIR) {
-            let dir = Path::new(&dir.values[0]);
-            if let Err(error) = grant::directory(config, places, dir, out) {
-                writeln!(
-                    out,
-                    "  odd: no backup can be made in {BACKUP_DIR} {}: {error}",
-                    dir.display()
-                )?;
+        let taken = |key: &str| self.taken.iter().find(|setting| setting.key == key);
+        if let Some(dir) = taken(BACKUP_DIR).map(|setting| &setting.values[0])
+            && let Err(error) = grant::backup_dir(config, places, Path::new(dir), out)
+        {
+            writeln!(out, "  note: backups cannot be written to {BACKUP_DIR} {dir}: {error}")?;
+        }
+        if taken(DB_DIR).is_some() {
+            grant::db_dir(config, places, out)?;
+        }
+        match (self.is_outdated(), text.is_empty()) {
+            (false, false) => return Ok(()),
+            (false, true) => {}
+            (true, false) => grant::file(config, &self.path, &text)?,
+            (true, true) => {
+                fs::remove_file(&self.path)?;
+                writeln!(out, "removed {}: K3s no longer has these settings", self.path.display())?;
             }
-        }
-        let before = fs::read_to_string(&self.path).unwrap_or_default();
-        if before == text && !text.is_empty() {
-            return Ok(());
-        }
-        if !text.is_empty() {
-            grant::file(config, &self.path, &text)?;
-        } else if before.contains(HEAD[0]) {
-            fs::remove_file(&self.path)?;
-            writeln!(out, "removed {}: K3s no longer has these settings", self.path.display())?;
         }
         self.show(out)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use expect_test::expect;
-
-    use super::super::differences::objection;
-    use super::super::effective::tests::{Board, unit};
-    use super::*;
-    use k3s_server_settings::config::{ConfigPaths, Host};
-
-    fn load(board: &Board) -> Loaded {
-        let paths =
-            ConfigPaths { default_file: board.path("own/config.yaml"), ..ConfigPaths::default() };
-        let environment =
-            [("K3S_DB_DIR".to_owned(), board.path("db").display().to_string())].into();
-        let request =
-            ConfigSources { command_line: Vec::new(), environment, host: Host::default(), paths };
-        config::load(&request).unwrap()
-    }
-
-    /// What a first start says, and the configuration that the server then reads.
-    fn carry(board: &Board) -> (String, Config) {
-        let mut said = Vec::new();
-        if let Some(carried) = plan(&load(board), &board.places()) {
-            carried.keep(&board.places(), &mut said).unwrap();
-        }
-        (board.shown(&String::from_utf8(said).unwrap()), load(board).config)
-    }
-
-    #[test]
-    fn what_this_program_acts_on_comes_over_from_every_source() {
-        let flags = "--service-cidr 10.53.0.0/16 --cluster-dns 10.53.0.9 --disable traefik \
-                     -d $D/ssd --cluster-init --token not-this --kubelet-arg v=2";
-        let board = Board::new(&[
-            ("own/config.yaml", "cluster-init: true\netcd-snapshot-retention: 3\n"),
-            ("units/k3s.service", &(unit(flags) + "EnvironmentFile=$D/env\n")),
-            ("env", "AWS_SECRET_ACCESS_KEY='a \"secret\"'\n"),
-            (
-                "k3s/config.yaml",
-                "disable: servicelb\netcd-s3-bucket: b\netcd-snapshot-retention: 28\n",
-            ),
-        ]);
-
-        let (said, config) = carry(&board);
-
-        expect![[r#"
-            settings of K3s for $D/own/config.yaml.d/00-from-k3s.yaml
-              service-cidr: 10.53.0.0/16  ($D/units/k3s.service)
-              cluster-dns: 10.53.0.9  ($D/units/k3s.service)
-              disable: servicelb,traefik  ($D/units/k3s.service)
-              etcd-s3-secret-key: ********  ($D/env)
-              etcd-s3-bucket: b  ($D/k3s/config.yaml)
-              data-dir: $D/ssd  ($D/units/k3s.service)
-        "#]]
-        .assert_eq(&said);
-        assert_eq!(config.text("etcd-s3-secret-key"), "a \"secret\"");
-        assert_eq!(
-            (config.text("etcd-snapshot-retention"), &config.data_dir),
-            ("3", &board.path("ssd"))
-        );
-        assert_eq!(objection(&config, &board.read()), None);
-        assert_eq!(carry(&board).0, "", "said and written once");
-    }
-
-    #[test]
-    fn the_file_follows_k3s_until_there_is_a_node_and_the_owners_lines_win() {
-        let board =
-            Board::new(&[("own/config.yaml", ""), ("k3s/config.yaml", "disable: traefik\n")]);
-        carry(&board);
-        board.put("k3s/config.yaml", "");
-        assert!(carry(&board).1.texts("disable").is_empty());
-        board.put("k3s/config.yaml", "etcd-snapshot-retention: 7\ndisable: coredns\n");
-        carry(&board);
-
-        board.put("db/node.json", "");
-        board.put("k3s/config.yaml", "");
-        board.put("own/config.yaml", "etcd-snapshot-retention: 9\n");
-
-        let (_, config) = carry(&board);
-        assert_eq!(
-            (config.text("disable"), config.text("etcd-snapshot-retention")),
-            ("coredns", "9")
-        );
-    }
-
-    #[test]
-    fn what_cannot_work_here_is_named_and_the_rest_comes_over() {
-        let theirs = "etcd-arg: quota-backend-bytes=lots\ncluster-cidr: 10.50.0.0/16\n\
-                      etcd-snapshot-dir: /var/lib/rancher/k3s/server/db/snapshots\n";
-        let board = Board::new(&[("own/config.yaml", ""), ("k3s/config.yaml", theirs)]);
-
-        let (said, config) = carry(&board);
-
-        assert!(said.contains("not carried over: etcd-arg, because"), "{said}");
-        assert!(said.contains("not carried over: etcd-snapshot-dir, because only root"), "{said}");
-        assert_eq!(config.text("cluster-cidr"), "10.50.0.0/16");
-    }
-
-    #[test]
-    fn a_server_that_joins_brings_the_flags_of_the_cluster_that_it_was_in() {
-        let own = "server: https://pi-1:6443\ntoken: a-long-random-text\ndata-dir: $D/data\n";
-        for (datastore, disable) in [("etcd/member/wal/0.wal", "traefik"), ("state.db", "")] {
-            let board = Board::new(&[
-                ("own/config.yaml", own),
-                ("k3s/config.yaml", "disable: traefik\nnode-name: kitchen\n"),
-                (&format!("data/server/db/{datastore}"), ""),
-            ]);
-            let (_, config) = carry(&board);
-            assert_eq!((config.text("disable"), &*config.node_name), (disable, "kitchen"));
-        }
-    }
-
-    #[test]
-    fn two_places_in_s3_are_not_mixed_and_an_owners_datastore_is_left_alone() {
-        let theirs = "etcd-s3-bucket: old\netcd-s3-folder: old\n";
-        let board = Board::new(&[
-            ("own/config.yaml", "etcd-s3-bucket: new\n"),
-            ("k3s/config.yaml", theirs),
-        ]);
-        assert_eq!(carry(&board).1.text("etcd-s3-folder"), "");
-        board.put(
-            "k3s/config.yaml",
-            "datastore-endpoint: https://127.0.0.1:2379\ndisable: traefik\n",
-        );
-        assert_eq!(carry(&board).1.text("disable"), "");
-    }
-}
+#[path = "carry_tests.rs"]
+pub(crate) mod tests;

@@ -1,5 +1,4 @@
-//! Compares what K3s runs with to this program's configuration, for `check`, `adopt` and the
-//! import.
+//! Compares K3s' own configuration with k3s-server's, for `check`, `adopt` and the import.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,18 +7,18 @@ use super::effective::Effective;
 use crate::handover::settings;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, ValueKind, kinds};
 
-/// One key on which the two sides disagree. Secrets do not get here.
+/// A setting that has different values in the two configurations. Secrets are never compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Which.
+    /// The setting.
     pub key: &'static ConfigKey,
-    /// Here.
+    /// The values in k3s-server's configuration.
     pub ours: Vec<String>,
-    /// For K3s.
+    /// The values in K3s' configuration.
     pub theirs: Vec<String>,
-    /// The file that tells K3s.
+    /// The file that gives the setting to K3s.
     pub source: PathBuf,
-    /// Whether it does so on the command line, which no file can take back.
+    /// Whether the setting is on K3s' command line, which no file can override.
     pub is_argument: bool,
 }
 
@@ -36,12 +35,12 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Keys that both sides set differently, and critical ones that only K3s has. What is filled in for
-/// K3s in any case (token, datastore) is left out.
+/// Returns the settings that both sides set differently, and the critical ones that only K3s sets.
+/// The token and the datastore are skipped, because the handover always supplies them.
 pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
     let is_compared = |key: &ConfigKey| {
         let is_set = !config.settings().items(key.name).is_empty();
-        settings::is_owners(key) && !key.is_secret() && (is_set || key.critical)
+        settings::is_passed_on(key) && !key.is_secret() && (is_set || key.critical)
     };
     let keys = effective.all.set().map(|(key, _)| key).filter(|key| is_compared(key));
     let all = keys.map(|key| Difference {
@@ -54,7 +53,7 @@ pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
     all.filter(|one| !one.theirs.is_empty() && !same(one.key, &one.ours, &one.theirs)).collect()
 }
 
-/// Whether two lists of values mean the same, in any order.
+/// Returns whether two lists of values are equivalent, ignoring their order.
 pub fn same(key: &ConfigKey, one: &[String], other: &[String]) -> bool {
     let plain = |text: &String| {
         if key.kind == ValueKind::Bool {
@@ -69,12 +68,12 @@ pub fn same(key: &ConfigKey, one: &[String], other: &[String]) -> bool {
     set(one) == set(other)
 }
 
-/// Whether a key is about backups or etcd, which are this program's work once K3s runs on it.
-pub(crate) fn is_datastores(key: &ConfigKey) -> bool {
+/// Returns whether a key concerns backups or etcd, which k3s-server takes over from K3s.
+pub(crate) fn is_datastore_setting(key: &ConfigKey) -> bool {
     key.role == KeyRole::Ours && key.name.starts_with("etcd-")
 }
 
-/// Why the data of K3s cannot go on under this configuration, and what to do.
+/// Returns the problem and its fix if K3s' data cannot be used with this configuration.
 pub fn objection(config: &Config, effective: &Effective) -> Option<(String, String)> {
     if effective.doubt.is_some() {
         return effective.doubt.clone();
@@ -104,7 +103,7 @@ pub fn objection(config: &Config, effective: &Effective) -> Option<(String, Stri
     ))
 }
 
-/// Why a K3s with another configuration file cannot be handed over, and what to do.
+/// Returns the problem and its fix for a K3s that reads a non-default configuration file.
 pub(crate) fn other_file(file: &Path) -> (String, String) {
     let why = format!(
         "K3s is configured by {}, so it would not see what k3s-server writes for it",
@@ -115,8 +114,8 @@ pub(crate) fn other_file(file: &Path) -> (String, String) {
     (why, fix.to_owned())
 }
 
-/// What `check` says of K3s' own settings: which contradict this configuration and who wins, and
-/// which have no effect.
+/// Returns the remarks of `check` on K3s' own settings: the contradictions with the side that wins,
+/// and the settings that have no effect.
 pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> Vec<String> {
     let (arguments, files): (Vec<_>, Vec<_>) =
         differences(config, effective).into_iter().partition(|one| one.is_argument);
@@ -127,9 +126,22 @@ pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> 
     }
     lines.extend(arguments.iter().map(overruled));
     lines.extend(effective.doubt.iter().map(|(why, fix)| format!("{why}\n  fix: {fix}")));
+    let is_bound = effective.all.one("bind-address").is_some_and(|item| {
+        item.text.parse().is_ok_and(|address: std::net::IpAddr| !address.is_unspecified())
+    });
+    if is_bound
+        && config.cluster_address.is_some()
+        && config.settings().one("bind-address").is_none()
+    {
+        lines.push(format!(
+            "bind-address in {} limits K3s to one address, so cluster-address cannot work",
+            effective.source("bind-address").display()
+        ));
+    }
     if is_handed_over {
-        let is_lost =
-            |key: &ConfigKey| is_datastores(key) && config.settings().items(key.name).is_empty();
+        let is_lost = |key: &ConfigKey| {
+            is_datastore_setting(key) && config.settings().items(key.name).is_empty()
+        };
         lines.extend(effective.all.set().filter(|(key, _)| is_lost(key)).map(|(key, _)| {
             let (name, source) = (key.name, effective.source(key.name));
             format!(
@@ -141,7 +153,7 @@ pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> 
     lines
 }
 
-/// Says that K3s does not run as this configuration has it.
+/// Describes a flag on K3s' command line that overrides or extends our configuration.
 pub fn overruled(difference: &Difference) -> String {
     let effect =
         if settings::adds_up(difference.key) { "K3s takes both" } else { "the command line wins" };
@@ -157,7 +169,7 @@ mod tests {
     use crate::handover::settings::tests::config;
 
     #[test]
-    fn data_of_k3s_goes_on_with_its_own_networks_only() {
+    fn import_requires_the_networks_of_the_existing_cluster() {
         let board = Board::new(&[
             ("k3s/config.yaml", "disable: [traefik]\nnode-name: a\n"),
             (
@@ -187,13 +199,13 @@ mod tests {
             ("units/k3s.service", &unit("--node-name a --disable traefik --agent-token hidden")),
         ]);
         let ours = config("node-label: [zone=new]\nnode-name: b\nagent-token: secret\n", &[]);
-        let said = remarks(&ours, &board.read(), true).join("\n");
+        let output = remarks(&ours, &board.read(), true).join("\n");
         expect![[r#"
             node-label is zone=new for k3s-server and zone=old in K3s' own files ($D/k3s/config.yaml.d/custom.yaml)
             K3s on this board follows k3s-server
             disable is not set for k3s-server and traefik on K3s' command line ($D/units/k3s.service): K3s takes both
             node-name is b for k3s-server and a on K3s' command line ($D/units/k3s.service): the command line wins
             etcd-s3 in $D/k3s/config.yaml.d/custom.yaml has no effect: it counts only in k3s-server's configuration"#]]
-        .assert_eq(&board.shown(&said));
+        .assert_eq(&board.shown(&output));
     }
 }

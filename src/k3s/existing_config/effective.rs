@@ -1,11 +1,11 @@
-//! Reads the settings that the K3s server of this board really runs with, apart from what the
-//! hand-over has written for it. The import, `check`, `adopt` and the hand-over all ask here.
+//! Reads the settings that this board's K3s gets from its own unit and files, excluding what the
+//! handover writes.
 //!
-//! | weakest to strongest | a single value | a list |
+//! | source, from lowest to highest priority | a single value | a list |
 //! |---|---|---|
-//! | variables of the unit | counts where nothing else sets it | |
-//! | `config.yaml`, then `config.yaml.d` by name | the last file's | the last file's; `key+` adds |
-//! | the unit's command line | the last one | is added to that of the files |
+//! | the unit's variables | applies if no other source sets it | |
+//! | `config.yaml`, then `config.yaml.d` by name | the last file wins | the last file wins; `key+` appends |
+//! | the unit's command line | the last flag wins | is appended to the list from the files |
 
 use std::ffi::OsStr;
 use std::fs;
@@ -21,43 +21,43 @@ use k3s_server_settings::config::{
 };
 use k3s_server_settings::config::{ConfigKey, kinds};
 
-/// The settings that this board's K3s runs with.
+/// The settings that this board's K3s gets from its own configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Effective {
-    /// What counts in the end.
+    /// The result of merging all sources.
     pub all: Settings,
-    /// What the YAML files alone say.
+    /// The settings in the YAML files.
     pub files: Settings,
-    /// What the command line alone says. No file can take it back.
+    /// The settings on the command line, which no file can override.
     pub arguments: Settings,
     /// The YAML files, in K3s' order, each with the keys that it sets.
     pub yaml_files: Vec<(PathBuf, Vec<&'static str>)>,
-    /// The file with the command line.
+    /// The unit file that has the command line.
     pub unit: PathBuf,
-    /// Whether that runs a program of which it is not known how it calls K3s.
+    /// Whether the unit runs a wrapper, so that K3s' flags are unknown.
     pub is_wrapped: bool,
-    /// K3s' configuration file, if that is not the usual one.
+    /// K3s' configuration file, if it is not the default one.
     pub other_file: Option<PathBuf>,
-    /// Files that may set more.
+    /// The files that could not be read or parsed, and may contain more settings.
     pub unread: Vec<Unread>,
-    /// Why it is not sure that this is the unit that counts, and what to do.
+    /// The problem and its fix, if K3s' unit is ambiguous.
     pub doubt: Option<(String, String)>,
-    /// The file of each variable.
+    /// The name of each variable, with the file that sets it.
     variables: Vec<(String, PathBuf)>,
 }
 
 impl Effective {
-    /// Reads a server's unit and files. Never fails: what cannot be read is in [`Self::unread`].
+    /// Reads a server's unit and files. Errors are collected in [`Self::unread`].
     pub fn read(places: &K3sPaths) -> Self {
         Self::of_role(places, false)
     }
 
-    /// The same for the role that this configuration gives the board.
+    /// Reads the unit and files for the role that this configuration gives the board.
     pub fn of(config: &Config, places: &K3sPaths) -> Self {
         Self::of_role(places, config.boolean("agent"))
     }
 
-    /// The same for a server or a worker.
+    /// Reads the unit and files of a server or a worker.
     pub fn of_role(places: &K3sPaths, is_worker: bool) -> Self {
         let service = Service::of(places, &detect::unit_of(places, is_worker));
         let environment = service.environment();
@@ -90,7 +90,7 @@ impl Effective {
         }
     }
 
-    /// The values of a key; none if it is not set.
+    /// Returns the values of a key, which are empty if it is not set.
     pub fn values(&self, name: &str) -> Vec<String> {
         if name == "data-dir" {
             return self.data_dir().iter().map(|dir| dir.display().to_string()).collect();
@@ -98,12 +98,12 @@ impl Effective {
         texts(self.all.items(name))
     }
 
-    /// Whether the command line sets a key.
+    /// Returns whether the command line sets a key.
     pub fn is_argument(&self, name: &str) -> bool {
         !self.arguments.items(name).is_empty()
     }
 
-    /// The file that sets a key; the strongest of several.
+    /// Returns the file with the highest priority that sets a key.
     pub fn source(&self, name: &str) -> PathBuf {
         match self.all.origin(name) {
             Origin::File(position) => PathBuf::from(&*position.file),
@@ -115,12 +115,12 @@ impl Effective {
         }
     }
 
-    /// The names of the variables that the owner has set for K3s.
+    /// Returns the names of the variables that the operator has set for K3s.
     pub fn variable_names(&self) -> Vec<&str> {
         self.variables.iter().map(|(name, _)| name.as_str()).collect()
     }
 
-    /// K3s' data directory, if it is told one. systemd starts it in `/`, as root.
+    /// Returns K3s' data directory, if one is configured. systemd starts K3s as root in `/`.
     pub fn data_dir(&self) -> Option<PathBuf> {
         let text = &self.all.one("data-dir")?.text;
         let at_home = ["~/", "$HOME/", "${HOME}/"].iter().find_map(|home| text.strip_prefix(home));
@@ -129,14 +129,14 @@ impl Effective {
         )
     }
 
-    /// The configuration with the data directory that K3s has once it is handed over.
+    /// Returns the configuration with the data directory that K3s uses after the handover.
     pub fn with_data_dir(&self, config: &Config) -> Config {
         let counts = self.is_argument("data-dir") || config.settings().one("data-dir").is_none();
         config.with_data_dir(self.data_dir().filter(|_| counts).unwrap_or(config.data_dir.clone()))
     }
 
-    /// The file that points K3s at a datastore. One that cannot be understood does so if it has
-    /// the word: to take K3s from its datastore would be worse than to leave it there.
+    /// Returns the file that sets `datastore-endpoint`. A file that cannot be parsed counts if it
+    /// contains that word, because wrongly moving K3s off its datastore is the worse mistake.
     pub fn names_datastore(&self) -> Option<PathBuf> {
         const KEY: &str = "datastore-endpoint";
         let says = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains(KEY));
@@ -145,18 +145,18 @@ impl Effective {
     }
 }
 
-/// The texts of some values.
+/// Returns the non-empty texts of some values.
 pub fn texts(items: &[Item]) -> Vec<String> {
     items.iter().map(|item| item.text.clone()).filter(|text| !text.is_empty()).collect()
 }
 
-/// Whether the hand-over writes the drop-in of this name.
+/// Returns whether the handover writes the drop-in with this name.
 pub(crate) fn is_written_here(path: &Path) -> bool {
     let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
     name == FILE || name.ends_with(crate::LAST_FILE_END)
 }
 
-/// The main file, then its drop-ins in the order of their names' bytes.
+/// Returns the main file, followed by its drop-ins in byte order.
 fn yaml_paths(main: &Path) -> Vec<PathBuf> {
     let is_yaml = |end: &OsStr| end.eq_ignore_ascii_case("yaml") || end.eq_ignore_ascii_case("yml");
     let entries = fs::read_dir(main.with_added_extension("d")).into_iter().flatten().flatten();
@@ -171,7 +171,7 @@ fn yaml_paths(main: &Path) -> Vec<PathBuf> {
 fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
     let bytes = service::read(path, unread)?;
     let (layer, problems) = config::read_layer(&path.display().to_string(), &bytes);
-    // K3s keeps its token in its data directory, however it has read this one.
+    // An ambiguous token does not matter, because K3s has stored its reading in the data directory.
     let mut errors = problems.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
     if let Some(error) = errors.find(|problem| !problem.what.starts_with("token ")) {
         let why = match &error.origin {
@@ -183,8 +183,8 @@ fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
     Some(layer)
 }
 
-/// The flags of `k3s server`, as Go reads them: one dash or two, and a switch takes a value only
-/// after `=`. Also why the rest cannot be told.
+/// Parses the flags of `k3s server` as Go does: with one dash or two, and with the value of a
+/// switch only after `=`. Also returns the reason if the remaining flags are uncertain.
 fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
     let (mut given, mut stray) = (Vec::<CommandLineArgument>::new(), None);
     let mut words =
@@ -201,7 +201,7 @@ fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
         };
         let (name, value) = match flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b))) {
             ("", None) => break,
-            // Names of K3s before 1.25.
+            // K3s had these flags before 1.25.
             ("no-deploy", value) => ("disable", value),
             ("no-flannel", None) => ("flannel-backend", Some("none")),
             flag => flag,
@@ -214,8 +214,8 @@ fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
         });
         given.extend(key.zip(value).map(|(key, value)| CommandLineArgument::new(key, value)));
     }
-    // Newer releases of K3s stop reading at such a word, older ones go on. That matters only for
-    // the flags that this program acts on.
+    // Newer releases of K3s stop parsing at a stray word, and older ones continue. That matters
+    // only for the flags that k3s-server acts on.
     let why = stray.and_then(|(place, count)| {
         let key = given[count..].iter().map(|it| it.key).find(|key| is_acted_on(key))?;
         Some(format!(

@@ -1,10 +1,10 @@
-//! K3s as its installer, k3sup and playbooks leave it.
+//! Tests the configurations that K3s' installer, k3sup and playbooks create.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// The files of a board, in a directory of the test. `$D` in a text stands for that directory.
+/// The files of a board in a temporary directory. `$D` in a text stands for that directory.
 pub(crate) struct Board(tempfile::TempDir);
 
 impl Board {
@@ -24,7 +24,7 @@ impl Board {
         self.0.path().join(name)
     }
 
-    /// A text with `$D` for the directory.
+    /// Replaces the temporary directory in a text with `$D`.
     pub(crate) fn shown(&self, text: &str) -> String {
         text.replace(&self.0.path().display().to_string(), "$D")
     }
@@ -41,7 +41,7 @@ impl Board {
         Effective::read(&self.places())
     }
 
-    /// All files with their texts.
+    /// Returns all files with their contents.
     pub(crate) fn files(&self) -> BTreeMap<PathBuf, String> {
         let mut found = BTreeMap::new();
         let mut dirs = vec![self.0.path().to_owned()];
@@ -58,7 +58,7 @@ impl Board {
     }
 }
 
-/// A unit that starts K3s with these flags.
+/// Returns a unit that starts K3s with these flags.
 pub(crate) fn unit(flags: &str) -> String {
     format!("[Service]\nExecStart=/usr/local/bin/k3s server {flags}\n")
 }
@@ -139,7 +139,7 @@ fn unit_and_file_are_found_under_other_names() {
 }
 
 #[test]
-fn what_cannot_be_told_is_not_guessed() {
+fn unreadable_configuration_is_reported_and_not_guessed() {
     let computed = "[Service]\nExecStart=/bin/sh -c 'k3s server $(cat /etc/flags)'\n";
     for (name, text, why) in [
         ("units/k3s.service", &*unit("--disable 'traefik"), "is not closed"),
@@ -160,7 +160,7 @@ fn what_cannot_be_told_is_not_guessed() {
 }
 
 #[test]
-fn stray_word_is_no_obstacle_where_the_flags_after_it_are_k3s_own_business() {
+fn stray_word_is_accepted_if_only_k3s_acts_on_the_later_flags() {
     let flags = "--disable servicelb --etcd-expose-metrics true --kubelet-arg max-pods=60";
     assert_eq!(Board::new(&[("units/k3s.service", &unit(flags))]).read().unread, []);
     let secret = Board::new(&[("units/k3s.service", &unit("--token= canary --data-dir /ssd"))]);

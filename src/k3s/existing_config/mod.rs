@@ -1,10 +1,13 @@
-//! A K3s that was on the board before k3s-server.
+//! K3s' own configuration: its files, its unit and the unit's environment.
 //!
-//! [`effective`] reads what it is told by its unit and its files. [`differences`] compares that to
-//! our configuration, [`carry`] brings it over before the first start, and [`adopt`] does so for a
-//! K3s that its owner has pointed at this datastore.
+//! [`effective`] reads that configuration. Before the first start, [`carry`] copies the settings
+//! that k3s-server acts on, including those that `membership` selects. [`differences`] compares the
+//! two configurations for `check` and the import, and [`conflicts`] does so for a running board.
+//! [`adopt`] takes over a K3s that the operator has pointed at this datastore by hand.
 
 pub mod adopt;
 pub mod carry;
+pub mod conflicts;
 pub mod differences;
 pub mod effective;
+pub(crate) mod membership;

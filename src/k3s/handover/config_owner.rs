@@ -1,8 +1,7 @@
-//! Decides who configures K3s on this board: its owner, or this program.
+//! Decides whether the operator or k3s-server configures K3s on this board.
 //!
-//! Before `k3s-server` could do it, the manual had people write `datastore-endpoint` into K3s' own
-//! file. Who has done that keeps it, through every upgrade, until `k3s-server k3s adopt` changes
-//! it.
+//! An operator may have written `datastore-endpoint` into K3s' own file. Such a configuration stays
+//! in effect through every upgrade, until the operator runs `k3s-server k3s adopt`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,36 +9,36 @@ use std::path::{Path, PathBuf};
 use crate::K3sPaths;
 use crate::existing_config::effective::Effective;
 
-/// Who it is.
+/// The party that configures K3s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigOwner {
-    /// K3s is told by this program.
+    /// k3s-server configures K3s.
     Program,
-    /// K3s has a datastore by its owner's word, in this file.
+    /// The operator has configured a datastore in this file.
     Owner(PathBuf),
-    /// K3s has data on this board that is not in our datastore.
+    /// K3s has data at this path that is not in our datastore.
     Itself(PathBuf),
 }
 
-/// What there is of K3s on the board.
+/// The traces of K3s on a board.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct K3sOnBoard {
     /// Whether K3s was handed over before.
     pub handed_over: bool,
-    /// A file of the owner that names a datastore.
+    /// The operator's file that names a datastore.
     pub naming: Option<PathBuf>,
-    /// What K3s has made without being handed over: a datastore, or a CA.
+    /// A datastore or a CA that K3s created before any handover.
     pub state: Option<PathBuf>,
 }
 
 impl K3sOnBoard {
-    /// Whether it has to be asked if our datastore holds the data of this K3s.
+    /// Returns whether the decision depends on our datastore holding the data of this K3s.
     pub const fn is_in_doubt(&self) -> bool {
         !self.handed_over && self.naming.is_none() && self.state.is_some()
     }
 }
 
-/// Decides who configures K3s. `imported`: our datastore holds the data of this K3s.
+/// Decides who configures K3s. `imported` states whether our datastore holds the data of this K3s.
 pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
     let K3sOnBoard { handed_over, naming, state } = found;
     match (handed_over, naming, state) {
@@ -50,7 +49,7 @@ pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
     }
 }
 
-/// Looks at K3s' files. One that cannot be read says nothing.
+/// Inspects K3s' files. A file that cannot be read is ignored.
 pub fn look(
     places: &K3sPaths,
     effective: &Effective,
@@ -86,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_pointed_k3s_at_a_datastore_keeps_it() {
+    fn k3s_with_a_configured_datastore_keeps_it() {
         let endpoint = "datastore-endpoint: https://127.0.0.1:2379\n";
         let unit = "[Service]\nExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--datastore-endpoint=https://x' \\\n";
         for (files, expected) in [

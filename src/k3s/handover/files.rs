@@ -1,10 +1,10 @@
-//! Writes for K3s what it needs to run on this board's datastore. Runs as root before every start
-//! of K3s.
+//! Writes the files that K3s needs to run on this board's datastore. This runs as root before every
+//! start of K3s.
 //!
 //! # Invariants
 //!
-//! - The token is written last: K3s waits for it, and so never makes a CA or a token of its own.
-//! - A file that would not change is not written: this runs at every start, on a card.
+//! - The token is written last. K3s waits for it, and therefore never creates its own CA or token.
+//! - An unchanged file is not rewritten, to spare the SD card.
 
 use std::fmt;
 use std::fs::{self, DirBuilder};
@@ -24,7 +24,7 @@ use crate::token::bootstrap::{self, Choice};
 use crate::token::rotate;
 use crate::token::store::{TokenStoreError, Tokens};
 use crate::token::take::{self, K3sCredentials, TakeError};
-use crate::{FILE, K3sPaths, LAST_FILE_END, server_file};
+use crate::{AUTHORITY_LINE, FILE, K3sPaths, LAST_FILE_END, server_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::TLS;
@@ -35,37 +35,34 @@ use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError, rota
 use k3s_server_settings::config::{Config, Secret, TokenSource};
 use k3s_server_settings::critical_flags::ClusterFlags;
 
-/// How long an IPv4 address is waited for. On a booting board it comes seconds after the datastore
-/// is ready, and K3s keeps for its whole life the address that it starts with.
-const ADDRESS_PATIENCE: Duration = Duration::from_secs(30);
+/// The time to wait for an IPv4 address. During boot it may arrive seconds after the datastore is
+/// ready, and K3s keeps the address that it starts with.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The daemon writes the cluster's flags down moments after it is ready.
-const FLAGS_PATIENCE: Duration = Duration::from_secs(10);
+/// The time to wait for the cluster's flags, which the daemon stores shortly after it is ready.
+const FLAGS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL: Duration = Duration::from_millis(250);
 
-/// Between two questions to the datastore.
+/// The interval between two queries to the datastore.
 const TOKEN_POLL: Duration = Duration::from_secs(1);
 
-/// Begins the line that names the CA which K3s' state belongs to.
-const AUTHORITY: &str = "authority ";
-
-/// Begins the line that names the last restore which K3s' files are not older than.
+/// The start of the comment that identifies the last restore that K3s' files have followed.
 const RESTORE: &str = "restore ";
 
-/// How long a token may take to reach this board's files, or K3s to change its own.
-const TOKEN_PATIENCE: Duration = Duration::from_secs(15);
+/// The time to wait for a new token to reach this board, or for K3s to finish rotating its own.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What K3s is on this board.
+/// The role of K3s after a handover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandoverOutcome {
-    /// A server on our datastore.
+    /// K3s is a server on our datastore.
     Server,
-    /// The same, with a token that the store does not take.
+    /// K3s is a server on our datastore, with a token that the datastore rejects.
     OwnToken(TokenError),
-    /// A worker of another server.
+    /// K3s is a worker.
     Worker,
-    /// None of our business.
+    /// K3s is left alone.
     Left(ConfigOwner),
 }
 
@@ -91,74 +88,75 @@ impl fmt::Display for HandoverOutcome {
     }
 }
 
-/// Why K3s cannot be told what it needs.
+/// The reason why K3s' files cannot be written.
 #[derive(Debug, Error)]
 pub enum HandoverError {
-    /// The daemon's files.
+    /// The daemon's token or CA is missing or invalid.
     #[error(transparent)]
     Take(#[from] TakeError),
-    /// A file of K3s.
+    /// A file of K3s cannot be accessed.
     #[error("{path}: {source}")]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// K3s goes on with another cluster, or without the cluster address.
-    #[error("K3s must start again with what it is told now, and cannot be stopped: {0}")]
+    /// K3s still runs with another cluster's credentials, or without the cluster address.
+    #[error("K3s must restart with its new configuration, but cannot be stopped: {0}")]
     Stop(#[source] std::io::Error),
-    /// The datastore does not answer.
+    /// The datastore does not respond.
     #[error(transparent)]
     Store(#[from] TokenStoreError),
-    /// K3s' data in the datastore can be read with no token that is known here.
+    /// No known token decrypts K3s' data in the datastore.
     #[error(
         "K3s' data in this datastore is encrypted with another token. Write that token into {0}, \
          or run `k3s-server token rotate` on a server where K3s runs"
     )]
     Unknown(PathBuf),
-    /// K3s would not read what is written for it.
+    /// K3s would not read the files that the handover writes.
     #[error("{0}\n  fix: {1}")]
     OtherFile(String, String),
-    /// A worker without a token.
+    /// A worker lacks `server` or a token.
     #[error("`agent` needs `server` and `token`")]
     Incomplete,
 }
 
 impl HandoverError {
-    /// Whether only the owner can help.
+    /// Returns whether a retry cannot succeed until the operator changes the configuration.
     pub const fn is_configuration(&self) -> bool {
         matches!(self, Self::Unknown(_) | Self::OtherFile(..) | Self::Incomplete)
     }
 }
 
-/// Everything that the decision and the files depend on.
+/// The inputs that determine K3s' files.
 pub struct Handover<'a> {
-    /// The owner's settings.
+    /// k3s-server's configuration.
     pub config: &'a Config,
-    /// Where K3s looks.
+    /// The locations of K3s' files.
     pub places: &'a K3sPaths,
-    /// For waiting, and for randomness.
+    /// The clock, the disk and the source of randomness.
     pub env: &'a Env,
     /// The datastore.
     pub store: &'a dyn Tokens,
-    /// Whether K3s runs already. Its files are then its own: it may be changing its token.
+    /// Returns whether K3s is running. A running K3s may be rotating its token, so that file is
+    /// left alone.
     pub runs: &'a dyn Fn() -> bool,
-    /// Stops K3s until this is done.
+    /// Stops K3s until the end of the handover.
     pub stop: &'a dyn Fn() -> std::io::Result<()>,
-    /// This board's address by its default route.
+    /// Returns this board's address on the default route.
     pub address: &'a dyn Fn() -> Option<IpAddr>,
-    /// The address that the servers hold in turn.
+    /// The address that the servers share.
     pub cluster_address: Option<Ipv4Addr>,
 }
 
-/// The CA that the store had at the last handover, as its file says.
+/// Returns the hash of the datastore's CA at the last handover, from the text of the drop-in.
 fn authority_before(file: &str) -> Option<&str> {
-    file.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(AUTHORITY))
+    file.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(AUTHORITY_LINE))
 }
 
 impl Handover<'_> {
-    /// Writes K3s' files, unless its owner configures it.
+    /// Writes K3s' files, unless the operator configures K3s.
     pub async fn run(&self) -> Result<HandoverOutcome, HandoverError> {
         let effective = Effective::of(self.config, self.places);
         if let Some((why, fix)) = effective.doubt.clone().filter(|_| !self.places.is_handed_over())
@@ -189,8 +187,8 @@ impl Handover<'_> {
         }
     }
 
-    /// Whether the data of the K3s that has run here is in the datastore. No, if it does not
-    /// answer.
+    /// Returns whether the datastore holds the data of the K3s that has run on this board. This is
+    /// false if the datastore does not respond.
     async fn holds_data_of_k3s(&self) -> bool {
         let (Some(theirs), Ok(seen)) =
             (rotate::token_of_k3s(&self.config.data_dir), self.store.look().await)
@@ -212,9 +210,16 @@ impl Handover<'_> {
             return Err(HandoverError::Incomplete);
         }
         self.wait_for_address().await;
-        let file = self.config.data_dir.join("agent/join-token");
+        // The daemon cannot report with a token that is only valid for agents.
+        let is_for_agents =
+            matches!(Token::parse(token.trim()), Err(TokenError::Agent | TokenError::Bootstrap));
+        let file = self.config.data_dir.join(if is_for_agents {
+            "agent/agent-token"
+        } else {
+            settings::JOIN_TOKEN_FILE
+        });
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
-        self.tell(&[], &settings::agent(self.config, &file)).await
+        self.write_dropins(&[], &settings::agent(self.config, &file)).await
     }
 
     async fn server(&self) -> Result<HandoverOutcome, HandoverError> {
@@ -223,9 +228,9 @@ impl Handover<'_> {
         let taken = match take::take(&self.config.db_dir) {
             Ok(taken) => taken,
             Err(error) => {
-                // A K3s that its installer starts now must not begin a datastore of its own.
+                // If K3s is started now, it must not create a datastore of its own.
                 if !self.places.is_handed_over() {
-                    self.tell(&[], &self.settings(None, &token_file)).await?;
+                    self.write_dropins(&[], &self.settings(None, &token_file)).await?;
                 }
                 return Err(error.into());
             }
@@ -235,14 +240,16 @@ impl Handover<'_> {
         let now = taken.hash.to_string();
         let written = fs::read_to_string(self.places.file()).unwrap_or_default();
         let other = authority_before(&written).filter(|before| *before != now);
-        // K3s ends if its files are newer than restored data, and its caches are of the old data.
+        // K3s exits if its files are newer than the restored data, and its caches hold the old
+        // data.
         let restore = self.last_restore();
         let is_restored = restore.as_ref().is_some_and(|line| !written.contains(line));
         if let Some(before) = other.or(is_restored.then_some(&*now)) {
-            // A board that joins another cluster restarts its store, which K3s outlives.
+            // Joining another cluster restarts only the datastore, so K3s may still be running.
             (self.stop)().map_err(HandoverError::Stop)?;
-            set_aside(data_dir, before)?;
-            // The other cluster may have the same password, but not the CA that the token names.
+            back_up_credentials(data_dir, before)?;
+            // The other cluster may have the same password, but the CA hash in the token is
+            // outdated.
             if let Some(password) = rotate::token_of_k3s(data_dir) {
                 self.give(password.expose()).await?;
             }
@@ -251,13 +258,16 @@ impl Handover<'_> {
             (self.stop)().map_err(HandoverError::Stop)?;
         }
         let settings = self.settings(flags.as_ref(), &token_file);
-        let head: Vec<_> = [format!("{AUTHORITY}{now}")].into_iter().chain(restore).collect();
-        self.tell(&head, &settings).await?;
-        self.give_token().await
+        let head: Vec<_> = [format!("{AUTHORITY_LINE}{now}")].into_iter().chain(restore).collect();
+        self.write_dropins(&head, &settings).await?;
+        let outcome = self.give_token().await?;
+        link_node_token(&token_file)?;
+        Ok(outcome)
     }
 
-    /// Whether K3s runs without the cluster address in its certificate, and was not told of it
-    /// either. All K3s servers share that certificate, so one restart is enough for all.
+    /// Returns whether K3s is running without the cluster address in either its certificate or its
+    /// configuration. All K3s servers share that certificate, so one restart is enough for the
+    /// cluster.
     fn lacks_cluster_address(&self, written: &str) -> bool {
         let Some(address) = self.cluster_address else { return false };
         let certificate = server_file(&self.config.data_dir, "tls/dynamic-cert.json");
@@ -266,7 +276,7 @@ impl Handover<'_> {
         !has(written) && !has(&certificate) && (self.runs)()
     }
 
-    /// The line for the newest restore that the store's data has gone through, and the last yield.
+    /// Returns the comment that identifies the datastore's last restore and last resolved split.
     fn last_restore(&self) -> Option<String> {
         let read = |name| take::read_below(&self.config.db_dir, &[name]).ok();
         let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
@@ -276,16 +286,16 @@ impl Handover<'_> {
         Some(format!("{RESTORE}{number:016x}"))
     }
 
-    /// The token is the last thing that K3s waits for.
+    /// Writes the token, which is the last file that K3s waits for.
     async fn give_token(&self) -> Result<HandoverOutcome, HandoverError> {
         let (began, mut answered) = (self.env.clock.now(), None);
         loop {
-            // Again each time: the daemon may learn of another token meanwhile.
+            // The daemon may receive another token while this loop waits.
             let taken = take::take(&self.config.db_dir)?;
             let seen = match self.store.look().await {
                 Ok(seen) => seen,
-                // It may be starting again at this moment.
-                Err(_) if self.env.clock.now() < began + TOKEN_PATIENCE => {
+                // The datastore may be restarting.
+                Err(_) if self.env.clock.now() < began + TOKEN_TIMEOUT => {
                     self.env.clock.sleep(TOKEN_POLL).await;
                     continue;
                 }
@@ -298,10 +308,11 @@ impl Handover<'_> {
             let choice = bootstrap::choose(&seen.bootstrap, &ours, theirs, next_text.as_deref());
             let leaves = (self.runs)() && matches!(choice, Choice::Begin | Choice::Take);
             let waits = leaves || matches!(choice, Choice::Changing | Choice::Unknown);
-            // A store that has followed a restore takes that token once it answers.
+            // After a restore, the datastore adopts the restored token only once it serves
+            // requests.
             let now = self.env.clock.now();
             let passed = now.saturating_duration_since(*answered.get_or_insert(now));
-            if waits && passed < TOKEN_PATIENCE {
+            if waits && passed < TOKEN_TIMEOUT {
                 self.env.clock.sleep(TOKEN_POLL).await;
                 continue;
             }
@@ -323,7 +334,7 @@ impl Handover<'_> {
         }
     }
 
-    /// K3s begins with the CA of the store, so that there is one token for both.
+    /// Gives a new K3s the datastore's CA, so that one token is valid for both.
     async fn begin(&self, taken: &K3sCredentials) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let certificate = server_file(data_dir, "tls/server-ca.crt");
@@ -332,8 +343,8 @@ impl Handover<'_> {
         if let Some(found) =
             other(&certificate, &taken.authority).or_else(|| other(&key, &taken.key))
         {
-            // Of a K3s whose data is not in this datastore.
-            set_aside(data_dir, &AuthorityHash::of(&found).to_string())?;
+            // These credentials belong to a K3s whose data is not in this datastore.
+            back_up_credentials(data_dir, &AuthorityHash::of(&found).to_string())?;
         }
         write(self.env, &key, &taken.key).await?;
         write(self.env, &certificate, &taken.authority).await?;
@@ -342,7 +353,7 @@ impl Handover<'_> {
 
     async fn give(&self, token: &str) -> Result<HandoverOutcome, HandoverError> {
         let path = server_file(&self.config.data_dir, "token");
-        // The datastore that K3s had before, and its snapshots, open only with that one.
+        // K3s' previous datastore and its snapshots can only be decrypted with the previous token.
         if let Some(former) = rotate::token_of_k3s(&self.config.data_dir)
             && !token.ends_with(former.expose())
         {
@@ -354,7 +365,7 @@ impl Handover<'_> {
         Ok(HandoverOutcome::Server)
     }
 
-    /// K3s' data can be read with its own token only, so that becomes the cluster's.
+    /// Makes K3s' token the cluster's token, because no other token decrypts K3s' data.
     async fn follow(
         &self,
         taken: &K3sCredentials,
@@ -387,7 +398,7 @@ impl Handover<'_> {
         settings
     }
 
-    /// The cluster's flags as the daemon saw them last; none if it did not say in time.
+    /// Returns the cluster's flags as the daemon last stored them, or `None` after a timeout.
     async fn flags(&self) -> Option<ClusterFlags> {
         let began = self.env.clock.now();
         loop {
@@ -397,7 +408,7 @@ impl Handover<'_> {
             if record.is_some() {
                 return record;
             }
-            if FLAGS_PATIENCE <= self.env.clock.now().saturating_duration_since(began) {
+            if FLAGS_TIMEOUT <= self.env.clock.now().saturating_duration_since(began) {
                 return None;
             }
             self.env.clock.sleep(POLL).await;
@@ -408,14 +419,18 @@ impl Handover<'_> {
         let began = self.env.clock.now();
         let is_written = !self.config.settings().items("node-ip").is_empty();
         while !is_written && !(self.address)().is_some_and(|address| address.is_ipv4()) {
-            if ADDRESS_PATIENCE <= self.env.clock.now().saturating_duration_since(began) {
+            if ADDRESS_TIMEOUT <= self.env.clock.now().saturating_duration_since(began) {
                 return;
             }
             self.env.clock.sleep(POLL).await;
         }
     }
 
-    async fn tell(&self, head: &[String], settings: &[K3sSetting]) -> Result<(), HandoverError> {
+    async fn write_dropins(
+        &self,
+        head: &[String],
+        settings: &[K3sSetting],
+    ) -> Result<(), HandoverError> {
         const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
                             the cluster's flags.";
         let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
@@ -437,8 +452,9 @@ impl Handover<'_> {
     }
 }
 
-/// Letters sort after digits, so K3s reads most drop-ins of an owner after ours. What those would
-/// overrule is said again, in a file whose name begins with that of the last one.
+/// Returns a second drop-in with the settings that the operator's drop-ins would override. Letters
+/// sort after digits, so K3s reads most of those after ours. The name of the second drop-in extends
+/// the name of the last one.
 fn last_file(effective: &Effective, settings: &[K3sSetting]) -> Option<(PathBuf, Vec<K3sSetting>)> {
     let is_later = |path: &Path| {
         let is_dropin = path.parent().and_then(Path::extension).is_some_and(|end| end == "d");
@@ -452,15 +468,16 @@ fn last_file(effective: &Effective, settings: &[K3sSetting]) -> Option<(PathBuf,
     (!again.is_empty()).then(|| (name.into(), again))
 }
 
-/// What K3s keeps of a cluster, apart from images and volumes.
-const OF_A_CLUSTER: [&str; 2] = ["tls", "cred"];
+/// The directories in which K3s keeps the credentials of a cluster.
+const CREDENTIAL_DIRECTORIES: [&str; 2] = ["tls", "cred"];
 
-/// Moves the credentials of a former cluster away. K3s makes new ones, or gets them from the
-/// datastore. The token stays, too, until another one is written: a restored datastore may need it.
-fn set_aside(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
+/// Moves the credentials of a previous cluster to a backup directory. K3s creates new ones, or gets
+/// them from the datastore. The token stays until another one is written, because a restored
+/// datastore may need it.
+fn back_up_credentials(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
     let server = data_dir.join("server");
     let there = |name: &&str| fs::symlink_metadata(server.join(name)).is_ok();
-    let found: Vec<_> = OF_A_CLUSTER.into_iter().filter(there).collect();
+    let found: Vec<_> = CREDENTIAL_DIRECTORIES.into_iter().filter(there).collect();
     if !found.is_empty() {
         let away = unused(&server, authority);
         make_dir(&away)?;
@@ -473,8 +490,7 @@ fn set_aside(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
             fs::rename(&from, away.join(name)).map_err(io(&from))?;
         }
     }
-    // A kubelet's credentials are made again by every start; its list of the former cluster's
-    // servers is not.
+    // K3s renews the kubelet's credentials at every start, but keeps its list of the old servers.
     let etc = data_dir.join("agent/etc");
     for entry in fs::read_dir(&etc).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -485,7 +501,7 @@ fn set_aside(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
     Ok(())
 }
 
-/// A name that no earlier visit to the same cluster has taken.
+/// Returns a backup directory that an earlier membership in the same cluster has not used.
 fn unused(server: &Path, authority: &str) -> PathBuf {
     let short: String = authority.chars().take(12).collect();
     let mut away = server.join(format!("former-{short}"));
@@ -503,7 +519,8 @@ fn io(path: &Path) -> impl FnOnce(io::Error) -> HandoverError {
     move |source| HandoverError::Io { path, source }
 }
 
-/// K3s opens its data directory to all users, whose `kubectl` would else unpack K3s once more.
+/// Creates the data directory with K3s' own mode. If users cannot enter it, their `kubectl` unpacks
+/// another copy of K3s.
 fn open_data_dir(path: &Path) -> Result<(), HandoverError> {
     if path.exists() {
         return Ok(());
@@ -512,12 +529,22 @@ fn open_data_dir(path: &Path) -> Result<(), HandoverError> {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).map_err(io(path))
 }
 
+/// Creates `node-token`, the name under which k3sup and playbooks read the token. K3s creates the
+/// same link, but only during its start.
+fn link_node_token(token_file: &Path) -> Result<(), HandoverError> {
+    let link = token_file.with_file_name("node-token");
+    if link.symlink_metadata().is_ok() || !token_file.exists() {
+        return Ok(());
+    }
+    std::os::unix::fs::symlink(token_file, &link).map_err(io(&link))
+}
+
 fn make_dir(path: &Path) -> Result<(), HandoverError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io(path))
 }
 
-/// Replaces a file that only root may read, durably: an empty one after a power cut would keep K3s
-/// from starting.
+/// Durably replaces a file that only root may read. An empty file after a power cut would prevent
+/// K3s from starting.
 async fn write(env: &Env, path: &Path, bytes: &[u8]) -> Result<(), HandoverError> {
     if fs::read(path).is_ok_and(|found| found == bytes) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What K3s gets on a board of each kind, on files in a directory of the test.
+//! Tests the files that the handover writes for each kind of board, in a temporary directory.
 
 use std::cell::Cell;
 use std::os::unix::fs::symlink;
@@ -12,10 +12,10 @@ use crate::token::bootstrap::{Bootstrap, name};
 use crate::token::store::StoredTokens;
 use k3s_server_base::env::{BoxFuture, host};
 
-/// What a datastore answers about tokens, and what it was told.
+/// A fake datastore that holds tokens and records changes to them.
 #[derive(Default)]
 struct Store {
-    /// Passwords with which K3s has encrypted its data.
+    /// The passwords with which K3s has encrypted its data.
     written: Mutex<Vec<&'static str>>,
     next: Mutex<Option<Vec<u8>>>,
     settled: Mutex<Option<Vec<u8>>>,
@@ -40,13 +40,13 @@ impl Tokens for Store {
     }
 }
 
-/// A board with a store that has a cluster, and a K3s that has never run.
+/// A board whose datastore belongs to a cluster, and whose K3s has never run.
 struct Board {
     dir: TempDir,
     config: Config,
     places: K3sPaths,
     store: Store,
-    /// K3s runs already.
+    /// Whether K3s is running.
     runs: bool,
     stopped: Cell<bool>,
 }
@@ -55,7 +55,7 @@ impl Board {
     fn new(text: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().display().to_string();
-        // The address is written, or the test would wait for one.
+        // Without `node-ip`, the handover would wait for an address.
         let text = format!("db-dir: {at}/db\ndata-dir: {at}/k3s\nnode-ip: 10.0.0.1\n{text}");
         let places = K3sPaths {
             k3s_file: dir.path().join("etc/config.yaml"),
@@ -74,7 +74,7 @@ impl Board {
         board
     }
 
-    /// The store belongs to a new cluster with this password.
+    /// Makes the datastore a member of a new cluster with this password.
     fn joins_cluster(&self, password: &str) {
         let made = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
         self.put("db/tls/ca.crt", &made.cert.pem());
@@ -125,13 +125,13 @@ impl Board {
             .await
     }
 
-    /// K3s runs once, and writes what it needs into the datastore.
+    /// Simulates a start of K3s, which writes its bootstrap data to the datastore.
     async fn k3s_runs(&self) {
         self.hand_over().await.unwrap();
         self.store.written.lock().unwrap().push("first-password");
     }
 
-    /// The token that the datastore was given for the whole cluster.
+    /// Returns the token that the handover has made the cluster's token.
     fn settled(&self) -> Option<String> {
         let taken = take::take(&self.path("db")).unwrap();
         let sealed = self.store.settled.lock().unwrap().clone()?;
@@ -171,7 +171,7 @@ async fn nothing_changes_at_the_next_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k3s_with_a_datastore_by_its_owners_word_is_not_touched() {
+async fn k3s_with_a_configured_datastore_is_not_touched() {
     let board = Board::new("");
     board.put("etc/config.yaml", "datastore-endpoint: https://127.0.0.1:2379\n");
 
@@ -189,7 +189,7 @@ async fn board_that_joins_another_cluster_takes_its_k3s_along() {
     board.put("k3s/agent/etc/k3s-agent-load-balancer.json", "of the first cluster");
     board.put("k3s/agent/containerd/image", "large");
     board.joins_cluster("second-password");
-    // It outlives the restart of the store.
+    // K3s keeps running while the datastore restarts.
     board.runs = true;
 
     board.hand_over().await.unwrap();
@@ -208,9 +208,9 @@ async fn board_that_joins_another_cluster_takes_its_k3s_along() {
     assert_eq!(aside, ["of the first cluster"]);
 }
 
-/// As after an import: the datastore holds what this K3s has encrypted with its own token.
+/// After an import, the datastore holds data that this K3s encrypted with its own token.
 #[tokio::test(start_paused = true)]
-async fn k3s_whose_data_was_imported_gives_everybody_its_token() {
+async fn token_of_an_imported_k3s_becomes_the_clusters() {
     let board = Board::new("");
     board.put("k3s/server/db/state.db", "");
     board.put("k3s/server/tls/server-ca.crt", "its own");
@@ -240,7 +240,7 @@ async fn board_without_a_k3s_takes_part_in_one_that_has_its_own_authority() {
 
     board.hand_over().await.unwrap();
 
-    // The CA comes out of the datastore.
+    // K3s gets its CA from the datastore.
     assert!(!board.path("k3s/server/tls/server-ca.crt").exists());
     assert!(board.is_same("k3s/server/token", "db/token"));
 }
@@ -250,27 +250,27 @@ async fn a_token_that_was_changed_on_one_side_becomes_that_of_both() {
     let board = Board::new("");
     board.k3s_runs().await;
 
-    // In the store and in K3s, while this board was off.
+    // The token was rotated in the datastore and in K3s while this board was off.
     board.has_token("rotated-on-another-board");
     *board.store.written.lock().unwrap() = vec!["rotated-on-another-board"];
     board.hand_over().await.unwrap();
     assert!(board.is_same("k3s/server/token", "db/token"));
     assert_eq!(board.settled(), None);
 
-    // By `k3s token rotate`, here.
+    // The operator ran `k3s token rotate` on this board.
     board.put("k3s/server/token", "K10own::server:rotated-by-k3s");
     *board.store.written.lock().unwrap() = vec!["rotated-by-k3s"];
     board.hand_over().await.unwrap();
     assert_eq!(board.settled().as_deref(), Some("rotated-by-k3s"));
     assert_eq!(board.text("k3s/server/token"), "K10own::server:rotated-by-k3s");
 
-    // The same on another board.
+    // The operator ran it on another board.
     board.put("k3s/server/token", "K10own::server:rotated-on-another-board");
     let refused = board.hand_over().await.unwrap_err().to_string();
     assert!(refused.contains("is encrypted with another token"), "{refused}");
 }
 
-/// K3s writes its file first, and then into the datastore.
+/// K3s writes its token file before it updates the datastore.
 #[tokio::test(start_paused = true)]
 async fn token_that_k3s_is_changing_is_not_changed_back() {
     let mut board = Board::new("");
@@ -285,7 +285,7 @@ async fn token_that_k3s_is_changing_is_not_changed_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rotation_that_was_cut_off_is_finished_if_k3s_had_the_new_token_and_else_forgotten() {
+async fn interrupted_rotation_completes_only_if_k3s_had_the_new_token() {
     let board = Board::new("");
     board.k3s_runs().await;
     let taken = take::take(&board.path("db")).unwrap();
@@ -354,7 +354,7 @@ async fn a_worker_gets_the_token_in_a_file() {
     assert!(!written.contains("datastore") && !written.contains("random"), "{written}");
 }
 
-/// The values of a key that K3s gets in the end: those of the last file, then its command line's.
+/// Returns the values of a key as K3s sees them: those of the last file, then those of its flags.
 fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
     let dropins = fs::read_dir(board.places.dropins()).unwrap();
     let mut paths: Vec<_> = dropins.map(|entry| entry.unwrap().path()).collect();

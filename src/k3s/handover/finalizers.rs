@@ -1,16 +1,16 @@
 //! Removes the finalizers of K3s' embedded etcd from Nodes and `ETCDSnapshotFile` objects.
 //!
-//! K3s runs the controllers that remove them only with its own etcd. On this datastore
-//! `kubectl delete` of such an object would never end. They come with an import or with a restored
-//! snapshot of K3s, so every hand-over looks for them. It works on the datastore, because K3s may
-//! not be running.
+//! K3s runs the controllers that remove these finalizers only with its own etcd, so `kubectl
+//! delete` of such an object would never finish. The finalizers arrive with an import or with a
+//! restored K3s snapshot, so every handover checks for them. The removal works directly on the
+//! datastore, because K3s may not be running.
 
 use crate::objects::schema::NodeObject;
 use crate::objects::{self, Object as _, ObjectChange, finalizer};
 use crate::token::store::TokenStoreError;
 use k3s_server_cluster::client::ClientTarget;
 
-/// Where the objects are, and the finalizer that they may have.
+/// The key prefix of each kind of object, with the finalizer that it may have.
 const KINDS: [(&str, &str); 2] = [
     (NodeObject::PREFIX, "wrangler.cattle.io/managed-etcd-controller"),
     (
@@ -19,17 +19,19 @@ const KINDS: [(&str, &str); 2] = [
     ),
 ];
 
-/// Removes the finalizers. `tell` hears of every change.
+/// Removes the finalizers, and reports every change.
 pub async fn remove(
     connection: &ClientTarget,
-    tell: &mut dyn FnMut(String),
+    report: &mut dyn FnMut(String),
 ) -> Result<(), TokenStoreError> {
     for (prefix, finalizer) in KINDS {
         let decide = |value: &[u8]| {
             let change = finalizer::removed(value, finalizer)?;
             let done = match change {
                 ObjectChange::Write(_) => format!("no longer has the finalizer {finalizer}"),
-                ObjectChange::Delete => format!("is deleted: that had waited for {finalizer}"),
+                ObjectChange::Delete => format!(
+                    "is deleted, because only the finalizer {finalizer} blocked its deletion"
+                ),
             };
             Some((change, done))
         };
@@ -40,7 +42,7 @@ pub async fn remove(
         .await?;
         for key in keys {
             if let Some(done) = objects::change(connection, key.clone().into(), decide).await? {
-                tell(format!("{} {done}", key.escape_ascii()));
+                report(format!("{} {done}", key.escape_ascii()));
             }
         }
     }

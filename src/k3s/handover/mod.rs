@@ -1,12 +1,14 @@
-//! What `k3s-server-handover.service` does before every start of K3s, as root and in a sandbox.
+//! The handover, which `k3s-server-handover.service` runs as root in a sandbox before every start
+//! of K3s.
 //!
-//! It decides whose business K3s is on this board ([`config_owner`]) and what K3s is told
-//! ([`settings`], [`lease_policy`]), writes that where K3s looks for it ([`files`]), and takes the
-//! [`finalizers`] of K3s' own etcd from the datastore.
+//! [`sequence`] runs the steps in order. [`config_owner`] decides who configures K3s. [`settings`],
+//! [`lease_policy`] and [`variables`] determine its configuration, which [`files`] writes.
+//! [`finalizers`] removes what K3s' own etcd has left in the datastore.
 
 pub mod config_owner;
 pub mod files;
 pub mod finalizers;
 pub mod lease_policy;
+pub mod sequence;
 pub mod settings;
 pub mod variables;

@@ -1,17 +1,17 @@
-//! Decides what K3s is told: the owner's settings, the cluster's critical flags, and where the
-//! datastore is.
+//! Determines the settings that K3s gets: the operator's settings, the cluster's critical flags,
+//! and the address of the datastore.
 //!
-//! K3s reads `/etc/rancher/k3s/config.yaml` and then the files of `config.yaml.d`, of which the
-//! last one wins. What is decided here becomes one of those files, so that it holds for everything
-//! that is called `k3s` on the board, however it is started.
+//! K3s reads `/etc/rancher/k3s/config.yaml` and then the files in `config.yaml.d`, where the last
+//! one wins. The settings become one of those files, so they apply to every `k3s` process on the
+//! board, however it is started.
 //!
 //! # Invariants
 //!
-//! - Only keys that K3s knows are written: `k3s server` warns about others, and `k3s agent` ends on
-//!   them.
-//! - A critical flag has the cluster's value, whatever the board's own file says: with an external
-//!   datastore K3s compares nothing by itself.
-//! - Every value is written in quotes: K3s' YAML reader makes numbers and booleans of bare words.
+//! - Only keys that K3s knows are written. `k3s server` warns about other keys, and `k3s agent`
+//!   exits.
+//! - A critical flag has the cluster's value, regardless of the board's own file, because K3s
+//!   compares nothing when it uses an external datastore.
+//! - Every value is quoted, because K3s' YAML parser turns bare words into numbers and booleans.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,48 +25,51 @@ use k3s_server_settings::config::{
 };
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, FlagValue};
 
-/// Port of K3s' API server and supervisor.
+/// The file below `data-dir` from which a worker's K3s reads the cluster's token.
+pub(crate) const JOIN_TOKEN_FILE: &str = "agent/join-token";
+
+/// The default port of K3s' API server and supervisor.
 const K3S_PORT: u16 = 6443;
 
-/// What K3s is told apart from this, by key. K3s reads them, too; a list that is written here
-/// replaces theirs.
+/// The settings in K3s' own configuration, by key. A list that the handover writes replaces the
+/// list there.
 pub type ExternalSettings = BTreeMap<String, Vec<String>>;
 
-/// Keys of K3s that it does not get from the owner: the servers' token comes from the store, and
-/// without an API server K3s ends where the datastore is not its own.
-const ELSEWHERE: [&str; 3] = ["token", "token-file", "disable-apiserver"];
+/// The keys that are never passed on. A server's token comes from the datastore, and K3s exits if
+/// its API server is disabled on an external datastore.
+const NOT_PASSED_ON: [&str; 3] = ["token", "token-file", "disable-apiserver"];
 
-/// One key with what K3s shall read.
+/// A key with the values that K3s should read.
 #[derive(Clone, PartialEq, Eq)]
 pub struct K3sSetting {
-    /// K3s' name.
+    /// The name of the key in K3s.
     pub key: String,
-    /// Its values. One for a key that takes one.
+    /// The values. A key that is not a list has exactly one.
     pub values: Vec<String>,
-    /// Whether it is written as a list.
+    /// Whether the key is written as a list.
     list: bool,
 }
 
 impl std::fmt::Debug for K3sSetting {
-    /// Without the values, which may be secrets.
+    /// Omits the values, which may be secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.key)
     }
 }
 
-/// Where K3s finds the datastore of this board.
+/// The connection details of this board's datastore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatastoreEndpoint<'a> {
-    /// URL of the client API on loopback.
+    /// The URL of the client API on loopback.
     pub endpoint: &'a str,
-    /// Directory of the client's certificate, key and CA; `None` without TLS.
+    /// The directory of the client certificate, its key and the CA, or `None` without TLS.
     pub tls: Option<&'a Path>,
-    /// The token's file, which only root can write.
+    /// The token file, which only root can write.
     pub token_file: &'a Path,
 }
 
-/// Everything `k3s server` is told. `cluster`: its flags, if they are known. `elsewhere` is
-/// what the owner has in K3s' own files.
+/// Returns all settings for `k3s server`. `cluster` holds the cluster's flags if they are known,
+/// and `elsewhere` the settings in K3s' own configuration.
 pub fn server(
     config: &Config,
     cluster: Option<&ClusterFlags>,
@@ -74,13 +77,13 @@ pub fn server(
     elsewhere: &ExternalSettings,
 ) -> Vec<K3sSetting> {
     let mut settings = Vec::new();
-    let is_theirs = |key: &ConfigKey| !key.critical && is_owners(key);
+    let is_theirs = |key: &ConfigKey| !key.critical && is_passed_on(key);
     let given = config.passthrough.iter().filter(|(key, _)| is_theirs(key));
     for (key, values) in given {
         settings.push(K3sSetting::new(key.name, values.to_vec()));
     }
     settings.extend(flags(config, cluster, elsewhere));
-    let added = owners(config, elsewhere).added();
+    let added = component_arguments(config, elsewhere).added();
     for key in added.iter().map(|(key, _)| *key).chain(["tls-san"]) {
         let is_set = settings.iter().any(|setting| setting.key == key);
         if let Some(theirs) = elsewhere.get(key).filter(|_| !is_set) {
@@ -90,7 +93,7 @@ pub fn server(
     for (key, argument) in added {
         add_value(&mut settings, key, argument);
     }
-    // The name by which the board is found where no DNS server knows it.
+    // Other hosts use the mDNS name if no DNS server knows the board.
     if !config.node_name.contains('.') {
         add_value(&mut settings, "tls-san", format!("{}.local", config.node_name));
     }
@@ -108,24 +111,25 @@ pub fn server(
     settings
 }
 
-/// What K3s' own unit and files tell it.
+/// Returns the settings in K3s' own unit and files.
 pub fn elsewhere(effective: &Effective) -> ExternalSettings {
     effective.all.set().map(|(key, _)| (key.name.to_owned(), effective.values(key.name))).collect()
 }
 
-/// The arguments that the owner gives to Kubernetes' components, wherever they are written.
-pub fn owners(config: &Config, elsewhere: &ExternalSettings) -> Owners {
+/// Returns the arguments that the operator passes to Kubernetes' components in either
+/// configuration.
+pub fn component_arguments(config: &Config, elsewhere: &ExternalSettings) -> Owners {
     let here = config.passthrough.iter().map(|(key, values)| (key.name, values));
     Owners::of(here.chain(elsewhere.iter().map(|(key, values)| (key.as_str(), &values[..]))))
 }
 
-/// Whether K3s can use the values of its files and of its command line together. It adds up every
-/// list, but ends on two networks or addresses of one family.
+/// Returns whether K3s can combine the values in its files with those on its command line. K3s
+/// concatenates every list, but exits if it gets two networks or addresses of one IP family.
 pub(crate) const fn adds_up(key: &ConfigKey) -> bool {
     key.is_list() && !matches!(key.kind, ValueKind::Cidr | ValueKind::Address)
 }
 
-/// Leaves out of every list what K3s' command line adds to it.
+/// Removes from every list the values that K3s' command line adds anyway.
 pub(crate) fn beside_arguments(settings: &mut [K3sSetting], effective: &Effective) {
     for setting in settings.iter_mut().filter(|setting| setting.list) {
         let added = texts(effective.arguments.items(&setting.key));
@@ -135,13 +139,12 @@ pub(crate) fn beside_arguments(settings: &mut [K3sSetting], effective: &Effectiv
     }
 }
 
-/// Whether K3s gets this key from its owner.
-pub(crate) fn is_owners(key: &ConfigKey) -> bool {
-    matches!(key.role, KeyRole::Both | KeyRole::Upstream) && !ELSEWHERE.contains(&key.name)
+/// Returns whether the operator's value of this key is passed on to K3s.
+pub(crate) fn is_passed_on(key: &ConfigKey) -> bool {
+    matches!(key.role, KeyRole::Both | KeyRole::Upstream) && !NOT_PASSED_ON.contains(&key.name)
 }
 
-/// Everything `k3s agent` is told, on a board that holds no datastore. The token is in a file that
-/// only root can read.
+/// Returns all settings for `k3s agent`. The token is passed in a file that only root can read.
 pub fn agent(config: &Config, token_file: &Path) -> Vec<K3sSetting> {
     let given = config.passthrough.iter().filter(|(key, _)| key.agent);
     let mut settings: Vec<_> =
@@ -151,8 +154,7 @@ pub fn agent(config: &Config, token_file: &Path) -> Vec<K3sSetting> {
     settings
 }
 
-/// K3s' own address of a server that the owner named for joining: there port 2380, or none, is
-/// ours.
+/// Returns K3s' URL for a `server` value. Port 2380, or no port, stands for K3s' default port.
 fn server_url(text: &str) -> String {
     let text = text.trim_end_matches('/');
     let text = text.strip_suffix(&format!(":{PEER_PORT}")).unwrap_or(text);
@@ -161,8 +163,8 @@ fn server_url(text: &str) -> String {
     if authority.contains(':') { text.to_owned() } else { format!("{text}:{K3S_PORT}") }
 }
 
-/// The critical flags as the cluster has them. One at K3s' own default is written only if one of
-/// K3s' files says otherwise.
+/// Returns the critical flags with the cluster's values. A flag with K3s' default value is included
+/// only if K3s' own configuration also sets it.
 fn flags(
     config: &Config,
     cluster: Option<&ClusterFlags>,
@@ -180,7 +182,7 @@ fn flags(
     let written = |flag: Flag| {
         let value = value(flag)?;
         let usual = if matches!(flag, Flag::ClusterCidr | Flag::ServiceCidr) {
-            // K3s' own default depends on the address that it finds.
+            // K3s' own default depends on the IP family of the address that it detects.
             None
         } else if flag == Flag::ClusterDns {
             usual_dns.clone()
@@ -214,16 +216,16 @@ pub(crate) fn add_value(settings: &mut Vec<K3sSetting>, key: &str, value: String
 }
 
 impl K3sSetting {
-    /// A key of the table.
+    /// Creates a setting for a key in the table of keys.
     pub fn new(key: &str, values: Vec<String>) -> Self {
         let list = find(key).is_some_and(|key| key.repeat != Repeat::Once);
         Self { key: key.to_owned(), values, list }
     }
 }
 
-/// The file. `head` are lines of comment.
+/// Returns the text of a configuration file. The lines of `head` become comments.
 pub fn file(head: &[String], settings: &[K3sSetting]) -> String {
-    // JSON's way of quoting is one of YAML's.
+    // A JSON string is also a valid YAML string.
     let quoted = |text: &String| serde_json::Value::from(text.as_str()).to_string();
     let mut text: String = head.iter().map(|line| format!("# {line}\n")).collect();
     for K3sSetting { key, values, list } in settings {

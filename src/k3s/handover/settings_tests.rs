@@ -1,4 +1,4 @@
-//! Which settings K3s gets, and from where.
+//! Tests which settings K3s gets, and from which source.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,7 @@ use k3s_server_settings::config::{
     ConfigPaths, ConfigSources, Host, Problems, SourceFile, resolve,
 };
 
-/// The configuration of `pi-1` with this text, and these variables of the unit.
+/// Returns the configuration of `pi-1` with this file and these variables.
 pub fn config(text: &str, variables: &[(&str, &str)]) -> Config {
     let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let request = ConfigSources {
@@ -42,7 +42,7 @@ fn server_file(config: &Config, cluster: &ClusterFlags, elsewhere: &[&str]) -> S
     file(&[], &server(config, Some(cluster), &datastore, &elsewhere))
 }
 
-/// What is written for K3s beyond a file of two lines.
+/// Returns the lines that K3s gets in addition to those for a minimal configuration.
 fn beyond_the_least(text: &str, cluster_text: &str, elsewhere: &[&str]) -> String {
     let least = server_file(&config("cluster-init: true\n", &[]), &cluster(""), &[]);
     let least: BTreeSet<_> = least.lines().map(str::to_owned).collect();
@@ -54,7 +54,7 @@ fn check(found: &str, expected: &Expect) {
     expected.assert_eq(found);
 }
 
-/// K3s takes a list from the last file that has it, which is the one written here.
+/// K3s takes a list from the last file that sets it, which is the handover's file.
 #[test]
 fn lists_in_k3s_own_files_are_not_lost() {
     let datastore = DatastoreEndpoint { endpoint: "", tls: None, token_file: Path::new("t") };
@@ -70,7 +70,7 @@ fn lists_in_k3s_own_files_are_not_lost() {
 }
 
 #[test]
-fn two_lines_of_the_owner_make_a_server_on_this_datastore() {
+fn minimal_configuration_makes_a_server_on_this_datastore() {
     let least = "cluster-init: true\ntoken: a-long-random-text\n";
     check(
         &server_file(&config(least, &[]), &cluster(""), &[]),
@@ -145,7 +145,7 @@ fn a_flag_at_its_default_is_written_where_a_file_of_k3s_says_otherwise() {
 }
 
 #[test]
-fn pods_move_soon_unless_the_owner_says_otherwise() {
+fn pods_move_soon_unless_the_operator_sets_timeouts() {
     let text = "kube-apiserver-arg: [default-unreachable-toleration-seconds=300, audit-log-maxage=1]\n\
                 kube-controller-manager-arg: --node-monitor-grace-period=50s\n";
     check(
@@ -158,7 +158,7 @@ fn pods_move_soon_unless_the_owner_says_otherwise() {
 }
 
 #[test]
-fn a_worker_is_told_only_what_an_agent_knows() {
+fn worker_gets_only_the_keys_that_an_agent_knows() {
     let text = "agent: true\nserver: https://pi-1.local\ntoken: a-long-random-text\nstorage-medium: sd\n\
                 disable: traefik\ntls-san: x\nnode-label: a=b\nkubelet-arg: [max-pods=50]\n";
     check(
@@ -197,7 +197,7 @@ fn agent_gets_what_concerns_its_own_node_and_nothing_of_the_servers() {
     assert_eq!(kept, ["system-default-registry"], "K3s takes that of servers alone");
 }
 
-/// What K3s' YAML reader must not take for a number, a boolean or the end of a text.
+/// K3s' YAML parser must not read a value as a number, a boolean or the end of a string.
 #[test]
 fn no_value_can_be_read_as_something_else() {
     let text = "node-taint: ['a=\"b\"', 'yes', '0644', \"tab\\tand # more\", 'ü: [x]']\n";

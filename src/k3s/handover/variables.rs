@@ -1,5 +1,5 @@
-//! The variables that K3s' unit gets from the hand-over. One that the owner has set for K3s is left
-//! alone, and so are those that belong with it.
+//! Determines the variables that the handover gives to K3s' unit. If the operator has set a
+//! variable for K3s, the handover sets neither that one nor the related ones.
 
 use std::io;
 use std::path::Path;
@@ -8,33 +8,36 @@ use super::lease_policy::RENEW_DEADLINE;
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::Variables;
 
-/// In the runtime directory.
+/// The environment file in the runtime directory.
 pub(crate) const FILE: &str = "k3s-lease.env";
 
-/// A worker sends everything to one server. If that one loses its power, Kubernetes' clients wait
-/// for 30 s of silence and 15 s for a ping before they dial again, and the Node is lost by then.
-const LOST_SERVER: [(&str, &str); 2] =
+/// Shorter HTTP/2 timeouts for workers. A worker sends all requests to one server. If that server
+/// loses power, Kubernetes' clients wait 30 s and then 15 s for a ping before they reconnect, and
+/// the Node is considered lost by then.
+const FAST_RECONNECT: [(&str, &str); 2] =
     [("HTTP2_READ_IDLE_TIMEOUT_SECONDS", "5"), ("HTTP2_PING_TIMEOUT_SECONDS", "5")];
 
-/// K3s exempts its pods and services by itself, but not the other boards.
+/// The destinations that bypass the proxy. K3s exempts its pods and Services, but not the other
+/// boards.
 const NEVER_BY_PROXY: &str =
     "localhost,.local,127.0.0.0/8,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,::1,fc00::/7";
 
-/// The variables for a K3s that has `theirs` already, on a board whose proxy is in `ours`.
+/// Returns the variables for a K3s that already has those in `theirs`. `ours` holds the board's
+/// proxy.
 pub fn for_k3s(is_worker: bool, theirs: &[&str], ours: &Variables) -> Variables {
     let has = |part: &str| theirs.iter().any(|name| name.to_uppercase().contains(part));
     let mut given = if has("_PROXY") { Variables::new() } else { proxy(ours) };
     if is_worker && !has("HTTP2_") {
-        given.extend(LOST_SERVER.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        given.extend(FAST_RECONNECT.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
-    // K3s' own controllers hold a fourth lease, of 45 s. Only variables set its times.
+    // K3s' own controllers hold a fourth lease, of 45 s, whose timing only variables can set.
     if !(is_worker || has("CATTLE_ELECTION_") || has("CATTLE_DEV_MODE")) {
         given.insert("CATTLE_ELECTION_RENEW_DEADLINE".to_owned(), RENEW_DEADLINE.to_owned());
     }
     given
 }
 
-/// The proxy that these variables name, as K3s needs it; empty without one.
+/// Returns the proxy variables for K3s, or none if `variables` configures no proxy.
 pub fn proxy(variables: &Variables) -> Variables {
     let value = |name: &str| {
         let found = variables.get(name).or_else(|| variables.get(&name.to_lowercase()));
@@ -50,7 +53,7 @@ pub fn proxy(variables: &Variables) -> Variables {
     proxy
 }
 
-/// As `EnvironmentFile=` reads them.
+/// Formats variables for `EnvironmentFile=`.
 pub fn text(variables: &Variables) -> String {
     let line = |(name, value): (&String, &String)| {
         format!("{name}=\"{}\"\n", value.replace('\\', "\\\\").replace('"', "\\\""))
@@ -58,7 +61,8 @@ pub fn text(variables: &Variables) -> String {
     variables.iter().map(line).collect()
 }
 
-/// Leaves them in the runtime directory. A proxy's URL may hold a password.
+/// Publishes the variables in the runtime directory. Only root may read them, because a proxy's URL
+/// may contain a password.
 pub fn leave(directory: &Path, variables: &Variables) -> io::Result<()> {
     small_file::publish(&directory.join(FILE), text(variables).as_bytes(), 0o600)
 }
@@ -73,10 +77,10 @@ mod tests {
     }
 
     #[test]
-    fn k3s_gets_what_its_owner_has_not_set() {
+    fn k3s_gets_the_variables_that_the_operator_has_not_set() {
         assert_eq!(given(false, &[], &[]), "CATTLE_ELECTION_RENEW_DEADLINE=\"35s\"\n");
         assert_eq!(given(false, &["CATTLE_ELECTION_LEASE_DURATION"], &[]), "");
-        assert_eq!(given(true, &[], &[]).lines().count(), LOST_SERVER.len());
+        assert_eq!(given(true, &[], &[]).lines().count(), FAST_RECONNECT.len());
 
         let (own, proxy) = ("HTTP2_PING_TIMEOUT_SECONDS", ("https_proxy", "http://a:\"b@nas:3128"));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Fetches the files of a release over HTTP, through the proxy that the environment names.
+//! Downloads the files of a K3s release over HTTP, through the proxy that the environment names.
 
 use std::io::Read;
 use std::time::Duration;
@@ -9,33 +9,35 @@ use super::error::InstallError;
 use super::release::{self, Architecture, Checksum, K3sVersion};
 use k3s_server_host::http_client::{self, Trust};
 
-/// For a connection, and for each piece of an answer. A slow line may take as long as it needs.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for connecting and for each read. The whole download has no limit, because links may
+/// be slow.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Far above a list of checksums.
+/// A generous limit for a list of checksums.
 const LIST_BYTES_MAX: u64 = 64 << 10;
 
 fn agent(url: &str) -> Agent {
     let config = http_client::settings(url)
-        // A redirection must not leave TLS.
+        // A redirect must not downgrade to plain HTTP.
         .https_only(url.starts_with("https:"))
-        .timeout_resolve(Some(PATIENCE))
-        .timeout_connect(Some(PATIENCE))
-        .timeout_per_read(Some(PATIENCE));
+        .timeout_resolve(Some(TIMEOUT))
+        .timeout_connect(Some(TIMEOUT))
+        .timeout_per_read(Some(TIMEOUT));
     http_client::client(config, Trust::Board)
 }
 
-/// The newest patch release of this one's minor version.
+/// Returns the newest patch release of a minor version.
 pub fn newest_patch(server: &str, of: K3sVersion) -> Result<K3sVersion, InstallError> {
     ask_channel(server, &of.channel(), |found| of.has_minor_of(*found))
 }
 
-/// The release that a channel names, such as `stable` or `v1.36`.
+/// Returns the release that a channel such as `stable` or `v1.36` points to.
 pub fn newest_in(server: &str, channel: &str) -> Result<K3sVersion, InstallError> {
     ask_channel(server, channel, |_| true)
 }
 
-/// K3s' server redirects to the page of the release; a mirror may have its name in a file.
+/// Queries a channel. K3s' server redirects to the page of the release, and a mirror may serve the
+/// version in a file.
 fn ask_channel(
     server: &str,
     channel: &str,
@@ -54,16 +56,16 @@ fn ask_channel(
     };
     let name = text.trim().rsplit('/').next().unwrap_or_default().replace("%2B", "+");
     let found = name.parse().ok().filter(fits);
-    found.ok_or_else(|| failed(format!("the answer names no release of {channel}")))
+    found.ok_or_else(|| failed(format!("the response names no release of {channel}")))
 }
 
-/// For messages: a mirror's URL may have a user and a password.
+/// Removes the credentials from a mirror's URL, for use in messages.
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or(rest))
 }
 
-/// One release on one server.
+/// A release on a server.
 pub(super) struct Download {
     agent: Agent,
     directory: String,
@@ -77,22 +79,22 @@ impl Download {
         Self { agent: agent(releases), directory, architecture }
     }
 
-    /// The program's URL, for messages.
+    /// Returns the URL of the binary, for use in messages.
     pub(super) fn origin(&self) -> String {
         self.shown(self.architecture.file)
     }
 
-    /// The program's checksum, by the release's own list.
+    /// Returns the binary's checksum from the release's own list.
     pub(super) fn checksum(&self) -> Result<Checksum, InstallError> {
         let name = format!("sha256sum-{}.txt", self.architecture.name);
         let list = self.open(&name)?.into_with_config().limit(LIST_BYTES_MAX).read_to_string();
         let list = list.map_err(|error| self.failed(&name, error))?;
         let file = self.architecture.file;
         let listed = release::listed(&list, file).pop();
-        listed.ok_or_else(|| self.failed(&name, format!("the answer has no line for {file}")))
+        listed.ok_or_else(|| self.failed(&name, format!("the response has no line for {file}")))
     }
 
-    /// The program's bytes.
+    /// Opens the binary for reading.
     pub(super) fn program(&self) -> Result<impl Read + use<>, InstallError> {
         Ok(self.open(self.architecture.file)?.into_reader())
     }

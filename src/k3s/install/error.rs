@@ -1,4 +1,5 @@
-//! Why K3s was not installed, and what helps. The program that was there is untouched then.
+//! The errors of an installation, with their fixes. After an error, the installed binary is
+//! unchanged.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use thiserror::Error;
 
 use super::release::{Checksum, K3sVersion};
 
-/// Why K3s was not installed.
+/// The reason why K3s was not installed or removed.
 #[derive(Debug, Error)]
 pub enum InstallError {
     /// A file cannot be read or written.
@@ -15,77 +16,77 @@ pub enum InstallError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The lock is held.
+    /// Another process holds the installation lock.
     #[error("another installation of K3s is under way on this board")]
     Busy,
-    /// K3s publishes nothing for this processor.
+    /// K3s has no release for this architecture.
     #[error("K3s has no release for {}", std::env::consts::ARCH)]
     NoRelease,
-    /// The server cannot be reached, refuses, or breaks off.
+    /// The server is unreachable, rejects the request, or aborts the transfer.
     #[error("{url} cannot be downloaded: {why}")]
     Download {
-        /// What was asked for, without a password.
+        /// The requested URL, without credentials.
         url: String,
-        /// What went wrong.
+        /// The cause.
         why: String,
     },
-    /// Other bytes than those that were meant.
+    /// The binary does not match its checksum.
     #[error("{origin} has the SHA-256 {found}, expected {expected}")]
     Checksum {
         /// The file or URL.
         origin: String,
-        /// Its checksum.
+        /// The actual checksum.
         found: Checksum,
-        /// The one that it should have.
+        /// The expected checksum.
         expected: Checksum,
     },
-    /// Not a K3s that runs here, or not the version that was named.
+    /// The file is not a K3s that runs on this board, or not the requested version.
     #[error("{origin} {found}, expected {expected}")]
     Unfit {
         /// The file or URL.
         origin: String,
-        /// What it is.
+        /// A description of the file.
         found: String,
-        /// What it should be.
+        /// A description of the expected file.
         expected: String,
     },
-    /// The program in place is not the installer's to replace.
+    /// The installed binary came from elsewhere, so it is not replaced.
     #[error("{path} is {found} that k3s-server did not install; it was left as it is")]
     Foreign {
-        /// The program.
+        /// The path of the binary.
         path: PathBuf,
-        /// What it is.
+        /// A description of the binary.
         found: String,
     },
-    /// The same for a removal.
+    /// The installed binary came from elsewhere, so it is not removed.
     #[error("{0} is a K3s that k3s-server did not install; it was left as it is")]
     NotOurs(PathBuf),
     /// There is nothing to remove.
     #[error("K3s is not installed")]
     NotInstalled,
-    /// A step that Kubernetes does not support.
+    /// Kubernetes does not support this change of version.
     #[error(
         "K3s {from} is installed, and Kubernetes supports no step from there to {to}: it goes \
          forward only, one minor version at a time"
     )]
     Step {
-        /// What is installed.
+        /// The installed version.
         from: K3sVersion,
-        /// What was asked for.
+        /// The requested version.
         to: K3sVersion,
     },
 }
 
 impl InstallError {
-    /// For `map_err`.
+    /// Returns a function that adds this path to an I/O error.
     pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
         move |source| Self::Io { path: path.to_owned(), source }
     }
 
-    /// What the operator can do.
+    /// Returns the advice for the operator, if there is any.
     pub fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {

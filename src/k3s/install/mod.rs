@@ -1,19 +1,25 @@
-//! Installs K3s' program: a release that is checked against its checksum, or a file.
+//! Installs and removes K3s.
 //!
 //! # Shape
 //!
-//! [`release`] knows versions and checksums, `download` fetches, `place` replaces the program on
-//! the card. This file decides whether it may be replaced. [`start`] has systemd run it, and
-//! [`uninstall`] removes it.
+//! [`release`] has the versions and checksums, `download` fetches a release, and `place` replaces
+//! the binary on disk. This file decides whether the binary may be replaced. [`start`] starts the
+//! units, and [`uninstall`] and [`purge`] remove K3s. For the installer script, [`arguments`]
+//! parses the command line, [`plan`] decides on the configuration, and [`companions`] creates the
+//! files that tools expect.
 //!
 //! # Invariants
 //!
-//! - A download is not executed before its checksum has matched.
-//! - A program that was not installed here is replaced only when the operator says so.
+//! - A download is not executed before its checksum has been verified.
+//! - A K3s that was not installed here is replaced only at the operator's explicit request.
 
+pub mod arguments;
+pub mod companions;
 mod download;
 mod error;
 mod place;
+pub mod plan;
+pub mod purge;
 pub mod release;
 pub mod start;
 pub mod uninstall;
@@ -28,8 +34,9 @@ use k3s_server_base::env::Env;
 use self::download::Download;
 pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
-use self::place::{CopyError, Place};
+use self::place::{BinaryLocation, CopyError};
 use self::release::{Architecture, Checksum, K3sVersion, PINNED};
+use crate::detect::Installation;
 use crate::handover::variables;
 use crate::program;
 use k3s_server_base::env::small_file;
@@ -40,57 +47,59 @@ const RECORD: &str = "/usr/local/lib/k3s-server/k3s.sha256";
 const VARIABLES: &str = "/etc/default/k3s";
 const LOCK: &str = "/run/k3s-server-install.lock";
 
-/// K3s goes by the name that it is called with.
+/// The commands that K3s provides. The binary selects its function by the name under which it is
+/// run.
 const LINKS: [&str; 3] = ["kubectl", "crictl", "ctr"];
 
-/// What the operator asks for.
+/// The installation that the operator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstallRequest {
-    /// The program, in place of a download.
+    /// A local binary to install instead of a download.
     pub file: Option<PathBuf>,
-    /// The release, in place of the pinned one.
+    /// The release to install instead of the pinned one.
     pub version: Option<K3sVersion>,
-    /// What the program's checksum must be.
+    /// The checksum that the binary must have.
     pub checksum: Option<Checksum>,
-    /// The URL below which releases lie.
+    /// The base URL of the releases.
     pub releases: String,
-    /// Whether whatever is installed may be overwritten.
+    /// Whether any installed binary may be overwritten.
     pub replace: bool,
 }
 
-/// What has become of the program.
+/// The effect of an installation on K3s' binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BinaryChange {
-    /// It was in place already.
+    /// The requested binary was already installed.
     Kept,
-    /// There was none before.
+    /// The binary was installed for the first time.
     New,
-    /// It has taken the place of another one.
+    /// The binary has replaced another one.
     Replaced,
 }
 
-/// The program that is in place before.
-struct Present {
-    /// `None` for a link that leads nowhere.
+/// The binary that was installed before.
+struct InstalledBinary {
+    /// The checksum, or `None` for a dangling link.
     checksum: Option<Checksum>,
-    /// `None` if it does not run, or names no release.
+    /// The version, or `None` if the binary does not run or reports no release.
     version: Option<K3sVersion>,
     is_ours: bool,
 }
 
-impl Present {
-    /// Whether the request is met by what is there. `checksum`: of what is wanted, if known.
+impl InstalledBinary {
+    /// Returns whether the installed binary satisfies the request. `checksum` is that of the
+    /// requested binary, if it is known.
     fn suffices(&self, request: &InstallRequest, checksum: Option<&Checksum>) -> bool {
         let Some(version) = self.version else { return false };
         let is_named = request.file.is_some() || request.checksum.is_some() || request.replace;
-        // Without a version it is no request to go back to the pinned one.
+        // A request without a version does not downgrade to the pinned release.
         let fits = request.version.map_or(PINNED <= version, |wanted| wanted == version);
         let is_same = checksum.is_some() && checksum == self.checksum.as_ref();
         (is_same && request.file.is_none()) || (self.is_ours && fits && !is_named)
     }
 
-    /// Whether this version may take its place.
-    fn yields_to(
+    /// Checks that this version may replace the installed binary.
+    fn check_replacement(
         &self,
         next: Option<K3sVersion>,
         request: &InstallRequest,
@@ -107,15 +116,15 @@ impl Present {
     }
 }
 
-/// Installs the program and its links, and tells each step to `say`.
+/// Installs the binary and its links, and reports each step.
 pub async fn install(
     env: &Env,
     request: &InstallRequest,
-    say: &mut dyn FnMut(String),
+    report: &mut dyn FnMut(String),
 ) -> Result<BinaryChange, InstallError> {
     let _lock = lock(env)?;
     let program = program::path();
-    let place = Place { env, program: &program, record: Path::new(RECORD) };
+    let place = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
     let programs = place.program.parent().unwrap_or(Path::new("/"));
     for directory in [programs, Path::new(DIRECTORY)] {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
@@ -123,11 +132,11 @@ pub async fn install(
         synced.map_err(InstallError::at(directory))?;
     }
     place.discard()?;
-    let change = replace(&place, request, say).await;
+    let change = replace(&place, request, report).await;
     let discarded = place.discard();
     let change = change?;
     discarded?;
-    link(place.program, say).map_err(InstallError::at(programs))?;
+    link_commands(place.program, report).map_err(InstallError::at(programs))?;
     env.disk.sync_dir(programs).map_err(InstallError::at(programs))?;
     Ok(change)
 }
@@ -139,8 +148,8 @@ fn lock(env: &Env) -> Result<impl Sized, InstallError> {
     })
 }
 
-/// Gives K3s the proxy of the installation, as K3s' own installer does, unless it has a file of
-/// variables. Returns that file, if it was written.
+/// Saves the installation's proxy for K3s, as K3s' own installer does, unless K3s already has an
+/// environment file. Returns the path of the file if it was written.
 pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Path>, InstallError> {
     let (path, proxy) = (Path::new(VARIABLES), variables::proxy(own));
     if proxy.is_empty() || path.exists() {
@@ -151,9 +160,9 @@ pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Pa
 }
 
 async fn replace(
-    place: &Place<'_>,
+    place: &BinaryLocation<'_>,
     request: &InstallRequest,
-    say: &mut dyn FnMut(String),
+    report: &mut dyn FnMut(String),
 ) -> Result<BinaryChange, InstallError> {
     let present = present(place)?;
     let wanted = request.version.unwrap_or(PINNED);
@@ -171,48 +180,60 @@ async fn replace(
         let expected = known.map_or_else(|| download.checksum(), Ok)?;
         kept = suffices(Some(&expected));
         if kept.is_none() {
-            present.iter().try_for_each(|present| present.yields_to(Some(wanted), request))?;
-            say(format!("downloading {}", download.origin()));
+            present
+                .iter()
+                .try_for_each(|present| present.check_replacement(Some(wanted), request))?;
+            report(format!("downloading {}", download.origin()));
             staged = Some(fetch(place, &download, &expected).await?);
         }
     }
     let Some((origin, checksum)) = staged else {
-        kept.inspect(|version| say(format!("K3s {version} is installed already")));
+        kept.inspect(|version| report(format!("K3s {version} is installed already")));
         return Ok(BinaryChange::Kept);
     };
     let named = request.version.or(request.file.is_none().then_some(PINNED));
     let version = examine(&place.staged(), origin, named)?;
     if let Some(present) = &present {
-        // The same bytes that do not run have lost their mode.
+        // If an identical binary does not run, it has lost its execute permission and is replaced.
         let is_same = present.checksum.as_ref() == Some(&checksum);
         if is_same && program::version().is_some() {
-            say(format!("K3s {version} is installed already"));
+            report(format!("K3s {version} is installed already"));
             return Ok(BinaryChange::Kept);
         }
-        present.yields_to(version.parse().ok(), request)?;
+        present.check_replacement(version.parse().ok(), request)?;
     }
     let ours = present.as_ref().filter(|present| present.is_ours);
     place.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
-    say(format!("installed K3s {version} as {}\n  SHA-256 {checksum}", place.program.display()));
+    report(format!("installed K3s {version} as {}\n  SHA-256 {checksum}", place.program.display()));
     let Some(present) = present else { return Ok(BinaryChange::New) };
     let before = present.version.map_or("another file".to_owned(), |it| format!("K3s {it}"));
-    say(format!("it replaces {before}"));
+    report(format!("it replaces {before}"));
     Ok(BinaryChange::Replaced)
 }
 
-fn present(place: &Place<'_>) -> Result<Option<Present>, InstallError> {
+fn present(place: &BinaryLocation<'_>) -> Result<Option<InstalledBinary>, InstallError> {
     let checksum = place.installed()?;
     if checksum.is_none() && !place.program.is_symlink() {
         return Ok(None);
     }
-    let is_ours = checksum.as_ref().map_or(Ok(false), |checksum| place.is_ours(checksum))?;
     let version = program::version().and_then(|version| version.parse().ok());
-    Ok(Some(Present { checksum, version, is_ours }))
+    let is_recorded = checksum.as_ref().map_or(Ok(false), |checksum| place.is_ours(checksum))?;
+    let is_ours = is_recorded || was_upgraded_in_place(place)?;
+    Ok(Some(InstalledBinary { checksum, version, is_ours }))
 }
 
-/// Stages a file. Returns its name for messages, and its checksum.
+/// Returns whether another tool, such as system-upgrade-controller, has overwritten the K3s that
+/// was installed here with another release. K3s' own installer would also have written a unit.
+fn was_upgraded_in_place(place: &BinaryLocation<'_>) -> Result<bool, InstallError> {
+    let mut installations = [false, true].into_iter().filter_map(Installation::of_host);
+    Ok(!place.recorded()?.is_empty()
+        && !installations.any(|found| found.is_foreign)
+        && program::version().is_some())
+}
+
+/// Stages a local file. Returns its name, for use in messages, and its checksum.
 async fn copy(
-    place: &Place<'_>,
+    place: &BinaryLocation<'_>,
     file: &Path,
     expected: Option<&Checksum>,
 ) -> Result<(String, Checksum), InstallError> {
@@ -221,9 +242,9 @@ async fn copy(
     verified(file.display().to_string(), found, expected)
 }
 
-/// The same for a download.
+/// Stages a download. Returns its URL, for use in messages, and its checksum.
 async fn fetch(
-    place: &Place<'_>,
+    place: &BinaryLocation<'_>,
     download: &Download,
     expected: &Checksum,
 ) -> Result<(String, Checksum), InstallError> {
@@ -234,7 +255,7 @@ async fn fetch(
 }
 
 async fn stage(
-    place: &Place<'_>,
+    place: &BinaryLocation<'_>,
     source: &mut dyn Read,
     unreadable: impl FnOnce(io::Error) -> InstallError,
 ) -> Result<Checksum, InstallError> {
@@ -256,7 +277,7 @@ fn verified(
     }
 }
 
-/// The version of a staged program, if it is a K3s that runs here.
+/// Returns the version of a staged binary, after checking that it is a K3s that runs on this board.
 pub fn examine(
     staged: &Path,
     origin: String,
@@ -272,7 +293,7 @@ pub fn examine(
         let expected = format!("one for {}, which a release calls {}", own.name, own.file);
         return Err(unfit(format!("is a program for {other}"), expected));
     }
-    // K3s' installer script would install K3s in its own way, whatever its arguments are.
+    // K3s' installer script must not be run, because it installs K3s regardless of its arguments.
     let is_installer = header.starts_with(b"#!")
         && fs::read_to_string(staged).is_ok_and(|text| text.contains("INSTALL_K3S_"));
     if is_installer {
@@ -289,8 +310,8 @@ pub fn examine(
     }
 }
 
-/// Makes the commands that K3s provides, unless the board has one of that name.
-fn link(program: &Path, say: &mut dyn FnMut(String)) -> io::Result<()> {
+/// Creates the links for K3s' commands, except for commands that the board already has.
+fn link_commands(program: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let (k3s, programs) = (fs::canonicalize(program)?, program.parent().unwrap_or(program));
     for name in LINKS {
@@ -299,7 +320,9 @@ fn link(program: &Path, say: &mut dyn FnMut(String)) -> io::Result<()> {
         match places.find(|place| place.symlink_metadata().is_ok()) {
             None => symlink(program.file_name().unwrap_or_default(), programs.join(name))?,
             Some(found) if fs::canonicalize(&found).is_ok_and(|target| target == k3s) => {}
-            Some(other) => say(format!("{} stays; that of K3s is `k3s {name}`", other.display())),
+            Some(other) => {
+                report(format!("{} stays; that of K3s is `k3s {name}`", other.display()))
+            }
         }
     }
     Ok(())

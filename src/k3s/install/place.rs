@@ -1,10 +1,11 @@
-//! Replaces K3s' program on the card, and keeps the record of which program was installed here.
+//! Replaces K3s' binary on disk, and records which binary was installed here.
 //!
 //! # Invariants
 //!
-//! - After a power cut at any step the program is the old one or the new one, whole.
-//! - The record lists the program that is in place, if it is ours: while one replaces the other, it
-//!   lists both.
+//! - After a power cut at any step, the binary is either the complete old one or the complete new
+//!   one.
+//! - The record lists the installed binary if that was installed here. During a replacement, it
+//!   lists both binaries.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -17,30 +18,32 @@ use super::release::{self, Checksum};
 
 const PIECE_BYTES: usize = 256 << 10;
 
-/// K3s has about 80 MB, and a build for debugging some hundred. More would only fill the card.
+/// The size limit, which protects the card from filling up. K3s has about 80 MB, and a debug build
+/// a few hundred.
 const PROGRAM_BYTES_MAX: u64 = 1 << 30;
 
-/// Where the program and its record lie.
-pub(super) struct Place<'a> {
+/// The paths of the binary and of its record.
+pub(super) struct BinaryLocation<'a> {
     pub(super) env: &'a Env,
     pub(super) program: &'a Path,
     pub(super) record: &'a Path,
 }
 
-/// Why a copy broke off.
+/// The side on which a copy failed.
 #[derive(Debug)]
 pub(super) enum CopyError {
     Source(io::Error),
     Card(io::Error),
 }
 
-impl Place<'_> {
-    /// Where a new program waits: on the same file system, under a name that no shell completes.
+impl BinaryLocation<'_> {
+    /// Returns the path for staging a new binary. It is on the same file system, and hidden from
+    /// shell completion.
     pub(super) fn staged(&self) -> PathBuf {
         self.program.with_file_name(".k3s.new")
     }
 
-    /// The checksum of the program in place; `None` if there is none.
+    /// Returns the checksum of the installed binary, or `None` if there is none.
     pub(super) fn installed(&self) -> Result<Option<Checksum>, InstallError> {
         let hash = || {
             let file = self.env.disk.open(self.program, Open::Read)?;
@@ -59,15 +62,20 @@ impl Place<'_> {
         }
     }
 
-    /// Whether this program was installed here.
+    /// Returns whether the binary with this checksum was installed here.
     pub(super) fn is_ours(&self, checksum: &Checksum) -> Result<bool, InstallError> {
+        Ok(self.recorded()?.contains(checksum))
+    }
+
+    /// Returns the checksums of the binaries that were installed at this path.
+    pub(super) fn recorded(&self) -> Result<Vec<Checksum>, InstallError> {
         let record = small_file::read(&*self.env.disk, self.record);
         let record = record.map_err(InstallError::at(self.record))?.unwrap_or_default();
         let program = self.program.to_string_lossy();
-        Ok(release::listed(&String::from_utf8_lossy(&record), &program).contains(checksum))
+        Ok(release::listed(&String::from_utf8_lossy(&record), &program))
     }
 
-    /// Removes a program that was staged and not installed.
+    /// Removes a binary that was staged but not installed.
     pub(super) fn discard(&self) -> Result<(), InstallError> {
         match self.env.disk.remove(&self.staged()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -75,7 +83,8 @@ impl Place<'_> {
         }
     }
 
-    /// Copies a new program to the card. `set_mode` comes first, so that the fsync covers it.
+    /// Copies a new binary to the staging path. `set_mode` runs first, so that the fsync covers the
+    /// mode.
     pub(super) async fn stage(
         &self,
         source: &mut dyn Read,
@@ -91,10 +100,11 @@ impl Place<'_> {
                 break;
             }
             if PROGRAM_BYTES_MAX <= offset {
-                return Err(CopyError::Source(io::Error::other("it has more than 1 GiB")));
+                return Err(CopyError::Source(io::Error::other("the file is larger than 1 GiB")));
             }
             file.write_at(&piece, offset).map_err(CopyError::Card)?;
-            // In pieces, or the datastore's log would wait behind the whole program.
+            // Each piece is written out at once. Otherwise the datastore's log would wait for the
+            // whole binary.
             file.write_out().await.map_err(CopyError::Card)?;
             hash.update(&piece);
             offset += piece.len() as u64;
@@ -103,7 +113,8 @@ impl Place<'_> {
         Ok(hash.into())
     }
 
-    /// Puts the staged program in place. `ours`: the one that is there, if it was installed here.
+    /// Installs the staged binary. `ours` is the checksum of the current binary, if that was
+    /// installed here.
     pub(super) async fn commit(
         &self,
         new: &Checksum,
@@ -116,7 +127,7 @@ impl Place<'_> {
         self.record([new].into_iter()).await
     }
 
-    /// In the format that `sha256sum --check` reads.
+    /// Writes the record, in the format that `sha256sum --check` reads.
     async fn record(&self, programs: impl Iterator<Item = &Checksum>) -> Result<(), InstallError> {
         let line = |checksum| format!("{checksum}  {}\n", self.program.display());
         let text: String = programs.map(line).collect();
@@ -134,11 +145,11 @@ mod tests {
 
     const PROGRAM: &str = "/bin/k3s";
 
-    fn place(env: &Env) -> Place<'_> {
-        Place { env, program: Path::new(PROGRAM), record: Path::new("/lib/k3s.sha256") }
+    fn place(env: &Env) -> BinaryLocation<'_> {
+        BinaryLocation { env, program: Path::new(PROGRAM), record: Path::new("/lib/k3s.sha256") }
     }
 
-    async fn install(place: &Place<'_>, mut program: &[u8]) -> Option<()> {
+    async fn install(place: &BinaryLocation<'_>, mut program: &[u8]) -> Option<()> {
         place.discard().ok()?;
         let old = place.installed().ok()?;
         let new = place.stage(&mut program, |_| Ok(())).await.ok()?;

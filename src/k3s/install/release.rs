@@ -1,4 +1,4 @@
-//! K3s' releases: their versions, their files, and the one that this program was tested with.
+//! The versions and files of K3s' releases, and the release that k3s-server was tested with.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,16 +6,17 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-/// Where K3s publishes them.
+/// The base URL of K3s' releases.
 pub const RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
 
-/// Where K3s names the newest release of each minor version.
+/// The base URL of K3s' release channels.
 pub const CHANNELS: &str = "https://update.k3s.io/v1-release";
 
-/// What is installed unless another one is named. `image/k3s` pins the same one.
+/// The default release. `image/k3s` pins the same one.
 pub const PINNED: K3sVersion = K3sVersion([1, 36, 3, 1]);
 
-/// The checksums are those of [`PINNED`], from the release's `sha256sum-*.txt`.
+/// The supported architectures, with the checksums of [`PINNED`] from the release's
+/// `sha256sum-*.txt`.
 const ARCHITECTURES: [Architecture; 3] = [
     Architecture {
         rust: "aarch64",
@@ -40,23 +41,24 @@ const ARCHITECTURES: [Architecture; 3] = [
     },
 ];
 
-/// Major, minor and patch of Kubernetes, and K3s' own revision.
+/// The major, minor and patch version of Kubernetes, and K3s' own revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct K3sVersion([u32; 4]);
 
 impl K3sVersion {
-    /// Whether Kubernetes supports this step: never back, and one minor version at a time.
+    /// Returns whether Kubernetes supports this upgrade, which must go forward by at most one minor
+    /// version.
     pub fn upgrades_to(self, next: Self) -> bool {
         self <= next && self.0[0] == next.0[0] && next.0[1] - self.0[1] <= 1
     }
 
-    /// Whether the two differ in their patch release at most.
+    /// Returns whether both releases have the same minor version.
     pub fn has_minor_of(self, other: Self) -> bool {
         self.0[..2] == other.0[..2]
     }
 
-    /// K3s' name for its minor version: `v1.36`.
+    /// Returns the channel of this minor version, such as `v1.36`.
     pub fn channel(self) -> String {
         format!("v{}.{}", self.0[0], self.0[1])
     }
@@ -82,7 +84,7 @@ impl fmt::Display for K3sVersion {
     }
 }
 
-/// A SHA-256, in lower-case hexadecimal.
+/// A SHA-256 hash in lower-case hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Checksum(String);
@@ -108,7 +110,8 @@ impl fmt::Display for Checksum {
     }
 }
 
-/// Stores a type as its text, so that it is read back by its own parser.
+/// Implements conversion to and from `String`, so that serde validates a value with the type's own
+/// parser.
 #[macro_export]
 macro_rules! stored_as_text {
     ($name:ty) => {
@@ -131,39 +134,39 @@ macro_rules! stored_as_text {
 stored_as_text!(K3sVersion);
 stored_as_text!(Checksum);
 
-/// The checksums that a list in the format of `sha256sum` has for a file.
+/// Returns the checksums for a file from a list in the format of `sha256sum`.
 pub fn listed(list: &str, file: &str) -> Vec<Checksum> {
     let entries = list.lines().filter_map(|line| line.split_once(' '));
     let entries = entries.filter(|(_, name)| name.trim().trim_start_matches('*') == file);
     entries.filter_map(|(checksum, _)| checksum.parse().ok()).collect()
 }
 
-/// A kind of processor that K3s is released for.
+/// An architecture for which K3s is released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Architecture {
     rust: &'static str,
-    /// K3s' name for it.
+    /// K3s' name for the architecture.
     pub name: &'static str,
-    /// Name of the program in a release.
+    /// The file name of the binary in a release.
     pub file: &'static str,
-    /// Its number in an ELF header.
+    /// The machine number in an ELF header.
     machine: u16,
     pinned: &'static str,
 }
 
 impl Architecture {
-    /// That of this program.
+    /// Returns the architecture of this process.
     pub fn own() -> Option<Self> {
         ARCHITECTURES.into_iter().find(|known| known.rust == std::env::consts::ARCH)
     }
 
-    /// The program's checksum, if this is the pinned release.
+    /// Returns the binary's checksum if `version` is the pinned release.
     pub fn pinned(self, version: K3sVersion) -> Option<Checksum> {
         (version == PINNED).then(|| Checksum(self.pinned.to_owned()))
     }
 
-    /// The processor that a program with this beginning is for, if it is another one. Trying the
-    /// program would not tell: an emulator may run it.
+    /// Returns the architecture in an ELF header if it differs from this one. Running the binary
+    /// would not show that, because an emulator may be installed.
     pub fn other_in(self, header: &[u8]) -> Option<&'static str> {
         let machine = header.strip_prefix(b"\x7fELF")?.get(14..16)?;
         let machine = u16::from_le_bytes([machine[0], machine[1]]);

@@ -1,4 +1,4 @@
-//! Starts a K3s that was just installed, with its datastore, and waits for it.
+//! Starts a newly installed K3s with its datastore, and waits for it.
 
 use std::fs;
 use std::io;
@@ -7,32 +7,36 @@ use std::time::Duration;
 
 use k3s_server_base::env::Clock;
 
-use crate::units;
+use crate::existing_config::effective::Effective;
+use crate::kubectl::Kubectl;
+use crate::{K3sPaths, program, units, worker};
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl::{self, DATASTORE, HANDOVER, K3S, K3S_AGENT};
+use k3s_server_settings::config::Config;
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// How a start has ended.
+/// The result of waiting for a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartOutcome {
-    /// K3s is ready, in this unit.
+    /// K3s is ready in this unit.
     Runs(&'static str),
-    /// Not yet: a server may wait for others.
+    /// K3s is still starting. A server may be waiting for other servers.
     Pending,
-    /// This unit has given up.
+    /// This unit has failed.
     Failed(&'static str),
 }
 
-/// Starts whatever does not run; does not wait. With `restart`, a K3s that runs is stopped first.
+/// Starts the units that are not running, without waiting. With `restart`, a running K3s is stopped
+/// first.
 pub fn begin(restart: bool) -> io::Result<()> {
     let mut start = vec!["--no-block", "start", DATASTORE, HANDOVER];
     for unit in [K3S, K3S_AGENT].into_iter().filter(|unit| restart && units::runs(unit)) {
         systemctl::run(&["stop", unit])?;
-        // The handover does not start a K3s that has its owner's configuration.
+        // The handover does not start a K3s that the operator configures.
         start.push(unit);
     }
-    // An earlier failure must not pass for that of this start.
+    // An earlier failure must not be mistaken for a failure of this start.
     for unit in [DATASTORE, HANDOVER] {
         if is(unit, "failed")? {
             systemctl::run(&["reset-failed", unit])?;
@@ -43,9 +47,31 @@ pub fn begin(restart: bool) -> io::Result<()> {
     systemctl::run(&start)
 }
 
-/// Waits for what [`begin`] has begun.
-pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<StartOutcome> {
-    let end = clock.now() + patience;
+/// Returns whether this board has joined its cluster, even though K3s may still be starting.
+pub fn has_joined(config: &Config) -> io::Result<bool> {
+    if worker::is_worker(config) {
+        Ok(Kubectl::of_kubelet(config).is_some())
+    } else {
+        is(DATASTORE, "active")
+    }
+}
+
+/// Returns whether the Node of this worker is ready. K3s may notify systemd minutes later, because
+/// its network policy controller waits for the Node's next status update.
+fn is_ready_worker(config: &Config) -> bool {
+    let node = || program::own_node(config, &Effective::of(config, &K3sPaths::default()));
+    worker::is_worker(config)
+        && units::runs(K3S_AGENT)
+        && Kubectl::of_kubelet(config).is_some_and(|kubectl| kubectl.is_ready(&node()))
+}
+
+/// Waits for the start that [`begin`] has requested. `config` is `None` if it cannot be loaded.
+pub fn wait(
+    clock: &dyn Clock,
+    config: Option<&Config>,
+    timeout: Duration,
+) -> io::Result<StartOutcome> {
+    let end = clock.now() + timeout;
     loop {
         for unit in [DATASTORE, HANDOVER] {
             if is(unit, "failed")? {
@@ -56,6 +82,9 @@ pub fn wait(clock: &dyn Clock, patience: Duration) -> io::Result<StartOutcome> {
             if is(unit, "active")? {
                 return Ok(StartOutcome::Runs(unit));
             }
+        }
+        if config.is_some_and(is_ready_worker) {
+            return Ok(StartOutcome::Runs(K3S_AGENT));
         }
         if end <= clock.now() {
             return Ok(StartOutcome::Pending);

@@ -1,25 +1,27 @@
-//! Removes a K3s that [`install`](super::install) has put here, with what it has made for itself.
+//! Removes a K3s that [`install`](super::install) has installed, with its unpacked files and
+//! images.
 //!
 //! # Invariants
 //!
-//! - Only what K3s makes again by itself is deleted. Its keys, the owner's manifests and archives
-//!   and the datastore stay, so `k3s install` brings the board back.
-//! - Nothing is deleted below which something is mounted: that may be a volume.
+//! - Only files that K3s recreates are deleted. Its keys, the operator's manifests and image
+//!   archives, and the datastore stay, so `k3s install` restores the board.
+//! - A directory that has a mount below it is never deleted, because that mount may be a volume.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::place::Place;
-use super::{InstallError, LINKS, RECORD, lock};
+use super::place::BinaryLocation;
+use super::{InstallError, LINKS, RECORD, lock, was_upgraded_in_place};
 use crate::program;
 use k3s_server_base::env::Env;
 use k3s_server_host::systemctl;
 
 const STOP_PODS: &str = "/usr/libexec/k3s-server-stop-pods";
 
-/// The directories of the volumes that K3s' `local-path` has made on this board.
+/// Returns the directories of the volumes that K3s' `local-path` provisioner has created on this
+/// board.
 pub fn volumes(data_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir.join("storage")).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries.map(|entry| entry.path()).collect();
@@ -30,25 +32,27 @@ pub fn volumes(data_dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Refuses a K3s that came another way.
+/// Checks that K3s was installed here.
 pub fn check(env: &Env) -> Result<(), InstallError> {
     let program = program::path();
-    let place = Place { env, program: &program, record: Path::new(RECORD) };
+    let place = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
     match place.installed()? {
-        Some(checksum) if !place.is_ours(&checksum)? => Err(InstallError::NotOurs(program)),
-        // The program goes last but one: an earlier run may have been cut off.
+        Some(checksum) if !place.is_ours(&checksum)? && !was_upgraded_in_place(&place)? => {
+            Err(InstallError::NotOurs(program))
+        }
+        // The record is deleted after the binary, so an interrupted run can be repeated.
         Some(_) => Ok(()),
         None if Path::new(RECORD).exists() => Ok(()),
         None => Err(InstallError::NotInstalled),
     }
 }
 
-/// Stops K3s and its pods, and deletes it and these volumes. Tells each step to `say`.
+/// Stops K3s and its pods, deletes K3s and these volumes, and reports each step.
 pub fn uninstall(
     env: &Env,
     data_dir: &Path,
     volumes: &[PathBuf],
-    say: &mut dyn FnMut(String),
+    report: &mut dyn FnMut(String),
 ) -> Result<(), InstallError> {
     let _lock = lock(env)?;
     if systemctl::is_booted() {
@@ -59,7 +63,7 @@ pub fn uninstall(
     for path in of_k3s.iter().chain(&of_pods.map(PathBuf::from)).chain(volumes) {
         if path.exists() {
             delete(path).map_err(InstallError::at(path))?;
-            say(format!("deleted {}", path.display()));
+            report(format!("deleted {}", path.display()));
         }
     }
     let program = program::path();
@@ -68,7 +72,7 @@ pub fn uninstall(
     for path in links.filter(is_ours).chain([program.clone(), RECORD.into()]) {
         k3s_server_base::env::small_file::withdraw(&path).map_err(InstallError::at(&path))?;
     }
-    say(format!("deleted {}", program.display()));
+    report(format!("deleted {}", program.display()));
     Ok(())
 }
 
@@ -77,8 +81,8 @@ fn stop_pods() -> io::Result<()> {
     status.success().then_some(()).ok_or_else(|| io::Error::other(status.to_string()))
 }
 
-/// A directory that is a mount point itself is emptied.
-fn delete(path: &Path) -> io::Result<()> {
+/// Deletes a directory. If the directory is itself a mount point, it is only emptied.
+pub(super) fn delete(path: &Path) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
     if let Some(point) = mounted_below(&fs::read_to_string("/proc/self/mounts")?, &path) {
         return Err(io::Error::other(format!("{point} is still mounted; reboot, and try again")));

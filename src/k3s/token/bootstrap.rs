@@ -1,69 +1,70 @@
-//! Knows which token K3s needs on this datastore.
+//! Determines which token K3s needs on this datastore.
 //!
-//! A K3s server keeps its CAs in the datastore, encrypted with the token's password, under a name
-//! that is made of it. With another token it ends. So which token is right is a fact of the
-//! datastore and of no file. That holds after a rotation that was cut off, a restored backup, an
-//! import, and on a board that was off meanwhile.
+//! A K3s server stores its CAs in the datastore, encrypted with the token's password and under a
+//! key derived from that password. K3s exits if it has another token. The datastore therefore
+//! decides which token is correct, and no file does. This also holds after an interrupted rotation,
+//! a restore or an import, and on a board that was off during one of those.
 
 use std::collections::BTreeSet;
 
 use sha2::{Digest, Sha256};
 
-/// Where K3s has it.
+/// The key prefix of K3s' bootstrap data.
 pub const PREFIX: &str = "/bootstrap/";
 
-/// Characters of a hash in the name.
+/// The number of hash characters in a key.
 const HASH_CHARACTERS: usize = 12;
 
-/// What K3s keeps, by name.
+/// The keys of K3s' bootstrap data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bootstrap(BTreeSet<String>);
 
 impl Bootstrap {
-    /// Of keys with the lengths of their values. An empty one is a lock, left by a K3s that was
-    /// ended in its first second: it holds nothing.
+    /// Collects keys, each given with the length of its value. An empty value is only a lock, left
+    /// by a K3s that was killed in its first second.
     pub fn of(keys: impl IntoIterator<Item = (String, usize)>) -> Self {
         Self(keys.into_iter().filter(|(_, length)| *length != 0).map(|(key, _)| key).collect())
     }
 
-    /// Whether no K3s has run on this datastore.
+    /// Returns whether no K3s has run on this datastore.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this password decrypts one.
+    /// Returns whether this password decrypts any of the bootstrap data.
     pub fn opens_with(&self, password: &str) -> bool {
         self.0.contains(&name(password))
     }
 }
 
-/// The key for a password.
+/// Returns the key under which K3s stores the bootstrap data for a password.
 pub fn name(password: &str) -> String {
     let hash = Sha256::digest(password.as_bytes());
     let digits = hex::encode(hash);
     format!("{PREFIX}{}", &digits[..HASH_CHARACTERS])
 }
 
-/// Which token K3s starts with on this board.
+/// The token with which K3s starts on this board.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
-    /// K3s has never run on this datastore: it begins with the store's token and CA.
+    /// K3s has never run on this datastore, and starts with the datastore's token and CA.
     Begin,
-    /// The one that it has.
+    /// K3s keeps its token.
     Keep,
-    /// The one that it has, and the store needs it, too: the operator has changed it in K3s only.
+    /// K3s keeps its token, and the datastore adopts it, because the operator rotated it only in
+    /// K3s.
     Follow,
-    /// The store's.
+    /// K3s gets the datastore's token.
     Take,
-    /// The one that a rotation had announced when it was cut off.
+    /// K3s gets the token that an interrupted rotation had announced.
     Finish,
-    /// Two are good: K3s is changing its token at this moment.
+    /// Two tokens are valid, because K3s is rotating its token right now.
     Changing,
-    /// None that is known here.
+    /// No known token is valid.
     Unknown,
 }
 
-/// Chooses among the store's password, the one in K3s' own file, and an announced one.
+/// Chooses among the datastore's password, the one in K3s' token file, and an announced one.
 pub fn choose(
     bootstrap: &Bootstrap,
     ours: &str,

@@ -1,7 +1,7 @@
-//! Keeps one token for K3s and the datastore.
+//! Keeps the tokens of K3s and the datastore equal.
 //!
-//! Root [`take`]s token and CA over from the daemon. [`bootstrap`] knows which token K3s' data
-//! opens with, by what the [`store`] holds, and [`rotate`] changes it on both sides.
+//! [`take`] reads the token and the CA from the daemon's directory. [`bootstrap`] determines from
+//! the [`store`] which token decrypts K3s' data, and [`rotate`] changes the token on both sides.
 
 pub mod bootstrap;
 pub mod rotate;

@@ -1,8 +1,9 @@
-//! Changes the one token of the cluster: that of K3s, and that of the store.
+//! Rotates the cluster's token, in K3s and in the datastore.
 //!
-//! The new token is announced in the datastore, sealed, before K3s gets it, and becomes the
-//! cluster's afterwards. If a power cut comes in between, the next start of K3s on any server finds
-//! by [`super::bootstrap`] which of the two K3s has, and finishes or forgets the rotation.
+//! The new token is first announced in the datastore in encrypted form, then given to K3s, and
+//! finally made the cluster's token. After a power cut in between, the next start of K3s on any
+//! server uses [`super::bootstrap`] to find out which token K3s has, and completes or abandons the
+//! rotation.
 
 use std::fs;
 use std::io;
@@ -19,35 +20,35 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, Token, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret};
 
-/// Why the token stays what it is.
+/// The reason why the token was not rotated.
 #[derive(Debug, Error)]
 pub enum RotateError {
-    /// The store's files.
+    /// The daemon's token or CA is missing or invalid.
     #[error(transparent)]
     Take(#[from] TakeError),
-    /// The new one is none.
+    /// The new token is invalid.
     #[error("the new token: {0}")]
     Token(#[from] TokenError),
-    /// K3s.
+    /// K3s is unreachable or rejects the new token.
     #[error("{0}")]
     K3s(io::Error),
-    /// A file of K3s.
+    /// A file of K3s cannot be read.
     #[error("{path}: {source}")]
     Io {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The datastore.
+    /// The datastore is unreachable or rejects the request.
     #[error(transparent)]
     Store(#[from] TokenStoreError),
-    /// K3s would go on with the old one.
+    /// K3s would keep the old token.
     #[error("K3s has the same token, and none that k3s-server configures runs on this board")]
     Elsewhere,
 }
 
-/// Changes it everywhere; a random one if none is given. Returns whether K3s has it already.
+/// Rotates the token, to a random one if none is given. Returns whether K3s has received it.
 pub async fn rotate(
     env: &Env,
     config: &Config,
@@ -74,7 +75,8 @@ pub async fn rotate(
         let now = password_of(&String::from_utf8_lossy(&line));
         let port = config.text("https-listen-port").parse().unwrap_or(6443);
         let supervisor = Supervisor { port, authority: &authority, password: &now };
-        // The same file again finishes a rotation whose rollout did not begin.
+        // Repeating the command with the same token completes a rotation whose rollout did not
+        // begin.
         if !store.look().await?.bootstrap.opens_with(&new.text()) {
             supervisor.rotate(&Secret::new(new.text())).await.map_err(RotateError::K3s)?;
         }
@@ -83,18 +85,18 @@ pub async fn rotate(
     Ok(by_k3s)
 }
 
-/// As only the cluster's servers can read it.
+/// Encrypts a password so that only the cluster's servers can read it.
 pub(crate) fn sealed(env: &Env, taken: &K3sCredentials, password: &Password) -> Vec<u8> {
     rotation::seal(&*env.entropy, &taken.key, taken.hash, password)
 }
 
-/// The password that K3s on this board has; `None` if it has never run.
+/// Returns the password that K3s has on this board, or `None` if K3s has never run.
 pub fn token_of_k3s(data_dir: &Path) -> Option<Secret> {
     let line = fs::read_to_string(server_file(data_dir, "token")).ok()?;
     Some(password_of(&line)).filter(|password| !password.expose().is_empty())
 }
 
-/// What K3s' own token file ends with; K3s may have a shorter password than this program takes.
+/// Extracts the password from K3s' token file. K3s allows shorter passwords than [`Token`] does.
 pub(crate) fn password_of(line: &str) -> Secret {
     let line = line.trim();
     let password = line.strip_prefix("K10").and_then(|rest| rest.split_once("::server:"));

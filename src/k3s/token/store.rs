@@ -1,4 +1,4 @@
-//! Asks the datastore which tokens it knows, and gives it another one.
+//! Reads and changes the tokens in the datastore.
 
 use thiserror::Error;
 use tonic::Status;
@@ -14,33 +14,33 @@ use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::{ClientTarget, ConnectionError};
 use k3s_server_cluster::token::rotation;
 
-/// Why it cannot be asked.
+/// The reason why a request to the datastore failed.
 #[derive(Debug, Error)]
 pub enum TokenStoreError {
-    /// It does not answer.
+    /// The datastore does not respond.
     #[error(transparent)]
     Connection(#[from] ConnectionError),
-    /// It refuses.
+    /// The datastore rejects the request.
     #[error("the datastore: {}", .0.message())]
     Refused(#[from] Status),
 }
 
-/// What the datastore knows of tokens.
+/// The token state in the datastore.
 #[derive(Clone, Debug, Default)]
 pub struct StoredTokens {
-    /// What K3s has written.
+    /// The keys of K3s' bootstrap data.
     pub bootstrap: Bootstrap,
-    /// The sealed token that a rotation has announced.
+    /// The encrypted token that a rotation has announced.
     pub next: Option<Vec<u8>>,
 }
 
-/// The datastore, as far as tokens go.
+/// The datastore's operations on tokens.
 pub trait Tokens: Send + Sync {
-    /// What a quorum has now.
+    /// Reads the current state with a linearizable read.
     fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>>;
-    /// Keeps a sealed token until K3s has it, too: a rotation may be cut off in between.
+    /// Stores an encrypted token until K3s has it too, in case the rotation is interrupted.
     fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
-    /// Makes it the cluster's.
+    /// Makes an encrypted token the cluster's token.
     fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
 }
 

@@ -1,6 +1,7 @@
-//! Gives K3s another token, by the call that `k3s token rotate` makes.
+//! Gives K3s a new token, with the request that `k3s token rotate` sends.
 //!
-//! That program takes tokens as arguments, which every user of the host could read meanwhile.
+//! That command is not used, because it takes the tokens as arguments, which every user of the host
+//! can read.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -17,24 +18,24 @@ use k3s_server_cluster::pki::{CertificateClock, call_with_authority};
 use k3s_server_host::http_client;
 use k3s_server_settings::config::Secret;
 
-/// K3s encrypts a few files again and writes them once.
+/// The timeout of the request. K3s only re-encrypts a few files and writes them once.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest answer that is of interest.
-const ANSWER_BYTES_MAX: usize = 16 * 1024;
+/// The size limit for a response.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024;
 
 /// The K3s server of this board.
 pub struct Supervisor<'a> {
-    /// `https-listen-port`, on loopback.
+    /// The `https-listen-port`, which is contacted on loopback.
     pub port: u16,
     /// K3s' CA.
     pub authority: &'a [u8],
-    /// The password that K3s has now.
+    /// K3s' current password.
     pub password: &'a Secret,
 }
 
 impl Supervisor<'_> {
-    /// Replaces the token. K3s has written it to its own file when this returns.
+    /// Replaces the token. When this returns, K3s has written the new token to its own file.
     pub async fn rotate(&self, new: &Secret) -> io::Result<()> {
         let body = serde_json::json!({ "newToken": new.expose() }).to_string();
         tokio::time::timeout(TIMEOUT, self.put("/v1-k3s/token", body)).await?
@@ -51,9 +52,9 @@ impl Supervisor<'_> {
         if status.is_success() {
             return Ok(());
         }
-        let told = to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await;
-        let told = String::from_utf8_lossy(&told.unwrap_or_default()).trim().to_owned();
-        Err(io::Error::other(format!("K3s does not take the new token: {told} ({status})")))
+        let reported = to_bytes(Body::new(answer.into_body()), RESPONSE_BYTES_MAX).await;
+        let reported = String::from_utf8_lossy(&reported.unwrap_or_default()).trim().to_owned();
+        Err(io::Error::other(format!("K3s rejected the new token: {reported} ({status})")))
     }
 
     fn request(&self, path: &str, body: String) -> http::Result<Request<String>> {

@@ -1,11 +1,10 @@
-//! Takes the token and the CA over from the daemon, whose user could have put anything in their
-//! place.
+//! Reads the token and the CA from the daemon's directory. The daemon's user is not trusted, and
+//! could have put anything there.
 //!
 //! # Invariants
 //!
-//! - Below the data directory no link is followed, and only plain files of a sensible size are
-//!   read.
-//! - What is returned belongs together: the token names the CA, and the key is the CA's.
+//! - No link below the data directory is followed, and only regular files of limited size are read.
+//! - The returned values belong together: the token names the CA, and the key is the CA's.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -19,56 +18,56 @@ use k3s_server_base::layout::{TLS, TOKEN};
 use k3s_server_cluster::pki::{PkiError, check_authority_pair};
 use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError};
 
-/// Far more than any of these files has.
+/// A generous size limit for each of these files.
 const BYTES_MAX: u64 = 64 * 1024;
 
-/// What K3s takes over, checked.
+/// The validated credentials that K3s gets.
 #[derive(Clone)]
 pub struct K3sCredentials {
-    /// The line that people copy, as the daemon keeps it.
+    /// The complete token, as the daemon stores it.
     pub token: String,
-    /// What follows `server:` in it.
+    /// The part of the token after `server:`.
     pub password: Password,
     /// The CA's certificate.
     pub authority: Vec<u8>,
-    /// Its key. Some servers may not have it.
+    /// The CA's private key.
     pub key: Vec<u8>,
-    /// Its hash.
+    /// The hash of the CA's certificate.
     pub hash: AuthorityHash,
 }
 
 impl std::fmt::Debug for K3sCredentials {
-    /// Without secrets.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Taken({})", self.hash)
     }
 }
 
-/// Why nothing is taken over.
+/// The reason why the credentials cannot be used.
 #[derive(Debug, Error)]
 pub enum TakeError {
-    /// A file is not there, or is no plain file.
+    /// A file is missing, or is not a regular file.
     #[error("{path}: {source}")]
     Io {
         /// The file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The token is none.
+    /// The token is invalid.
     #[error("{path}: {error}")]
     Token {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         error: TokenError,
     },
-    /// The token is another cluster's.
+    /// The token belongs to another cluster.
     #[error("{path} holds the token of another CA than {authority}")]
     Authority {
-        /// The token's file.
+        /// The token file.
         path: PathBuf,
-        /// The CA's.
+        /// The CA's certificate file.
         authority: PathBuf,
     },
     /// Certificate and key do not belong together.
@@ -76,7 +75,7 @@ pub enum TakeError {
     Pki(#[from] PkiError),
 }
 
-/// Reads and checks what the daemon keeps in its data directory.
+/// Reads and validates the credentials in the daemon's data directory.
 pub fn take(db_dir: &Path) -> Result<K3sCredentials, TakeError> {
     let (ca, key, token) = ([TLS, "ca.crt"], [TLS, "ca.key"], [TOKEN]);
     let read = |names: &[&str]| {
@@ -98,12 +97,12 @@ pub fn take(db_dir: &Path) -> Result<K3sCredentials, TakeError> {
     Ok(K3sCredentials { token: line, password: parsed.password, authority, key, hash })
 }
 
-/// Reads `names[0]/names[1]/…` below a directory. The directory itself may be reached over links:
-/// they are its owner's.
+/// Reads `names[0]/names[1]/…` below a directory. Links in the path of the directory itself are
+/// followed, because the operator controls them.
 pub fn read_below(dir: &Path, names: &[&str]) -> io::Result<Vec<u8>> {
     let mut at = File::open(dir)?;
     for (depth, name) in names.iter().enumerate() {
-        // Not blocking, or a pipe in the file's place would hold us.
+        // Without `O_NONBLOCK`, a FIFO in place of the file would block forever.
         let mut how = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
         if depth + 1 < names.len() {
             how |= OFlag::O_DIRECTORY;

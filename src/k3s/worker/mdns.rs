@@ -1,15 +1,15 @@
 //! Gives a worker's K3s the address of a server whose name ends in `.local`.
 //!
-//! K3s has Go's resolver, which asks DNS and never avahi. So the handover resolves the name before
-//! each start of K3s ([`look_up`]), and the worker's daemon goes on resolving it ([`follow`]). When
-//! the server appears or moves, the daemon asks for the handover, which
-//! restarts K3s with the new address. Pods run on meanwhile.
+//! K3s uses Go's resolver, which queries DNS and never avahi. The handover therefore resolves the
+//! name before each start of K3s ([`look_up`]), and the worker's daemon keeps resolving it
+//! ([`follow`]). When the server appears or changes its address, the daemon requests a handover,
+//! which restarts K3s with the new address. Pods keep running.
 //!
 //! # Invariants
 //!
-//! - A server that is off keeps its last address. K3s remembers the other servers only together
-//!   with the address that it was given, and needs them most then.
-//! - A name that was never resolved is handed over as it is: a DNS server may know it.
+//! - A server that is off keeps its last address. K3s uses its saved list of the other servers only
+//!   while its configured address is unchanged, and needs that list most in this case.
+//! - A name that was never resolved is passed on unchanged, because a DNS server may know it.
 
 use std::fmt;
 use std::fs;
@@ -29,16 +29,17 @@ use k3s_server_base::events::fields;
 use k3s_server_base::run_dir;
 use k3s_server_host::root_requests::RootRequest;
 
-/// In the daemon's runtime directory what it has found; in the handover's, what K3s was given.
+/// The file that holds the daemon's last result in its runtime directory, and the address that K3s
+/// got in the handover's.
 const FILE: &str = "server-address";
 
-/// Between two lookups of the daemon.
+/// The interval between two lookups of the daemon.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// For a server on the local network to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for connecting to a server on the local network.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Where K3s remembers all servers, below its data directory.
+/// The file below `data-dir` in which K3s saves the addresses of all servers.
 const BALANCER: &str = "agent/etc/k3s-agent-load-balancer.json";
 
 /// A server's name with its address.
@@ -53,7 +54,7 @@ impl ResolvedServer {
         small_file::publish(&runtime_dir.join(FILE), format!("{self}\n").as_bytes(), 0o644)
     }
 
-    /// What K3s gets as `server`.
+    /// Returns the URL that K3s gets as `server`.
     pub fn url(&self) -> String {
         format!("https://{}", self.address)
     }
@@ -65,7 +66,7 @@ impl fmt::Display for ResolvedServer {
     }
 }
 
-/// The configured server, where its name is one of mDNS.
+/// A configured server that has an mDNS name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Server {
     name: String,
@@ -92,7 +93,7 @@ impl Server {
         all.iter().map(SocketAddr::ip).find(fits).map(|ip| self.at(ip))
     }
 
-    /// What a file says of this server, in a line that [`ResolvedServer`] has printed.
+    /// Reads this server's address from a file that holds the output of [`ResolvedServer`].
     fn noted_in(&self, file: &Path) -> Option<ResolvedServer> {
         let text = fs::read_to_string(file).ok()?;
         let noted = text.trim_end().strip_prefix(&format!("{} is at ", self.name))?;
@@ -100,8 +101,9 @@ impl Server {
     }
 }
 
-/// The address for K3s: by a lookup now, else by the daemon's last one, which may have asked DNS
-/// servers that the handover's sandbox hides, else the one that K3s had before.
+/// Returns the address for K3s from the first source that has one: a lookup now, the daemon's last
+/// lookup, or K3s' previous address. The daemon can reach DNS servers that the handover's sandbox
+/// blocks.
 pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
     let server = Server::of(config)?;
     let found = server.resolve().await;
@@ -109,20 +111,19 @@ pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
     found.or_else(|| server.noted_in(&note(config)))
 }
 
-/// Where the address outlasts a boot.
+/// Returns the file that keeps the address across reboots.
 fn note(config: &Config) -> PathBuf {
     config.data_dir.join("agent").join(FILE)
 }
 
-/// Whether K3s was last given something other than this address. It reads its files only when it
-/// starts.
+/// Returns whether K3s was last given another address. K3s reads its files only when it starts.
 pub fn has_moved(found: &ResolvedServer, places: &K3sPaths) -> bool {
     let written = fs::read_to_string(places.file());
     written.is_ok_and(|text| !text.contains(&format!("\"{}\"", found.url())))
 }
 
-/// Stores the address that K3s is about to get, or that it gets none. K3s keeps its list of all
-/// servers, unless that came from another name: it may be another cluster's.
+/// Stores the address that K3s is about to get, or the fact that it gets none. K3s keeps its list
+/// of servers unless the list came from another name, which may belong to another cluster.
 pub async fn remember(
     env: &Env,
     config: &Config,
@@ -149,13 +150,13 @@ pub async fn remember(
     small_file::replace(env, &note, format!("{found}\n").as_bytes()).await
 }
 
-/// Tells the daemon what K3s was given.
+/// Publishes the address that K3s was given, for the daemon.
 pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
     found.note(Path::new(run_dir::HANDOVER))
 }
 
-/// Resolves the name again and again, until it is dropped. A new address is reported until the
-/// handover confirms it.
+/// Resolves the name periodically until the future is dropped. A new address triggers handovers
+/// until one of them confirms it.
 pub async fn follow(config: &Config, clock: &dyn Clock) {
     let (Some(server), Some(runtime_dir)) = (Server::of(config), run_dir::own()) else { return };
     let mut last = None;
@@ -166,18 +167,19 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
                 Some(found) => tracing::info!("{found}"),
                 None => tracing::info!(
                     { fields::CODE } = "server-name-not-found",
-                    "{} is not found: that board is off, or this one resolves no .local names",
+                    "cannot resolve {}: that board is off, or this one has no resolver for \
+                     .local names",
                     server.name
                 ),
             }
         }
         let given = server.noted_in(&Path::new(run_dir::HANDOVER).join(FILE));
-        // A board with cable and Wi-Fi answers with either address, and both work.
+        // A board with both Ethernet and Wi-Fi responds with either address, and both work.
         if let Some(found) = found.filter(|found| given.as_ref() != Some(found))
             && !accepts(given.as_ref(), clock).await
             && let Err(error) = found.note(runtime_dir).and_then(|()| RootRequest::Handover.make())
         {
-            tracing::debug!(%error, "the server's address was not reported");
+            tracing::debug!(%error, "cannot pass the server's address to the handover");
         }
         clock.sleep(INTERVAL).await;
     }
@@ -187,7 +189,7 @@ async fn accepts(server: Option<&ResolvedServer>, clock: &dyn Clock) -> bool {
     let Some(server) = server else { return false };
     tokio::select! {
         connected = TcpStream::connect(server.address) => connected.is_ok(),
-        () = clock.sleep(CONNECT_PATIENCE) => false,
+        () = clock.sleep(CONNECT_TIMEOUT) => false,
     }
 }
 

@@ -1,9 +1,10 @@
-//! What the daemon does on a board with `agent: true`: it follows the address of its server
-//! ([`mdns`]) and counts under-voltage.
+//! The daemon on a board with `agent: true`. It follows the address of its server ([`mdns`]),
+//! reports to the servers ([`link`]) and counts under-voltage events.
 //!
-//! A worker holds no datastore. The unit is active all the same, so that `systemctl start`, `stop`
-//! and `status k3s-server` mean on every board of a cluster what they mean on the others.
+//! A worker has no datastore. Its unit is active nevertheless, so that `systemctl start`, `stop`
+//! and `status k3s-server` behave the same on every board.
 
+pub mod link;
 pub mod mdns;
 
 use std::io;
@@ -13,22 +14,34 @@ use futures_util::future::join5;
 use k3s_server_base::env::Clock;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown, StartupPhase};
 
+use super::handover::settings::JOIN_TOKEN_FILE;
+use super::objects::schema::NodeObject;
 use super::own_address;
 use k3s_server_host::telemetry::logging::{self, Logging};
 use k3s_server_host::undervoltage;
 use k3s_server_settings::config::{Config, Loaded, Problem};
 
-/// Far below the unit's `WatchdogSec`. There is no work that could hang, so time is all that has to
-/// go on.
+/// The interval of the watchdog notifications, far below the unit's `WatchdogSec`. A worker has no
+/// work that could hang, so a timer is enough.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Whether this board is a worker.
+/// The file in `db-dir` that a worker writes once a server has accepted it.
+pub const MEMBERSHIP_FILE: &str = "worker.json";
+
+/// Returns whether a Node is a worker that k3s-server has configured with the cluster's token. K3s
+/// records its arguments in an annotation, and only our workers use this token file.
+pub fn must_report(node: &NodeObject) -> bool {
+    let arguments = node.metadata.annotations.get("k3s.io/node-args");
+    !node.is_server() && arguments.is_some_and(|arguments| arguments.contains(JOIN_TOKEN_FILE))
+}
+
+/// Returns whether this board is a worker.
 pub fn is_worker(config: &Config) -> bool {
     config.boolean("agent")
 }
 
-/// Why this board cannot be a worker, and what to do. `is_member`: its data directory is that of a
-/// server.
+/// Returns the problem that prevents this board from being a worker. `is_member` states whether its
+/// data directory belongs to a server.
 pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     let problem = |what: &str| Problem::error(config.origin("agent"), what);
     if config.text("server").is_empty() || config.token.is_none() {
@@ -45,12 +58,12 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     })
 }
 
-/// Waits until it is told to stop, and runs `duties` meanwhile and `farewell` then.
+/// Runs `tasks` until the process is asked to stop, and then runs `on_shutdown`.
 pub fn run(
     loaded: &Loaded,
     clock: &dyn Clock,
-    duties: impl Future<Output = ()>,
-    farewell: impl Future<Output = ()>,
+    tasks: impl Future<Output = ()>,
+    on_shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let config = &loaded.config;
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
@@ -74,15 +87,15 @@ pub fn run(
         };
         tokio::select! {
             _ = shutdown.begun() => {}
-            _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), undervoltage::count(clock), duties) => {}
+            _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), undervoltage::count(clock), tasks) => {}
         }
         notifier.stopping();
-        farewell.await;
+        on_shutdown.await;
         phases.set(StartupPhase::Stopping, "stopped");
         signals.abort();
         Ok(())
     });
-    // A lookup cannot be cancelled, and waits long for a DNS server that is dead.
+    // A lookup cannot be cancelled, and takes long if the DNS server is down.
     runtime.shutdown_background();
     ended
 }

@@ -142,7 +142,16 @@ impl Ports {
             Listen::Port { .. } | Listen::At(_) => listeners,
         };
         let clients = with_cluster_address(clients, &config.client_listen);
-        Ok(Self { clients, peers: with_cluster_address(peers, &config.peer_listen) })
+        let mut peers = with_cluster_address(peers, &config.peer_listen);
+        if let Listen::Port { port, .. } = config.peer_listen {
+            let shared = context.cluster_address.watch();
+            for extra in
+                super::join_addresses::follow(config, &context.env, address::of_interfaces, shared)
+            {
+                peers = peers.also_at(extra, port);
+            }
+        }
+        Ok(Self { clients, peers })
     }
 }
 

@@ -11,5 +11,6 @@ pub(super) mod ready;
 
 mod bootstrap_checks;
 mod early;
+mod join_addresses;
 mod member;
 mod missing_peers;

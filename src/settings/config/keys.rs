@@ -43,8 +43,8 @@ pub static KEYS: &[ConfigKey] = &[
         .default("auto")
         .ours(),
     ConfigKey::new("wal-linger", K::Duration, G::Store, "Maximum time that a lease renewal may be delayed so that it is batched with other \
-         writes; at most 1s")
-        .default_note("1s on an SD card, 50ms on other drives, 250ms if the type is unknown")
+         writes; at most 700ms")
+        .default_note("700ms on an SD card, 50ms on other drives, 250ms if the type is unknown")
         .ours(),
     ConfigKey::new("client-listen", K::SocketAddress, G::Store, "Listen addresses for the etcd client API")
         .default_note("port 2379 on loopback and on every node-ip")

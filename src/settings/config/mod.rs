@@ -25,6 +25,7 @@ mod backups;
 mod check;
 mod cidr;
 mod cluster_address;
+mod combinations;
 mod datastore;
 mod dropins;
 mod etcd_args;

@@ -78,6 +78,14 @@ impl ServerUrl {
         }
     }
 
+    /// Returns the port to try if no k3s-server responds at [`Self::join_port`]. A port other than
+    /// 6443 may be a custom `peer-listen` port, or K3s' `https-listen-port`, or a load balancer's.
+    pub fn fallback_port(&self) -> Option<u16> {
+        let is_local =
+            self.host == "localhost" || self.address().is_some_and(|it| it.is_loopback());
+        (self.join_port() != PEER_PORT && !self.is_for_clients() && !is_local).then_some(PEER_PORT)
+    }
+
     /// Returns whether the URL has the default port of the etcd client API, which does not accept
     /// joins.
     pub fn is_for_clients(&self) -> bool {
@@ -145,6 +153,19 @@ mod tests {
             let url = ServerUrl::parse(text).unwrap();
             assert_eq!((url.host(), url.join_port()), (host, port), "{text}");
             assert_eq!(ServerUrl::parse(&url.to_string()).unwrap(), url);
+        }
+    }
+
+    #[test]
+    fn custom_port_of_another_host_falls_back_to_the_peer_port() {
+        for (text, fallback) in [
+            ("https://pi-1:7443", Some(2380)),
+            ("https://pi-1:6443", None),
+            ("https://pi-1:2380", None),
+            ("https://pi-1:2379", None),
+            ("https://127.0.0.1:7443", None),
+        ] {
+            assert_eq!(ServerUrl::parse(text).unwrap().fallback_port(), fallback, "{text}");
         }
     }
 

@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use k3s_server_base::limits::WAL_LINGER_MAX;
+
 use super::check::Check;
 use super::key::{ConfigKey, KeyRole, Repeat, ValueKind};
 use super::keys::KEYS;
@@ -25,7 +27,7 @@ use super::url::{CLIENT_PORT, ServerUrl};
 use super::values::{Listen, Passthrough, StartMode, StorageMedium, TokenSource, Values};
 use super::{Host, etcd_args};
 
-/// The maximum `wal-linger`. Lease clients time out after 5 to 10 s.
+/// The longest `wal-linger` that is accepted. Earlier releases allowed it, so it is only capped.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum number of names in this server's certificates, including its own.
@@ -54,6 +56,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     let node_name = check.node_name(host);
     let datastore_arguments = check.datastore(host);
     check.contradictions();
+    check.combinations();
     check.receivers();
     check.worker_keys();
     let backups = check.backups();
@@ -237,11 +240,18 @@ impl Check<'_> {
             self.problems.push(
                 Problem::error(self.settings.origin("wal-linger"), "wal-linger is too long")
                     .found(self.text("wal-linger").to_owned())
-                    .expected("at most 1s, because lease holders time out after a few seconds")
-                    .fix("write `wal-linger: 1s` or less"),
+                    .expected("at most 700ms, because Kubernetes counts a write of 1s as failed")
+                    .fix("write `wal-linger: 700ms` or less"),
+            );
+        } else if WAL_LINGER_MAX < linger {
+            let what =
+                "wal-linger is limited to 700ms, because Kubernetes counts a write of 1s as failed";
+            self.problems.push(
+                Problem::warning(self.settings.origin("wal-linger"), what)
+                    .fix("write `wal-linger: 700ms` or less"),
             );
         }
-        Some(linger)
+        Some(linger.min(WAL_LINGER_MAX))
     }
 
     fn listen(&self, name: &'static str, port: u16, node_addresses: bool) -> Listen {

@@ -39,5 +39,6 @@ mod reconfiguring;
 mod remedies;
 mod rollouts;
 mod status_page;
+mod tools;
 mod upgrading;
 mod watchdog;

@@ -196,8 +196,11 @@ fn script_does_not_override_an_existing_configuration() {
         publisher.line("INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true", arguments)
     };
 
-    for file in ["/etc/rancher/k3s/config.yaml", "/boot/firmware/k3s-server.yaml"] {
-        host.write(file, "token: a-long-random-text\n");
+    for (file, text) in [
+        ("/etc/rancher/k3s/config.yaml", "datastore-endpoint: https://10.88.0.9:2379\n"),
+        ("/boot/firmware/k3s-server.yaml", "token: a-long-random-text\n"),
+    ] {
+        host.write(file, text);
         let said = refused(host, &line("server"));
         assert!(said.contains(file) && said.contains("fix: "), "{said}");
         host.run(&["rm", file]);

@@ -190,7 +190,7 @@ const WITHOUT_DATA: &[Edit] = &[
     ("etcd-snapshot-schedule-cron: soon\n", &["etcd-snapshot-schedule-cron: \"0 */12 * * *\"\n"]),
     ("etcd-snapshot-dir: backups\n", &["etcd-snapshot-dir: /tmp\n"]),
     ("node-name: 1.2.3.4.5\n", &["node-name: pi-1\n"]),
-    ("wal-linger: 2s\n", &["wal-linger: 1s\n", "wal-linger: 250ms\n"]),
+    ("wal-linger: 2s\n", &["wal-linger: 700ms\n", "wal-linger: 250ms\n"]),
     ("etcd-s3: true\n", &[S3, ""]),
     ("etcd-s3-bucket: b\n", &[S3, ""]),
     (

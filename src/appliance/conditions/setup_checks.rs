@@ -1,0 +1,92 @@
+//! Finds boards that run, but are set up in a way that will fail later.
+
+use std::time::Duration;
+
+use super::condition::{Kind, Severity};
+use super::formatting::one_line;
+use super::tracker::Finding;
+use crate::node_failure::NodesSeen;
+use crate::rollout::RolloutBoard;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::existing_config::conflicts;
+use k3s_server_k3s::worker::link::FIREWALL_FIX;
+
+/// The time that a new worker has for its first report.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Returns the finding for a server whose datastore is stored in memory.
+pub(super) fn volatile_datastore(name: &str) -> Finding {
+    let sentence = format!("The datastore on {name} is stored in memory, and a reboot erases it");
+    let fix = "set `db-dir` to a directory on a disk, or turn off the overlay file system in \
+               raspi-config; run `k3s-server etcd-snapshot save` first, and copy the backup off the board";
+    Finding::new(Kind::DatastoreVolatile, sentence, fix).with(Severity::Critical).on(name)
+}
+
+/// Returns the findings for configuration conflicts and for workers that have never reported.
+pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+    let conflict = |board: &RolloutBoard| {
+        let state = board.state.as_ref().filter(|state| !state.conflicts.is_empty())?;
+        let (name, list) = (one_line(&board.name), state.conflicts.join(", "));
+        let sentence =
+            one_line(&format!("K3s' configuration on {name} contradicts k3s-server's: {list}"));
+        Some(Finding::new(Kind::K3sConfigConflict, sentence, conflicts::FIX).on(&name))
+    };
+    // With `with-node-id`, the name of a Node is that of its board plus a suffix.
+    let has_board = |node: &str| {
+        boards.iter().any(|board| match &board.state {
+            Some(state) => state.facts.node.as_ref().map_or(&*board.name, |it| it.as_str()) == node,
+            None => node.starts_with(&board.name),
+        })
+    };
+    let silent =
+        nodes.iter().filter(|(node, seen)| seen.is_ready && seen.must_report && !has_board(node));
+    boards.iter().filter_map(conflict).chain(silent.map(|(node, _)| not_reporting(node))).collect()
+}
+
+fn not_reporting(node: &str) -> Finding {
+    let name = one_line(node);
+    let sentence =
+        format!("The worker {name} runs pods but has never reported, so upgrades skip it");
+    let fix = format!("`k3s-server status` on that board shows the cause; {FIREWALL_FIX}");
+    let grace_period = Timings::of_process().pause(FIRST_REPORT_TIMEOUT);
+    Finding { grace_period, ..Finding::new(Kind::WorkerNotReporting, sentence, &fix) }.on(&name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node_failure::NodeSeen;
+    use crate::rollout::BoardState;
+
+    fn board(name: &str, state: Option<BoardState>) -> RolloutBoard {
+        RolloutBoard { name: name.to_owned(), state, ..RolloutBoard::default() }
+    }
+
+    fn found(boards: &[RolloutBoard], nodes: &[(&str, bool, bool)]) -> Vec<(Kind, String)> {
+        let node = |&(name, is_ready, must_report): &(&str, bool, bool)| {
+            (name.to_owned(), NodeSeen { is_ready, must_report, ..NodeSeen::default() })
+        };
+        let findings = judge(boards, &NodesSeen(nodes.iter().map(node).collect()));
+        findings.into_iter().map(|finding| (finding.kind, finding.board.unwrap())).collect()
+    }
+
+    #[test]
+    fn ready_worker_of_ours_that_no_server_knows_is_a_condition() {
+        let boards = [board("reports", Some(BoardState::default())), board("away", None)];
+        let nodes = [
+            ("reports", true, true),
+            ("away", true, true),
+            ("plain-k3s", true, false),
+            ("off", false, true),
+            ("firewalled", true, true),
+        ];
+        assert_eq!(found(&boards, &nodes), [(Kind::WorkerNotReporting, "firewalled".to_owned())]);
+    }
+
+    #[test]
+    fn conflict_is_a_condition_of_its_board() {
+        let conflicts = vec!["token in /etc/rancher/k3s/config.yaml".to_owned()];
+        let boards = [board("pi-1", Some(BoardState { conflicts, ..BoardState::default() }))];
+        assert_eq!(found(&boards, &[]), [(Kind::K3sConfigConflict, "pi-1".to_owned())]);
+    }
+}

@@ -1,0 +1,252 @@
+//! Supports a `db-dir` or `data-dir` on a separate disk.
+//!
+//! A USB disk is usually mounted with `nofail`, so the board also boots without it. The mount point
+//! is then a directory on the SD card, which is empty or holds an outdated copy. Neither the
+//! datastore nor K3s may start there.
+//!
+//! `RequiresMountsFor=` would prevent that too, but systemd does not retry a unit whose dependency
+//! has failed, so a disk that appears late would leave the board down.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use k3s_server_base::env::{Clock, small_file};
+use k3s_server_base::hardware;
+use k3s_server_settings::config::Config;
+use k3s_server_settings::config::keys::{DEFAULT_DATA_DIR, DEFAULT_DB_DIR};
+
+/// The mount points that held the data directories at the last start, one per line. This record
+/// covers disks that a script mounts.
+pub(crate) const MOUNT_RECORD: &str = "/etc/k3s/.mounts";
+
+/// The name of the datastore's directory inside a `data-dir` that is on a separate disk.
+const DATASTORE_DIRECTORY: &str = "datastore";
+
+/// The time for which one start attempt waits. The units retry, and the boot can finish meanwhile.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The kernel's limit for the number of symbolic links in one path.
+const LINKS_MAX: u8 = 40;
+
+/// A data directory whose disk is not mounted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingDisk {
+    directory: PathBuf,
+    mount_point: PathBuf,
+}
+
+impl fmt::Display for MissingDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (directory, mount_point) = (self.directory.display(), self.mount_point.display());
+        write!(f, "the disk that holds {directory} is not mounted at {mount_point}")
+    }
+}
+
+impl MissingDisk {
+    /// Returns the advice for the operator.
+    pub fn fix(&self) -> String {
+        format!(
+            "connect the disk and run `mount {}`; the services then start by themselves. If the \
+             disk is gone for good, remove it from /etc/fstab and delete {MOUNT_RECORD}",
+            self.mount_point.display()
+        )
+    }
+}
+
+/// The mount points of this host, by how they are known.
+#[derive(Debug, Default)]
+struct MountPoints {
+    /// The mount points in `/etc/fstab` and in the administrator's mount units.
+    declared: BTreeSet<PathBuf>,
+    /// The mount points in [`MOUNT_RECORD`].
+    recorded: BTreeSet<PathBuf>,
+    /// The mount points at which a file system is mounted now.
+    mounted: BTreeSet<PathBuf>,
+}
+
+impl MountPoints {
+    fn of_host() -> Self {
+        let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+        let mut declared = fstab_mount_points(&read(Path::new("/etc/fstab")));
+        let units = fs::read_dir("/etc/systemd/system").into_iter().flatten().flatten();
+        let units = units.map(|entry| entry.path());
+        for unit in units.filter(|path| path.extension() == Some("mount".as_ref())) {
+            let text = read(&unit);
+            let points = text.lines().filter_map(|line| line.trim().strip_prefix("Where="));
+            declared.extend(points.map(PathBuf::from));
+        }
+        // An automount point has an `autofs` entry even while its disk is absent.
+        let mounts = hardware::host_mounts().into_iter().filter(|mount| mount.kind != "autofs");
+        Self {
+            declared: declared.iter().map(|point| resolve(point)).collect(),
+            recorded: read(Path::new(MOUNT_RECORD)).lines().map(PathBuf::from).collect(),
+            mounted: mounts.map(|mount| mount.point).collect(),
+        }
+    }
+
+    /// Returns the mount point above `directory` that should be mounted and is not.
+    ///
+    /// A mount point that is only recorded counts while the directory is empty. An operator who has
+    /// moved the data back to the card therefore needs no further step.
+    fn unmounted_above(&self, directory: &Path, is_empty: bool) -> Option<&Path> {
+        let expected = self.declared.iter().chain(self.recorded.iter().filter(|_| is_empty));
+        let mut above = expected.filter(|point| is_separate_mount_of(point, directory));
+        above.find(|point| !self.mounted.contains(*point)).map(PathBuf::as_path)
+    }
+}
+
+fn is_separate_mount_of(point: &Path, directory: &Path) -> bool {
+    point.parent().is_some() && directory.starts_with(point)
+}
+
+/// Returns the mount points that systemd mounts at boot or on first access.
+fn fstab_mount_points(fstab: &str) -> BTreeSet<PathBuf> {
+    let mount_point = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let (source, point) = (fields.next()?, fields.next()?);
+        let options: Vec<&str> = fields.nth(1).unwrap_or_default().split(',').collect();
+        let is_automatic = !options.contains(&"noauto") || options.contains(&"x-systemd.automount");
+        (is_automatic && !source.starts_with('#') && point.starts_with('/'))
+            .then(|| PathBuf::from(point.replace("\\040", " ")))
+    };
+    fstab.lines().filter_map(mount_point).collect()
+}
+
+/// Follows the symbolic links in a path. Unlike [`fs::canonicalize`], this also follows a link
+/// whose target is missing, such as a link to a disk that is not mounted.
+pub(crate) fn resolve(path: &Path) -> PathBuf {
+    fn follow(path: &Path, links_left: &mut u8) -> PathBuf {
+        let mut resolved = PathBuf::new();
+        for component in path.components() {
+            if component == Component::ParentDir {
+                resolved.pop();
+                continue;
+            }
+            resolved.push(component);
+            if let Some(target) = fs::read_link(&resolved).ok().filter(|_| 0 < *links_left) {
+                *links_left -= 1;
+                resolved.pop();
+                resolved = follow(&resolved.join(target), links_left);
+            }
+        }
+        resolved
+    }
+    follow(path, &mut { LINKS_MAX })
+}
+
+/// Returns the first of these directories whose disk is not mounted.
+pub fn find_missing(directories: &[&Path]) -> Option<MissingDisk> {
+    directories.iter().find_map(|&directory| {
+        // Reading the directory also triggers an automount.
+        let is_empty = !fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some());
+        let points = MountPoints::of_host();
+        let mount_point = points.unmounted_above(&resolve(directory), is_empty)?.to_owned();
+        Some(MissingDisk { directory: directory.to_owned(), mount_point })
+    })
+}
+
+/// Waits a short time for the disks of these directories. Returns a disk that is still missing.
+pub fn wait_until_mounted(clock: &dyn Clock, directories: &[&Path]) -> Result<(), MissingDisk> {
+    let deadline = clock.now() + MOUNT_TIMEOUT;
+    loop {
+        match find_missing(directories) {
+            None => return Ok(()),
+            Some(missing) if deadline <= clock.now() => return Err(missing),
+            Some(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Records the mount points that hold the data directories now.
+pub fn record_mounts(config: &Config) -> io::Result<()> {
+    let MountPoints { recorded, mounted, .. } = MountPoints::of_host();
+    let directories = [resolve(&config.db_dir), resolve(&config.data_dir)];
+    // A recorded disk stays in the record while it is absent and the directory is still empty.
+    let absent = find_missing(&[&config.data_dir]).map(|missing| missing.mount_point);
+    let mut points: BTreeSet<PathBuf> = mounted.into_iter().chain(absent).collect();
+    points.retain(|point| directories.iter().any(|path| is_separate_mount_of(point, path)));
+    if points == recorded {
+        return Ok(());
+    }
+    let text: String = points.iter().map(|point| format!("{}\n", point.display())).collect();
+    small_file::publish(Path::new(MOUNT_RECORD), text.as_bytes(), 0o644)
+}
+
+/// Returns the `db-dir` for a new server whose `data-dir` the operator has moved to another disk.
+/// K3s keeps its etcd in `data-dir`, and taking etcd off the SD card is the usual reason to move it.
+pub(crate) fn db_dir_beside(data_dir: &Path) -> Option<PathBuf> {
+    let device =
+        |path: &Path| path.ancestors().find_map(|path| Some(fs::metadata(path).ok()?.dev()));
+    let (resolved, root) = (resolve(data_dir), device(Path::new("/")));
+    let declared = MountPoints::of_host().declared;
+    let is_moved = resolved != Path::new(DEFAULT_DATA_DIR)
+        || declared.iter().any(|point| is_separate_mount_of(point, &resolved));
+    // A disk that is mounted at the default `db-dir` is the operator's choice for the datastore.
+    let is_elsewhere = device(&resolved) != root && device(Path::new(DEFAULT_DB_DIR)) == root;
+    (data_dir.is_absolute() && is_moved && is_elsewhere).then(|| resolved.join(DATASTORE_DIRECTORY))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn paths(texts: &[&str]) -> BTreeSet<PathBuf> {
+        texts.iter().map(PathBuf::from).collect()
+    }
+
+    #[test]
+    fn fstab_yields_the_mount_points_that_are_mounted_automatically() {
+        let fstab = "# /dev/sdz1 /comment ext4 defaults\n\
+                     #/dev/sdz1 /disabled ext4 defaults\n\
+                     LABEL=ssd\t/mnt/my\\040ssd  ext4 nofail,noatime 0 2\n\
+                     /dev/sdb1 /mnt/manual ext4 noauto 0 0\n\
+                     /dev/sdc1 /mnt/lazy ext4 noauto,x-systemd.automount\n\
+                     /swapfile none swap sw 0 0\n\
+                     /dev/sdd1 /mnt/short\n\n";
+        assert_eq!(fstab_mount_points(fstab), paths(&["/mnt/my ssd", "/mnt/lazy", "/mnt/short"]));
+    }
+
+    #[test]
+    fn disk_is_missing_if_an_expected_mount_point_above_the_directory_is_not_mounted() {
+        let points = MountPoints {
+            declared: paths(&["/", "/mnt/ssd", "/mnt/usb", "/mnt/usb/inner"]),
+            recorded: paths(&["/media/script"]),
+            mounted: paths(&["/mnt/usb"]),
+        };
+        for (directory, is_empty, expected) in [
+            ("/var/lib/k3s-server", true, None),
+            ("/mnt/ssd/k3s", true, Some("/mnt/ssd")),
+            ("/mnt/ssd", true, Some("/mnt/ssd")),
+            // The files below the mount point are an outdated copy.
+            ("/mnt/ssd/k3s", false, Some("/mnt/ssd")),
+            ("/mnt/ssd2/k3s", true, None),
+            ("/mnt/usb/k3s", true, None),
+            ("/mnt/usb/inner/k3s", true, Some("/mnt/usb/inner")),
+            ("/media/script/k3s", true, Some("/media/script")),
+            ("/media/script/k3s", false, None),
+        ] {
+            let found = points.unmounted_above(Path::new(directory), is_empty);
+            assert_eq!(found, expected.map(Path::new), "{directory}, empty: {is_empty}");
+        }
+    }
+
+    #[test]
+    fn links_are_followed_to_a_missing_target_and_a_loop_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = fs::canonicalize(dir.path()).unwrap();
+        fs::create_dir(root.join("lib")).unwrap();
+        symlink("../ssd/k3s", root.join("lib/rancher")).unwrap();
+        symlink("loop", root.join("loop")).unwrap();
+
+        assert_eq!(resolve(&root.join("lib/rancher/data")), root.join("ssd/k3s/data"));
+        assert_eq!(resolve(&root.join("loop/data")), root.join("loop/data"));
+    }
+}

@@ -1,0 +1,255 @@
+//! The steps of one handover, in their order.
+//!
+//! 1. On a worker, resolve a `.local` server name ([`resolve_server`]).
+//! 2. Write K3s' files ([`Handover`]).
+//! 3. Publish the lease policy, K3s' variables and the configuration conflicts.
+//! 4. Remove from the datastore what would block K3s: finalizers, an old node password or address.
+//! 5. Start K3s.
+
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::time::Duration;
+
+use thiserror::Error;
+
+use super::files::{Handover, HandoverError, HandoverOutcome};
+use super::{finalizers, lease_policy, settings, variables};
+use crate::existing_config::effective::Effective;
+use crate::existing_config::{conflicts, differences};
+use crate::node_sync::{address, password};
+use crate::worker::mdns::{self, ResolvedServer};
+use crate::{K3sPaths, own_address, program, units};
+use k3s_server_base::env::host;
+use k3s_server_base::run_dir;
+use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_host::systemctl::{K3S, K3S_AGENT};
+use k3s_server_settings::config::{self, Config, ConfigSources, Interfaces, Variables};
+
+/// The longest time by which the removal of finalizers delays the start of K3s.
+const FINALIZERS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The reason why a handover failed.
+#[derive(Debug, Error)]
+pub enum SequenceError {
+    /// K3s' files could not be written.
+    #[error(transparent)]
+    Files(#[from] HandoverError),
+    /// Another step failed.
+    #[error(transparent)]
+    Step(#[from] io::Error),
+}
+
+impl SequenceError {
+    /// Returns whether a retry cannot succeed until the operator changes the configuration.
+    pub const fn is_configuration(&self) -> bool {
+        matches!(self, Self::Files(error) if error.is_configuration())
+    }
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// Looks up the server of a worker, if it has a `.local` name, which K3s cannot resolve. With
+/// `starts_k3s`, this stops a K3s that still uses another address; [`HandoverSequence::run`] starts
+/// it again.
+pub fn resolve_server(
+    config: &Config,
+    places: &K3sPaths,
+    starts_k3s: bool,
+) -> io::Result<Option<ResolvedServer>> {
+    let server = block_on(mdns::look_up(config))?;
+    if starts_k3s && server.as_ref().is_some_and(|server| mdns::has_moved(server, places)) {
+        units::stop(K3S_AGENT, Path::new(run_dir::HANDOVER))?;
+    }
+    block_on(mdns::remember(&host::env(), config, server.as_ref()))??;
+    Ok(server)
+}
+
+/// The inputs of one handover.
+pub struct HandoverSequence<'a> {
+    /// The configuration, with the data directory that K3s uses.
+    pub config: &'a Config,
+    /// The environment and the host from which the configuration was loaded.
+    pub sources: &'a ConfigSources,
+    /// The locations of K3s' files.
+    pub places: &'a K3sPaths,
+    /// The result of [`resolve_server`].
+    pub resolved_server: Option<&'a ResolvedServer>,
+    /// The address that the servers share.
+    pub cluster_address: Option<Ipv4Addr>,
+    /// Returns this board's current address on the default route.
+    pub default_address: fn() -> Option<IpAddr>,
+    /// Returns the current addresses of this board's interfaces.
+    pub interfaces: fn() -> Interfaces,
+    /// Whether K3s is started at the end.
+    pub starts_k3s: bool,
+}
+
+impl HandoverSequence<'_> {
+    /// Runs all steps, and reports what they change.
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), SequenceError> {
+        let Self { config, places, starts_k3s, .. } = *self;
+        let runtime_dir = run_dir::own().unwrap_or(Path::new(run_dir::HANDOVER));
+        if starts_k3s && !places.is_handed_over() {
+            units::start_next(runtime_dir).map_err(at(runtime_dir))?;
+        }
+        if starts_k3s && !config.boolean("agent") {
+            let directory = Path::new(password::DIRECTORY);
+            password::note_new_card(directory).map_err(at(directory))?;
+        }
+        let (outcome, effective) = (self.write_files(runtime_dir)?, Effective::of(config, places));
+        writeln!(out, "{outcome}")?;
+        let unit = match outcome {
+            HandoverOutcome::Server | HandoverOutcome::OwnToken(_) => Some(K3S),
+            HandoverOutcome::Worker => Some(K3S_AGENT),
+            HandoverOutcome::Left(_) => None,
+        };
+        if unit == Some(K3S) {
+            let found = differences::differences(config, &effective);
+            for difference in found.iter().filter(|difference| difference.is_argument) {
+                writeln!(out, "{}", differences::overruled(difference))?;
+            }
+        }
+        if runtime_dir.is_dir() {
+            self.publish(&effective, unit, runtime_dir).map_err(at(runtime_dir))?;
+        }
+        if unit != Some(K3S_AGENT) {
+            remove_finalizers(&ClientTarget::of(config), out)?;
+        }
+        match unit {
+            _ if !starts_k3s => Ok(()),
+            None => Ok(units::cancel_start(runtime_dir).map_err(at(runtime_dir))?),
+            Some(unit) => Ok(self.start(&effective, unit, runtime_dir, out)?),
+        }
+    }
+
+    fn write_files(&self, runtime_dir: &Path) -> Result<HandoverOutcome, SequenceError> {
+        let mut config = self.config.clone();
+        if let Some(server) = self.resolved_server {
+            let mut sources = self.sources.clone();
+            let key = config::keys::find("server");
+            sources
+                .command_line
+                .extend(key.map(|it| config::CommandLineArgument::new(it, &server.url())));
+            let loaded =
+                config::load_to_run(&sources).map_err(|it| io::Error::other(it.to_string()))?;
+            config = loaded.config.with_data_dir(config.data_dir.clone());
+        }
+        let handover = Handover {
+            config: &config,
+            places: self.places,
+            env: &host::env(),
+            store: &ClientTarget::of(&config),
+            runs: &|| units::runs(K3S),
+            stop: &|| units::stop(K3S, runtime_dir),
+            address: &self.default_address,
+            cluster_address: self.cluster_address,
+        };
+        Ok(block_on(handover.run())??)
+    }
+
+    /// Publishes what the daemon and K3s' unit need. `unit` is `None` for a K3s that is left alone.
+    fn publish(
+        &self,
+        effective: &Effective,
+        unit: Option<&str>,
+        directory: &Path,
+    ) -> io::Result<()> {
+        let (config, hostname) = (self.config, nix::unistd::gethostname()?);
+        let policy = (unit == Some(K3S)).then(|| {
+            let arguments = settings::component_arguments(config, &settings::elsewhere(effective));
+            arguments.terms(&hostname.to_string_lossy(), &program::own_node(config, effective))
+        });
+        lease_policy::leave(directory, policy.as_ref())?;
+        let (given, conflicts) = match unit {
+            None => (Variables::new(), Vec::new()),
+            Some(unit) => {
+                let (theirs, ours) = (effective.variable_names(), &self.sources.environment);
+                let given = variables::for_k3s(unit == K3S_AGENT, &theirs, ours);
+                (given, conflicts::find(config, effective, &self.sources.host))
+            }
+        };
+        conflicts::publish(directory, &conflicts)?;
+        variables::leave(directory, &given)
+    }
+
+    /// Starts K3s even if the preparation fails. The error makes systemd repeat the handover.
+    fn start(
+        &self,
+        effective: &Effective,
+        unit: &str,
+        runtime_dir: &Path,
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
+        let mut prepared = self.follow_address(effective, unit, runtime_dir, out);
+        if unit == K3S {
+            prepared = prepared.and_then(|()| remove_stale_node_data(self.config, effective, out));
+        }
+        units::start(unit, runtime_dir).and(prepared)?;
+        self.resolved_server.map_or(Ok(()), mdns::confirm)
+    }
+
+    /// Stops a K3s whose address is gone, and records the address that its next start will use.
+    fn follow_address(
+        &self,
+        effective: &Effective,
+        unit: &str,
+        runtime_dir: &Path,
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
+        let is_fixed = !self.config.settings().items("node-ip").is_empty()
+            || effective.all.one("node-ip").is_some();
+        let current = match self.config.text("flannel-iface") {
+            _ if is_fixed => None,
+            "" => (self.default_address)(),
+            name => config::address_of_interface(&(self.interfaces)(), name),
+        };
+        if units::runs(unit) {
+            let Some((lost, current)) = own_address::has_lost(runtime_dir).zip(current) else {
+                return Ok(());
+            };
+            writeln!(
+                out,
+                "K3s is restarted: this board has the address {current}, and no longer {lost}"
+            )?;
+            units::stop(unit, runtime_dir)?;
+        }
+        own_address::note(runtime_dir, current)
+    }
+}
+
+/// A failure does not prevent the start of K3s, because the next handover retries.
+fn remove_finalizers(datastore: &ClientTarget, out: &mut dyn Write) -> io::Result<()> {
+    let mut lines = Vec::new();
+    let removed = block_on(async {
+        let report = &mut |line| lines.push(line);
+        let removal =
+            tokio::time::timeout(FINALIZERS_TIMEOUT, finalizers::remove(datastore, report));
+        removal.await.map_err(io::Error::from)?.map_err(io::Error::other)
+    })?;
+    lines.extend(
+        removed.err().map(|error| format!("cannot remove the finalizers of K3s' etcd: {error}")),
+    );
+    lines.iter().try_for_each(|line| writeln!(out, "{line}"))
+}
+
+/// Deletes the node password of this server's previous SD card, and its Node's previous address.
+fn remove_stale_node_data(
+    config: &Config,
+    effective: &Effective,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let (datastore, node) = (ClientTarget::of(config), program::own_node(config, effective));
+    if block_on(password::forget_former(&datastore, Path::new(password::DIRECTORY), &node))?? {
+        writeln!(out, "the node password of the former card of {node} is deleted")?;
+    }
+    if units::runs(K3S) {
+        return Ok(());
+    }
+    match block_on(address::forget_former(&datastore, &node))?.map_err(io::Error::other)? {
+        Some(previous) => writeln!(out, "the Node {node} no longer has the address {previous}"),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,298 @@
+//! Parses the arguments and environment variables of K3s' `install.sh`.
+//!
+//! # Invariants
+//!
+//! - Every flag and variable takes effect, is refused, or is reported as ignored.
+//! - No message repeats a value that may be a secret.
+
+use thiserror::Error;
+
+use super::release::K3sVersion;
+use k3s_server_settings::config::keys::{self, KEYS, RETIRED};
+use k3s_server_settings::config::{
+    CommandLineArgument, ConfigKey, Item, Settings, ValueKind, Variables, kinds, nearest,
+};
+
+const VERSION: &str = "INSTALL_K3S_VERSION";
+const CHANNEL: &str = "INSTALL_K3S_CHANNEL";
+const ARTIFACT_URL: &str = "INSTALL_K3S_ARTIFACT_URL";
+const EXEC: &str = "INSTALL_K3S_EXEC";
+pub(super) const SKIP_DOWNLOAD: &str = "INSTALL_K3S_SKIP_DOWNLOAD";
+const SKIP_START: &str = "INSTALL_K3S_SKIP_START";
+const SKIP_ENABLE: &str = "INSTALL_K3S_SKIP_ENABLE";
+const FORCE_RESTART: &str = "INSTALL_K3S_FORCE_RESTART";
+
+/// The variables that accept any value. The SELinux variables only concern RPM-based systems.
+const SUPPORTED: [&str; 10] = [
+    VERSION,
+    CHANNEL,
+    ARTIFACT_URL,
+    EXEC,
+    SKIP_DOWNLOAD,
+    SKIP_START,
+    SKIP_ENABLE,
+    FORCE_RESTART,
+    "INSTALL_K3S_SKIP_SELINUX_RPM",
+    "INSTALL_K3S_SELINUX_WARN",
+];
+
+/// The variables that are accepted only with K3s' default value, which playbooks often spell out.
+const FIXED: [(&str, &str); 4] = [
+    ("INSTALL_K3S_SYSTEMD_DIR", "/etc/systemd/system"),
+    ("INSTALL_K3S_BIN_DIR", "/usr/local/bin"),
+    ("INSTALL_K3S_TYPE", "notify"),
+    ("INSTALL_K3S_CHANNEL_URL", "https://update.k3s.io/v1-release/channels"),
+];
+
+/// The flags that are refused, each with its fix.
+const UNSUPPORTED: [(&str, &str); 4] = [
+    ("config", "move that file to /etc/rancher/k3s/config.yaml, and remove the flag"),
+    ("cluster-reset", "remove the flag; `k3s-server restore` restores a backup"),
+    ("cluster-reset-restore-path", "remove the flag; `k3s-server restore` restores a backup"),
+    (
+        "disable-apiserver",
+        "remove the flag, because K3s needs its API server on an external datastore; for a board \
+         that only votes, install the packages without K3s",
+    ),
+];
+
+/// The keys that k3s-server acts on for a worker, in addition to those of `k3s agent`.
+const WORKER_KEYS: [&str; 7] =
+    ["agent", "server", "token", "token-file", "db-dir", "k3s-mirror", "renew-certificates"];
+
+/// The reason why the installer changes nothing.
+#[derive(Debug, Error, PartialEq, Eq)]
+#[error("{text}")]
+pub struct InstallRefusal {
+    /// The description of the problem.
+    pub text: String,
+    /// The advice for the operator, unless the description contains it.
+    pub fix: Option<String>,
+}
+
+impl InstallRefusal {
+    pub(super) fn new(text: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { text: text.into(), fix: Some(fix.into()) }
+    }
+
+    pub(super) fn plain(text: impl ToString) -> Self {
+        Self { text: text.to_string(), fix: None }
+    }
+}
+
+/// The installation that the arguments and variables request. Not `Debug`, as it holds secrets.
+pub struct InstallerArguments {
+    /// The settings, under their current names.
+    pub(super) settings: Vec<CommandLineArgument>,
+    /// The variables that are not settings. K3s gets them through its unit's environment file.
+    pub k3s_variables: Variables,
+    /// The flags and variables that have no effect, each with the reason.
+    pub ignored: Vec<String>,
+    pub(super) version: Option<K3sVersion>,
+    pub(super) channel: Option<String>,
+    pub(super) artifact_url: Option<String>,
+    pub(super) skips_download: bool,
+    /// Whether the services are left stopped.
+    pub skips_start: bool,
+    /// Whether the services are left disabled.
+    pub skips_enable: bool,
+    /// Whether a running K3s is restarted even though nothing has changed.
+    pub forces_restart: bool,
+}
+
+impl InstallerArguments {
+    /// Parses the arguments of the script and its environment.
+    pub fn parse(arguments: &[String], variables: &Variables) -> Result<Self, InstallRefusal> {
+        // K3s' installer treats an empty variable as unset, and does not keep the AWS credentials
+        // of the operator's shell.
+        let mut variables = variables.clone();
+        variables.retain(|name, value| !value.is_empty() && !name.starts_with("AWS_"));
+        variables.remove("STATE_DIRECTORY");
+        refuse_unsupported(&variables)?;
+        let invalid = |name: &str, expected: &str| {
+            InstallRefusal::plain(format!(
+                "{name} is invalid: found {:?}, {expected}",
+                variables[name]
+            ))
+        };
+        let is_on = |name: &str| match variables.get(name).map(String::as_str) {
+            Some("binary") if name == SKIP_DOWNLOAD => Ok(true),
+            Some("selinux") if name == SKIP_DOWNLOAD => Ok(false),
+            Some(text) => kinds::boolean(text).map_err(|_| invalid(name, "expected true or false")),
+            None => Ok(false),
+        };
+        let version = variables.get(VERSION).map(|text| text.parse());
+        let version = version.transpose().map_err(|expected| invalid(VERSION, expected))?;
+        let channel = variables.get(CHANNEL).cloned();
+        let is_plain = |one: char| one.is_ascii_alphanumeric() || ".-".contains(one);
+        if channel.as_ref().is_some_and(|name| !name.chars().all(is_plain)) {
+            return Err(invalid(CHANNEL, "expected a channel such as stable or v1.36"));
+        }
+        let exec = split_words(variables.get(EXEC).map_or("", String::as_str))?;
+        let (settings, mut ignored) = settings(&[&exec, arguments].concat(), &variables)?;
+
+        let (skips_download, skips_enable) = (is_on(SKIP_DOWNLOAD)?, is_on(SKIP_ENABLE)?);
+        // The first of these variables that is set wins, as in K3s' installer.
+        let sources = [
+            (SKIP_DOWNLOAD, skips_download),
+            (VERSION, version.is_some()),
+            (CHANNEL, channel.is_some()),
+        ];
+        let mut set = sources.into_iter().filter_map(|(name, is_set)| is_set.then_some(name));
+        let first = set.next().unwrap_or_default();
+        ignored.extend(set.map(|name| format!("{name}, because {first} is set")));
+
+        let mut k3s_variables = variables.clone();
+        k3s_variables.retain(|name, _| {
+            (name.starts_with("K3S_") || name.starts_with("CONTAINERD_"))
+                && !KEYS.iter().any(|key| key.environment.contains(&name.as_str()))
+        });
+        Ok(Self {
+            settings,
+            k3s_variables,
+            ignored,
+            version,
+            channel,
+            artifact_url: variables.get(ARTIFACT_URL).cloned(),
+            skips_download,
+            skips_start: is_on(SKIP_START)? || skips_enable,
+            skips_enable,
+            forces_restart: is_on(FORCE_RESTART)?,
+        })
+    }
+}
+
+fn refuse_unsupported(variables: &Variables) -> Result<(), InstallRefusal> {
+    let is_unsupported = |(name, value): &(&String, &String)| {
+        name.starts_with("INSTALL_K3S_")
+            && !SUPPORTED.contains(&name.as_str())
+            && !FIXED.contains(&(name.as_str(), value.trim_end_matches('/')))
+    };
+    let describe = |(name, _): (&String, _)| match FIXED.iter().find(|(fixed, _)| fixed == name) {
+        Some((_, default)) => format!("{name} other than {default}"),
+        None => name.clone(),
+    };
+    let found: Vec<String> = variables.iter().filter(is_unsupported).map(describe).collect();
+    if found.is_empty() {
+        return Ok(());
+    }
+    let text = format!("the installer does not support {}", found.join(", "));
+    Err(InstallRefusal::new(text, "run the installer again without that variable"))
+}
+
+/// Splits at white space outside of quotes, without any expansion, as K3s' installer does.
+fn split_words(text: &str) -> Result<Vec<String>, InstallRefusal> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    for one in text.chars() {
+        match quote {
+            Some(open) if open == one => quote = None,
+            None if one == '"' || one == '\'' => {
+                (quote, word) = (Some(one), word.or(Some(String::new())))
+            }
+            None if one.is_ascii_whitespace() => words.extend(word.take()),
+            Some(_) | None => word.get_or_insert_default().push(one),
+        }
+    }
+    if let Some(open) = quote {
+        return Err(InstallRefusal::plain(format!(
+            "{EXEC} has an opening {open} that is not closed"
+        )));
+    }
+    words.extend(word);
+    Ok(words)
+}
+
+/// Parses flags as Go does: with one dash or two, and with the value of a switch only after `=`.
+/// Also returns the role. The role may follow flags, because `INSTALL_K3S_EXEC` is placed before
+/// the script's arguments.
+fn parse_flags(
+    words: &[String],
+) -> Result<(Option<&str>, Vec<CommandLineArgument>), InstallRefusal> {
+    let (mut role, mut flags) = (None, Vec::<CommandLineArgument>::new());
+    let mut words = words.iter().map(String::as_str).filter(|word| *word != "--");
+    while let Some(word) = words.next() {
+        if matches!(word, "server" | "agent") {
+            if role.replace(word).is_some_and(|earlier| earlier != word) {
+                let text = "the arguments contain both `server` and `agent`";
+                return Err(InstallRefusal::new(
+                    text,
+                    format!("check {EXEC}, and keep one of them"),
+                ));
+            }
+            continue;
+        }
+        let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+            if word.is_empty() {
+                continue;
+            }
+            return Err(stray_word(flags.last().map(|flag| flag.key)));
+        };
+        let (name, value) = flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b)));
+        let key = keys::find_any(name).map(keys::resolve).ok_or_else(|| unknown_flag(name))?;
+        let value =
+            value.or_else(|| if key.kind == ValueKind::Bool { Some("true") } else { words.next() });
+        let missing = || InstallRefusal::plain(format!("--{name} needs a value"));
+        flags.push(CommandLineArgument::new(key, value.ok_or_else(missing)?));
+    }
+    Ok((role, flags))
+}
+
+fn stray_word(previous: Option<&ConfigKey>) -> InstallRefusal {
+    let Some(ConfigKey { name, kind, .. }) = previous else {
+        return InstallRefusal::plain("the first argument is not `server`, `agent` or a flag");
+    };
+    let fix = match kind {
+        ValueKind::Bool => format!("write the value of a switch after `=`, as in --{name}=false"),
+        _ => format!("repeat --{name} for each value, and quote a value that contains a space"),
+    };
+    InstallRefusal::new(format!("the argument after --{name} is not a flag"), fix)
+}
+
+fn unknown_flag(name: &str) -> InstallRefusal {
+    if let Some((_, fix)) = RETIRED.iter().find(|(retired, _)| *retired == name) {
+        return InstallRefusal::new(
+            format!("--{name} is not a flag of `k3s server` any more"),
+            *fix,
+        );
+    }
+    let fix = match nearest(name, KEYS.iter().map(|key| key.name)) {
+        Some(meant) => format!("write --{meant}"),
+        None => "see `k3s-server help server` for the list of flags".to_owned(),
+    };
+    InstallRefusal::new(format!("--{} is not a known flag", name.escape_debug()), fix)
+}
+
+/// Merges the flags with the variables. Also returns the settings that a worker ignores.
+fn settings(
+    words: &[String],
+    variables: &Variables,
+) -> Result<(Vec<CommandLineArgument>, Vec<String>), InstallRefusal> {
+    let (role, mut flags) = parse_flags(words)?;
+    if role.map_or(variables.contains_key("K3S_URL"), |role| role == "agent") {
+        flags.extend(keys::find("agent").map(|key| CommandLineArgument::new(key, "true")));
+    }
+    let merged = Settings::merge(&[], &flags, variables);
+    let is_on = |key: &str| merged.one(key).is_some_and(|it| kinds::boolean(&it.text) == Ok(true));
+    let (mut settings, mut ignored) = (Vec::new(), Vec::new());
+    for (key, items) in merged.set() {
+        let (name, origin) = (key.name, merged.origin(key.name));
+        if let Some((_, fix)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == name) {
+            let is_default = merged.one(name).is_some_and(|item| {
+                item.text == keys::UPSTREAM_FILE || kinds::boolean(&item.text) == Ok(false)
+            });
+            if !is_default {
+                return Err(InstallRefusal::new(
+                    format!("{origin}: {name} is not supported"),
+                    *fix,
+                ));
+            }
+        } else if is_on("agent") && !key.agent && !WORKER_KEYS.contains(&name) {
+            ignored.push(format!("{name}, because it has no effect on a worker"));
+        } else {
+            // The parser of the configuration file trims values too.
+            let trimmed = |item: &Item| Item { text: item.text.trim().to_owned(), ..item.clone() };
+            settings.push(CommandLineArgument { key, items: items.iter().map(trimmed).collect() });
+        }
+    }
+    Ok((settings, ignored))
+}

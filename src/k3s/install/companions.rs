@@ -1,0 +1,75 @@
+//! Creates the files that K3s' installer leaves next to K3s, and that playbooks rely on: the
+//! environment file of the unit, `k3s-killall.sh`, and the uninstall script.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use super::{InstallError, link_commands};
+use crate::handover::variables;
+use crate::{K3sPaths, grant, program, units};
+use k3s_server_settings::config::Variables;
+
+const SCRIPT_DIRECTORY: &str = "/usr/local/bin";
+const KILLALL: &str = "/usr/libexec/k3s-server-killall";
+const UNINSTALL: &str = "/usr/libexec/k3s-server-uninstall";
+
+/// Returns the links that a server or a worker gets, each with the package's script that it runs.
+pub(super) fn scripts(is_worker: bool) -> [(PathBuf, &'static Path); 2] {
+    let uninstall = if is_worker { "k3s-agent-uninstall.sh" } else { "k3s-uninstall.sh" };
+    [("k3s-killall.sh", KILLALL), (uninstall, UNINSTALL)]
+        .map(|(name, script)| (Path::new(SCRIPT_DIRECTORY).join(name), Path::new(script)))
+}
+
+/// Returns the path of the environment file of K3s' unit.
+pub fn environment_file(places: &K3sPaths, is_worker: bool) -> PathBuf {
+    let directory = places.units.first().cloned().unwrap_or_default();
+    directory.join(format!("{}.env", units::of_k3s(is_worker)))
+}
+
+/// Creates the files that are missing, and sets `variables` in the environment file.
+pub fn create(
+    places: &K3sPaths,
+    is_worker: bool,
+    variables: &Variables,
+    report: &mut dyn FnMut(String),
+) -> Result<(), InstallError> {
+    let path = environment_file(places, is_worker);
+    let before = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        read => Some(read.map_err(InstallError::at(&path))?),
+    };
+    let text = with_variables(before.as_deref().unwrap_or_default(), variables);
+    if before.is_none_or(|before| before != text && !variables.is_empty()) {
+        grant::replace(&path, &text, None, 0o600).map_err(InstallError::at(&path))?;
+    }
+    for (link, script) in scripts(is_worker) {
+        if link.symlink_metadata().is_err() {
+            symlink(script, &link).map_err(InstallError::at(&link))?;
+        }
+    }
+    let program = program::path();
+    link_commands(&program, report).map_err(InstallError::at(&program))
+}
+
+/// Sets variables in the text of an environment file, and keeps its other lines.
+fn with_variables(text: &str, variables: &Variables) -> String {
+    let is_replaced =
+        |line: &str| line.split_once('=').is_some_and(|(name, _)| variables.contains_key(name));
+    let kept = text.lines().filter(|line| !is_replaced(line));
+    kept.map(|line| format!("{line}\n")).chain([variables::text(variables)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_run_keeps_the_token_that_a_playbook_added() {
+        let variables = [("CONTAINERD_LOG_LEVEL".to_owned(), "debug".to_owned())].into();
+        let text = with_variables("CONTAINERD_LOG_LEVEL=info\nK3S_TOKEN=secret", &variables);
+        assert_eq!(text, "K3S_TOKEN=secret\nCONTAINERD_LOG_LEVEL=\"debug\"\n");
+        assert_eq!(with_variables(&text, &variables), text);
+    }
+}

@@ -1,0 +1,110 @@
+//! Resets a board as K3s' `k3s-uninstall.sh` does: deletes K3s, its volumes, the datastore and both
+//! configurations. The packages stay, and do nothing until the board is configured again.
+//!
+//! # Invariants
+//!
+//! - `data-dir` and `db-dir` may be the root of a disk that holds other files. Only the directories
+//!   that K3s creates are deleted from `data-dir`, and only the daemon's own files from `db-dir`.
+//! - The configuration is deleted after the data that it locates, and the scripts last. After an
+//!   interruption, running the script again finishes the job.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::User;
+
+use super::uninstall::{self, delete};
+use super::{InstallError, companions};
+use crate::detect::Installation;
+use crate::{K3sPaths, disks, grant};
+use k3s_server_base::env::Env;
+use k3s_server_host::systemctl::{self, DATASTORE};
+use k3s_server_settings::config::Config;
+
+/// The directories that K3s creates in `data-dir`.
+const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
+
+/// The state and the configuration that are at the same path on every board.
+const FIXED_PATHS: [&str; 9] = [
+    "/var/lib/k3s-server-turn",
+    "/run/k3s",
+    "/run/flannel",
+    "/etc/rancher/k3s",
+    disks::MOUNT_RECORD,
+    "/etc/default/k3s-server",
+    "/etc/systemd/system/k3s-server.service.env",
+    "/etc/credstore/k3s-server.token",
+    "/etc/credstore.encrypted/k3s-server.token-sealed",
+];
+
+/// Stops everything and deletes it. Reports each step.
+pub fn purge(
+    env: &Env,
+    config: &Config,
+    places: &K3sPaths,
+    report: &mut dyn FnMut(String),
+) -> Result<(), InstallError> {
+    let installations =
+        [false, true].into_iter().filter_map(|role| Installation::find(places, role));
+    if let Some(foreign) = installations.into_iter().find(|found| found.is_foreign) {
+        return Err(InstallError::NotOurs(foreign.program));
+    }
+    // The data would reappear with the disk, without the configuration that belongs to it.
+    if let Some(missing) = disks::find_missing(&[&config.db_dir, &config.data_dir]) {
+        return Err(InstallError::at(&config.data_dir)(io::Error::other(missing.to_string())));
+    }
+    if systemctl::is_booted() {
+        let units = ["stop", "k3s-server-turn.path", "k3s-server-handover.path", DATASTORE];
+        systemctl::run(&units).map_err(InstallError::at(Path::new(DATASTORE)))?;
+    }
+    uninstall::uninstall(env, &config.data_dir, &[], report)?;
+    let mut paths = datastore_files(&config.db_dir, report);
+    paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
+    paths.extend(FIXED_PATHS.map(PathBuf::from));
+    let dropins = [grant::BACKUP_DROPIN, grant::DB_DIR_DROPIN];
+    paths.extend(places.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
+    paths.extend([false, true].map(|role| companions::environment_file(places, role)));
+    paths.extend(config.files().iter().map(PathBuf::from));
+    let scripts = [false, true].into_iter().flat_map(companions::scripts);
+    let is_ours =
+        |(link, script): &(PathBuf, &Path)| fs::read_link(link).is_ok_and(|to| to == *script);
+    paths.extend(scripts.filter(is_ours).map(|(link, _)| link));
+    for path in paths {
+        let deleted = match path.symlink_metadata() {
+            Ok(found) if found.is_dir() => delete(&path),
+            Ok(_) => fs::remove_file(&path),
+            Err(_) => continue,
+        };
+        deleted.map_err(InstallError::at(&path))?;
+    }
+    report(format!(
+        "deleted the data in {} and {}",
+        config.data_dir.display(),
+        config.db_dir.display()
+    ));
+    // Each of these fails, and keeps the directory, if the operator has other files there.
+    for directory in [&config.db_dir, &config.data_dir] {
+        drop(fs::remove_dir(directory));
+    }
+    if systemctl::is_booted() {
+        systemctl::run(&["daemon-reload"]).map_err(InstallError::at(Path::new(DATASTORE)))?;
+    }
+    Ok(())
+}
+
+/// Returns the entries of `db-dir` that the daemon's user owns. A disk or share that is mounted
+/// there may hold the only backups, so it stays.
+fn datastore_files(db_dir: &Path, report: &mut dyn FnMut(String)) -> Vec<PathBuf> {
+    let daemon =
+        User::from_name(grant::SERVICE_ACCOUNT).ok().flatten().map(|user| user.uid.as_raw());
+    let mounts = k3s_server_base::hardware::host_mounts();
+    let entries = fs::read_dir(disks::resolve(db_dir)).into_iter().flatten().flatten();
+    let (own, others): (Vec<_>, Vec<_>) = entries.map(|entry| entry.path()).partition(|path| {
+        path.symlink_metadata().is_ok_and(|found| Some(found.uid()) == daemon)
+            && mounts.iter().all(|mount| !mount.point.starts_with(path))
+    });
+    others.iter().for_each(|path| report(format!("kept {}", path.display())));
+    own
+}

@@ -1,0 +1,46 @@
+//! Shares the state of a worker's connection to the servers with `status` and the installer.
+//!
+//! K3s on a worker needs only the API port. The daemon also needs the servers' peer port, for
+//! upgrades, token rotations and health reports. A firewall that was set up for K3s blocks it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::token::take;
+use k3s_server_base::env::{Clock, small_file};
+use k3s_server_base::run_dir;
+
+/// The file in the daemon's runtime directory. It holds the last error, or is empty.
+const FILE: &str = "server-link";
+
+/// The advice for a board that cannot reach the servers' peer port.
+pub const FIREWALL_FIX: &str = "if a firewall blocks TCP port 2380, open the datastore's ports on \
+    every server, for example with `ufw allow 2379:2380/tcp`";
+
+/// Publishes the result of the daemon's latest report to a server.
+pub fn publish(error: Option<&str>) {
+    let Some(path) = run_dir::own().map(|directory| directory.join(FILE)) else { return };
+    if let Err(error) = small_file::publish(&path, error.unwrap_or_default().as_bytes(), 0o600) {
+        tracing::debug!(%error, "cannot write {}", path.display());
+    }
+}
+
+/// Returns the result of the daemon's latest report, or `None` before its first attempt has ended.
+pub fn state() -> Option<Result<(), String>> {
+    let bytes = take::read_below(Path::new(run_dir::DAEMON), &[FILE]).ok()?;
+    let error = String::from_utf8_lossy(&bytes).replace(char::is_control, " ");
+    Some(if error.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("this worker cannot report to a server, so upgrades skip it: {error}"))
+    })
+}
+
+/// Waits until a report has succeeded. Returns the last error if none has within `timeout`.
+pub fn wait(clock: &dyn Clock, timeout: Duration) -> Option<String> {
+    let deadline = clock.now() + timeout;
+    while state() != Some(Ok(())) && clock.now() < deadline {
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    state()?.err()
+}
