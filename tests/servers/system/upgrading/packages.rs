@@ -117,7 +117,7 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
     };
     refused(&["/etc/hostname"], "/etc/hostname");
     // The untrusted key, which is checked later, is not the reason.
-    assert!(!refused(&["/root/older.deb"], "older.deb").contains("upgrade trust"));
+    assert!(!refused(&["/root/older.deb"], "version").contains("upgrade trust"));
     refused(&["/root/next.deb", "--sha256", &"0".repeat(64)], &checksum(&next));
     let said = refused(&["/root/next.deb"], "pi-1");
     assert_eq!(second.shell("ls -A /var/lib/k3s-server-upgrade/files"), "");
