@@ -21,7 +21,7 @@
 //!
 //!          resets            the resets and restores that the data has gone through
 //!          yielded           changes when this server yields to the other side of a split
-//!          served            when it last had a quorum, while it has none
+//!          order             an operator's order to replace the data, until it is carried out
 //!          scrubbed          when the card was last checked
 //!          refilled          when the others last filled this server again
 //!          flags             the critical flags as seen last; a hint

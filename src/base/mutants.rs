@@ -71,10 +71,12 @@ mutants! {
     RestoreForgetsPast = "restore-forgets-past",
     /// A node believes one that a reset has left behind.
     LeftBehindHeard = "left-behind-heard",
-    /// A node does not follow a restore that was made for all.
+    /// A node does not carry out the order that it holds.
     RestoreNotFollowed = "restore-not-followed",
-    /// A node follows every restore of which another one has a record.
+    /// A starting node takes the data of any restore that it meets, without an order.
     RestoreAlwaysFollowed = "restore-always-followed",
+    /// A node accepts an order without comparing the nonce.
+    OrderReplayed = "order-replayed",
     /// The turn of a board that does not come back passes to the next one.
     TurnExpires = "turn-expires",
     /// A board begins its job without a look at the others.

@@ -1,4 +1,4 @@
-//! `aside list` and `aside delete`: the data that this server has set aside.
+//! `k3s-server quarantine`: lists and deletes this server's quarantined data.
 
 use std::io;
 use std::path::Path;
@@ -14,12 +14,10 @@ use k3s_server_appliance::conditions::formatting::{one_line, size, span, unix};
 use k3s_server_base::env::host;
 use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 
-/// List or delete the old data that this server has quarantined
+/// List or delete this server's quarantined data
 ///
-/// A server moves its data to a quarantine directory before a restore, a join or a resync replaces
-/// it. `restore NAME` restores quarantined data. Only this command deletes it.
-///
-/// `aside` is an alias of this command.
+/// A server quarantines its data before a restore, a join or a resync. `k3s-server restore NAME`
+/// brings that data back. Only this command deletes it.
 #[derive(Subcommand)]
 pub(super) enum QuarantineCommand {
     /// List the quarantine directories with their age and size
@@ -30,12 +28,12 @@ pub(super) enum QuarantineCommand {
         #[command(flatten)]
         format: TableOrJson,
     },
-    /// Permanently delete quarantine directories
+    /// Delete quarantine directories permanently
     #[command(after_help = AFTER_HELP)]
     Delete {
         #[command(flatten)]
         keys: ConfigFlags,
-        /// Name of a directory, as shown by `quarantine list`
+        /// A name from `quarantine list`
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// Do not ask for confirmation
@@ -62,7 +60,7 @@ pub(super) fn run(command: QuarantineCommand, call: &mut Call<'_>) -> Result<(),
     let rows: Vec<_> = all.iter().map(row).collect();
     match format {
         Format::Json | Format::Yaml => writeln!(call.out, "{:#}", as_json(&all))?,
-        Format::Text if all.is_empty() => writeln!(call.out, "nothing is set aside")?,
+        Format::Text if all.is_empty() => writeln!(call.out, "no data is quarantined")?,
         Format::Text => table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?,
     }
     Ok(())
@@ -78,9 +76,9 @@ fn delete(
     let is_named = |name: &String, one: &QuarantineDirectory| dir.join(name) == dir.join(&one.name);
     if let Some(name) = names.iter().find(|name| !all.iter().any(|one| is_named(name, one))) {
         let known: Vec<_> = all.iter().map(|one| one_line(&one.name)).collect();
-        let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         return Err(failed(format!(
-            "found no {name:?}; set aside is: {known}. Nothing was deleted"
+            "there is no quarantine directory {name:?} (found: {known}); nothing was deleted"
         )));
     }
     let chosen: Vec<_> =
@@ -103,7 +101,7 @@ fn age(one: &QuarantineDirectory) -> String {
     span(one.age(host::env().clock.wall()).as_secs())
 }
 
-/// In one line.
+/// Describes a directory in one line.
 pub(super) fn sentence(one: &QuarantineDirectory) -> String {
     format!("{}, {}, for {}", one_line(&one.name), size(one.bytes), age(one))
 }

@@ -1,14 +1,14 @@
-//! `k3s-server restore`: one command on one board.
+//! `k3s-server restore`: restores a backup for the whole cluster.
 //!
-//! Root asks, and stops and starts the service. The backup is read by two children, which open the
-//! files that they need and then go on as the owner of the data directory: the first says what
-//! would happen while the server still runs, the second does it.
+//! The root process asks for confirmation, and stops and starts the service. Two child processes
+//! read the backup. Each opens the files that it needs and then becomes the owner of the data
+//! directory. The first builds the prompt while the server still runs, and the second restores.
 
 use std::fs::{self, DirBuilder};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use clap::{Args, ValueEnum};
 use k3s_server_base::env::account::become_owner;
@@ -29,32 +29,35 @@ use super::options::{AFTER_HELP, ConfigFlags};
 /// The service's account.
 const ACCOUNT: &str = "k3s-server";
 
-/// Restore the whole cluster from a backup
+/// Restore a backup for the whole cluster
 ///
-/// Run it as root on one server. The command reads the backup, asks for confirmation, and restarts
-/// this server with the backup's data. Every server that it reaches resyncs from this one and
-/// restarts K3s, and a single server that is powered off does so when it returns. Unreachable
-/// servers that form a quorum of their own keep their data.
-///
-/// Each server keeps its previous data in quarantine; see `k3s-server quarantine list`.
+/// Run this as root on one server. The command reads the backup, names the servers whose data it
+/// replaces, and asks for confirmation. It then restarts this server with the backup's data, and the
+/// other servers that it has reached resync from it. A server that is offline keeps its data until
+/// you run `k3s-server resolve-split --keep-local`. Each server quarantines its old data; see
+/// `k3s-server quarantine list`.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    /// Path of a backup file, the name of a backup on this server or in S3, or a name from
-    /// `quarantine list`
+    /// A file, the name of a backup on this server or in S3, or a name from `quarantine list`
     backup: PathBuf,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Test the backup on a spare board: restore it as a separate cluster that the real cluster
-    /// never accepts as its own
+    /// Restore on a spare board as a separate cluster, which cannot affect the real one
     #[arg(long)]
     trial: bool,
+    /// Let --trial replace the data of a cluster that is already on this board
+    #[arg(long, requires = "trial")]
+    replace_data: bool,
     /// Run one step, as a child process of this command
     #[arg(long, hide = true)]
     step: Option<Step>,
+    /// The incarnation of a server that the prompt has named
+    #[arg(long, hide = true, requires = "step")]
+    confirmed: Vec<u64>,
 }
 
 /// The part of a restore that a child process runs.
@@ -71,7 +74,12 @@ impl From<RestoreError> for CommandFailure {
     }
 }
 
-/// Whether the service is the one that uses this data directory: `--config` may name another.
+/// Returns the failure for a prompt that the operator has declined.
+pub(super) fn not_confirmed() -> CommandFailure {
+    failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
+}
+
+/// Returns whether the systemd service uses this data directory. `--config` may name another one.
 fn is_of_the_unit(config: &Config, world: &CommandEnvironment) -> bool {
     let installed = config::load_to_run(&config::ConfigSources {
         command_line: Vec::new(),
@@ -98,7 +106,7 @@ pub(super) fn run(arguments: &RestoreArgs, call: &mut Call<'_>) -> Result<(), Co
     }
     let done = ask_and_replace(arguments, of_unit, world, out);
     if done.is_err() && is_new {
-        // Succeeds only if it is empty.
+        // This removes the directory only if it is empty.
         drop(fs::remove_dir(&config.db_dir));
     }
     done
@@ -110,31 +118,33 @@ fn ask_and_replace(
     world: &CommandEnvironment,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    child(world, Step::Preview)?;
-    if !arguments.yes && !confirm("Restore it?") {
-        return Err(
-            failed("not confirmed; nothing was changed").fix("answer with y, or add `--yes`")
-        );
+    let preview = child(world, ["--step=preview"], Stdio::piped())?;
+    let (confirmed, warning) = preview.split_once('\n').unwrap_or_default();
+    write!(out, "{warning}").and_then(|()| out.flush())?;
+    if !arguments.yes && !confirm("Continue?") {
+        return Err(not_confirmed());
     }
+    let flags = ["--step=replace"].into_iter().chain(confirmed.split_whitespace());
+    let replace = || child(world, flags, Stdio::inherit());
     if !of_unit {
-        child(world, Step::Replace)?;
-        return Ok(writeln!(out, "the restored data counts from the next start of this server")?);
+        replace()?;
+        return Ok(writeln!(out, "Start k3s-server on this board to serve the restored data.")?);
     }
-    // A terminal that goes away must not leave the service stopped.
+    // A closed terminal must not leave the service stopped.
     SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT]).thread_block().map_err(failed)?;
     let was_wanted = unit::is_wanted();
     unit::stop().map_err(failed)?;
-    if let Err(failure) = child(world, Step::Replace) {
+    if let Err(failure) = replace() {
         if was_wanted {
             unit::resume().map_err(failed)?;
         }
         return Err(failure);
     }
     unit::start().map_err(|error| failed(format!("the backup is restored, but {error}")))?;
-    Ok(writeln!(out, "this server serves the restored data")?)
+    Ok(writeln!(out, "This server now serves the restored data.")?)
 }
 
-/// As `StateDirectory=` of the unit would make it.
+/// Creates the data directory as the unit's `StateDirectory=` would.
 fn make_for_the_service(dir: &Path) -> Result<(), CommandFailure> {
     let in_dir = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", dir.display()));
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| in_dir(&error))?;
@@ -144,42 +154,49 @@ fn make_for_the_service(dir: &Path) -> Result<(), CommandFailure> {
     }
 }
 
-/// This command once more, for one step. The child says itself what went wrong.
-fn child(world: &CommandEnvironment, step: Step) -> Result<(), CommandFailure> {
+/// Runs this command again with additional flags, and returns its output if `stdout` is a pipe. The
+/// child prints its own errors.
+fn child<'a>(
+    world: &CommandEnvironment,
+    flags: impl IntoIterator<Item = &'a str>,
+    stdout: Stdio,
+) -> Result<String, CommandFailure> {
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    let step = match step {
-        Step::Preview => "--step=preview",
-        Step::Replace => "--step=replace",
-    };
-    command.args(["restore", step]).args(world.arguments.iter().skip(2));
-    let status = command.stdin(Stdio::null()).status().map_err(failed)?;
+    command.arg("restore").args(flags).args(world.arguments.iter().skip(2));
+    command.stdin(Stdio::null()).stdout(stdout).stderr(Stdio::inherit());
+    let Output { status, stdout, .. } = command.output().map_err(failed)?;
     match status.code() {
-        Some(0) => Ok(()),
+        Some(0) => Ok(String::from_utf8_lossy(&stdout).into_owned()),
         Some(code) if code == i32::from(Exit::Configuration.status()) => {
             Err(CommandFailure::configuration(""))
         }
         Some(_) => Err(failed("")),
-        None => Err(failed(format!("the restore has ended early ({status})"))),
+        None => Err(failed(format!("the restore was interrupted ({status})"))),
     }
 }
 
 fn as_owner(
     config: &Config,
-    RestoreArgs { backup, trial, .. }: &RestoreArgs,
+    RestoreArgs { backup, trial, replace_data, confirmed, .. }: &RestoreArgs,
     step: Step,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let env = host::env();
-    let reach = if *trial { Reach::Trial } else { Reach::All };
-    let request = client::block_on(RestoreRequest::open(config, &env, backup))??;
+    let reach = if *trial { Reach::Trial { replaces_data: *replace_data } } else { Reach::All };
+    let mut request = client::block_on(RestoreRequest::open(config, &env, backup))??;
+    request.confirmed.clone_from(confirmed);
     become_owner(&config.db_dir).map_err(failed)?;
-    let said = if step == Step::Preview {
-        client::block_on(restore::preview(config, &env, (&request, reach)))??
+    let report = if step == Step::Preview {
+        let (warning, named) =
+            client::block_on(restore::preview(config, &env, (&request, reach)))??;
+        // The first line has the flags for the second child.
+        let flags: Vec<String> = named.iter().map(|one| format!("--confirmed={one}")).collect();
+        format!("{}\n{warning}", flags.join(" "))
     } else {
         let progress = &mut |progress| drop(writeln!(out, "{progress}"));
         client::block_on(restore::replace(config, &env, (&request, reach), progress))??
     };
-    // What was done stays done, also if the terminal has gone.
-    drop(writeln!(out, "{said}"));
+    // The restore has succeeded even if the terminal is gone.
+    drop(writeln!(out, "{report}"));
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! Keeps the resets and restores that a server's data has gone through in a file beside that data.
+//! Keeps a copy of the records of resets and restores in a file in the data directory.
 //!
-//! The replicated state has the record that counts. The file is for two readers that cannot open
-//! the state: a restore on a damaged card, and the hand-over to K3s, which runs as root.
+//! The authoritative records are in the replicated state. The file serves two readers that cannot
+//! open the state: a restore on a damaged card, and the handover to K3s, which runs as root.
 //!
 //! # Format
 //!
-//! Version 1: that byte, a CRC-32C of the rest, and the message `Resets`.
+//! Version 1 consists of the version byte, a CRC-32C of the rest, and the message `Resets`.
 
 use std::io;
 use std::path::Path;
@@ -14,20 +14,21 @@ use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::proto::node::{Reset, Resets};
 use prost::Message;
 
-/// Name of the file in the data directory.
+/// The name of the file in the data directory.
 pub const FILE: &str = "resets";
 
-/// Has another number each time that this server yields to another side: for K3s that is a restore.
+/// The name of a file that gets a new random number whenever this server replaces its data on an
+/// order. The handover treats a change like a restore.
 pub const YIELDED: &str = "yielded";
 
 const VERSION: u8 = 1;
 
-/// Writes the file, unless it says this already. Data without a reset has none.
+/// Writes the file unless it is up to date. Removes the file if there are no resets.
 pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
     let mut all = resets.to_vec();
     for (age, one) in all.iter_mut().rev().enumerate() {
         one.token.clear();
-        // The newest names every server that is still missed.
+        // The newest record names every server that is still missing.
         if 0 < age {
             one.left.clear();
         }
@@ -37,32 +38,37 @@ pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
     } else if all.is_empty() {
         return small_file::remove(&*env.disk, &dir.join(FILE));
     }
-    let message = Resets { all }.encode_to_vec();
-    let bytes = [&[VERSION][..], &crc32c::crc32c(&message).to_le_bytes(), &message].concat();
-    small_file::replace(env, &dir.join(FILE), &bytes).await
+    small_file::replace(env, &dir.join(FILE), &encode(&Resets { all })).await
 }
 
-/// Notes that this server yields.
+/// Writes a new number to the file [`YIELDED`].
 pub async fn note_yield(env: &Env, dir: &Path) -> io::Result<()> {
     let number = format!("{:016x}\n", env.entropy.next_u64());
     small_file::replace(env, &dir.join(YIELDED), number.as_bytes()).await
 }
 
-/// What the file says; nothing, if it cannot be read.
+/// Returns the records in the file, or none if the file cannot be read.
 pub fn load(env: &Env, dir: &Path) -> Vec<Reset> {
     let bytes = small_file::read(&*env.disk, &dir.join(FILE)).ok().flatten();
-    bytes.and_then(|bytes| parse(&bytes)).unwrap_or_default()
+    bytes.and_then(|bytes| decode::<Resets>(&bytes)).unwrap_or_default().all
 }
 
-/// The number of the newest restore in the bytes of the file.
+/// Returns the id of the newest restore, given the contents of the file.
 pub fn last_restore(bytes: &[u8]) -> Option<u64> {
-    parse(bytes)?.iter().rfind(|one| one.restored).map(|one| one.id)
+    decode::<Resets>(bytes)?.all.iter().rfind(|one| one.restored).map(|one| one.id)
 }
 
-fn parse(bytes: &[u8]) -> Option<Vec<Reset>> {
+/// Returns a message with the version and the checksum in front.
+pub(crate) fn encode(message: &impl Message) -> Vec<u8> {
+    let message = message.encode_to_vec();
+    [&[VERSION][..], &crc32c::crc32c(&message).to_le_bytes(), &message].concat()
+}
+
+/// Reverses [`encode`]. Returns `None` if the bytes are damaged or of another version.
+pub(crate) fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     let (check, message) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
     let is_whole = u32::from_le_bytes(*check) == crc32c::crc32c(message);
-    Some(Resets::decode(message).ok().filter(|_| is_whole)?.all)
+    M::decode(message).ok().filter(|_| is_whole)
 }
 
 #[cfg(test)]

@@ -134,9 +134,8 @@ fn records(
     let alone = Membership::new(vec![[id].into()], BTreeMap::from([(id, Contact::of(member))]))
         .map_err(|error| ResetError::Unreadable(error.to_string()))?;
     records.push(entry(&Payload::Membership(alone)));
-    let (id, last) = (number(member.id, term, last), Some(types::wire_log_id(last)));
-    let reset =
-        on(member, left, Reset { id, last, at_millis: unix_millis(now), ..Reset::default() });
+    let id = number(member.id, term, last);
+    let reset = on(member, left, Reset { id, at_millis: unix_millis(now), ..Reset::default() });
     for one in left {
         records.push(entry(&Payload::Normal(retire(one.id, reason(&reset)).encode())));
     }
@@ -144,25 +143,16 @@ fn records(
     Ok(records)
 }
 
-/// Ends the reason of a retirement by a restore with `followed`. The releases that it is for read
-/// it.
-const FOLLOWED: &str = ", by a restore for all servers";
-
 /// The record of a reset on `server`. `reset` has its number and its kind.
 pub fn on(server: &Member, left: &[Member], reset: Reset) -> Reset {
     let left = left.iter().map(types::wire_member).collect();
     Reset { node: server.id.get(), name: server.name.clone(), left, ..reset }
 }
 
-/// What happened, for people.
-pub fn words(reset: &Reset) -> String {
+/// Returns the reason with which a reset retires the other nodes.
+pub fn reason(reset: &Reset) -> String {
     let (id, name) = (NodeId::new(reset.node), reset.name.clone());
     Leaving::by_reset(&Member { id, name, ..Member::default() })
-}
-
-/// The reason with which it retires the other nodes.
-pub fn reason(reset: &Reset) -> String {
-    format!("{}{}", words(reset), if reset.followed { FOLLOWED } else { "" })
 }
 
 /// Leaves a node behind.

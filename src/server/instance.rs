@@ -246,7 +246,9 @@ pub(super) async fn wait(running: &mut Running) -> End {
         ended = running.serving.join_next() => ended,
     };
     let (what, end) = match ended {
-        Some(Ok(Ok(next @ (Next::BeginAnew | Next::JoinThrough(_) | Next::MoveTo(_))))) => {
+        Some(Ok(Ok(
+            next @ (Next::BeginAnew | Next::Restart | Next::JoinThrough(_) | Next::MoveTo(_)),
+        ))) => {
             return End::Next(next);
         }
         Some(Ok(Ok(Next::Stop | Next::Done(_)))) | None => {

@@ -106,6 +106,7 @@ impl<'a> RestartLoop<'a> {
                 }
                 self.rejoins.count(clock.now());
             }
+            Ok(Next::Restart) => {}
             Ok(Next::JoinThrough(server)) => {
                 self.config = self.config.joining(server);
                 self.rejoins.count(clock.now());

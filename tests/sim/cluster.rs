@@ -93,6 +93,11 @@ impl Cluster {
         machine.clone()
     }
 
+    /// Reverses [`Cluster::put_away`].
+    pub(crate) fn put_back(&self, machine: &Machine) {
+        self.lock().by_id.insert(machine.id.get(), machine.clone());
+    }
+
     /// The leader's state, if its members are committed. Until then one that leaves may be needed.
     pub(crate) fn settled(&self) -> Option<Status> {
         Some(self.leader()?.node.status()).filter(|status| status.settled)

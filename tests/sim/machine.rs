@@ -16,13 +16,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use k3s_server::apply::Reply;
 use k3s_server::boards::{self, Boards};
 use k3s_server::command::Command;
-use k3s_server::env::Clock as _;
 use k3s_server::env::{BoxFuture, Env};
 use k3s_server::identity::{Identity, MembershipPhase};
 use k3s_server::limits;
@@ -108,14 +107,12 @@ struct State {
     retired: bool,
     /// Its card does not hold what it promised, and it said so: it is to be replaced.
     out: bool,
-    /// It is out because it follows a restore.
-    followed: bool,
+    /// Whether the real server would have quarantined its data at this point.
+    discarded: bool,
     /// The instance whose start is known to the cluster.
     known: u64,
     /// Who the members are, as a joiner is told.
     contacts: Option<StoredMembership>,
-    /// When it last applied an entry, by its own clock.
-    served: Option<SystemTime>,
     /// What answers hellos, while it runs.
     answerer: Weak<CheckResponder>,
 }
@@ -165,10 +162,9 @@ impl Machine {
             life: None,
             retired: false,
             out: false,
-            followed: false,
+            discarded: false,
             known: 0,
             contacts: None,
-            served: None,
             answerer: Weak::new(),
         };
         Self {
@@ -284,6 +280,13 @@ impl Machine {
         if let Err(what) = self.card.accept(&Self::log_dir()) {
             self.around.world.violation(|| format!("image of node {}: {what}", self.id));
         }
+    }
+
+    /// Puts the original card back after a copy has run in this board.
+    pub(crate) fn insert_card(&self, original: &FaultDisk) {
+        self.roll_back(original);
+        let mut state = lock(&self.state);
+        (state.retired, state.out, state.discarded) = (false, false, false);
     }
 
     /// A bit flips in the log, and the process starts over. False if the damage was noticed and the
@@ -482,7 +485,11 @@ impl Machine {
         tokio::select! {
             biased;
             outdated = outdated => {
-                self.give_up(matches!(outdated, DataProblem::Restored(_)));
+                match outdated {
+                    // The real server starts its next instance in the same process.
+                    DataProblem::Ordered => lock(&self.state).struck = who.number,
+                    DataProblem::Outdated(_) => self.give_up(true),
+                }
                 Err(format!("{outdated:?}"))
             }
             failure = &mut store_failed => Err(failure.to_string()),
@@ -526,7 +533,6 @@ impl Machine {
             return Ok(None);
         }
         let contacts = self.contacts(identity).await;
-        let served = lock(&self.state).served;
         let asked = StartupCheckParts {
             env,
             transport: Arc::clone(&ties.transport),
@@ -537,7 +543,6 @@ impl Machine {
             store,
             wal: log,
             contacts,
-            served,
             compare: Arc::new(|_| None),
         };
         let hello = StartupCheck::new(asked)?;
@@ -549,7 +554,8 @@ impl Machine {
             verdict @ (StartupDecision::Amnesia { .. }
             | StartupDecision::Retired { .. }
             | StartupDecision::Restored(_)) => {
-                self.give_up(matches!(verdict, StartupDecision::Restored(_)));
+                self.give_up(!matches!(&verdict, StartupDecision::Retired { reason, .. }
+                    if !raft::Leaving::may_join_again(reason)));
                 Err(format!("{verdict:?}"))
             }
             verdict @ (StartupDecision::Duplicate { .. }
@@ -600,25 +606,29 @@ impl Machine {
         }
     }
 
-    /// Its data is of the past. The real server would join again with a new id.
-    fn give_up(&self, follows_restore: bool) {
+    /// Takes the machine out of the run. With `discards_data`, the real server would quarantine its
+    /// data and rejoin under a new id; otherwise it would stop.
+    fn give_up(&self, discards_data: bool) {
         let mut state = lock(&self.state);
-        (state.out, state.followed) = (true, follows_restore);
+        (state.out, state.discarded) = (true, discards_data);
     }
 
-    /// Its answer to a command on the machine `from`, if it runs.
-    pub(crate) async fn answer(&self, from: NodeId) -> Option<HelloReply> {
-        self.live()?;
-        let self_ = Some(raft::wire_member(&Member { id: from, ..Member::default() }));
-        let request =
-            HelloRequest { cluster: CLUSTER.get(), probe: true, self_, ..HelloRequest::default() };
-        let answerer = lock(&self.state).answerer.upgrade()?;
-        HelloReply::decode(answerer.answer(from, &request.encode_to_vec().into()).await.ok()?).ok()
+    /// Returns the response to a request from an operator's command, if the process runs.
+    pub(crate) async fn answer(&self, request: HelloRequest) -> Option<HelloReply> {
+        const COMMAND: NodeId = NodeId::new(u64::MAX);
+        let self_ = Some(raft::wire_member(&Member { id: COMMAND, ..Member::default() }));
+        let request = HelloRequest { cluster: CLUSTER.get(), probe: true, self_, ..request };
+        let responder = {
+            let state = lock(&self.state);
+            state.life.as_ref().and(state.answerer.upgrade())?
+        };
+        let reply = responder.answer(COMMAND, &request.encode_to_vec().into()).await;
+        HelloReply::decode(reply.ok()?).ok()
     }
 
-    /// Whether it has given its data up for a restore elsewhere.
-    pub(crate) fn has_followed(&self) -> bool {
-        lock(&self.state).followed
+    /// Returns whether the real server would have quarantined its data.
+    pub(crate) fn has_discarded_data(&self) -> bool {
+        lock(&self.state).discarded
     }
 
     fn started(&self, who: Incarnation, parts: (Node, Boards, Arc<dyn Transport>)) -> bool {
@@ -752,7 +762,6 @@ struct Applied {
 
 impl Follow for Applied {
     fn applied(&self, batch: &AppliedBatch) {
-        lock(&self.machine.state).served = Some(self.machine.clock.wall());
         if self.machine.is_current(self.who) {
             self.machine.around.oracle.applied(self.machine.id, batch);
         }

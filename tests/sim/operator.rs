@@ -12,9 +12,10 @@ use k3s_server::import::convert::{self, TargetNode};
 use k3s_server::import::source::{ImportSource, SourceReadError};
 use k3s_server::mvcc::{DrainOn, KeyChange, Store, WrittenValue};
 use k3s_server::proto::mvccpb::event::EventType;
-use k3s_server::proto::node::Reset;
+use k3s_server::proto::node::{HelloRequest, Order, Reset};
 use k3s_server::raft::{self, Member, reset};
 use k3s_server::restore::former::ReplacedHistory;
+use k3s_server::start_check::sides;
 use k3s_server::testkit::{FaultDisk, SeededEntropy};
 use k3s_server::types::{Revision, Term, Vote, unix_millis};
 use k3s_server::wal::{self, Beginning, Old, Wal};
@@ -113,38 +114,68 @@ pub(crate) async fn reset(machine: &Machine) -> Result<(), String> {
     with_data(machine, alone).await
 }
 
-/// Restores a backup, also on an empty card. `restore` has the number of this restore, and says
-/// whether the others are to follow. The command reaches those of `reached` that run.
-pub(crate) async fn restore(
+/// Sends an order to the machine that it is addressed to.
+pub(crate) async fn send(machines: &[Machine], order: Order) {
+    if let Some(machine) = machines.iter().find(|machine| machine.id.get() == order.node) {
+        machine.answer(HelloRequest { order: Some(order), ..HelloRequest::default() }).await;
+    }
+}
+
+/// Orders those of `others` that run to take the data `target` from `source`. Returns the orders.
+async fn order(others: &[Machine], target: u64, source: &Machine) -> Vec<Order> {
+    let mut orders = Vec::new();
+    for other in others {
+        let Some(reply) = other.answer(HelloRequest::default()).await else { continue };
+        let servers = vec![raft::wire_member(&source.member())];
+        let order = Order { node: other.id.get(), nonce: reply.nonce, target, servers };
+        send(others, order.clone()).await;
+        orders.push(order);
+    }
+    orders
+}
+
+/// Runs `resolve-split --keep-local` on `machine`. Returns the orders that were sent.
+pub(crate) async fn keep_side_of(
     machine: &Machine,
+    others: &[Machine],
+) -> Result<Vec<Order>, String> {
+    let reply = machine.answer(HelloRequest::default()).await.ok_or("the kept side is off")?;
+    Ok(order(others, sides::id(&reply), machine).await)
+}
+
+/// Makes the restore `id`. The restored node has a new id, so it is another `machine` than the
+/// `previous` one whose data it replaces. The command reaches those of `reached` that run. Returns
+/// the orders that were sent.
+pub(crate) async fn restore(
+    (previous, machine): (Option<&Machine>, &Machine),
     backup: &Backup,
-    restore: Reset,
+    id: u64,
     reached: &[Machine],
-) -> Result<(), String> {
+) -> Result<Vec<Order>, String> {
     let dir = Path::new(DIR);
-    let before = Identity::load(&env(machine, Arc::new(machine.card.mount())), dir);
-    let before = before.map_err(text)?;
     let mut former = ReplacedHistory::default();
-    if before.is_some() {
+    if let Some(previous) = previous {
         let read = async |store: &Store, log: &Wal| {
             ReplacedHistory::of_data(&store.read().map_err(text)?, log)
         };
-        (former, _) = with_data(machine, read).await?;
+        (former, _) = with_data(previous, read).await?;
     }
     former.add_backup(&backup.members, &backup.records).map_err(text)?;
+    let mut recipients = Vec::new();
     for other in reached {
-        if let Some(reply) = other.answer(machine.id).await {
+        if let Some(reply) = other.answer(HelloRequest::default()).await {
             former.add_answer(machine.id, other.id, &reply);
+            recipients.extend(former.is_on_same_side(other.id).then(|| other.clone()));
         }
     }
     let (member, at_millis) = (machine.member(), unix_millis(machine.clock.wall()));
-    let succession = former.succession(&member, Reset { at_millis, ..restore });
+    let restore = Reset { id, restored: true, at_millis, ..Reset::default() };
+    let succession = former.succession(&member, restore);
 
     let image = FaultDisk::with_dir(dir);
     let env = env(machine, Arc::new(image.clone()));
-    let epoch = before.map_or(0, |identity| identity.epoch + 1);
     let identity =
-        Identity { cluster: CLUSTER, node: machine.id, epoch, phase: MembershipPhase::Founding };
+        Identity { cluster: CLUSTER, node: machine.id, epoch: 0, phase: MembershipPhase::Founding };
     let heir = TargetNode { identity, name: &member.name, succession: Some(&succession) };
     let (state, source) = (dir.join("state.redb"), &mut backup.clone());
     let converted = convert::convert(&env, &state, DrainOn::Task, source, &heir, &mut |_| {}).await;
@@ -157,5 +188,5 @@ pub(crate) async fn restore(
     wal::start_over(&env, &log_dir, owner, &LOG, &beginning, Old::Remove).await.map_err(text)?;
     identity.store(&env, dir).await.map_err(text)?;
     machine.roll_back(&image);
-    Ok(())
+    Ok(order(&recipients, id, machine).await)
 }

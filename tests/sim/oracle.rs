@@ -58,6 +58,9 @@ struct Seen {
     checked: Checked,
 }
 
+/// The checks that [`Oracle::suspend`] has put on hold.
+pub(crate) struct Suspended(Seen);
+
 struct Entry {
     payload_hash: u64,
     previous: Option<LogId>,
@@ -160,6 +163,22 @@ impl Oracle {
         let Seen { cards, checked, .. } = std::mem::take(&mut *seen);
         let apart = cards.keys().copied().filter(|other| *other != node.get()).collect();
         *seen = Seen { cards, apart, checked, ..Seen::default() };
+    }
+
+    /// Stops checking the history of all present nodes, because copies of their cards are about to
+    /// run in their place.
+    pub(crate) fn suspend(&self) -> Suspended {
+        let mut seen = self.lock();
+        let (cards, checked) = (seen.cards.clone(), seen.checked);
+        let apart = cards.keys().copied().collect();
+        Suspended(std::mem::replace(&mut *seen, Seen { cards, apart, checked, ..Seen::default() }))
+    }
+
+    /// Continues with the history of the original cards. Nodes that were added since are apart.
+    pub(crate) fn resume(&self, Suspended(mut before): Suspended) {
+        let mut seen = self.lock();
+        before.apart.extend(seen.cards.keys().filter(|node| !before.cards.contains_key(node)));
+        *seen = Seen { cards: seen.cards.clone(), checked: seen.checked, ..before };
     }
 
     /// A node says that it keeps everything up to an entry, for a leader with this vote.

@@ -1,5 +1,5 @@
-//! Decides which servers are missed since a reset or a restore. They are no members any more, so
-//! nothing else would miss them.
+//! Finds the servers that have not rejoined since a reset or a restore. They are no longer members,
+//! so no other check would report them.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::formatting::one_line;
 use super::overview::Overview;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 
-/// The ids of those that the owner has given up.
+/// The ids of the missing servers that the operator has removed with `member remove`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct GivenUp(BTreeSet<u64>);
 
@@ -22,7 +22,8 @@ impl ClusterRecord for GivenUp {
     const NAME: &'static str = "given-up";
 }
 
-/// Of the last reset. One without a time is of a release that has missed none, perhaps years ago.
+/// Returns the servers that have not rejoined since `reset`. A reset without a time was made by a
+/// release that did not track them, possibly years ago, and is ignored.
 pub(super) fn missed(
     reset: &Reset,
     nodes: &[(NodeId, NodeRecord)],
@@ -37,7 +38,7 @@ pub(super) fn missed(
     left.map(|one| MissingServers { id: one.id, name: one_line(&one.name) }).collect()
 }
 
-/// Stops missing the server with this name. Returns whether one was missed.
+/// Stops reporting the server with this name as missing. Returns whether it was reported.
 pub async fn give_up(connection: &ClientTarget, name: &str) -> Result<bool, RecordError> {
     let missed = Overview::of(&crate::boards::ask(connection).await?).left_behind;
     let Some(server) = missed.iter().find(|one| one.name == name) else { return Ok(false) };

@@ -17,6 +17,7 @@ use super::sections::ConditionsSection;
 use super::tracker::Tracker;
 use super::{cluster_checks, resets};
 use crate::boards::ReportedBoard;
+use k3s_server_base::proto::node::Order;
 use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::start_check::splits::Split;
 
@@ -40,6 +41,8 @@ pub struct Wait<'a> {
     pub lack: Option<LackOfSpace>,
     /// The other partitions of a split brain, which run without this server.
     pub splits: &'a [Split],
+    /// The order that keeps this server from serving.
+    pub order: Option<&'a Order>,
 }
 
 /// A shared handle to the latest overview, the cards' histories and the recent events.
@@ -130,7 +133,7 @@ impl Monitor {
     }
 
     /// Publishes an overview that explains why this server cannot start yet.
-    pub fn waits(&self, &Wait { members, own, outage, lack, splits }: &Wait<'_>) {
+    pub fn waits(&self, &Wait { members, own, outage, lack, splits, order }: &Wait<'_>) {
         let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
         let board = |member: &Member| {
             let mut board = ReportedBoard::new(member.clone(), member.id == own);
@@ -143,13 +146,13 @@ impl Monitor {
         let mut boards: Vec<ReportedBoard> = members.iter().map(board).collect();
         boards.sort_by(|a, b| a.member.name.cmp(&b.member.name));
         let facts = cluster_checks::ClusterFacts {
-            outage: lack.is_none().then(|| outage.clone()),
+            outage: (lack.is_none() && order.is_none()).then(|| outage.clone()),
             ..cluster_checks::ClusterFacts::default()
         };
         let mut found = cluster_checks::judge(&facts, &Overview::of(&boards), now);
         let lacking = members.iter().find(|one| one.id == own).zip(lack);
         found.extend(lacking.map(|(own, lack)| resets::no_room(&own.name, lack)));
-        found.extend(resets::split(splits));
+        found.extend(order.map(resets::ordered).or_else(|| resets::split(splits)));
         let mut cluster = Tracker::default().update(found, now, wall);
         // Keep the previous start time. A recomputed one may differ by a second, which would emit a
         // D-Bus change signal.

@@ -1,11 +1,11 @@
-//! Decides what a restore, a reset or a resync has left for the owner to know.
+//! Builds the conditions that follow from a restore, a reset or a resync.
 
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::events::EventId;
-use k3s_server_base::proto::node::Reset;
-use k3s_server_cluster::start_check::LackOfSpace;
-use k3s_server_cluster::start_check::splits::Split;
+use k3s_server_base::proto::node::{Order, Reset};
+use k3s_server_cluster::start_check::splits::{self, Split};
+use k3s_server_cluster::start_check::{LackOfSpace, orders};
 
 use super::condition::{Kind, Severity};
 use super::formatting::{one_line, size, to_the_minute, unix};
@@ -13,32 +13,38 @@ use super::io_checks::SlowFacts;
 use super::sections::MissingServers;
 use super::tracker::Finding;
 
-/// For so long what has happened is shown.
+/// The time for which a past restore or quarantine is shown.
 const NEWS: Duration = Duration::from_hours(24);
 
-/// What to do about a card without room.
-pub(super) const ROOM_REMEDY: &str = "free space on that card: `k3s-server aside list` there shows old data that \
-    `k3s-server aside delete` removes, `k3s crictl rmi --prune` deletes unused images, and \
-    `du -xh -d 3 /var` shows what takes the rest";
+/// The fix for a full SD card.
+pub(super) const ROOM_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
+     `k3s-server quarantine delete` removes, `k3s crictl rmi --prune` deletes unused images, \
+     and `du -xh -d 3 /var` shows what else uses space";
 
 pub(super) fn split(splits: &[Split]) -> Option<Finding> {
-    let mut names: Vec<&str> =
-        splits.iter().flat_map(|one| &one.side.names).map(|name| &**name).collect();
-    names.sort_unstable();
-    names.dedup();
-    let (words, names) = (&splits.first()?.words, names.join(", "));
-    let sentence =
-        format!("Two clusters go on where there was one: {words}. The other side is {names}");
+    let sentence = splits::describe(splits)?;
     let remedy = EventId::SplitCluster.remedy().unwrap_or_default();
     Some(Finding::new(Kind::SplitCluster, one_line(&sentence), remedy).with(Severity::Critical))
 }
 
+/// Returns the condition of a server that holds an order and cannot find the new data.
+pub(super) fn ordered(order: &Order) -> Finding {
+    let names = one_line(&orders::sources(order));
+    let sentence = format!("This server was ordered to take the data of {names}, and waits for it");
+    let remedy = format!(
+        "start k3s-server on {names}; to keep this server's data instead, delete the file `{}` in its \
+         data directory and restart k3s-server",
+        orders::FILE
+    );
+    Finding::new(Kind::NoQuorum, sentence, &remedy).with(Severity::Critical)
+}
+
 pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
     let remedy = format!(
-        "switch {name} on, where `k3s-server status` says what it waits for; if it is gone for good, run \
-         `k3s-server member remove {name}`"
+        "switch {name} on, then run `k3s-server resolve-split --keep-local` on this server; if it is gone \
+         for good, run `k3s-server member remove {name}`"
     );
-    let sentence = format!("{name} has not joined again since the restore or reset");
+    let sentence = format!("{name} has not rejoined since the restore or reset");
     Finding::new(Kind::ServerAway, sentence, &remedy).on(name)
 }
 
@@ -55,18 +61,18 @@ pub(super) fn restored(facts: &SlowFacts, wall: i64) -> Option<Finding> {
     let at =
         i64::try_from(at_millis / 1_000).ok().filter(|at| at.abs_diff(wall) < NEWS.as_secs())?;
     let sentence = format!("A backup was restored on {} at {}", one_line(name), to_the_minute(at));
-    let remedy = "nothing, if you have ordered it; `k3s-server aside list` on a server shows the data before it";
+    let remedy = "no action is needed if this was intended; `k3s-server quarantine list` on a server \
+         shows the data from before the restore";
     Some(Finding::new(Kind::Restored, sentence, remedy).with(Severity::Notice))
 }
 
-/// One that has followed a restore is told with that.
+/// Returns the notice about recently quarantined data, unless the notice about a restore covers it.
 pub(super) fn set_aside(name: &str, facts: &SlowFacts, now: SystemTime) -> Option<Finding> {
     let last = facts.aside.iter().rfind(|one| one.is_quarantine() && one.age(now) < NEWS);
     let last = last.filter(|_| restored(facts, unix(now)).is_none())?;
-    let sentence = format!(
-        "{name} has set its data aside in {}, and has got the others'",
-        one_line(&last.name)
-    );
-    let remedy = "nothing, unless writes are missing: `only-here.txt` in that directory lists those that only it has";
+    let sentence =
+        format!("{name} moved its data to {} and resynced from the leader", one_line(&last.name));
+    let remedy = "no action is needed unless writes are missing: `only-here.txt` in that directory lists \
+         the writes that the cluster does not have";
     Some(Finding::new(Kind::DataSetAside, sentence, remedy).with(Severity::Notice).on(name))
 }

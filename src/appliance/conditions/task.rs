@@ -183,14 +183,11 @@ impl Checker {
         of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::unreadable_objects::judge(boards.own().unwrap_or_default()));
         of_all.extend(setup_checks::judge(&view.boards, &boards.own().unwrap_or_default()));
-        let mut splits = self.inputs.book.splits.all(now);
-        // Ignore a restore that this server is about to resync from.
-        splits.retain(|split| !split.is_call || self.inputs.book.serves());
+        let splits = self.inputs.book.splits.all(now);
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
-        let is_silent = |one: &&MissingServers| {
-            splits.iter().all(|split| !split.side.names.contains(&one.name))
-        };
+        let is_silent =
+            |one: &&MissingServers| splits.iter().all(|split| split.server.name != one.name);
         of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
         of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
         let verdict = ConditionsSection {

@@ -226,10 +226,12 @@ events! {
     /// Too many servers have lost acknowledged state, so no leader can be elected.
     MajorityForgot = 0x5c1b8d3e7f0a4c62a94fd17be08c6235, ERROR,
         "put the newest cards back in if you still have them; otherwise, on the server with the newest data, stop k3s-server, remove `server` from the configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again";
-    /// The cluster has a split brain: one server was reset while the others kept running.
+    /// The cluster has a split brain: its servers have different data after a restore or reset.
     SplitCluster = 0x2f6d1c0b97e84f0aa45be3d8716c90f2, ERROR,
-        "decide which partition's data to keep, and run `k3s-server resolve-split` on a server of the other partition";
-    /// A backup was restored on another server, and this server resyncs from it.
+        "decide which data to keep, and run `k3s-server resolve-split --keep-local` on a server that has it";
+    /// An operator's command has ordered this server to replace its data.
+    OrderReceived = 0x3d9a47c1e6b84f02a75c08f1b2de9463, INFO;
+    /// This server quarantines its data and resyncs, as ordered.
     RestoreFollowed = 0x6e41b7d2a90c4f35b8d7c1e05a3f9264, INFO;
     /// This server forms its own cluster, although its configuration names a server of another
     /// cluster.

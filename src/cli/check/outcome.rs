@@ -237,7 +237,7 @@ fn other_cluster_warning(config: &Config, sources: &RecordSources<'_>) -> Option
         None if sources.others.is_empty() && own.phase == MembershipPhase::Member => {
             "a cluster with no other servers".to_owned()
         }
-        Some(ServerRelation::Fellow | ServerRelation::Copy) | None => return None,
+        Some(ServerRelation::SameCluster | ServerRelation::Copy) | None => return None,
     };
     Some(
         Problem::warning(
@@ -553,7 +553,7 @@ mod tests {
             others: Vec::new(),
             disk: &disk,
             cluster: &cluster,
-            neighbour: &|| Some(ServerRelation::Fellow),
+            neighbour: &|| Some(ServerRelation::SameCluster),
             removed: &|| None,
             objection: &|| None,
             named,
@@ -647,7 +647,7 @@ mod tests {
             (other, Vec::new(), true),
             (None, Vec::new(), true),
             (None, url(), false),
-            (Some(ServerRelation::Fellow), Vec::new(), false),
+            (Some(ServerRelation::SameCluster), Vec::new(), false),
         ] {
             let sources = RecordSources {
                 on_disk: DISK,

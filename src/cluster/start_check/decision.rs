@@ -1,151 +1,161 @@
-//! Decides whether a node that starts is the node that the others remember.
+//! Decides whether a starting node still has everything that its peers remember of it.
 //!
-//! An old card image, a card that lied about what it had kept, and a copied card all look healthy
-//! by themselves. Only the others can tell: they know starts, votes and acknowledgements that this
-//! card has forgotten. A node that has forgotten a promise and takes part again can break Raft:
-//! with one such card in three it did in more than half of the simulated runs.
+//! An old card image, a card that lost acknowledged writes, and a copied card all look healthy by
+//! themselves. Only the peers can detect them, because they know starts, votes and acknowledgements
+//! that the card has lost. Such a node can break Raft's guarantees if it takes part again: with one
+//! such card in three, it did so in more than half of the simulated runs.
 //!
-//! # Shape
-//!
-//! Pure: what this node has, and what the others say of it, in; a [`StartupDecision`] out.
+//! This module does no I/O. It maps the local state and the peers' responses to a
+//! [`StartupDecision`].
 //!
 //! # Invariants
 //!
-//! - No node is welcome before a quorum, this node included, has answered when asked last: only
-//!   members that are there can tell which node leads them now.
-//! - Nor before the leader that others follow has: it is the one to which this node last
-//!   acknowledged entries, and may be the only one that remembers. A leader that no follower hears
-//!   any more is not waited for: without this node's vote there might never be another.
-//! - One answer is enough to refuse: what one other has seen has happened.
-//! - The order of the answers makes no difference.
+//! - A node takes part only after a quorum, including itself, has responded in the latest round.
+//!   Only peers that are running can report the current leader.
+//! - The leader that these peers follow must also have responded. The node last acknowledged
+//!   entries to that leader, which may be the only one to remember them. A leader that no follower
+//!   hears any more is not awaited, because no new one might be elected without this node's vote.
+//! - One response is enough to refuse the node.
+//! - The order of the responses does not matter.
 //!
-//! # What counts as forgotten
+//! # What counts as lost
 //!
-//! - A start: the epoch of this start is known already, or a higher one.
-//! - A vote: a higher one than this node has. The flag `committed` is left aside: it is no promise.
-//! - A member that could not have come without this node's agreement: see `history`.
-//! - An acknowledgement: an entry that this node has promised to keep is beyond its log's end.
-//!   Unless this node has voted in a later term: its log keeps one order for votes and entries, so
-//!   the vote proves that the entry was there, and a later leader has cut it off.
+//! - A start: a peer already knows this start's epoch, or a higher one.
+//! - A vote: a peer knows a higher vote than this node has. The flag `committed` is ignored,
+//!   because it is not a promise.
+//! - A member that could not have been added without this node; see `history`.
+//! - An acknowledgement: an entry that this node acknowledged lies beyond the end of its log. This
+//!   does not apply if the node has voted in a later term. The log stores votes and entries in one
+//!   sequence, so the vote proves that the entry was there and that a later leader truncated it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::time::SystemTime;
 
 use super::history::{self, MembershipEvidence, Voters};
-use super::sides::{Cause, Past};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::proto::node::{Reset, StoredMembership};
+use k3s_server_base::proto::node::{NodeRecord, Reset, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_base::versions;
 use k3s_server_raft::Leaving;
 
-/// What this node has.
+/// The resets and restores that a node's data has on record.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Past {
+    /// The records, oldest first.
+    pub resets: Vec<Reset>,
+    /// The nodes that these resets have retired.
+    pub left_behind: BTreeSet<NodeId>,
+}
+
+impl Past {
+    /// Collects the history from the records of a state.
+    pub fn new(resets: Vec<Reset>, nodes: &[(NodeId, NodeRecord)]) -> Self {
+        let retired = nodes.iter().filter(|(_, one)| Leaving::was_reset(&one.retired_reason));
+        Self { resets, left_behind: retired.map(|(node, _)| *node).collect() }
+    }
+}
+
+/// The state of this node that is compared with the peers' responses.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalState {
-    /// Itself.
+    /// This node's id.
     pub node: NodeId,
-    /// Of this start.
+    /// The number of this start.
     pub epoch: u64,
-    /// Its vote, from its log.
+    /// The vote in this node's log.
     pub vote: Option<Vote>,
-    /// The end of its log, or of its state if that is later.
+    /// The end of the log, or of the state if that is later.
     pub last: Option<LogId>,
-    /// The members, as its state has them; for a joiner, as it was told.
+    /// The membership in the state. For a joining node, the membership that it was given.
     pub voters: Voters,
-    /// Every node on record here, members or not, and their newest start.
+    /// The latest epoch of every present or former member on record.
     pub known: BTreeMap<NodeId, u64>,
-    /// Its resets, and the nodes that have left.
+    /// The resets and restores on record.
     pub past: Past,
-    /// When it last had a quorum, if that is known.
-    pub served: Option<SystemTime>,
-    /// Whether it is still to be admitted: then no member remembers it, and one answer is enough.
+    /// Whether the node is not admitted yet. No member remembers such a node, so one response is
+    /// enough.
     pub joining: bool,
-    /// Versions of the messages it reads.
+    /// The message versions that this node reads.
     pub wire_versions: RangeInclusive<u32>,
-    /// The newest format that it reads.
+    /// The newest data format that this node reads.
     pub format: u32,
 }
 
-/// What another node says.
+/// A peer's response to the startup check.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PeerResponse {
-    /// The highest epoch it knows of us; 0 if none.
+    /// The highest epoch of this node that the peer knows, or 0.
     pub epoch: u64,
-    /// The highest vote it knows of us.
+    /// The highest vote of this node that the peer knows.
     pub vote: Option<Vote>,
-    /// The highest entry that it knows we promised to keep.
+    /// The highest entry that this node has acknowledged to the peer.
     pub kept: Option<LogId>,
-    /// We were removed, and why.
+    /// The reason for this node's removal, if it was removed.
     pub retired: Option<String>,
-    /// Another incarnation of us is alive; where.
+    /// The name and address of another running process with this node's id.
     pub duplicate: Option<String>,
-    /// The members it knows.
+    /// The peer's membership.
     pub voters: Voters,
-    /// Its log's end: the member that is further ahead has the newer flags.
+    /// The end of the peer's log. The peer with the longest log has the newest flags.
     pub last: Option<LogId>,
-    /// How our critical flags differ from those it has recorded; `None` if they do not.
+    /// The difference between this node's critical flags and those that the peer has recorded.
     pub flags_differ: Option<String>,
-    /// Versions of the messages it reads; `None` if it refused us for ours.
+    /// The message versions that the peer reads, or `None` if it refused this node's versions.
     pub wire_versions: Option<RangeInclusive<u32>>,
-    /// The cluster's format, as far as it knows.
+    /// The cluster's data format, as far as the peer knows.
     pub format: u32,
-    /// Its release, for people.
+    /// The name of the peer's release.
     pub release: String,
-    /// The leader that it follows and hears, itself excepted.
+    /// The leader that the peer follows and has heard recently, unless that is the peer itself.
     pub leader: Option<NodeId>,
-    /// It has heard of us as a member. A release that does not tell says no.
+    /// Whether the peer knows this node as a member. False for releases that do not report it.
     pub has_met: bool,
-    /// Its own start, if its release tells.
+    /// The peer's own epoch, if its release reports it.
     pub own_epoch: Option<u64>,
-    /// It was asked again since, and has not answered: what it remembers counts, but not that it is
-    /// there, nor which leader it hears.
+    /// Whether the response is from an earlier round. Its records still count, but the peer does
+    /// not count towards a quorum, and its leader is ignored.
     pub earlier: bool,
-    /// It has the data of a restore that this node is to follow.
-    pub restored: Option<Restored>,
 }
 
-/// The other side of a restore or a reset, which this node is to join.
+/// The side that this node was ordered to join.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Restored {
-    /// Why.
-    pub cause: Cause,
-    /// The node that shows it.
+    /// The peer that serves the new data.
     pub who: NodeId,
-    /// The members of that side.
+    /// The membership of that side.
     pub membership: StoredMembership,
-    /// The resets that they have on record.
+    /// The resets that this side has on record.
     pub resets: Vec<Reset>,
 }
 
-/// What a node has forgotten.
+/// Something that a node has lost and a peer remembers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LostState {
     /// A start.
     Epoch {
-        /// Of this start.
+        /// The epoch of this start.
         here: u64,
-        /// Known.
+        /// The epoch that the peer knows.
         known: u64,
     },
     /// A vote.
     Vote {
-        /// In the log.
+        /// The vote in the log.
         here: Option<Vote>,
-        /// Known.
+        /// The vote that the peer knows.
         known: Vote,
     },
-    /// An entry that it promised to keep.
+    /// An acknowledged entry.
     Entry {
         /// The end of the log.
         here: Option<LogId>,
-        /// Known.
+        /// The entry that was acknowledged.
         known: LogId,
     },
-    /// A member that came with this node's own agreement.
+    /// A member that was added with this node's agreement.
     Member {
-        /// Its id.
+        /// The member's id.
         known: NodeId,
     },
 }
@@ -159,11 +169,16 @@ impl std::fmt::Display for LostState {
             Self::Epoch { here, known } => {
                 write!(
                     f,
-                    "this is start number {here} of the card, but number {known} is known already"
+                    "this is start number {here} of the card, but start number {known} is \
+                     already on record"
                 )
             }
             Self::Vote { here, known } => {
-                write!(f, "the last vote here is {}, but the vote {known} is known", or_none(*here))
+                write!(
+                    f,
+                    "the last vote on the card is {}, but the vote {known} is on record",
+                    or_none(*here)
+                )
             }
             Self::Entry { here, known } => {
                 write!(f, "the log ends at {}, but entry {known} was acknowledged", or_none(*here))
@@ -171,68 +186,69 @@ impl std::fmt::Display for LostState {
             Self::Member { known } => {
                 write!(
                     f,
-                    "its data is from before node {known} became a member, which took its vote"
+                    "the data predates the addition of node {known}, which needed this node's \
+                     vote"
                 )
             }
         }
     }
 }
 
-/// What becomes of a node that starts.
+/// The outcome of the startup check.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StartupDecision {
-    /// It takes part.
+    /// The node may take part.
     Welcome,
-    /// Too few have answered yet.
+    /// Too few peers have responded so far.
     Wait {
-        /// Voters that have not.
+        /// The voters that have not responded.
         missing: BTreeSet<NodeId>,
     },
-    /// It has forgotten something it had promised.
+    /// The node has lost a start, a vote or an acknowledged entry.
     Amnesia {
-        /// What.
+        /// The lost state.
         what: LostState,
-        /// The member that remembers.
+        /// The peer that remembers it.
         who: NodeId,
     },
-    /// Its data is from before a restore, and it joins those that have the restored data.
+    /// The node holds an order and has found the data that the order names.
     Restored(Restored),
-    /// It was removed.
+    /// The node was removed from the cluster.
     Retired {
-        /// Why.
+        /// The recorded reason.
         reason: String,
-        /// The member that says so.
+        /// The peer that reported it.
         who: NodeId,
     },
-    /// Another incarnation of it is alive.
+    /// Another process with the node's id is running.
     Duplicate {
-        /// Where.
+        /// The name and address of that process.
         found: String,
-        /// The member that says so.
+        /// The peer that reported it.
         who: NodeId,
     },
-    /// Its release does not work with the others'.
+    /// The node's release is incompatible with the peers'.
     Incompatible {
-        /// What the other runs and reads.
+        /// The peer's release and the versions that it reads.
         found: String,
-        /// The member that says so.
+        /// The peer that reported it.
         who: NodeId,
     },
-    /// Its critical flags are not the cluster's.
+    /// The node's critical flags differ from the cluster's.
     FlagsDiffer {
-        /// Which, and how.
+        /// A description of the difference.
         found: String,
-        /// The member that says so.
+        /// The peer that reported it.
         who: NodeId,
     },
 }
 
 impl StartupDecision {
-    /// Whether another answer may change it, so that it is no reason to end a round.
+    /// Returns whether another response could change the decision, so that the round must continue.
     pub fn may_change(&self) -> bool {
         match self {
-            // Another one may know that the node runs elsewhere: then it has forgotten nothing, but
-            // its card is a copy.
+            // Another peer may report that the node is running elsewhere. In that case the card is
+            // a copy, not an old image.
             Self::Welcome | Self::Wait { .. } | Self::Amnesia { .. } => true,
             Self::Retired { reason, .. } => Leaving::was_reset(reason),
             Self::Restored(_)
@@ -242,124 +258,126 @@ impl StartupDecision {
         }
     }
 
-    /// Tells the journal why a node does not take part, and what to do. Says nothing of a welcome,
-    /// of waiting, and of a restore and of flags, which their own modules explain better.
+    /// Logs why the node does not take part. Orders and differing flags are logged by their own
+    /// modules.
     pub fn announce(&self) {
         match self {
             Self::Welcome | Self::Wait { .. } | Self::Restored(_) | Self::FlagsDiffer { .. } => {}
             Self::Amnesia { what, who } => announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
-                "this node has forgotten what it promised: {what} to node {who}"
+                "this node has lost data that node {who} remembers: {what}"
             ),
             Self::Retired { reason, who } if Leaving::may_join_again(reason) => announce!(
                 EventId::LearnerGivenUp,
                 { fields::PEER } = %who,
-                "this node was {reason}, as node {who} says; it joins again under a new id"
+                "node {who} reports that this node was {reason}; it rejoins under a new id"
             ),
             Self::Retired { reason, who } => announce!(
                 EventId::NodeRetired,
                 { fields::PEER } = %who,
-                "this node was removed from the cluster: {reason}, as node {who} says"
+                "node {who} reports that this node was removed from the cluster: {reason}"
             ),
             Self::Duplicate { found, who } => announce!(
                 EventId::NodeDuplicate,
                 { fields::PEER } = %who,
-                "this node runs already: {found}, as node {who} has just checked"
+                "node {who} reports that another process with this node's id is running: {found}"
             ),
             Self::Incompatible { found, who } => announce!(
                 EventId::Incompatible,
                 { fields::PEER } = %who,
-                "node {who} runs a release that does not work with this one ({}): {found}",
+                "node {who} runs a release that is incompatible with this one ({}): {found}",
                 versions::own().name
             ),
         }
     }
 }
 
-/// Decides, given all that was said so far.
-pub fn decide(own: &LocalState, said: &BTreeMap<NodeId, PeerResponse>) -> StartupDecision {
-    for (who, said) in said {
-        if let Some(reason) = said.retired.clone().filter(|reason| !Leaving::was_reset(reason)) {
+/// Returns the decision for the responses received so far.
+pub fn decide(own: &LocalState, responses: &BTreeMap<NodeId, PeerResponse>) -> StartupDecision {
+    for (who, response) in responses {
+        if let Some(reason) = response.retired.clone().filter(|reason| !Leaving::was_reset(reason))
+        {
             return StartupDecision::Retired { reason, who: *who };
         }
     }
-    if let Some(restored) = said.values().find_map(|said| said.restored.clone()) {
-        return StartupDecision::Restored(restored);
-    }
-    for (who, said) in said {
-        if let Some(found) = said.duplicate.clone() {
+    for (who, response) in responses {
+        if let Some(found) = response.duplicate.clone() {
             return StartupDecision::Duplicate { found, who: *who };
         }
     }
-    // What one has written all have to read: its word is enough. Before what this node may have
-    // forgotten, because then its data stays where it is.
-    for (who, said) in said {
-        if own.format < said.format {
+    // One peer's format is enough, because every member must read what any member has written. This
+    // is checked before lost state, so that an incompatible release does not quarantine the data.
+    for (who, response) in responses {
+        if own.format < response.format {
             let found = format!(
-                "the cluster's data is in format {}, release {} reads up to {}",
-                said.format,
+                "the cluster's data is in format {}, but release {} reads only up to format {}",
+                response.format,
                 versions::own().name,
                 own.format
             );
             return StartupDecision::Incompatible { found, who: *who };
         }
     }
-    for (who, said) in said {
-        if let Some(what) = forgotten(own, said) {
+    for (who, response) in responses {
+        if let Some(what) = forgotten(own, response) {
             return StartupDecision::Amnesia { what, who: *who };
         }
     }
-    let counts = |(who, said): &(&NodeId, &PeerResponse)| {
-        speaks(own, said) && !is_outdated(own, **who, said) && said.retired.is_none()
+    let counts = |(who, response): &(&NodeId, &PeerResponse)| {
+        is_compatible(own, response)
+            && !is_outdated(own, **who, response)
+            && response.retired.is_none()
     };
     let usable: BTreeMap<NodeId, &PeerResponse> =
-        said.iter().filter(counts).map(|(who, said)| (*who, said)).collect();
-    if let Some(verdict) = removed(own, &usable) {
-        return verdict;
+        responses.iter().filter(counts).map(|(who, response)| (*who, response)).collect();
+    if let Some(decision) = removed(own, &usable) {
+        return decision;
     }
     if let Some((who, found)) = flags(&usable) {
         return StartupDecision::FlagsDiffer { found, who };
     }
-    let verdict = gather(own, said, &usable);
-    // A reset elsewhere takes no quorum's word away. Without one, this node was left behind.
-    let reset = said.iter().find_map(|(who, said)| Some((*who, said.retired.clone()?)));
-    match (verdict, reset) {
+    let decision = check_quorum(own, responses, &usable);
+    // A reset on another server does not stop a quorum. Without a quorum, this node was left
+    // behind.
+    let reset =
+        responses.iter().find_map(|(who, response)| Some((*who, response.retired.clone()?)));
+    match (decision, reset) {
         (StartupDecision::Wait { .. }, Some((who, reason))) => {
             StartupDecision::Retired { reason, who }
         }
-        (verdict, _) => verdict,
+        (decision, _) => decision,
     }
 }
 
-/// What this node has forgotten, by what one other remembers.
-fn forgotten(own: &LocalState, said: &PeerResponse) -> Option<LostState> {
-    if own.epoch <= said.epoch {
-        return Some(LostState::Epoch { here: own.epoch, known: said.epoch });
+/// Returns the state that this node has lost, according to one peer.
+fn forgotten(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
+    if own.epoch <= response.epoch {
+        return Some(LostState::Epoch { here: own.epoch, known: response.epoch });
     }
     let promise = |vote: Vote| (vote.term, vote.node);
     let voted = own.vote.map(promise);
-    if let Some(known) = said.vote
+    if let Some(known) = response.vote
         && voted < Some(promise(known))
     {
         return Some(LostState::Vote { here: own.vote, known });
     }
-    if let Some(known) = said.kept
+    if let Some(known) = response.kept
         && own.last < Some(known)
         && voted <= Some((known.term, known.leader))
     {
         return Some(LostState::Entry { here: own.last, known });
     }
-    own.forgot_member(&said.voters)
+    own.forgot_member(&response.voters)
 }
 
 impl LocalState {
-    /// Whether a node is or was a member, as far as this one's data tells.
+    /// Returns whether this node's data lists `node` as a present or former member.
     pub fn has_met(&self, node: NodeId) -> bool {
         self.voters.members.contains(&node) || self.known.contains_key(&node)
     }
 
-    /// A node in this membership that this node had agreed to and does not know any more.
+    /// Returns a member of `shown` that this node must have agreed to and no longer knows.
     fn forgot_member(&self, shown: &Voters) -> Option<LostState> {
         let met = |node| self.has_met(node);
         if self.joining
@@ -371,76 +389,77 @@ impl LocalState {
         Some(LostState::Member { known })
     }
 
-    /// What a node that runs has forgotten, by what one other remembers. Its own start is known by
-    /// now, and its votes and log go on.
-    pub fn forgot_while_running(&self, said: &PeerResponse) -> Option<LostState> {
-        if self.epoch < said.epoch {
-            return Some(LostState::Epoch { here: self.epoch, known: said.epoch });
+    /// Returns the state that a running node has lost, according to one peer. The peers know the
+    /// current epoch by now, and the votes and the log keep changing, so these are not compared.
+    pub fn forgot_while_running(&self, response: &PeerResponse) -> Option<LostState> {
+        if self.epoch < response.epoch {
+            return Some(LostState::Epoch { here: self.epoch, known: response.epoch });
         }
-        self.forgot_member(&said.voters)
+        self.forgot_member(&response.voters)
     }
 }
 
-/// Whether the other has heard of this node.
-fn have_met(own: &LocalState, said: &PeerResponse) -> bool {
-    said.has_met || 0 < said.epoch || said.voters.members.contains(&own.node)
+/// Returns whether the peer knows this node.
+fn have_met(own: &LocalState, response: &PeerResponse) -> bool {
+    response.has_met || 0 < response.epoch || response.voters.members.contains(&own.node)
 }
 
-/// Whether another node's data is an old image, as far as this node can tell: then it counts as
-/// absent, and what it says of members, leaders and flags is of the past.
-fn is_outdated(own: &LocalState, who: NodeId, said: &PeerResponse) -> bool {
+/// Returns whether a peer's data is an old image. Such a peer counts as absent, and its members,
+/// leader and flags are ignored.
+fn is_outdated(own: &LocalState, who: NodeId, response: &PeerResponse) -> bool {
     let recorded = own.known.get(&who).copied().unwrap_or_default();
-    let forgot_a_start = said.own_epoch.is_some_and(|epoch| epoch < recorded);
-    let before_us = !own.joining && !have_met(own, said) && !said.voters.members.is_empty();
-    forgot_a_start || before_us && !history::could_change_without(who, &said.voters)
+    let forgot_a_start = response.own_epoch.is_some_and(|epoch| epoch < recorded);
+    let before_us = !own.joining && !have_met(own, response) && !response.voters.members.is_empty();
+    forgot_a_start || before_us && !history::could_change_without(who, &response.voters)
 }
 
-fn speaks(own: &LocalState, said: &PeerResponse) -> bool {
+fn is_compatible(own: &LocalState, response: &PeerResponse) -> bool {
     let ours = &own.wire_versions;
-    said.wire_versions.as_ref().is_some_and(|theirs| versions::common(ours, theirs).is_some())
+    response.wire_versions.as_ref().is_some_and(|theirs| versions::common(ours, theirs).is_some())
 }
 
-/// The newest membership among the answers of those that have heard of this node: others may only
-/// be behind.
+/// Returns the newest membership among the peers that know this node. Other peers may merely be
+/// lagging.
 fn newest<'a>(own: &'a LocalState, usable: &BTreeMap<NodeId, &'a PeerResponse>) -> &'a Voters {
-    let have_met = usable.values().filter(|said| own.joining || have_met(own, said));
-    let known = have_met.map(|said| &said.voters);
+    let have_met = usable.values().filter(|response| own.joining || have_met(own, response));
+    let known = have_met.map(|response| &response.voters);
     known.fold(
         &own.voters,
         |newest, other| if newest.log_id < other.log_id { other } else { newest },
     )
 }
 
-/// Members pass on committed memberships only: a node that is missing in one newer than its own was
-/// removed.
+/// Detects a removal. Peers report only committed memberships, so a node that is missing from one
+/// newer than its own was removed.
 fn removed(own: &LocalState, usable: &BTreeMap<NodeId, &PeerResponse>) -> Option<StartupDecision> {
     if own.joining {
         return None;
     }
-    let have_met = usable.iter().filter(|(_, said)| have_met(own, said));
-    let (who, said) = have_met.max_by_key(|(_, said)| said.voters.log_id)?;
-    let newer = own.voters.log_id < said.voters.log_id;
-    (newer && !said.voters.members.contains(&own.node)).then(|| StartupDecision::Retired {
-        reason: "it is no longer among the members".to_owned(),
+    let have_met = usable.iter().filter(|(_, response)| have_met(own, response));
+    let (who, response) = have_met.max_by_key(|(_, response)| response.voters.log_id)?;
+    let newer = own.voters.log_id < response.voters.log_id;
+    (newer && !response.voters.members.contains(&own.node)).then(|| StartupDecision::Retired {
+        reason: "it is no longer a member".to_owned(),
         who: *who,
     })
 }
 
-/// By the member that is furthest ahead: the others may not have a change yet.
+/// Compares the flags with those of the peer that is furthest ahead, because the others may lack a
+/// change.
 fn flags(usable: &BTreeMap<NodeId, &PeerResponse>) -> Option<(NodeId, String)> {
-    let (who, said) = usable.iter().max_by_key(|(_, said)| said.last)?;
-    said.flags_differ.clone().map(|found| (*who, found))
+    let (who, response) = usable.iter().max_by_key(|(_, response)| response.last)?;
+    response.flags_differ.clone().map(|found| (*who, found))
 }
 
-/// Whether enough have answered.
-fn gather(
+/// Decides whether enough peers have responded.
+fn check_quorum(
     own: &LocalState,
-    said: &BTreeMap<NodeId, PeerResponse>,
+    responses: &BTreeMap<NodeId, PeerResponse>,
     usable: &BTreeMap<NodeId, &PeerResponse>,
 ) -> StartupDecision {
     let voters = newest(own, usable);
     let mut answered: BTreeSet<NodeId> =
-        usable.iter().filter(|(_, said)| !said.earlier).map(|(who, _)| *who).collect();
+        usable.iter().filter(|(_, response)| !response.earlier).map(|(who, _)| *who).collect();
     let enough = if own.joining {
         !answered.is_empty()
     } else {
@@ -448,55 +467,59 @@ fn gather(
         voters.have_majority(&answered)
     };
     if enough {
-        let silent = leaders_without_answer(own, said);
+        let silent = leaders_without_answer(own, responses);
         return if silent.is_empty() {
             StartupDecision::Welcome
         } else {
             StartupDecision::Wait { missing: silent }
         };
     }
-    // Would it be enough if all answers that cannot be read could be?
-    let mute: BTreeSet<NodeId> =
-        said.iter().filter(|(_, said)| !speaks(own, said)).map(|(who, _)| *who).collect();
+    // Waiting is pointless if a quorum is impossible without the incompatible peers.
+    let incompatible: BTreeSet<NodeId> = responses
+        .iter()
+        .filter(|(_, response)| !is_compatible(own, response))
+        .map(|(who, _)| *who)
+        .collect();
     let missing: BTreeSet<NodeId> =
         voters.all().difference(&answered).copied().filter(|voter| *voter != own.node).collect();
     let waiting_helps = voters.have_majority(
-        &answered.union(&missing).copied().filter(|voter| !mute.contains(voter)).collect(),
+        &answered.union(&missing).copied().filter(|voter| !incompatible.contains(voter)).collect(),
     );
-    if let Some(who) = mute.first().copied()
+    if let Some(who) = incompatible.first().copied()
         && (!waiting_helps || own.joining)
-        && let Some(said) = said.get(&who)
+        && let Some(response) = responses.get(&who)
     {
-        return StartupDecision::Incompatible { found: in_words(own, said), who };
+        return StartupDecision::Incompatible { found: describe_versions(own, response), who };
     }
     StartupDecision::Wait { missing }
 }
 
-/// A joiner has promised nothing.
+/// Returns the current leaders that have not responded. A joining node has acknowledged nothing, so
+/// it waits for none.
 fn leaders_without_answer(
     own: &LocalState,
-    said: &BTreeMap<NodeId, PeerResponse>,
+    responses: &BTreeMap<NodeId, PeerResponse>,
 ) -> BTreeSet<NodeId> {
-    let present = said.iter().filter(|(_, said)| !said.earlier && !own.joining);
+    let present = responses.iter().filter(|(_, response)| !response.earlier && !own.joining);
     let leaders = present
-        .filter(|(who, said)| !is_outdated(own, **who, said))
-        .filter_map(|(_, said)| said.leader);
-    leaders.filter(|leader| *leader != own.node && !said.contains_key(leader)).collect()
+        .filter(|(who, response)| !is_outdated(own, **who, response))
+        .filter_map(|(_, response)| response.leader);
+    leaders.filter(|leader| *leader != own.node && !responses.contains_key(leader)).collect()
 }
 
-fn in_words(own: &LocalState, said: &PeerResponse) -> String {
-    match &said.wire_versions {
+fn describe_versions(own: &LocalState, response: &PeerResponse) -> String {
+    match &response.wire_versions {
         Some(theirs) => format!(
-            "release {} speaks {}, this one {}",
-            said.release,
+            "release {} supports {}, but this one supports {}",
+            response.release,
             versions::in_words(theirs),
             versions::in_words(&own.wire_versions)
         ),
-        None => format!("it refuses this release: {}", said.release),
+        None => format!("it refuses this release: {}", response.release),
     }
 }
 
-/// Whether a vote is for a later term than another.
+/// Returns whether `vote` is later than `known`.
 pub(super) fn later(known: Option<Vote>, vote: Vote) -> bool {
     let promise = |vote: Vote| (vote.term, vote.node);
     known.map(promise) < Some(promise(vote))

@@ -1,4 +1,4 @@
-//! Every row of what can have happened to a card, as a table.
+//! Tests of `decision`, one for each thing that can have happened to a card.
 
 use super::*;
 use k3s_server_base::types::{LogIndex, Term};
@@ -20,7 +20,8 @@ fn voters(at: u64, ids: &[NodeId]) -> Voters {
     Voters { log_id: Some(id(1, 1, at)), configs: vec![set.clone()], members: set }
 }
 
-/// Start 5, voted for B in term 3, log to index 100, three voters.
+/// Returns a node in epoch 5 that voted for B in term 3, with a log up to index 100 and three
+/// voters.
 fn own() -> LocalState {
     LocalState {
         node: ME,
@@ -30,15 +31,14 @@ fn own() -> LocalState {
         voters: voters(1, &[ME, B, C]),
         known: BTreeMap::from([(ME, 4), (B, 7), (C, 7)]),
         past: Past::default(),
-        served: None,
         joining: false,
         wire_versions: 1..=1,
         format: 1,
     }
 }
 
-/// A member that remembers exactly what we have.
-fn said() -> PeerResponse {
+/// Returns the response of a member that remembers exactly what the node has.
+fn response() -> PeerResponse {
     PeerResponse {
         epoch: 4,
         vote: Some(vote(3, 2)),
@@ -52,48 +52,50 @@ fn said() -> PeerResponse {
     }
 }
 
-fn by(said: impl IntoIterator<Item = (NodeId, PeerResponse)>) -> BTreeMap<NodeId, PeerResponse> {
-    said.into_iter().collect()
+fn by(
+    response: impl IntoIterator<Item = (NodeId, PeerResponse)>,
+) -> BTreeMap<NodeId, PeerResponse> {
+    response.into_iter().collect()
 }
 
-fn one(said: PeerResponse) -> StartupDecision {
-    decide(&own(), &by([(B, said)]))
+fn one(response: PeerResponse) -> StartupDecision {
+    decide(&own(), &by([(B, response)]))
 }
 
 #[test]
 fn node_that_is_what_the_others_remember_is_welcome() {
-    assert_eq!(one(said()), StartupDecision::Welcome);
-    assert_eq!(decide(&own(), &by([(B, said()), (C, said())])), StartupDecision::Welcome);
+    assert_eq!(one(response()), StartupDecision::Welcome);
+    assert_eq!(decide(&own(), &by([(B, response()), (C, response())])), StartupDecision::Welcome);
 }
 
 #[test]
-fn nobody_is_welcome_without_a_majority() {
+fn node_waits_without_a_majority() {
     let missing = BTreeSet::from([B, C]);
     assert_eq!(decide(&own(), &by([])), StartupDecision::Wait { missing });
     let five =
         LocalState { voters: voters(1, &[ME, B, C, NodeId::new(4), NodeId::new(5)]), ..own() };
     let missing = BTreeSet::from([C, NodeId::new(4), NodeId::new(5)]);
-    assert_eq!(decide(&five, &by([(B, said())])), StartupDecision::Wait { missing });
+    assert_eq!(decide(&five, &by([(B, response())])), StartupDecision::Wait { missing });
 }
 
 /// Simulated seed 68: only the leader remembered what an old card image had acknowledged, and it
 /// was slow to answer.
 #[test]
-fn nobody_is_welcome_before_the_leader_has_answered() {
-    let led = |leader| PeerResponse { leader: Some(leader), ..said() };
+fn node_waits_until_the_leader_has_responded() {
+    let led = |leader| PeerResponse { leader: Some(leader), ..response() };
     assert_eq!(one(led(C)), StartupDecision::Wait { missing: BTreeSet::from([C]) });
-    assert_eq!(decide(&own(), &by([(B, led(C)), (C, said())])), StartupDecision::Welcome);
-    // The others still call this node their leader.
+    assert_eq!(decide(&own(), &by([(B, led(C)), (C, response())])), StartupDecision::Welcome);
+    // The peers still report this node as their leader.
     assert_eq!(one(led(ME)), StartupDecision::Welcome);
     let joiner = LocalState { joining: true, ..own() };
     assert_eq!(decide(&joiner, &by([(B, led(C))])), StartupDecision::Welcome);
-    // What is refused is refused at once.
+    // A refusal does not wait for the leader.
     let what = LostState::Epoch { here: 5, known: 9 };
     assert_eq!(one(PeerResponse { epoch: 9, ..led(C) }), StartupDecision::Amnesia { what, who: B });
 }
 
 #[test]
-fn single_voter_needs_nobody() {
+fn single_voter_needs_no_response() {
     let alone = LocalState { voters: voters(1, &[ME]), ..own() };
     assert_eq!(decide(&alone, &by([])), StartupDecision::Welcome);
 }
@@ -105,105 +107,106 @@ fn while_members_change_both_majorities_are_needed() {
     changing.configs.push(new.into());
     let own = LocalState { voters: changing, ..own() };
     let missing = BTreeSet::from([C, NodeId::new(4)]);
-    assert_eq!(decide(&own, &by([(B, said())])), StartupDecision::Wait { missing });
-    assert_eq!(decide(&own, &by([(B, said()), (C, said())])), StartupDecision::Welcome);
+    assert_eq!(decide(&own, &by([(B, response())])), StartupDecision::Wait { missing });
+    assert_eq!(decide(&own, &by([(B, response()), (C, response())])), StartupDecision::Welcome);
 }
 
-/// A card of a week ago, and a copied card that is started after the original.
+/// Covers a week-old image, and a copied card that is started after its original.
 #[test]
 fn start_that_is_known_already_is_amnesia() {
     for known in [5, 6, 100] {
         let what = LostState::Epoch { here: 5, known };
         assert_eq!(
-            one(PeerResponse { epoch: known, ..said() }),
+            one(PeerResponse { epoch: known, ..response() }),
             StartupDecision::Amnesia { what, who: B }
         );
     }
 }
 
-/// A vote that the card has lost.
 #[test]
 fn forgotten_vote_is_amnesia() {
     for known in [vote(4, 1), vote(3, 3)] {
         let what = LostState::Vote { here: own().vote, known };
-        let verdict = one(PeerResponse { vote: Some(known), ..said() });
-        assert_eq!(verdict, StartupDecision::Amnesia { what, who: B });
+        let decision = one(PeerResponse { vote: Some(known), ..response() });
+        assert_eq!(decision, StartupDecision::Amnesia { what, who: B });
     }
     let none = LocalState { vote: None, last: None, ..own() };
-    let verdict = decide(&none, &by([(B, said())]));
-    assert!(matches!(verdict, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }));
+    let decision = decide(&none, &by([(B, response())]));
+    assert!(matches!(decision, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }));
 }
 
 #[test]
-fn committed_is_no_promise() {
+fn committed_flag_of_a_vote_is_ignored() {
     let known = Vote { committed: true, ..vote(3, 2) };
-    assert_eq!(one(PeerResponse { vote: Some(known), ..said() }), StartupDecision::Welcome);
+    assert_eq!(one(PeerResponse { vote: Some(known), ..response() }), StartupDecision::Welcome);
 }
 
-/// Acknowledged, and not on the card.
 #[test]
 fn forgotten_entry_is_amnesia() {
     let known = id(3, 2, 101);
     let what = LostState::Entry { here: own().last, known };
     assert_eq!(
-        one(PeerResponse { kept: Some(known), ..said() }),
+        one(PeerResponse { kept: Some(known), ..response() }),
         StartupDecision::Amnesia { what, who: B }
     );
     let empty = LocalState { last: None, ..own() };
-    let verdict = decide(&empty, &by([(B, said())]));
-    assert!(matches!(verdict, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }));
+    let decision = decide(&empty, &by([(B, response())]));
+    assert!(matches!(decision, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }));
 }
 
-/// The leader of term 3 cut off what the leader of term 2 had sent and never committed.
+/// The leader of term 3 truncated an entry that the leader of term 2 had sent and never committed.
 #[test]
 fn entry_that_a_later_leader_cut_off_is_not_forgotten() {
-    let replaced = PeerResponse { kept: Some(id(2, 3, 140)), ..said() };
+    let replaced = PeerResponse { kept: Some(id(2, 3, 140)), ..response() };
     assert_eq!(one(replaced.clone()), StartupDecision::Welcome);
-    // The same, when power went between the cut and the first new entry.
+    // The power failed between the truncation and the first new entry.
     let cut = LocalState { last: Some(id(2, 3, 90)), ..own() };
     assert_eq!(decide(&cut, &by([(B, replaced)])), StartupDecision::Welcome);
 }
 
 #[test]
-fn one_memory_is_enough_whatever_the_others_say() {
-    let remembers = PeerResponse { epoch: 9, ..said() };
-    for said in [[(B, remembers.clone()), (C, said())], [(B, said()), (C, remembers)]] {
-        assert!(matches!(decide(&own(), &by(said)), StartupDecision::Amnesia { .. }));
+fn one_peer_is_enough_to_detect_lost_state() {
+    let remembers = PeerResponse { epoch: 9, ..response() };
+    for response in [[(B, remembers.clone()), (C, response())], [(B, response()), (C, remembers)]] {
+        assert!(matches!(decide(&own(), &by(response)), StartupDecision::Amnesia { .. }));
     }
 }
 
-/// A removed node that comes back.
 #[test]
-fn retired_node_is_told_so_first() {
+fn removal_takes_precedence_over_other_decisions() {
     let reason = "removed by an operator".to_owned();
-    let retired = PeerResponse { retired: Some(reason.clone()), epoch: 9, ..said() };
+    let retired = PeerResponse { retired: Some(reason.clone()), epoch: 9, ..response() };
     assert_eq!(one(retired), StartupDecision::Retired { reason, who: B });
-    let others = PeerResponse { voters: voters(50, &[B, C]), ..said() };
+    let others = PeerResponse { voters: voters(50, &[B, C]), ..response() };
     assert!(matches!(one(others.clone()), StartupDecision::Retired { .. }));
-    // An older membership than ours, from before we were added, says nothing.
+    // A membership from before this node was added proves nothing.
     let newer = LocalState { voters: voters(60, &[ME, B, C]), ..own() };
     assert_eq!(decide(&newer, &by([(B, others)])), StartupDecision::Welcome);
 }
 
-/// The original is alive; its own starts are known too, but it is the copy that is refused.
+/// The original is running. Its starts are on record too, but the copy must be refused as a copy.
 #[test]
 fn copy_of_a_living_node_is_a_duplicate_not_an_amnesiac() {
     let found = "pi-1 at https://192.168.1.10:2380".to_owned();
-    let alive = PeerResponse { duplicate: Some(found.clone()), epoch: 9, ..said() };
+    let alive = PeerResponse { duplicate: Some(found.clone()), epoch: 9, ..response() };
     assert_eq!(one(alive), StartupDecision::Duplicate { found, who: B });
 }
 
 #[test]
 fn release_that_a_majority_does_not_understand_is_refused_by_name() {
-    let newer = PeerResponse { wire_versions: Some(3..=4), release: "9.0".to_owned(), ..said() };
-    let verdict = decide(&own(), &by([(B, newer.clone()), (C, newer.clone())]));
-    let StartupDecision::Incompatible { found, .. } = verdict else { panic!("{verdict:?}") };
+    let newer =
+        PeerResponse { wire_versions: Some(3..=4), release: "9.0".to_owned(), ..response() };
+    let decision = decide(&own(), &by([(B, newer.clone()), (C, newer.clone())]));
+    let StartupDecision::Incompatible { found, .. } = decision else { panic!("{decision:?}") };
     assert!(
         found.contains("9.0") && found.contains("3 to 4") && found.contains("version 1"),
         "{found}"
     );
     // One of three may have an incompatible release: the others are a quorum.
-    assert_eq!(decide(&own(), &by([(B, newer.clone()), (C, said())])), StartupDecision::Welcome);
+    assert_eq!(
+        decide(&own(), &by([(B, newer.clone()), (C, response())])),
+        StartupDecision::Welcome
+    );
     assert!(
         matches!(one(newer.clone()), StartupDecision::Wait { .. }),
         "the third may be understood"
@@ -213,25 +216,26 @@ fn release_that_a_majority_does_not_understand_is_refused_by_name() {
 }
 
 #[test]
-fn release_that_does_not_read_the_clusters_format_is_refused_by_one_word() {
-    let raised = PeerResponse { format: 2, ..said() };
-    let verdict = decide(&own(), &by([(B, raised.clone()), (C, said())]));
-    let StartupDecision::Incompatible { found, who: B } = verdict else { panic!("{verdict:?}") };
-    assert!(found.contains("in format 2") && found.contains("reads up to 1"), "{found}");
+fn one_response_refuses_a_release_that_cannot_read_the_format() {
+    let raised = PeerResponse { format: 2, ..response() };
+    let decision = decide(&own(), &by([(B, raised.clone()), (C, response())]));
+    let StartupDecision::Incompatible { found, who: B } = decision else { panic!("{decision:?}") };
+    assert!(found.contains("format 2") && found.contains("format 1"), "{found}");
     let newer = LocalState { format: 2, ..own() };
     assert_eq!(decide(&newer, &by([(B, raised)])), StartupDecision::Welcome);
 }
 
 #[test]
-fn flags_are_compared_with_whoever_is_furthest_ahead() {
+fn flags_are_compared_with_the_peer_that_is_furthest_ahead() {
     let found = "service-cidr differs".to_owned();
     let differs = Some(found.clone());
-    let behind = PeerResponse { flags_differ: differs.clone(), last: Some(id(2, 2, 50)), ..said() };
-    let ahead = PeerResponse { last: Some(id(3, 2, 200)), ..said() };
+    let behind =
+        PeerResponse { flags_differ: differs.clone(), last: Some(id(2, 2, 50)), ..response() };
+    let ahead = PeerResponse { last: Some(id(3, 2, 200)), ..response() };
     assert_eq!(decide(&own(), &by([(B, behind), (C, ahead.clone())])), StartupDecision::Welcome);
     let ahead = PeerResponse { flags_differ: differs, ..ahead };
-    let verdict = decide(&own(), &by([(B, said()), (C, ahead)]));
-    assert_eq!(verdict, StartupDecision::FlagsDiffer { found, who: C });
+    let decision = decide(&own(), &by([(B, response()), (C, ahead)]));
+    assert_eq!(decision, StartupDecision::FlagsDiffer { found, who: C });
 }
 
 /// No member remembers a joiner, and it is in no membership.
@@ -246,58 +250,60 @@ fn joiner_needs_one_answer() {
         ..own()
     };
     let fresh =
-        PeerResponse { epoch: 0, vote: None, kept: None, voters: voters(1, &[B, C]), ..said() };
+        PeerResponse { epoch: 0, vote: None, kept: None, voters: voters(1, &[B, C]), ..response() };
     assert_eq!(decide(&joiner, &by([(C, fresh.clone())])), StartupDecision::Welcome);
     assert!(matches!(decide(&joiner, &by([])), StartupDecision::Wait { .. }));
     let retired = PeerResponse { retired: Some("stuck".to_owned()), ..fresh };
     assert!(matches!(decide(&joiner, &by([(C, retired)])), StartupDecision::Retired { .. }));
 }
 
-/// The first server alone, before its first membership is durable.
+/// The first server is alone, and its first membership is not durable yet.
 #[test]
-fn founder_without_a_membership_is_welcome() {
+fn first_server_without_a_membership_takes_part() {
     let founder =
         LocalState { epoch: 1, vote: None, last: None, voters: Voters::default(), ..own() };
     assert_eq!(decide(&founder, &by([])), StartupDecision::Welcome);
 }
 
-/// All three cards lose power and come back, in any order: each asks the others while they ask.
+/// All three cards lose power and return in any order, so each node responds while it is checking.
 #[test]
 fn whole_cluster_that_lost_power_comes_back() {
-    // The others have restarted too and remember only what their own cards tell: the epoch.
-    let forgetful = PeerResponse { vote: None, kept: None, ..said() };
+    // The peers have restarted too, and remember only the epoch.
+    let forgetful = PeerResponse { vote: None, kept: None, ..response() };
     assert_eq!(one(forgetful), StartupDecision::Welcome);
 }
 
-/// A first server's card, imaged before the others joined and put back: it is alone in its
+/// The first server's card was imaged before the others joined. The image is alone in its
 /// membership, and serves.
 #[test]
-fn word_of_an_old_image_does_not_count() {
+fn response_of_an_old_image_is_ignored() {
     let before_us = PeerResponse {
         epoch: 0,
         vote: None,
         kept: None,
-        // Written since: alone it has counted its terms on.
+        // The image has advanced its term while it ran alone.
         voters: Voters { log_id: Some(id(90, 2, 900)), ..voters(900, &[B]) },
         last: Some(id(90, 2, 950)),
         flags_differ: Some("everything".to_owned()),
         leader: None,
-        ..said()
+        ..response()
     };
     let missing = BTreeSet::from([B, C]);
     assert_eq!(one(before_us.clone()), StartupDecision::Wait { missing });
-    assert_eq!(decide(&own(), &by([(B, before_us), (C, said())])), StartupDecision::Welcome);
-    // Its card has fewer starts than this node's data has recorded of it.
-    let older = PeerResponse { own_epoch: Some(6), ..said() };
+    assert_eq!(decide(&own(), &by([(B, before_us), (C, response())])), StartupDecision::Welcome);
+    // The peer's card has fewer starts than this node has on record.
+    let older = PeerResponse { own_epoch: Some(6), ..response() };
     assert!(matches!(one(older), StartupDecision::Wait { .. }));
-    assert_eq!(one(PeerResponse { own_epoch: Some(7), ..said() }), StartupDecision::Welcome);
+    assert_eq!(one(PeerResponse { own_epoch: Some(7), ..response() }), StartupDecision::Welcome);
 }
 
-/// One of three was off while another was replaced: it does not know the new one, and is needed.
+/// One of three was off while another was replaced. It does not know the new member, and is needed
+/// for a quorum.
 #[test]
-fn node_that_is_only_behind_counts_as_there() {
+fn lagging_node_counts_towards_the_quorum() {
     let replaced = LocalState { voters: voters(50, &[ME, C]), ..own() };
-    let behind = PeerResponse { epoch: 0, voters: voters(1, &[B, C, NodeId::new(4)]), ..said() };
+    let behind =
+        PeerResponse { epoch: 0, voters: voters(1, &[B, C, NodeId::new(4)]), ..response() };
     let behind = PeerResponse { vote: None, kept: None, ..behind };
     assert_eq!(decide(&replaced, &by([(C, behind)])), StartupDecision::Welcome);
 }
@@ -310,8 +316,13 @@ fn image_from_before_a_member_came_is_amnesia() {
         known: BTreeMap::from([(ME, 4), (B, 7)]),
         ..own()
     };
-    let later =
-        PeerResponse { epoch: 0, vote: None, kept: None, voters: voters(9, &[ME, B, d]), ..said() };
+    let later = PeerResponse {
+        epoch: 0,
+        vote: None,
+        kept: None,
+        voters: voters(9, &[ME, B, d]),
+        ..response()
+    };
     let what = LostState::Member { known: d };
     assert_eq!(decide(&own, &by([(B, later.clone())])), StartupDecision::Amnesia { what, who: B });
     assert_eq!(own.forgot_while_running(&later), Some(what));
@@ -324,16 +335,18 @@ fn image_from_before_a_member_came_is_amnesia() {
     assert_eq!(own.forgot_while_running(&PeerResponse { epoch: 6, ..later }), Some(what));
 }
 
-/// One of three was cut off, and its operator reset it: two clusters. Neither side ends the other.
+/// One of three was cut off and reset. Neither side stops the other.
 #[test]
-fn reset_elsewhere_ends_nobody_who_has_a_majority() {
+fn reset_on_another_server_does_not_stop_a_majority() {
     let reset = "the cluster was reset to pi-2 (2) alone";
-    let left = PeerResponse { retired: Some(reset.to_owned()), voters: voters(90, &[B]), ..said() };
-    assert_eq!(decide(&own(), &by([(B, left.clone()), (C, said())])), StartupDecision::Welcome);
+    let left =
+        PeerResponse { retired: Some(reset.to_owned()), voters: voters(90, &[B]), ..response() };
+    assert_eq!(decide(&own(), &by([(B, left.clone()), (C, response())])), StartupDecision::Welcome);
     let alone = one(left);
     assert!(alone.may_change(), "the others may still answer");
     assert_eq!(alone, StartupDecision::Retired { reason: reset.to_owned(), who: B });
-    let removed = PeerResponse { retired: Some("removed from the cluster".to_owned()), ..said() };
-    let verdict = decide(&own(), &by([(B, removed), (C, said())]));
-    assert!(matches!(&verdict, StartupDecision::Retired { .. }) && !verdict.may_change());
+    let removed =
+        PeerResponse { retired: Some("removed from the cluster".to_owned()), ..response() };
+    let decision = decide(&own(), &by([(B, removed), (C, response())]));
+    assert!(matches!(&decision, StartupDecision::Retired { .. }) && !decision.may_change());
 }

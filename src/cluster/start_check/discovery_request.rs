@@ -1,31 +1,32 @@
-//! What a member says of itself when it looks for another one: see `recovery::former_cluster`.
+//! The request with which a member looks for a server whose card was replaced; see
+//! `recovery::former_cluster`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use k3s_server_base::types::ClusterId;
 use k3s_server_settings::config::{PEER_PORT, ServerUrl};
 
-/// What a member that looks for another one says of itself.
+/// The details of a member that looks for another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryRequest {
-    /// Its cluster.
+    /// The caller's cluster.
     pub cluster: ClusterId,
-    /// Where it answers other servers.
+    /// The caller's peer URLs.
     pub urls: Vec<String>,
 }
 
-/// A member of a cluster that looks for this server, and has proved that it knows the token.
+/// A member that looks for this server and has proved that it knows the token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreviousMember {
-    /// Where it called from.
+    /// The source address of the call.
     pub address: IpAddr,
-    /// What it said.
+    /// The caller's request.
     pub seeker: DiscoveryRequest,
 }
 
 impl PreviousMember {
-    /// Where to join it: at the address that it called from, if it answers there, because the way
-    /// back is known to work. `None` if nothing makes a URL.
+    /// Returns the URL through which to join the caller's cluster. The source address of the call
+    /// is preferred, because it is known to be reachable.
     pub fn server(&self) -> Option<ServerUrl> {
         let urls = self.seeker.urls.iter().filter_map(|url| ServerUrl::parse(url).ok());
         let urls: Vec<ServerUrl> = urls.collect();

@@ -1,8 +1,8 @@
-//! Finds members that have moved: a member that has heard from one knows where it is, and tells the
-//! others.
+//! Sends single requests to other servers: to find members whose address has changed, and for the
+//! commands `restore` and `resolve-split`.
 //!
-//! Two members that get other addresses at the same moment know each other's old ones only. A third
-//! one, which both have greeted from their new addresses, knows both.
+//! Two members that get new addresses at the same time know only each other's old ones. A third
+//! member that both have contacted knows both new addresses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,67 +11,81 @@ use std::time::Duration;
 use prost::Message;
 
 use super::wire;
-use k3s_server_base::proto::node::{HelloReply, HelloRequest, OtherSide};
+use k3s_server_base::proto::node::{HelloReply, HelloRequest, Order};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_raft::Member;
 use k3s_server_raft::transport::{Method, Transport};
 
-/// How long one other may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for one response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks for members that cannot be reached.
+/// The timeout for an order, which the server writes to an SD card that may stall.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A client for single requests to other servers.
 #[derive(Clone)]
 pub struct Finder {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// This node.
+    /// The caller's node id.
     pub node: NodeId,
-    /// The number of this run of the process.
+    /// The random number of this run of the process.
     pub incarnation: u64,
-    /// How others are reached.
+    /// The transport to the other servers.
     pub transport: Arc<dyn Transport>,
 }
 
 impl Finder {
-    /// Where members are that `via` has heard from since it started; nothing if it does not answer.
+    /// Returns the members that `via` has heard from since it started, with their current
+    /// addresses.
     pub async fn ask(&self, via: &Member) -> Vec<Member> {
         let seen = self.probe(via).await.unwrap_or_default().seen;
         seen.iter().map(|member| wire::member(member, false)).collect()
     }
 
-    /// Which of these answer under their own identity.
+    /// Returns the ids of the members that respond under their own identity.
     pub async fn answering(&self, members: &[Member]) -> BTreeSet<NodeId> {
         self.answers(members).await.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// What those of them say.
+    /// Returns the responses of the members that respond under their own identity.
     pub async fn answers(&self, members: &[Member]) -> Vec<(NodeId, HelloReply)> {
         let asked = members.iter().filter(|member| member.id != self.node);
         let asked = asked.map(|member| async { Some((member.id, self.probe(member).await?)) });
         futures_util::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Tells a server that a backup is about to be restored on the server `on`.
+    /// Announces that a backup is about to be restored on the server `on`.
     pub async fn announce_restore(&self, to: &Member, on: &str) -> Option<HelloReply> {
-        self.call(to, HelloRequest { restores: on.to_owned(), ..self.request() }).await
+        self.call(to, HelloRequest { restores: on.to_owned(), ..self.request() }, RESPONSE_TIMEOUT)
+            .await
     }
 
-    /// Tells a server to set its data aside and join that side.
-    pub async fn order_to_yield(&self, to: &Member, side: &OtherSide) -> Option<HelloReply> {
-        self.call(to, HelloRequest { yield_to: side.id, ..self.request() }).await
+    /// Sends an order, and returns whether the server has accepted it. A server of a release
+    /// without orders joins the side with the id `side` if it finds that side within a minute.
+    pub async fn order(&self, to: &Member, order: Order, side: u64) -> bool {
+        let target = order.target;
+        let request = HelloRequest { order: Some(order), yield_to: side, ..self.request() };
+        let reply = self.call(to, request, ORDER_TIMEOUT).await.unwrap_or_default();
+        reply.ordered_to == target || reply.nonce == 0 && reply.yields
     }
 
-    async fn probe(&self, to: &Member) -> Option<HelloReply> {
-        self.call(to, self.request()).await
+    pub(super) async fn probe(&self, to: &Member) -> Option<HelloReply> {
+        self.call(to, self.request(), RESPONSE_TIMEOUT).await
     }
 
     fn request(&self) -> HelloRequest {
         wire::probe_request(self.cluster, self.node, self.incarnation)
     }
 
-    async fn call(&self, to: &Member, request: HelloRequest) -> Option<HelloReply> {
+    async fn call(
+        &self,
+        to: &Member,
+        request: HelloRequest,
+        timeout: Duration,
+    ) -> Option<HelloReply> {
         let request = request.encode_to_vec().into();
-        let answer = self.transport.call(to, Method::Hello, request, ANSWER_TIMEOUT).await;
+        let answer = self.transport.call(to, Method::Hello, request, timeout).await;
         HelloReply::decode(answer.ok()?).ok()
     }
 }

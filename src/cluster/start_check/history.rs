@@ -1,34 +1,34 @@
-//! Decides which of two memberships of one cluster continues the other, and so whose data is the
+//! Decides which of two memberships of one cluster continues the other, and thus whose data is
 //! older.
 //!
-//! Terms and positions in the log cannot tell: a card image that is put back and serves alone
-//! counts them on, as the cluster that it came from did. What tells is which nodes it has heard of.
-//! A node that is admitted is in a membership first and on record for ever, so a node that
-//! continues another one's history knows every node that that one knows. And a membership changes
-//! only with a majority of the one before: if no quorum was possible without this node, and it does
-//! not know the change, it has forgotten it.
+//! Terms and log positions cannot decide this, because an old image that serves alone advances them
+//! just as its cluster did. The known nodes can. An admitted node stays on record for ever, so a
+//! node that continues another node's history knows every node that the other knows. A membership
+//! changes only with a majority of the previous one. If no quorum was possible without this node
+//! and it does not know the change, it has lost data.
 //!
-//! | a committed membership shown by another node | this node | it means |
+//! | a peer's committed membership | condition | meaning |
 //! |---|---|---|
-//! | names no node that is new here | any | nothing: this node is as far, or further |
-//! | names a new node, and this node | others could change the members without it | it was away; the membership continues its history |
-//! | names a new node, and this node | no quorum was possible without it | its card is an old image |
-//! | names a new node, and not this node | any | no verdict: it was removed, or the others are a cluster that was reset |
+//! | names no unknown node | any | this node is at least as far |
+//! | names an unknown node, and this node | the others had a quorum without this node | this node was offline; the membership continues its history |
+//! | names an unknown node, and this node | no quorum was possible without this node | this node's card is an old image |
+//! | names an unknown node, but not this node | any | undecided: this node was removed, or the peer's cluster was reset |
 //!
-//! Pure.
+//! This module does no I/O.
 
 use std::collections::BTreeSet;
 
 use k3s_server_base::types::{LogId, NodeId};
 
-/// The voters. One set, or two while it changes; a majority of each is needed.
+/// The voters of a membership: one set, or two during a change. A quorum needs a majority of each
+/// set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// The entry that says so; the later one counts.
+    /// The entry that established this membership.
     pub log_id: Option<LogId>,
-    /// The sets.
+    /// The sets of voters.
     pub configs: Vec<BTreeSet<NodeId>>,
-    /// All members, with a vote or without.
+    /// All members, including learners.
     pub members: BTreeSet<NodeId>,
 }
 
@@ -45,22 +45,21 @@ impl Voters {
     }
 }
 
-/// What a committed membership says to a node that is shown it.
+/// The meaning of a peer's committed membership for this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipEvidence {
-    /// Nothing new.
+    /// The membership contains nothing new.
     Known,
-    /// What happened while this node was away: its members are to be heard.
+    /// The membership changed while this node was offline, and its members are to be accepted.
     Continues,
-    /// What this node had taken part in, and does not know any more.
+    /// This node took part in the change and no longer knows it.
     Forgotten,
-    /// A membership without this node. Only a record of its removal tells why.
+    /// The membership lacks this node. Only a record of the removal can explain why.
     Without,
 }
 
-/// Reads a membership that another node of this cluster shows. `own` is the newest membership in
-/// this node's log or state, `knows` tells whether a node is or ever was a member, as far as this
-/// one has heard.
+/// Interprets the membership that a peer has `shown`. `own` is the newest membership in this node's
+/// log or state, and `knows` returns whether this node knows a node as a present or former member.
 pub fn read(
     node: NodeId,
     own: &Voters,
@@ -79,7 +78,7 @@ pub fn read(
     }
 }
 
-/// Whether the others had a quorum without this node.
+/// Returns whether the other voters form a quorum without `node`.
 pub fn could_change_without(node: NodeId, voters: &Voters) -> bool {
     let without = |config: &BTreeSet<NodeId>| {
         let others = config.iter().filter(|voter| **voter != node).count();

@@ -1,13 +1,13 @@
-//! Decides whether a cluster can still elect a leader after servers have come back without their
-//! votes and entries.
+//! Decides whether a cluster can still elect a leader after servers have lost their votes and
+//! entries.
 //!
-//! A card image that is put back makes its server forget; it comes back under a new id, without a
-//! vote, and is let in by the leader. If so many forget at once that the others are no quorum,
-//! there is no leader to let them in. Nothing unsafe happens, and nothing happens by itself: an
-//! operator has to say whose data counts.
+//! A server with an old card image rejoins under a new id as a learner, which the leader must
+//! admit. If so many servers do this at once that the rest is no quorum, there is no leader to
+//! admit them. This is safe, but the cluster stays down until the operator chooses the data to
+//! keep.
 //!
-//! Pure. The journal says it on the servers that wait for admission, and on those that should grant
-//! it.
+//! This module does no I/O. Its message is logged both by the servers that wait for admission and
+//! by the remaining members.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::Member;
 use k3s_server_raft::majority;
 
-/// What to tell the operator, if no leader can come of it. `forgot` are voters that surely do not
-/// come back under their old ids, `there` those that answer under theirs.
+/// Returns the message for the operator if no leader can be elected. `forgot` are the voters that
+/// will not return under their old ids, and `there` are the voters that respond under theirs.
 pub fn stranded(
     members: &[Member],
     forgot: &BTreeSet<NodeId>,
@@ -33,25 +33,28 @@ pub fn stranded(
     let (intact, gone) = (names(voters.iter().filter(intact)), names(voters.iter().filter(gone)));
     let missing = names(voters.iter().filter(missing));
     let mut text = format!(
-        "no quorum: {} servers vote and {needed} are needed; without what it had promised: {}",
+        "no quorum: {needed} of {} voting servers are needed; servers that have lost data: {}",
         voters.len(),
         gone.join(", ")
     );
     if !missing.is_empty() {
-        text.push_str(&format!("; switched off, cut off, or the same: {}", missing.join(", ")));
+        text.push_str(&format!("; servers that do not respond: {}", missing.join(", ")));
     }
     let whose = if intact.is_empty() {
-        "the one with the newest data".to_owned()
+        "the server with the newest data".to_owned()
     } else {
-        text.push_str(&format!("; there as it was: {}", intact.join(", ")));
+        text.push_str(&format!("; intact servers: {}", intact.join(", ")));
         intact.join(" or ")
     };
     text.push_str(". ");
     if !missing.is_empty() {
-        text.push_str(&format!("Start {}. If that cannot be: ", missing.join(", ")));
+        text.push_str(&format!("Start {}. If that is not possible: ", missing.join(", ")));
     }
     text.push_str(&format!(
-        "Put the newest card of {} back in, if there is one; else, on {whose}: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it",
+        "Put the newest card of {} back in, if it still exists. Otherwise, on {whose}: stop \
+         k3s-server, remove `server` from its configuration file, run `runuser -u \
+         k3s-server -- k3s-server server --cluster-reset`, and start it again. The servers \
+         that have lost data then resync from it",
         gone.join(" or ")
     ));
     Some(text)
@@ -96,7 +99,7 @@ mod tests {
             (5, &[4, 5], &[1, 2, 3], false),
             (5, &[3, 4, 5], &[1, 2], true),
             (1, &[], &[1], false),
-            // Neither a learner nor a stranger has a vote to lose, or to give.
+            // Learners and unknown nodes have no vote.
             (3, &[4], &[1], false),
             (3, &[3], &[1, 4, 9], true),
         ] {
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn operator_hears_who_is_missing_and_what_to_do() {
+    fn message_names_the_missing_servers_and_the_fix() {
         expect!["no quorum: 3 servers vote and 2 are needed; without what it had promised: pi-2, pi-3; there as it was: pi-1. Put the newest card of pi-2 or pi-3 back in, if there is one; else, on pi-1: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
             .assert_eq(&told(3, &[2, 3], &[1]).unwrap());
         expect!["no quorum: 3 servers vote and 2 are needed; without what it had promised: pi-3; switched off, cut off, or the same: pi-1, pi-2. Start pi-1, pi-2. If that cannot be: Put the newest card of pi-3 back in, if there is one; else, on the one with the newest data: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]

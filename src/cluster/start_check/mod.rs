@@ -1,29 +1,34 @@
-//! Before a node takes part, asks its peers whether its data is as new as they remember (the
-//! *hello*); and answers that question for them.
+//! Checks with the peers that a node's data is as new as they remember, and responds to their
+//! checks. The request is called `Hello` on the wire.
 //!
-//! # Shape
+//! # Decisions, without I/O
 //!
-//! - [`decision`]: what the answers mean. Pure.
-//! - [`requester`]: gathers answers until there is a verdict.
-//! - [`history`]: whose data is older, by which nodes each has heard of. Pure.
-//! - [`sides`]: on which side of a reset or restore another node is. Pure.
-//! - [`splits`]: the other sides that this node hears.
-//! - [`find`]: asks for members that have moved.
-//! - [`running_check`]: asks on behalf of a node that runs.
-//! - [`peer_records`]: what this node remembers of the others. [`recorder`] fills it from what they promise.
-//! - [`responder`]: answers, from the card, also while this node is asking itself: a whole cluster
-//!   that lost power comes back in any order.
+//! - [`decision`] decides whether a starting node may take part.
+//! - [`history`] decides whose data is older, from the nodes that each side knows.
+//! - [`sides`] decides whether a reset or restore separates two nodes.
+//! - [`lost_quorum`] detects that too many servers have lost data to elect a leader.
 //!
-//! # Not here
+//! # Requests and responses
 //!
-//! What follows from a verdict: `quarantine` for a node that has forgotten, the assembly for the
-//! rest.
+//! - [`requester`] runs the check of a starting node, and [`running_check`] that of a running one.
+//! - [`responder`] responds from the log and the state, so that a whole cluster can start in any
+//!   order.
+//! - [`orders`] stores an operator's order to replace this node's data.
+//! - [`find`] sends single requests, such as the search for members with new addresses.
+//!
+//! # Records
+//!
+//! - [`peer_records`] holds what this node remembers of its peers, and [`recorder`] fills it.
+//! - [`splits`] lists the servers that respond from another side.
+//!
+//! The package `data` acts on the decisions, in its module `recovery`.
 
 pub mod decision;
 pub mod discovery_request;
 pub mod find;
 pub mod history;
 pub mod lost_quorum;
+pub mod orders;
 pub mod peer_records;
 pub mod recorder;
 pub mod requester;
@@ -32,7 +37,6 @@ pub mod running_check;
 pub mod sides;
 pub mod splits;
 
-mod standpoint;
 mod successor;
 mod wire;
 

@@ -1,8 +1,7 @@
-//! Remembers what every other node has promised this one, and which incarnation of it was last
-//! seen.
+//! Remembers each peer's votes and acknowledgements, and its latest incarnation.
 //!
-//! In memory: what has to survive a start stands in the log and the state, where every node's
-//! starts are recorded.
+//! These records are in memory only. The epochs, which must survive a restart, are in the log and
+//! the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,65 +14,67 @@ use super::decision::later;
 use super::splits::Splits;
 use super::wire;
 use crate::start_check::discovery_request::PreviousMember;
-use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_base::proto::node::{Order, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_raft::Member;
 
 /// One run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Its number: random, new with every start.
+    /// A random number that is new at every start.
     pub number: u64,
-    /// Where it said it was.
+    /// The name and addresses that the process reported.
     pub member: Member,
 }
 
-/// What is known of one node.
+/// The record of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerRecord {
-    /// The highest vote it has granted to this node.
+    /// The highest vote that the peer has granted to this node.
     pub vote: Option<Vote>,
-    /// The highest entry it has told this node that it keeps.
+    /// The highest entry that the peer has acknowledged to this node.
     pub kept: Option<LogId>,
-    /// The highest epoch it said it has.
+    /// The highest epoch that the peer has reported.
     pub epoch: u64,
-    /// Its last incarnation.
+    /// The peer's latest incarnation.
     pub incarnation: Option<Incarnation>,
-    /// Where it said it was since, as leader.
+    /// The addresses that the peer has reported since that incarnation was recorded.
     pub place: Option<Member>,
 }
 
-/// The cluster's data does not fit on the card of a node that joins.
+/// A shortage of disk space that keeps a node from joining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LackOfSpace {
-    /// In bytes.
+    /// The bytes that the cluster's data needs.
     pub needed: u64,
-    /// In bytes.
+    /// The bytes that are free.
     pub free: u64,
 }
 
-/// What every other node has promised this one.
+/// Everything that this node has learned from its peers since it started.
 #[derive(Debug, Default)]
 pub struct PeerRecords {
     known: Mutex<BTreeMap<NodeId, PeerRecord>>,
-    /// The node that last spoke to this one as its leader, and when.
+    /// The last leader that contacted this node, and the time.
     led_by: Mutex<Option<(NodeId, Instant)>>,
-    /// The last entry that others have of those that this node led to.
+    /// The last entry that a peer has from this node's time as leader.
     led_to: Mutex<Option<LogId>>,
-    /// Why this node itself was removed, once another one has said so.
+    /// The reason for this node's removal, once a peer has reported it.
     removed: watch::Sender<Option<String>>,
-    /// Every node that is a member as far as this node has heard; empty before it is told of any.
+    /// All present and former members that this node knows. Empty until it knows a membership.
     met: RwLock<BTreeSet<NodeId>>,
     /// A member of another cluster that looks for this server.
     former: watch::Sender<Option<PreviousMember>>,
-    /// Nodes on the other side of a reset.
+    /// The servers on other sides of a reset or restore.
     pub splits: Splits,
-    /// What keeps this node from joining.
+    /// The order that this node holds on its disk.
+    pub(super) order: watch::Sender<Option<Order>>,
+    /// The shortage of space that keeps this node from joining.
     lack: Mutex<Option<LackOfSpace>>,
-    /// The newest membership with this node in it that another one has told.
+    /// The newest membership with this node in it that a peer has reported.
     told: Mutex<Option<StoredMembership>>,
-    /// Nodes to ask what they know of this one: those that it has not met, that start, or that
-    /// refuse it.
+    /// The peers to query about this node: unknown callers, starting nodes, and peers that have
+    /// refused it.
     callers: watch::Sender<BTreeSet<NodeId>>,
     /// This node's name, and its addresses in this run.
     own: OnceLock<Member>,
@@ -86,14 +87,14 @@ impl PeerRecords {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node acknowledged an entry as durable.
+    /// Records that a peer has acknowledged an entry as durable.
     pub fn note_kept(&self, node: NodeId, upto: LogId) {
         let mut book = self.lock();
         let known = book.entry(node).or_default();
         known.kept = known.kept.max(Some(upto));
     }
 
-    /// A node granted a vote.
+    /// Records that a peer has granted a vote.
     pub fn note_vote(&self, node: NodeId, vote: Vote) {
         let mut book = self.lock();
         let known = book.entry(node).or_default();
@@ -102,7 +103,7 @@ impl PeerRecords {
         }
     }
 
-    /// A node was heard of.
+    /// Records a peer's incarnation and epoch.
     pub fn note_incarnation(&self, node: NodeId, epoch: u64, incarnation: Incarnation) {
         let mut book = self.lock();
         let known = book.entry(node).or_default();
@@ -111,55 +112,60 @@ impl PeerRecords {
         known.place = None;
     }
 
-    /// A leader says where it is.
+    /// Records a peer's current addresses.
     pub fn note_place(&self, leader: Member) {
         let id = leader.id;
         self.lock().entry(id).or_default().place = Some(leader);
     }
 
-    /// A node spoke as a leader.
+    /// Records that a peer has contacted this node as its leader.
     pub fn note_led_by(&self, node: NodeId, now: Instant) {
         *self.led_by.lock().unwrap_or_else(PoisonError::into_inner) = Some((node, now));
     }
 
-    /// When a node spoke as a leader, if none did since.
+    /// Returns when `node` last contacted this node as its leader, unless another leader has since.
     pub fn led_by(&self, node: NodeId) -> Option<Instant> {
         let led_by = *self.led_by.lock().unwrap_or_else(PoisonError::into_inner);
         led_by.filter(|(leader, _)| *leader == node).map(|(_, when)| when)
     }
 
-    /// Another node has an entry that this one led to.
+    /// Records that a peer has an entry from this node's time as leader.
     pub fn note_led_to(&self, id: LogId) {
         let mut led_to = self.led_to.lock().unwrap_or_else(PoisonError::into_inner);
         *led_to = led_to.max(Some(id));
     }
 
-    /// The last of them.
+    /// Returns the last entry that a peer has from this node's time as leader.
     pub fn led_to(&self) -> Option<LogId> {
         *self.led_to.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known of a node.
+    /// Returns the record of a peer.
     pub fn known(&self, node: NodeId) -> PeerRecord {
         self.lock().get(&node).cloned().unwrap_or_default()
     }
 
-    /// Another node refuses this one, because it was removed.
+    /// Records that a peer has refused this node because it was removed.
     pub fn note_removed(&self, reason: String) {
         self.removed.send_replace(Some(reason));
     }
 
-    /// Why this node was removed, when it is told so.
+    /// Subscribes to the reason for this node's removal.
     pub fn removed(&self) -> watch::Receiver<Option<String>> {
         self.removed.subscribe()
     }
 
-    /// These are, or were, members.
+    /// Returns the order that this node holds on its disk.
+    pub fn order(&self) -> Option<Order> {
+        self.order.borrow().clone()
+    }
+
+    /// Records these nodes as present or former members.
     pub fn meet(&self, members: impl IntoIterator<Item = NodeId>) {
         self.met.write().unwrap_or_else(PoisonError::into_inner).extend(members);
     }
 
-    /// A member of another cluster looks for this server, and knows its token.
+    /// Records that a member of another cluster looks for this server and knows its token.
     pub fn note_former(&self, former: PreviousMember) {
         self.former.send_if_modified(|known| {
             let is_news = known.as_ref() != Some(&former);
@@ -168,12 +174,12 @@ impl PeerRecords {
         });
     }
 
-    /// The node that looks for this server.
+    /// Subscribes to the member that looks for this server.
     pub fn former(&self) -> watch::Receiver<Option<PreviousMember>> {
         self.former.subscribe()
     }
 
-    /// Where this node is in this run.
+    /// Records this node's name and addresses.
     pub(super) fn note_own(&self, member: &Member) {
         self.own.get_or_init(|| member.clone());
     }
@@ -186,7 +192,7 @@ impl PeerRecords {
         self.serves.store(serves, Ordering::Relaxed);
     }
 
-    /// Whether this node is a voter and has a leader.
+    /// Returns whether this node is a voter and has a leader.
     pub fn serves(&self) -> bool {
         self.serves.load(Ordering::Relaxed)
     }
@@ -195,12 +201,12 @@ impl PeerRecords {
         *self.lack.lock().unwrap_or_else(PoisonError::into_inner) = lack;
     }
 
-    /// What keeps this node from joining, if its card does.
+    /// Returns the shortage of space that keeps this node from joining, if any.
     pub fn lack(&self) -> Option<LackOfSpace> {
         *self.lack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another node tells a membership with this one in it.
+    /// Records a membership with this node in it that a peer has reported.
     pub fn note_told(&self, membership: &StoredMembership) {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let at = |stored: &StoredMembership| stored.log_id.as_ref().map(wire::log_id);
@@ -209,34 +215,34 @@ impl PeerRecords {
         }
     }
 
-    /// The newest that was told.
+    /// Returns the newest membership that a peer has reported.
     pub fn told(&self) -> Option<StoredMembership> {
         self.told.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether this node has heard of another one as a member. One that knows no members yet
-    /// believes every caller.
+    /// Returns whether `node` is a known member. A node that knows no members yet accepts every
+    /// caller.
     pub fn has_met(&self, node: NodeId) -> bool {
         let met = self.met.read().unwrap_or_else(PoisonError::into_inner);
         met.is_empty() || met.contains(&node)
     }
 
-    /// This one may know more of this node than it does itself: it is to be asked.
+    /// Queues a peer to be queried, because it may remember something that this node has lost.
     pub fn note_caller(&self, node: NodeId) {
         self.callers.send_if_modified(|callers| callers.insert(node));
     }
 
-    /// The nodes that are to be asked.
+    /// Subscribes to the queue of peers to query.
     pub fn callers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.callers.subscribe()
     }
 
-    /// The nodes that are to be asked, each once.
+    /// Empties the queue of peers to query, and returns them.
     pub fn take_callers(&self) -> BTreeSet<NodeId> {
         self.callers.send_replace(BTreeSet::new())
     }
 
-    /// All nodes that were heard of, at the addresses that they gave.
+    /// Returns all peers that this node has heard from, with the addresses that they reported.
     pub fn seen(&self) -> Vec<Member> {
         let book = self.lock();
         let place = |known: &PeerRecord| {
@@ -246,7 +252,7 @@ impl PeerRecords {
         book.values().filter_map(place).collect()
     }
 
-    /// Forgets a node that was removed for good.
+    /// Drops the record of a removed node.
     pub fn forget(&self, node: NodeId) {
         self.lock().remove(&node);
     }

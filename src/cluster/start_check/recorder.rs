@@ -1,13 +1,12 @@
-//! Records in the book the votes and acknowledgements of other nodes, as they pass through the
-//! transport.
+//! Records the peers' votes and acknowledgements as they pass through the transport.
 //!
 //! # Invariants
 //!
-//! - Only promises that are durable before they are given count: a granted vote, and entries
-//!   acknowledged as kept. A node that refuses names a vote that may not be on its card yet.
-//! - To be told that it was removed counts for this node only when it asks for something that a
-//!   node with a leader of its own does not ask a third one for. A quorum that goes on while
-//!   another server is reset to a cluster of its own is none of that one's.
+//! - Only promises that were durable before they were sent are recorded: granted votes and
+//!   acknowledged entries. A refusal may name a vote that is not on the peer's card yet.
+//! - A refusal with the reason "removed" counts only for requests that a node sends to its own
+//!   leader, or while it has none. A quorum therefore keeps running when another server is reset to
+//!   a separate cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,20 +26,20 @@ use k3s_server_raft::transport::{
 };
 use k3s_server_raft::{Leaving, Member};
 
-/// A transport that also remembers.
+/// A transport that records the peers' promises.
 pub struct RecordingTransport {
     transport: Arc<dyn Transport>,
     book: Arc<PeerRecords>,
 }
 
 impl RecordingTransport {
-    /// Everything goes through `transport`; promises go into `book`.
+    /// Wraps `transport`, and records the promises in `book`.
     pub const fn new(transport: Arc<dyn Transport>, book: Arc<PeerRecords>) -> Self {
         Self { transport, book }
     }
 }
 
-/// A reply that cannot be read proves nothing; the caller reports it.
+/// Records the promise in a reply. A malformed reply proves nothing, and the caller reports it.
 fn note(book: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
     match method {
         Method::Append => note_appended(book, node, reply),
@@ -64,15 +63,15 @@ fn note(book: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
     }
 }
 
-/// Whether a refusal of this says something of the node that asked.
-const fn tells_of_us(method: Method) -> bool {
+/// Returns whether a refusal of this method proves that the caller was removed.
+const fn proves_removal(method: Method) -> bool {
     match method {
         Method::Vote
         | Method::PreVote
         | Method::ReadIndex
         | Method::ChangeMembers
         | Method::Lease => true,
-        // Asked by leaders, of every member; or answered in words.
+        // Leaders send these to every member, or the reply itself carries the reason.
         Method::Append
         | Method::Following
         | Method::TransferLeader
@@ -83,12 +82,12 @@ const fn tells_of_us(method: Method) -> bool {
     }
 }
 
-/// Another node says that this one is out. A reset over there is not obeyed: asking shows what
-/// follows from it.
-fn note_out(book: &PeerRecords, node: NodeId, reason: &str, tells_of_us: bool) {
+/// Handles a peer's report that this node was removed. If the reason is a reset on the peer's side,
+/// the peer is only queried.
+fn note_removal(book: &PeerRecords, node: NodeId, reason: &str, proves_removal: bool) {
     if Leaving::was_reset(reason) {
         book.note_caller(node);
-    } else if tells_of_us {
+    } else if proves_removal {
         book.note_removed(reason.to_owned());
     }
 }
@@ -103,7 +102,7 @@ fn note_appended(book: &PeerRecords, node: NodeId, reply: &Bytes) {
 }
 
 impl RecordingTransport {
-    /// Takes note of what `node` answers in a stream.
+    /// Records the replies of `node` in a stream.
     fn listen(&self, node: NodeId, method: StreamMethod, stream: Opening) -> Opening {
         let book = Arc::clone(&self.book);
         match method {
@@ -111,7 +110,7 @@ impl RecordingTransport {
             StreamMethod::Propose => Box::pin(async move {
                 let opened = stream.await;
                 if let Err(CallError::Refused(Refused::Removed(reason))) = &opened {
-                    note_out(&book, node, reason, true);
+                    note_removal(&book, node, reason, true);
                 }
                 opened
             }),
@@ -120,7 +119,7 @@ impl RecordingTransport {
                 match &opened {
                     Err(CallError::Refused(Refused::NotAMember)) => book.note_caller(node),
                     Err(CallError::Refused(Refused::Removed(reason))) => {
-                        note_out(&book, node, reason, false);
+                        note_removal(&book, node, reason, false);
                     }
                     Ok(_) | Err(_) => {}
                 }
@@ -151,7 +150,7 @@ impl Transport for RecordingTransport {
             match &reply {
                 Ok(reply) => note(&book, node, method, reply),
                 Err(CallError::Refused(Refused::Removed(reason))) => {
-                    note_out(&book, node, reason, tells_of_us(method));
+                    note_removal(&book, node, reason, proves_removal(method));
                 }
                 Err(CallError::Refused(Refused::NotAMember)) => book.note_caller(node),
                 Err(_) => {}

@@ -1,35 +1,39 @@
-//! Asks the other members what they remember of this node, until there is a verdict.
+//! Runs the startup check: asks the peers what they remember of this node until there is a
+//! decision.
 //!
 //! # Invariants
 //!
-//! - Nothing is decided here but which nodes to ask, and when: see `verdict`.
-//! - A verdict that no other answer can change ends it at once. The others wait for the members
-//!   that have not answered, a welcome only a little, because one of them may remember more.
-//! - Every round asks all members again, by the newest membership that an answer has brought, and
-//!   also the nodes that call meanwhile: all others may have been replaced while this node was
-//!   away, or while it asks.
+//! - This module decides only which peers to ask, and when; see `decision` for the rest.
+//! - A decision that no further response can change ends the check at once. Other decisions wait
+//!   for the remaining peers, which may remember more. Permission to take part waits only briefly.
+//! - Every round asks all members of the newest membership seen so far, and every node that has
+//!   called. All members may have been replaced while this node was offline.
+//! - A node that holds an order does not take part. It only looks for the data that the order
+//!   names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
-use super::decision::{LocalState, LostState, PeerResponse, Restored, StartupDecision, decide};
+use super::decision::{
+    LocalState, LostState, Past, PeerResponse, Restored, StartupDecision, decide,
+};
 use super::find::Finder;
 use super::peer_records::{Incarnation, LackOfSpace, PeerRecords};
-use super::sides::{Cause, Past, QUORUM_PATIENCE, Side};
-use super::standpoint::{self, Standpoint};
+use super::sides::{self, Side};
 use super::successor::Successor;
 use super::wire;
 use crate::identity::Identity;
 use crate::start_check::lost_quorum::stranded;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::proto::node::{HelloReply, HelloRequest, StoredMembership};
+use k3s_server_base::mutants::{Mutant, is_planted};
+use k3s_server_base::proto::node::{HelloReply, HelloRequest, Order, StoredMembership};
 use k3s_server_base::types::NodeId;
 use k3s_server_base::{announce, versions};
 use k3s_server_raft::storage::stored;
@@ -39,69 +43,69 @@ use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 
-/// How long one other may take. Longer than its own probe of an old incarnation.
+/// The timeout for one response. It is longer than the peer's own probe for a duplicate.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a welcome waits for the rest.
+/// The time for which a node that has a quorum waits for the remaining peers.
 const GRACE: Duration = Duration::from_secs(1);
-/// Between two rounds.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_LAST: Duration = Duration::from_secs(2);
-/// Rounds between two lines of the journal.
-const MENTION_EVERY: u32 = 8;
-/// Calls that a successor has to miss to count as gone: a busy board misses the first.
+/// The bounds of the backoff between two rounds.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The interval at which a node with an order looks for the new data.
+const TARGET_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of rounds between two log messages.
+const LOG_EVERY_ROUNDS: u32 = 8;
+/// The number of probes that a successor must miss to count as gone. A busy board may miss the
+/// first.
 const SUCCESSOR_CALLS: u32 = 3;
-/// Room that a joiner needs beside the cluster's state, for what is written meanwhile.
-const ROOM_SPARE: u64 = 4 << 20;
+/// The space that a joining node needs beyond the cluster's state, for writes that arrive
+/// meanwhile.
+const SPARE_BYTES: u64 = 4 << 20;
 
-/// Compares recorded flags with this node's: how they differ, or `None`.
+/// A function that describes how recorded flags differ from this node's, or returns `None`.
 pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
 
-/// One question to all, under way.
+/// A startup check in progress.
 pub struct StartupCheck {
     env: Env,
     transport: Arc<dyn Transport>,
     book: Arc<PeerRecords>,
     own: LocalState,
-    /// Its name and addresses now.
+    /// This node's current name and addresses.
     member: Member,
     request: Bytes,
-    /// The members, by the newest membership known so far, without this one.
+    /// The other members of the newest membership seen so far.
     others: Vec<Member>,
     compare: CompareFlags,
-    said: BTreeMap<NodeId, PeerResponse>,
+    responses: BTreeMap<NodeId, PeerResponse>,
     finder: Finder,
-    /// The member that has this node's place, as each of the others says.
+    /// The member that has replaced this node, as reported by each peer.
     successors: BTreeMap<NodeId, Successor>,
-    /// The restore that has called this node in this round.
-    called: Option<Restored>,
-    /// For how much more of the cluster's data its card needs room, if it joins.
+    /// The number of bytes by which the cluster's state exceeds this node's.
     lacking_bytes: u64,
     store: Store,
 }
 
-/// Everything a [`StartupCheck`] works with.
+/// The inputs of a [`StartupCheck`].
 pub struct StartupCheckParts<'a> {
-    /// The world.
+    /// The disk, clock and source of randomness.
     pub env: &'a Env,
-    /// How others are reached.
+    /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
-    /// Where the others' incarnations are noted.
+    /// The records of the peers, which the check updates.
     pub book: Arc<PeerRecords>,
     /// This node's identity, with this start counted.
     pub identity: Identity,
-    /// The number of this run of the process.
+    /// The random number of this run of the process.
     pub incarnation: u64,
-    /// Its name and addresses now.
+    /// This node's current name and addresses.
     pub member: &'a Member,
     /// The state.
     pub store: &'a Store,
     /// The log.
     pub wal: &'a Wal,
-    /// The members as they were told to a node that has no state yet: `join::contacts`.
+    /// The membership given to a node that has no state yet; see `join::contacts`.
     pub contacts: Option<StoredMembership>,
-    /// When this node last had a quorum.
-    pub served: Option<SystemTime>,
-    /// Compares critical flags.
+    /// The comparison of critical flags.
     pub compare: CompareFlags,
 }
 
@@ -127,7 +131,7 @@ fn request(
 }
 
 impl StartupCheck {
-    /// Reads what this node has. The error says what cannot be read.
+    /// Reads the local state. The error describes what could not be read.
     pub fn new(asked: StartupCheckParts<'_>) -> Result<Self, String> {
         let StartupCheckParts {
             env,
@@ -149,7 +153,7 @@ impl StartupCheck {
         let mut known = tail.epochs;
         let nodes = apply::nodes(&view).map_err(|error| error.to_string())?;
         let mut past = Past::new(tail.resets, &nodes);
-        // A reset stands in the log until this start applies it.
+        // A new reset is only in the log until this start applies it.
         let left = tail.retired.iter().filter(|(_, reason)| Leaving::was_reset(reason));
         past.left_behind.extend(left.map(|(node, _)| *node));
         for (node, record) in nodes {
@@ -164,7 +168,6 @@ impl StartupCheck {
             voters: wire::voters(&membership),
             known,
             past,
-            served: asked.served,
             joining: identity.phase.joins(),
             wire_versions: versions::own().wire.clone(),
             format: versions::own().format,
@@ -177,7 +180,7 @@ impl StartupCheck {
         book.note_own(member);
         let others = wire::others(&membership, identity.node);
         let (env, request) = (env.clone(), request.encode_to_vec().into());
-        let (compare, said, successors) = (asked.compare, BTreeMap::new(), BTreeMap::new());
+        let (compare, responses, successors) = (asked.compare, BTreeMap::new(), BTreeMap::new());
         let is_voter = own.voters.all().contains(&identity.node);
         let member = Member { learner: !is_voter, ..member.clone() };
         let (cluster, node) = (identity.cluster, identity.node);
@@ -191,49 +194,51 @@ impl StartupCheck {
             request,
             others,
             compare,
-            said,
+            responses,
             finder,
             successors,
-            called: None,
             lacking_bytes: 0,
             store: store.clone(),
         })
     }
 
-    /// What this node has, as it is compared.
+    /// Returns the local state that is compared.
     pub const fn own(&self) -> &LocalState {
         &self.own
     }
 
-    /// Asks until there is a verdict that is not to wait: never that one.
+    /// Repeats the check until there is a decision other than [`StartupDecision::Wait`].
     pub async fn run(mut self) -> StartupDecision {
-        let mut pause = PAUSE_FIRST;
+        let mut pause = BACKOFF_MIN;
         let (mut rounds, mut welcome, mut told) = (0u32, None, None);
-        let patient_until = self.env.clock.now() + QUORUM_PATIENCE;
         loop {
-            let verdict = self.round().await;
-            if verdict == StartupDecision::Welcome && self.lacks_room() {
-                self.env.clock.sleep(PAUSE_LAST).await;
+            if let Some(order) = self.book.order() {
+                if let Some(restored) = self.find_target(&order).await {
+                    return StartupDecision::Restored(restored);
+                }
+                self.env.clock.sleep(TARGET_POLL_INTERVAL).await;
                 continue;
             }
-            if verdict == StartupDecision::Welcome && self.is_anybody_silent() {
-                // After a power cut all start at once, and the node that remembers more may be the
-                // last to open its port.
+            let decision = self.round().await;
+            if decision == StartupDecision::Welcome && self.lacks_space() {
+                self.env.clock.sleep(BACKOFF_MAX).await;
+                continue;
+            }
+            if decision == StartupDecision::Welcome && self.has_silent_voter() {
+                // After a power cut all servers start at once, and the one that remembers most may
+                // be the last to open its port.
                 let now = self.env.clock.now();
                 if now < *welcome.get_or_insert(now + GRACE) {
-                    self.env.clock.sleep(PAUSE_FIRST).await;
+                    self.env.clock.sleep(BACKOFF_MIN).await;
                     continue;
                 }
             }
-            let StartupDecision::Wait { missing } = &verdict else {
-                return self.check_successor(verdict).await;
+            let StartupDecision::Wait { missing } = &decision else {
+                return self.check_successor(decision).await;
             };
-            if let Some(called) = self.called.take_if(|_| patient_until <= self.env.clock.now()) {
-                return StartupDecision::Restored(called);
-            }
-            if rounds.is_multiple_of(MENTION_EVERY) {
-                self.mention(missing);
-                // In the first round others may still be starting.
+            if rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
+                self.log_missing(missing);
+                // In the first round, the peers may still be starting.
                 let text = self.stranded().filter(|text| 0 < rounds && told.as_ref() != Some(text));
                 if let Some(text) = text {
                     announce!(EventId::MajorityForgot, "{text}");
@@ -242,41 +247,58 @@ impl StartupCheck {
             }
             rounds = rounds.saturating_add(1);
             self.env.clock.sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_LAST);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// A joiner without room would write until its card is full, be given up, and begin again.
-    fn lacks_room(&self) -> bool {
-        let needed = self.lacking_bytes + ROOM_SPARE;
+    /// Looks for a peer that serves the data which the order names.
+    async fn find_target(&self, order: &Order) -> Option<Restored> {
+        let mut peers = self.reachable();
+        peers.retain(|peer| order.servers.iter().all(|server| server.id != peer.id.get()));
+        peers.extend(order.servers.iter().map(|server| wire::member(server, false)));
+        let probes = peers.iter().map(|peer| async { (peer.id, self.finder.probe(peer).await) });
+        let mut probes: FuturesUnordered<_> = probes.collect();
+        while let Some((who, reply)) = probes.next().await {
+            if let Some(reply) = reply.filter(|reply| sides::serves_target(reply, order.target)) {
+                let resets = sides::resets(&reply).to_vec();
+                return Some(Restored { who, membership: reply.membership?, resets });
+            }
+        }
+        None
+    }
+
+    /// Returns whether a joining node lacks the space for the cluster's data. It would otherwise
+    /// fill its card, be given up, and start over.
+    fn lacks_space(&self) -> bool {
+        let needed = self.lacking_bytes + SPARE_BYTES;
         let free = self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX);
         let lacks = self.own.joining && 0 < self.lacking_bytes && free < needed;
         self.book.note_lack(lacks.then_some(LackOfSpace { needed, free }));
         lacks
     }
 
-    /// Whether a node that may remember this node has not answered.
-    fn is_anybody_silent(&self) -> bool {
+    /// Returns whether a voter that may remember this node has not responded.
+    fn has_silent_voter(&self) -> bool {
         let others = self.others.iter().filter(|other| !other.learner);
-        !self.own.joining && others.into_iter().any(|other| !self.said.contains_key(&other.id))
+        !self.own.joining && others.into_iter().any(|other| !self.responses.contains_key(&other.id))
     }
 
-    /// A node that was replaced is an old image like any other, if its successor is gone.
-    async fn check_successor(&self, verdict: StartupDecision) -> StartupDecision {
-        let StartupDecision::Retired { who, .. } = verdict else { return verdict };
+    /// Treats a replaced node as an old image if its successor is gone.
+    async fn check_successor(&self, decision: StartupDecision) -> StartupDecision {
+        let StartupDecision::Retired { who, .. } = decision else { return decision };
         let Some(Successor { member, membership }) = self.successors.get(&who) else {
-            return verdict;
+            return decision;
         };
         for _ in 0..SUCCESSOR_CALLS {
             if !self.finder.answering(std::slice::from_ref(member)).await.is_empty() {
-                return verdict;
+                return decision;
             }
         }
         self.book.note_told(membership);
         StartupDecision::Amnesia { what: LostState::Member { known: member.id }, who }
     }
 
-    fn mention(&self, missing: &BTreeSet<NodeId>) {
+    fn log_missing(&self, missing: &BTreeSet<NodeId>) {
         let name = |node: &NodeId| {
             let other = self.others.iter().find(|other| other.id == *node);
             other.map_or_else(
@@ -287,18 +309,19 @@ impl StartupCheck {
         let names: Vec<String> = missing.iter().map(name).collect();
         tracing::info!(
             { fields::CODE } = "waiting-for-majority",
-            "waiting for a majority of the servers before taking part; no answer yet from {}",
+            "waiting for a majority of the servers before taking part; no response yet from {}",
             names.join(", ")
         );
     }
 
-    /// What to tell the operator, if the quorum that this node waits for cannot come: servers that
-    /// have forgotten what they had promised are back under new ids, and ask to be let in.
+    /// Returns the message for the operator if no quorum can form, because voters have lost their
+    /// data and wait for admission under new ids.
     pub(super) fn stranded(&self) -> Option<String> {
         if self.own.joining {
             return None;
         }
-        let answers = |id: NodeId| self.said.get(&id).is_some_and(|said| !said.earlier);
+        let answers =
+            |id: NodeId| self.responses.get(&id).is_some_and(|response| !response.earlier);
         let mut members = self.others.clone();
         members.push(self.member.clone());
         let is_member = |id: NodeId| members.iter().any(|member| member.id == id);
@@ -315,12 +338,11 @@ impl StartupCheck {
         stranded(&members, &forgot, &there)
     }
 
-    /// Asks every known node once. What the others remembered in earlier rounds still counts.
+    /// Asks every known node once. The records from earlier rounds still count.
     pub(super) async fn round(&mut self) -> StartupDecision {
-        for said in self.said.values_mut() {
-            said.earlier = true;
+        for response in self.responses.values_mut() {
+            response.earlier = true;
         }
-        self.called = None;
         let mut calls: FuturesUnordered<_> = self
             .reachable()
             .into_iter()
@@ -330,10 +352,10 @@ impl StartupCheck {
                 async move { (other, call.await) }
             })
             .collect();
-        let mut verdict = decide(&self.own, &self.said);
+        let mut decision = decide(&self.own, &self.responses);
         let mut grace = None;
         loop {
-            if verdict != StartupDecision::Welcome {
+            if decision != StartupDecision::Welcome {
                 grace = None;
             } else if grace.is_none() {
                 grace = Some(self.env.clock.sleep(GRACE));
@@ -346,17 +368,17 @@ impl StartupCheck {
                     () = over => None,
                 },
             };
-            let Some((other, result)) = answered else { return verdict };
+            let Some((other, result)) = answered else { return decision };
             self.note(&other, result);
-            verdict = decide(&self.own, &self.said);
-            if !verdict.may_change() {
-                return verdict;
+            decision = decide(&self.own, &self.responses);
+            if !decision.may_change() {
+                return decision;
             }
         }
     }
 
-    /// Nodes that have called this one since it started, and the other members: the known ones may
-    /// all have moved or been replaced.
+    /// Returns the members and all nodes that have called, because the known members may all have
+    /// moved or been replaced.
     fn reachable(&self) -> Vec<Member> {
         let mut reachable = self.book.seen();
         reachable.retain(|seen| seen.id != self.own.node);
@@ -365,7 +387,7 @@ impl StartupCheck {
                 reachable.push(other.clone());
             }
         }
-        // A restored server on a new card answers where its old card did.
+        // A restored server responds at its old address under a new id.
         for id in self.transport.strangers() {
             if reachable.iter().all(|known| known.id != id) {
                 reachable.push(Member { id, ..Member::default() });
@@ -374,7 +396,7 @@ impl StartupCheck {
         reachable
     }
 
-    /// A newer membership counts from the next round on, if it continues what this node has.
+    /// Adopts a newer membership for the next round, if it continues this node's history.
     fn learn(&mut self, reply: &HelloReply) {
         if let Some(membership) = &reply.membership {
             let members = &wire::voters(membership).members;
@@ -385,44 +407,38 @@ impl StartupCheck {
                 self.book.meet(members.iter().copied());
                 self.book.note_told(membership);
             }
-            let said = self.said.values().map(|said| said.voters.log_id);
-            if said.fold(self.own.voters.log_id, Option::max) < wire::voters(membership).log_id {
+            let known = self.responses.values().map(|response| response.voters.log_id);
+            if known.fold(self.own.voters.log_id, Option::max) < wire::voters(membership).log_id {
                 self.others = wire::others(membership, self.own.node);
             }
         }
     }
 
-    /// What an answer says of this node. Across a reset that is only whether this one is out.
-    fn read(&mut self, other: &Member, reply: HelloReply) -> Option<PeerResponse> {
-        let said = wire::said(&reply, None);
-        let out = |words| {
-            let retired = said.retired.clone().or(Some(words));
-            PeerResponse {
-                retired,
-                wire_versions: said.wire_versions.clone(),
-                ..PeerResponse::default()
-            }
-        };
+    /// Interprets a reply. From another side, only a report of this node's removal counts.
+    fn read(&mut self, other: &Member, reply: &HelloReply) -> Option<PeerResponse> {
         let is_known = self.others.iter().any(|known| known.id == other.id);
         let has_called = || self.book.seen().iter().any(|seen| seen.id == other.id);
-        let (own, book, clock) = (&self.own, &*self.book, &*self.env.clock);
-        match (Standpoint { own, joining: own.joining, book, clock }).side(other, &reply) {
-            Side::Same if is_known || has_called() => Some(self.take(other, &reply)),
-            Side::Joined(cause) => {
-                let restored = Some(standpoint::restored(cause, other.id, reply));
-                Some(PeerResponse { restored, ..PeerResponse::default() })
+        let side = sides::compare(&self.own, self.own.joining, other.id, reply);
+        self.book.splits.record(other, reply, &side, self.env.clock.now());
+        match side {
+            Side::Same if is_known || has_called() => Some(self.take(other, reply)),
+            Side::Retired(reason) => {
+                let (retired, wire_versions) =
+                    (Some(reason), wire::response(reply, None).wire_versions);
+                Some(PeerResponse { retired, wire_versions, ..PeerResponse::default() })
             }
-            Side::Called { on, .. } => {
-                self.called = Some(standpoint::restored(Cause::Called(on), other.id, reply));
+            Side::Other(_) if is_planted(Mutant::RestoreAlwaysFollowed) => {
+                let target = sides::resets(reply).last()?.id;
+                self.book.order.send_replace(Some(Order { target, ..Order::default() }));
                 None
             }
-            Side::Ahead(words) => Some(out(words)),
-            Side::Same | Side::Apart(_) | Side::LeftBehind { .. } => None,
+            Side::Same | Side::Other(_) => None,
         }
     }
 
     fn take(&mut self, other: &Member, reply: &HelloReply) -> PeerResponse {
-        // One that was called by its id alone may have greeted meanwhile, and must keep its name.
+        // A peer that was called by its id alone may have sent its name meanwhile, and must keep
+        // it.
         let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
         let member = named.map_or_else(|| other.clone(), |own| wire::member(own, false));
         let incarnation = Incarnation { number: reply.incarnation, member };
@@ -437,13 +453,13 @@ impl StartupCheck {
             self.book.note_led_to(last);
         }
         let recorded = Some(&reply.flags).filter(|flags| !flags.is_empty());
-        wire::said(reply, recorded.and_then(|flags| (self.compare)(flags)))
+        wire::response(reply, recorded.and_then(|flags| (self.compare)(flags)))
     }
 
     fn note(&mut self, other: &Member, result: Result<Bytes, CallError>) {
-        let said = match result {
+        let response = match result {
             Ok(reply) => match HelloReply::decode(reply) {
-                Ok(reply) => self.read(other, reply),
+                Ok(reply) => self.read(other, &reply),
                 Err(error) => {
                     Some(PeerResponse { release: error.to_string(), ..PeerResponse::default() })
                 }
@@ -451,13 +467,13 @@ impl StartupCheck {
             Err(CallError::Refused(refused)) => refusal(refused),
             Err(CallError::Unreachable(_) | CallError::Interrupted(_)) => None,
         };
-        if let Some(said) = said {
-            self.said.insert(other.id, said);
+        if let Some(response) = response {
+            self.responses.insert(other.id, response);
         }
     }
 }
 
-/// What a refusal says of us, if it will not change by asking again.
+/// Interprets a refusal. Returns `None` if a retry may succeed.
 fn refusal(refused: Refused) -> Option<PeerResponse> {
     match refused {
         Refused::Removed(reason) => {
@@ -469,7 +485,7 @@ fn refusal(refused: Refused) -> Option<PeerResponse> {
         Refused::Incompatible(found) => {
             Some(PeerResponse { release: found, ..PeerResponse::default() })
         }
-        // It may be behind, or starting; the others know.
+        // The peer may be lagging or starting.
         Refused::NotReady(_)
         | Refused::NotAMember
         | Refused::WrongCluster(_)

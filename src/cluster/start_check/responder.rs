@@ -1,20 +1,22 @@
-//! Answers a node that starts: what this node's card and memory know of it.
+//! Responds to the checks of other nodes with what this node knows of them, and receives orders.
 //!
 //! # Invariants
 //!
-//! - Works from the log and the state, not from a running node: nodes that all start at once answer
-//!   each other.
-//! - A living incarnation is only claimed after it was heard: it has to answer with its own number
-//!   where it was before. A node that restarted does not stand in its own way, and a copy cannot
-//!   answer for its original.
+//! - The responses come from the log and the state, and need no running node. Nodes that start at
+//!   the same time can therefore respond to each other.
+//! - A duplicate is reported only after the earlier process has responded at its address with its
+//!   own incarnation number. A restarted node is thus not its own duplicate, and a copy cannot
+//!   respond for its original.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
 
+use super::orders::Inbox;
 use super::peer_records::{Incarnation, PeerRecord, PeerRecords};
 use super::wire;
 use k3s_server_base::announce;
@@ -33,10 +35,10 @@ use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 
-/// How long an old incarnation has to show that it is alive.
+/// The time that an earlier incarnation has to prove that it is running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers hellos.
+/// The handler of `Hello` requests.
 pub struct CheckResponder {
     cluster: ClusterId,
     node: NodeId,
@@ -44,52 +46,57 @@ pub struct CheckResponder {
     epoch: u64,
     store: Store,
     wal: Wal,
-    /// The newest committed membership when this node started: the store may have an older one
-    /// until the log is replayed.
+    /// The newest committed membership at the start. The store may have an older one until the log
+    /// is replayed.
     membership: StoredMembership,
-    /// Starts that the log knew of when this node started, and its store did not.
+    /// The epochs that were in the log, but not yet in the store, at the start.
     epochs: BTreeMap<NodeId, u64>,
-    /// The resets in log and state when this node started.
+    /// The resets in the log and the state at the start.
     resets: Vec<Reset>,
+    inbox: Inbox,
     book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     env: Env,
     leader_silent_max: Duration,
 }
 
-/// Everything an [`CheckResponder`] works with.
+/// The inputs of a [`CheckResponder`].
 pub struct ResponderParts {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The number of this run of the process.
+    /// The random number of this run of the process.
     pub incarnation: u64,
-    /// The number of this start of the card.
+    /// The number of this start.
     pub epoch: u64,
     /// The state.
     pub store: Store,
     /// The log.
     pub wal: Wal,
-    /// What others have promised.
+    /// The records of the peers.
     pub book: Arc<PeerRecords>,
-    /// How others are reached.
+    /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
-    /// Time, and the card.
+    /// The disk, clock and source of randomness.
     pub env: Env,
-    /// After so long without a word from its leader this node would stand for election.
+    /// The time without contact from the leader after which this node would start an election.
     pub leader_silent_max: Duration,
 }
 
 impl CheckResponder {
-    /// Reads what the log holds beyond the state, once.
+    /// Reads the part of the log that the state lacks, and the stored order.
     pub fn new(parts: ResponderParts) -> Result<Self, String> {
         let view = parts.store.read().map_err(|error| error.to_string())?;
         let stored::Tail { epochs, committed: membership, resets, .. } =
             stored::tail(&view, &parts.wal)?;
         let ResponderParts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
         let ResponderParts { book, transport, env, leader_silent_max, .. } = parts;
+        let dir = store.path().parent().unwrap_or(Path::new("."));
+        let inbox = Inbox::open(&env, dir, node, book.order.clone())
+            .map_err(|error| format!("cannot read the order in {}: {error}", dir.display()))?;
         Ok(Self {
+            inbox,
             cluster,
             node,
             incarnation,
@@ -106,8 +113,8 @@ impl CheckResponder {
         })
     }
 
-    /// A node asks this one for something that members ask each other. It is heard if this node has
-    /// met it; some things only a leader asks for.
+    /// Checks that a request between members comes from a known node, and records a leader's
+    /// contact and addresses.
     pub fn hears(&self, from: NodeId, method: Method, request: &Bytes) -> Result<(), Refused> {
         self.has_met(from)?;
         if matches!(method, Method::Append | Method::Following) {
@@ -123,8 +130,7 @@ impl CheckResponder {
         Ok(())
     }
 
-    /// Refuses a node that this one has never heard of, and has it asked for its membership: see
-    /// `inquire`.
+    /// Refuses an unknown node, and queues it so that `running_check` asks for its membership.
     pub fn has_met(&self, from: NodeId) -> Result<(), Refused> {
         if self.book.has_met(from) || is_planted(Mutant::StrangerHeard) {
             return Ok(());
@@ -133,7 +139,7 @@ impl CheckResponder {
         Err(Refused::NotAMember)
     }
 
-    /// Answers a caller whose certificate says that it is `from`.
+    /// Responds to a caller whose certificate identifies it as `from`.
     pub fn answer(
         self: &Arc<Self>,
         from: NodeId,
@@ -150,38 +156,44 @@ impl CheckResponder {
     async fn reply(&self, from: NodeId, request: &HelloRequest) -> Result<HelloReply, Refused> {
         if request.cluster != self.cluster.get() {
             return Err(Refused::WrongCluster(format!(
-                "{:x} here, {:x} there",
+                "this server is in cluster {:x}, the caller in {:x}",
                 self.cluster.get(),
                 request.cluster
             )));
         }
         let caller = request.self_.clone().unwrap_or_default();
         if caller.id != from.get() {
-            return Err(Refused::Malformed(format!("node {from} says that it is {:x}", caller.id)));
+            return Err(Refused::Malformed(format!(
+                "node {from} claims to be node {:x}",
+                caller.id
+            )));
         }
         let known = self.book.known(from);
-        // A probe is not answered by a probe: two nodes would ask each other for ever.
+        // A probe must not trigger a probe, or two nodes would query each other for ever.
         let duplicate = if request.probe { None } else { self.duplicate(request, &known).await };
-        let (splits, now) = (&self.book.splits, self.env.clock.now());
-        if request.yield_to != 0 {
-            splits.yield_to(request.yield_to, now);
-            splits.all(now).iter().for_each(|split| self.book.note_caller(split.place.id));
+        if let Some(order) = &request.order
+            && let Err(error) = self.inbox.receive(order).await
+        {
+            tracing::warn!(%error, "cannot store the order to replace this server's data");
         }
         let reply = self.describe(from, &known, duplicate.unwrap_or_default());
+        let order = self.book.order();
         let reply = HelloReply {
-            expects_restore: splits.expect_restore(&request.restores, now),
-            other_sides: splits.sides(now),
-            yields: splits.yields_to(now).is_some(),
+            expects_restore: self.inbox.reserve(&request.restores),
+            other_sides: self.book.splits.sides(self.env.clock.now()),
+            yields: order.is_some(),
+            nonce: self.inbox.nonce(),
+            ordered_to: order.map_or(0, |order| order.target),
             ..reply.map_err(Refused::NotReady)?
         };
-        say_if_older(&caller, request, &reply);
+        log_if_incompatible(&caller, request, &reply);
         if request.ask_back {
             self.book.note_place(wire::member(&caller, false));
         }
         if !request.probe || request.ask_back {
             self.book.note_caller(from);
         }
-        // A refused copy must not take the place of the original.
+        // A refused copy must not replace the record of its original.
         if reply.duplicate.is_empty() && !reply.retired && !request.probe {
             let member = wire::member(&caller, false);
             let incarnation = Incarnation { number: request.incarnation, member };
@@ -190,7 +202,7 @@ impl CheckResponder {
         Ok(reply)
     }
 
-    /// Where another incarnation of the caller lives, if one does.
+    /// Returns the name and address of another running incarnation of the caller, if there is one.
     async fn duplicate(&self, request: &HelloRequest, known: &PeerRecord) -> Option<String> {
         let old = known.incarnation.as_ref()?;
         if old.number == request.incarnation {
@@ -260,7 +272,7 @@ impl CheckResponder {
         })
     }
 
-    /// Restored data has the server's name only, until the server has run for a moment.
+    /// Adds this server's addresses, which restored data lacks until the server has recorded them.
     fn add_own_addresses(&self, stored: &mut StoredMembership) {
         let mut members = stored.membership.iter_mut().flat_map(|known| &mut known.members);
         let lacking = members.find(|one| one.id == self.node.get() && one.peer_urls.is_empty());
@@ -269,8 +281,8 @@ impl CheckResponder {
         }
     }
 
-    /// The leader that this node follows by its vote, if it is not silent for so long that this
-    /// node would stand for election.
+    /// Returns the leader that this node follows, unless it has been silent for an election
+    /// timeout.
     fn leader(&self, vote: Vote) -> Option<NodeId> {
         let follows = vote.committed && vote.node != self.node;
         let heard = self.book.led_by(vote.node).filter(|_| follows)?;
@@ -278,7 +290,7 @@ impl CheckResponder {
         (silence <= self.leader_silent_max).then_some(vote.node)
     }
 
-    /// A node that led, as our own log tells, had voted for itself.
+    /// Returns the highest known vote of `from`. A leader in this node's log has voted for itself.
     fn vote_known(&self, from: NodeId, known: &PeerRecord, own: Option<Vote>) -> Option<Vote> {
         let led = own.filter(|vote| vote.committed && vote.node == from);
         match (known.vote, led) {
@@ -288,16 +300,17 @@ impl CheckResponder {
     }
 }
 
-/// The caller will see from the reply that it does not read what the cluster writes. Written to
-/// this server's journal, too, because an operator may look here first.
-fn say_if_older(caller: &node::Member, request: &HelloRequest, reply: &HelloReply) {
+/// Logs a caller that cannot read the cluster's format. The caller logs this too, but the operator
+/// may look here first.
+fn log_if_incompatible(caller: &node::Member, request: &HelloRequest, reply: &HelloReply) {
     let cluster = reply.format.as_ref().map_or(versions::FORMAT_FIRST, |record| record.format);
     let reads = versions::announced(request.format);
     if reads < cluster && !request.probe {
         announce!(
             EventId::Incompatible,
             { fields::PEER } = %caller.name,
-            "{} runs release {}, which reads data up to format {reads}; the cluster's is in format {cluster}: it takes no part",
+            "{} cannot take part: its release {} reads data only up to format {reads}, and the \
+             cluster's data is in format {cluster}",
             caller.name,
             request.release
         );

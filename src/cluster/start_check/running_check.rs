@@ -1,22 +1,23 @@
-//! Asks nodes that call a running one whether its card is an old image: it may be alone, and then
-//! it has asked no peer when it started.
+//! Continues the check while a node runs. An old image that is alone in its membership has asked no
+//! peer at its start.
 //!
-//! A node that is refused by a member, or is called by a node that it has never heard of, asks back
-//! once. The answer has a membership and what is remembered of this node. Either the other has come
-//! while this node was away, and is heard from then on, or this node has forgotten something.
+//! When a member refuses this node, or an unknown node calls it, this node queries that peer once.
+//! The response shows either that the peer joined while this node was offline, or that this node
+//! has lost data.
 //!
-//! After a change of the leader, and now and then, it also asks every member whether that was reset
-//! to a cluster of its own. Only a leader calls all others anyway.
+//! After a change of leader, and periodically, this node also checks every member for a reset.
+//! Without this, followers would never contact each other.
 //!
-//! After a reset the two sides may not know each other's ids. So the leader calls the servers that
-//! were left behind until they have joined again, and every node asks a stranger that answers at a
-//! member's address. A node that serves on another side is asked again and again, until it stops.
+//! After a reset or restore, the two sides may not know each other's ids. The leader therefore
+//! calls the servers that were left behind until they have rejoined, and every node queries an
+//! unknown node that responds at a member's address. A server on another side is polled for as long
+//! as it responds.
 //!
 //! # Invariants
 //!
-//! - A node that is not known is not heard (votes, entries, proposals) before it has shown a
-//!   committed membership that contains this node and continues its history.
-//! - Nothing is decided here: see `verdict`, `history` and `sides`.
+//! - Votes, entries and proposals from an unknown node are refused until it has shown a committed
+//!   membership that contains this node and continues its history.
+//! - The decisions are in `decision`, `history` and `sides`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,12 +27,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::decision::{LocalState, LostState, Restored};
+use super::decision::{LocalState, LostState, Past};
 use super::history::{self, MembershipEvidence};
 use super::peer_records::PeerRecords;
-use super::sides::{Cause, Past, QUORUM_PATIENCE, Side};
+use super::sides::{self, Side};
 use super::splits::Split;
-use super::standpoint::{self, Standpoint};
 use super::successor::Successor;
 use super::wire;
 use k3s_server_base::env::Clock;
@@ -43,121 +43,126 @@ use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{self as raft, Member, Node, Status};
 use k3s_server_store::apply;
 
-/// How long one other may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for one response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two rounds: a node that is still not heard calls again soon.
+/// The pause between two rounds. A peer that is still refused calls again soon.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Until a member that did not answer is asked again.
-const ANSWERS_AGAIN: Duration = Duration::from_secs(10);
+/// The interval at which an unresponsive member or an unknown node is queried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Until all members are asked again. A reset on the other side needs no new leader on this one.
-const ALL_AGAIN: Duration = Duration::from_secs(30);
+/// The interval at which all members are queried. A reset elsewhere causes no election on this
+/// side.
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Between two calls to servers that a reset has left behind: a tenth of the time since the start,
-/// within these bounds. Until they are called, a quorum of them takes writes.
-const CALLS_AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+/// The bounds of the interval between calls to servers that a reset has left behind. Within them,
+/// the interval is a tenth of this node's uptime.
+const LEFT_BEHIND_INTERVAL: (Duration, Duration) =
+    (Duration::from_secs(2), Duration::from_secs(120));
 
-/// A running node's questions.
+/// The check of a running node.
 pub struct RunningCheck {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// The number of this run of the process.
+    /// The random number of this run of the process.
     pub incarnation: u64,
-    /// What this node had when it started.
+    /// The local state at the start.
     pub own: LocalState,
-    /// The callers, and the known nodes.
+    /// The records of the peers.
     pub book: Arc<PeerRecords>,
-    /// How others are reached.
+    /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
 }
 
-/// This node's data is an old image.
+/// The evidence that this node's data is an old image.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OutdatedData {
-    /// What shows it.
+    /// The state that this node has lost.
     pub what: LostState,
-    /// The node that remembers.
+    /// The peer that remembers it.
     pub who: NodeId,
-    /// The members, by which the others are found.
+    /// The peer's membership, through which this node finds the cluster again.
     pub membership: StoredMembership,
 }
 
-/// Why a node cannot go on with its data.
+/// The reason why a running node must stop serving.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DataProblem {
-    /// It has forgotten something.
+    /// The node's data is an old image.
     Outdated(OutdatedData),
-    /// It is from before a restore.
-    Restored(Restored),
+    /// The node has received an order, and must stop serving.
+    Ordered,
 }
 
-/// When the nodes across a reset were spoken to.
-struct Across {
+/// The schedule of calls to nodes that are not members.
+struct CallSchedule {
     began: Instant,
-    /// Of the next call to those that were left behind.
+    /// The time of the next call to the servers that were left behind.
     next_call: Instant,
-    /// When a stranger may be asked again.
+    /// The time at which each unknown node may be queried again.
     strangers: BTreeMap<NodeId, Instant>,
-    /// Nodes that were made to ask this one while it served.
+    /// The serving nodes that were already prompted to query this one.
     prompted: BTreeSet<NodeId>,
-    /// When this node last had a quorum, or began to look for one.
-    served: Instant,
 }
 
-/// Raft names the last leader until there is another, and a node that is left alone never gets one.
+/// Returns whether the node has a live leader. Raft's own status keeps naming the last leader until
+/// there is a new one.
 fn has_quorum(node: &Node) -> bool {
     crate::status::status(node).leader.is_some()
 }
 
 impl RunningCheck {
-    /// Completes when another node shows that this one's data is of the past.
-    pub async fn run(mut self, node: &Node) -> DataProblem {
+    /// Completes when the node must stop serving its data.
+    pub async fn run(self, node: &Node) -> DataProblem {
+        let mut order = self.book.order.subscribe();
+        tokio::select! {
+            biased;
+            _ = order.wait_for(Option::is_some) => DataProblem::Ordered,
+            outdated = self.poll_peers(node) => DataProblem::Outdated(outdated),
+        }
+    }
+
+    async fn poll_peers(mut self, node: &Node) -> OutdatedData {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
         let (mut callers, mut status) = (self.book.callers(), node.watch_status());
         let (mut leader, mut unasked, began) = (None, BTreeSet::new(), clock.now());
         let (mut next, mut all_again) = (began, began);
         let (strangers, prompted) = Default::default();
-        let mut across = Across { began, next_call: began, strangers, prompted, served: began };
+        let mut schedule = CallSchedule { began, next_call: began, strangers, prompted };
         let timings = Timings::of_process();
         loop {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
             let votes = now.member(self.own.node).is_some_and(|own| !own.learner);
-            let serves = votes && has_quorum(node);
-            // Also when it has served until a moment ago.
-            if self.book.serves() || serves {
-                (across.served, self.own.served) = (clock.now(), Some(clock.wall()));
-            }
-            self.book.note_serves(serves);
+            self.book.note_serves(votes && has_quorum(node));
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
                 self.refresh_past(node);
                 unasked = members.iter().copied().filter(|id| *id != self.own.node).collect();
                 next = clock.now();
-                all_again = next + timings.pause(ALL_AGAIN);
+                all_again = next + timings.pause(MEMBER_POLL_INTERVAL);
             }
-            // A new server goes through memberships from before its time. It hears every node
-            // until it reads its own name, because its leader may have come later than those.
+            // A new server replays memberships from before it joined. It accepts every node until
+            // it finds its own id, because its leader may have joined later than those memberships.
             if members.contains(&self.own.node) {
                 self.book.meet(members);
             }
-            let strangers = self.due_strangers(&now, &mut across, clock.now());
+            let strangers = self.due_strangers(&now, &mut schedule, clock.now());
             let callers_now = self.book.take_callers();
             for who in callers_now.union(&strangers) {
                 let has_called = callers_now.contains(who);
-                if let Some(finding) = self.ask(node, (*who, has_called), &mut across).await {
+                if let Some(finding) = self.ask(node, (*who, has_called), &mut schedule).await {
                     return finding;
                 }
             }
-            // The status changes with every write, and a board that is off answers none of these.
+            // The status changes with every write, so the retries need their own timer.
             if !unasked.is_empty() && next <= clock.now() {
                 self.find_splits(node, &mut unasked).await;
-                next = clock.now() + timings.pause(ANSWERS_AGAIN);
+                next = clock.now() + timings.pause(RETRY_INTERVAL);
             }
-            let calls_again = self.call_left_behind(node, &now, &mut across).await;
-            let idle = timings.pause(ANSWERS_AGAIN);
+            let calls_again = self.call_left_behind(node, &now, &mut schedule).await;
+            let idle = timings.pause(RETRY_INTERVAL);
             clock.sleep(PAUSE).await;
             let is_open = tokio::select! {
                 called = callers.wait_for(|callers| !callers.is_empty()) => called.is_ok(),
@@ -171,36 +176,36 @@ impl RunningCheck {
         }
     }
 
-    /// Nodes that answer in a member's place or serve on another side, and were not asked lately.
+    /// Returns the unknown nodes and the servers on other sides that are due to be queried.
     fn due_strangers(
         &self,
         status: &Status,
-        across: &mut Across,
+        schedule: &mut CallSchedule,
         now: Instant,
     ) -> BTreeSet<NodeId> {
-        across.strangers.retain(|_, again| now < *again);
+        schedule.strangers.retain(|_, again| now < *again);
         let mut due = BTreeSet::from_iter(self.transport.strangers());
         due.retain(|id| status.member(*id).is_none());
-        for Split { place, .. } in self.book.splits.all(now) {
-            if status.members.iter().any(|member| member.replaces == Some(place.id)) {
-                self.book.splits.note(place.id, None);
+        for Split { server, .. } in self.book.splits.all(now) {
+            if status.members.iter().any(|member| member.replaces == Some(server.id)) {
+                self.book.splits.forget(server.id);
             } else {
-                due.insert(place.id);
+                due.insert(server.id);
             }
         }
-        due.retain(|id| !across.strangers.contains_key(id));
-        let again = now + Timings::of_process().pause(ANSWERS_AGAIN);
-        across.strangers.extend(due.iter().map(|id| (*id, again)));
+        due.retain(|id| !schedule.strangers.contains_key(id));
+        let again = now + Timings::of_process().pause(RETRY_INTERVAL);
+        schedule.strangers.extend(due.iter().map(|id| (*id, again)));
         due
     }
 
-    /// As the leader, has the servers ask this one that the last reset has left behind. Returns how
-    /// soon that is due again, if any of them is still missing.
+    /// Prompts the servers that the last reset has left behind to query this node, if it is the
+    /// leader. Returns the time until the next call, if any server is still missing.
     async fn call_left_behind(
         &self,
         node: &Node,
         status: &Status,
-        across: &mut Across,
+        schedule: &mut CallSchedule,
     ) -> Option<Duration> {
         let clock = &node.env().clock;
         let left = self.own.past.resets.last().filter(|_| status.leader == Some(status.node))?;
@@ -209,26 +214,27 @@ impl RunningCheck {
         if left.is_empty() {
             return None;
         }
-        if across.next_call <= clock.now() {
+        if schedule.next_call <= clock.now() {
             let answers =
                 left.iter().map(|one| async move { Some((one, self.prompt(one).await?)) });
             for (one, reply) in join_all(answers).await.into_iter().flatten() {
                 self.side(node, one, &reply);
             }
-            let pause = clock.now().saturating_duration_since(across.began) / 10;
-            across.next_call = clock.now() + pause.clamp(CALLS_AGAIN.0, CALLS_AGAIN.1);
+            let pause = clock.now().saturating_duration_since(schedule.began) / 10;
+            schedule.next_call =
+                clock.now() + pause.clamp(LEFT_BEHIND_INTERVAL.0, LEFT_BEHIND_INTERVAL.1);
         }
-        Some(across.next_call.saturating_duration_since(clock.now()))
+        Some(schedule.next_call.saturating_duration_since(clock.now()))
     }
 
     fn side(&self, node: &Node, place: &Member, reply: &HelloReply) -> Side {
         let joining = self.own.joining && node.status().member(self.own.node).is_none();
-        let (own, book, clock) = (&self.own, &*self.book, &*node.env().clock);
-        Standpoint { own, joining, book, clock }.side(place, reply)
+        let side = sides::compare(&self.own, joining, place.id, reply);
+        self.book.splits.record(place, reply, &side, node.env().clock.now());
+        side
     }
 
-    /// Asks members whether they are on the other side of a reset. Those that answer are asked no
-    /// more.
+    /// Checks whether members are on another side, and removes those that respond from `unasked`.
     async fn find_splits(&self, node: &Node, unasked: &mut BTreeSet<NodeId>) {
         let members = node.status().members;
         let asked = members.iter().filter(|member| unasked.contains(&member.id));
@@ -246,13 +252,13 @@ impl RunningCheck {
         self.call(to, wire::probe(self.cluster, self.own.node, self.incarnation)).await
     }
 
-    /// A hello that makes the other node ask this one in turn.
+    /// Sends a request that makes the peer query this node in turn.
     async fn prompt(&self, to: &Member) -> Option<HelloReply> {
         self.call(to, wire::ask_back(self.cluster, self.book.own()?, self.incarnation)).await
     }
 
     async fn call(&self, to: &Member, hello: Bytes) -> Option<HelloReply> {
-        let answer = self.transport.call(to, Method::Hello, hello, ANSWER_TIMEOUT).await;
+        let answer = self.transport.call(to, Method::Hello, hello, RESPONSE_TIMEOUT).await;
         HelloReply::decode(answer.ok()?).ok()
     }
 
@@ -260,62 +266,54 @@ impl RunningCheck {
         &mut self,
         node: &Node,
         (who, has_called): (NodeId, bool),
-        across: &mut Across,
-    ) -> Option<DataProblem> {
+        schedule: &mut CallSchedule,
+    ) -> Option<OutdatedData> {
         let known = self.book.known(who);
         let place = known.place.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
         let mut splits = self.book.splits.all(node.env().clock.now()).into_iter();
-        let place = place.or_else(|| Some(splits.find(|split| split.place.id == who)?.place));
+        let place = place.or_else(|| Some(splits.find(|split| split.server.id == who)?.server));
         let place = place.unwrap_or_else(|| Member { id: who, ..Member::default() });
         let reply = self.hello(&place).await?;
         self.refresh(node);
         self.refresh_past(node);
-        let follow =
-            |cause, reply| Some(DataProblem::Restored(standpoint::restored(cause, who, reply)));
-        let is_stranded = across.served + QUORUM_PATIENCE <= node.env().clock.now();
         match self.side(node, &place, &reply) {
-            Side::Same if has_called => {
-                return self.compare(node, who, reply).await.map(DataProblem::Outdated);
-            }
-            // An old image whose id is retired: no member calls it under that id.
+            Side::Same if has_called => return self.compare(node, who, reply).await,
+            // The peer may be an old image with a retired id, which no member calls.
             Side::Same => {
                 if self.book.serves() && reply.serves {
                     self.prompt(&place).await;
                 }
                 return None;
             }
-            Side::Joined(cause) => return follow(cause, reply),
-            Side::Called { on, .. } if is_stranded && !has_quorum(node) => {
-                return follow(Cause::Called(on), reply);
-            }
-            // It may not know where this side is. It does not prompt back, because it does not
-            // serve.
-            Side::LeftBehind { .. } if self.book.serves() && !reply.serves => {
+            // The peer may not know this side's addresses. It does not prompt back, because it does
+            // not serve.
+            Side::Other(_) if self.book.serves() && !reply.serves => {
                 self.prompt(&place).await;
             }
-            Side::Called { .. } | Side::LeftBehind { .. } | Side::Ahead(_) | Side::Apart(_) => {}
+            Side::Other(_) | Side::Retired(_) => {}
         }
-        // Once, or the two would ask each other for ever.
-        if self.book.serves() && reply.serves && across.prompted.insert(who) {
+        // Prompt only once, or the two nodes would query each other for ever.
+        if self.book.serves() && reply.serves && schedule.prompted.insert(who) {
             self.prompt(&place).await;
         }
         None
     }
 
-    /// With a node of the same side: one of the two may have been away, or be an old image.
+    /// Compares this node with a peer on the same side. Either may have been offline or be an old
+    /// image.
     async fn compare(
         &mut self,
         node: &Node,
         caller: NodeId,
         reply: HelloReply,
     ) -> Option<OutdatedData> {
-        let said = wire::said(&reply, None);
-        let mut forgot = self.own.forgot_while_running(&said);
+        let response = wire::response(&reply, None);
+        let mut forgot = self.own.forgot_while_running(&response);
         if forgot.is_some() {
-            // A member may have come just now, and this node's log have it and not yet its status.
+            // A member may have just joined, and be in this node's log but not yet in its status.
             node.env().clock.sleep(PAUSE).await;
             self.refresh(node);
-            forgot = self.own.forgot_while_running(&said);
+            forgot = self.own.forgot_while_running(&response);
         }
         if let Some(what) = forgot {
             let membership = reply.membership.unwrap_or_default();
@@ -332,19 +330,19 @@ impl RunningCheck {
             });
         }
         let met = |node| self.own.has_met(node);
-        match history::read(self.own.node, &self.own.voters, &said.voters, &met) {
+        match history::read(self.own.node, &self.own.voters, &response.voters, &met) {
             MembershipEvidence::Continues => {
-                tracing::info!("node {caller} became a member while this server was away");
-                self.book.meet(said.voters.members);
+                tracing::info!("node {caller} became a member while this server was offline");
+                self.book.meet(response.voters.members);
             }
-            // It was told of them when it joined.
-            MembershipEvidence::Known => self.book.meet(said.voters.members),
+            // A joining node was given these members.
+            MembershipEvidence::Known => self.book.meet(response.voters.members),
             MembershipEvidence::Forgotten | MembershipEvidence::Without => {}
         }
         None
     }
 
-    /// A node that has joined in this run has got these records from the leader.
+    /// Reloads the resets, which a node that joined in this run has received from the leader.
     fn refresh_past(&mut self, node: &Node) {
         let Ok(view) = node.store().read() else { return };
         let resets = apply::resets(&view).unwrap_or_default();
@@ -353,8 +351,8 @@ impl RunningCheck {
         }
     }
 
-    /// Takes up what has been applied since. A store that cannot be read stops the node by its own
-    /// channel.
+    /// Reloads the membership and the epochs. A read error is ignored, because the store reports it
+    /// and stops the node.
     fn refresh(&mut self, node: &Node) {
         for member in node.status().members.iter() {
             self.own.known.entry(member.id).or_default();

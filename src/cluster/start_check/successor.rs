@@ -1,9 +1,10 @@
-//! Tells whether a node that was replaced may come back: only if its successor is gone.
+//! Finds the member that has replaced this node. A replaced node may rejoin only if that successor
+//! is gone.
 //!
-//! An old image comes back under a new id, which replaces the image's. When the same image is put
-//! back once more, its id is retired, and the node that replaced it has gone with the card's
-//! contents. A card whose copy runs in its place finds its successor alive, and stays out. So does
-//! one whose successor an operator has removed.
+//! An old image rejoins under a new id, which replaces the image's id. If the same image is written
+//! to the card again, its id is retired and the successor has been overwritten. A card whose copy
+//! runs in its place finds the successor running, and stays out. So does a card whose successor the
+//! operator has removed.
 
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::types::NodeId;
@@ -11,16 +12,17 @@ use k3s_server_base::types::NodeId;
 use super::wire;
 use k3s_server_raft::{Leaving, Member};
 
-/// The member that has this server's place, by what another server replies.
+/// The member that has replaced this node, according to a peer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Successor {
     pub(super) member: Member,
-    /// The members that it belongs to.
+    /// The membership that contains the successor.
     pub(super) membership: StoredMembership,
 }
 
 impl Successor {
-    /// By name, as in the admission: the node that the record names may have been replaced in turn.
+    /// Finds the successor by name, as the admission does, because the node in the record may
+    /// itself have been replaced.
     pub(super) fn of(own: NodeId, name: &str, reply: &HelloReply) -> Option<Self> {
         if !reply.retired || !Leaving::was_replaced(&reply.retired_reason) {
             return None;

@@ -1,5 +1,5 @@
-//! Nodes that ask and answer each other, over a transport in memory, each with a log and a state of
-//! its own.
+//! Tests of nodes that check each other over an in-memory transport, each with its own log and
+//! state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -30,11 +30,11 @@ use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 const CLUSTER: ClusterId = ClusterId::new(0xc1);
 const NODES: [u64; 3] = [1, 2, 3];
 
-/// The nodes that can be reached, and their addresses; the sender is in the connection.
+/// The reachable nodes, by address.
 #[derive(Default)]
 struct Wires(Mutex<BTreeMap<String, Arc<CheckResponder>>>);
 
-/// One node's way to the others.
+/// One node's transport.
 struct Connected {
     from: NodeId,
     wires: Arc<Wires>,
@@ -84,7 +84,7 @@ struct Card {
     id: u64,
     wal: Wal,
     store: Store,
-    /// What it learns while it asks.
+    /// The records that the node collects during its check.
     book: Arc<PeerRecords>,
     _dir: TempDir,
 }
@@ -167,7 +167,7 @@ impl Card {
             .unwrap();
     }
 
-    /// Starts to answer at an address.
+    /// Starts to respond at an address.
     fn answer(&self, wires: &Arc<Wires>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
         let book = Arc::clone(&self.book);
         let parts = responder::ResponderParts {
@@ -217,7 +217,6 @@ impl Card {
             store: &self.store,
             wal: &self.wal,
             contacts,
-            served: None,
             compare: Arc::new(|flags| {
                 (flags != b"ours").then(|| "service-cidr differs".to_owned())
             }),
@@ -258,10 +257,10 @@ async fn one_of_three_waits_and_two_are_enough() {
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
-/// Two of three were put back from old images and have become others, before this one has asked any
-/// of them. It waits for a quorum that cannot come.
+/// Two of three servers were old images and have taken new ids before this one asked them. It waits
+/// for a quorum that cannot form.
 #[tokio::test(start_paused = true)]
-async fn majority_that_forgot_is_not_waited_for_in_silence() {
+async fn majority_with_lost_data_is_reported() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
     let mut hello = a.hello(&wires, &url(1), 5, 0x101);
     b.answer(&wires, &url(2), 0x102);
@@ -276,15 +275,15 @@ async fn majority_that_forgot_is_not_waited_for_in_silence() {
     wires.0.lock().unwrap().remove(&url(2));
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
     let text = hello.stranded().unwrap();
-    assert!(text.contains("without what it had promised: pi-3; switched off"), "{text}");
-    // Only its answer has its name.
+    assert!(text.contains("lost data: pi-3; servers that do not respond"), "{text}");
+    // The name is only in the peer's response.
     let place = Member { id: NodeId::new(12), ..member(2, url(12)) };
     second.book.note_own(&place);
     second.answer(&wires, &url(12), 0x10c);
     a.book.note_place(Member { name: String::new(), ..place });
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
     let text = hello.stranded().unwrap();
-    assert!(text.contains("promised: pi-2, pi-3; there as it was: pi-1"), "{text}");
+    assert!(text.contains("lost data: pi-2, pi-3; intact servers: pi-1"), "{text}");
 }
 
 /// Simulated seed 313: all nodes that this one knows have been replaced meanwhile, and the new
@@ -337,10 +336,10 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "welcome without its leader");
     c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
-    let verdict = waiting.await.unwrap();
+    let decision = waiting.await.unwrap();
     assert!(
-        matches!(verdict, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }),
-        "{verdict:?}"
+        matches!(decision, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }),
+        "{decision:?}"
     );
 
     wires.0.lock().unwrap().remove(&url(3));
@@ -351,10 +350,10 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
-/// Simulated seed 412: the only one that answers has named its leader, and then says nothing for a
-/// while.
+/// Simulated seed 412: the only peer that responds has named its leader, and then stays silent for
+/// a while.
 #[tokio::test(start_paused = true)]
-async fn answer_of_an_earlier_round_welcomes_nobody() {
+async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
     for card in [&a, &b, &c] {
         card.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(1, 3) })]);
@@ -368,8 +367,8 @@ async fn answer_of_an_earlier_round_welcomes_nobody() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "welcome without its leader");
     c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
-    let verdict = waiting.await.unwrap();
-    assert!(matches!(verdict, StartupDecision::Amnesia { .. }), "{verdict:?}");
+    let decision = waiting.await.unwrap();
+    assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
 }
 
 /// Simulated seed 80: while this node was away, every member it knew was replaced.
@@ -396,18 +395,17 @@ async fn members_are_found_that_came_while_this_node_was_away() {
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
-/// The card of a week ago.
 #[tokio::test(start_paused = true)]
 async fn old_image_is_noticed_by_its_epoch() {
     let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
     for card in [&b, &c] {
         card.answer(&wires, &url(card.id), 0x100);
     }
-    let verdict = a.hello(&wires, &url(1), 3, 0x101).run().await;
+    let decision = a.hello(&wires, &url(1), 3, 0x101).run().await;
     let what = LostState::Epoch { here: 3, known: 4 };
     assert!(
-        matches!(verdict, StartupDecision::Amnesia { what: found, .. } if found == what),
-        "{verdict:?}"
+        matches!(decision, StartupDecision::Amnesia { what: found, .. } if found == what),
+        "{decision:?}"
     );
 }
 
@@ -420,17 +418,16 @@ async fn start_that_only_the_log_knows_is_remembered() {
     let payload = Command::Cluster(change).encode().bytes().clone();
     b.append(vec![LogRecord::Entry { id: log_id(1, 1, 10), payload }]);
     b.answer(&wires, &url(2), 0x102);
-    let verdict = a.hello(&wires, &url(1), 7, 0x101).run().await;
+    let decision = a.hello(&wires, &url(1), 7, 0x101).run().await;
     let what = LostState::Epoch { here: 7, known: 9 };
     assert!(
-        matches!(verdict, StartupDecision::Amnesia { what: found, .. } if found == what),
-        "{verdict:?}"
+        matches!(decision, StartupDecision::Amnesia { what: found, .. } if found == what),
+        "{decision:?}"
     );
 }
 
-/// The others remember what was promised to them.
 #[tokio::test(start_paused = true)]
-async fn lost_promises_are_noticed_by_those_who_got_them() {
+async fn peers_detect_lost_votes_and_acknowledgements() {
     for (kept, granted) in [(Some(log_id(1, 1, 20)), None), (None, Some(vote(4, 2)))] {
         let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
         let book = b.answer(&wires, &url(2), 0x102);
@@ -442,25 +439,25 @@ async fn lost_promises_are_noticed_by_those_who_got_them() {
         if let Some(granted) = granted {
             book.note_vote(NodeId::new(1), granted);
         }
-        let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
-        assert!(matches!(verdict, StartupDecision::Amnesia { .. }), "{verdict:?}");
+        let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
+        assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
     }
 }
 
-/// A leader whose vote for itself is gone: its followers have it in their own logs.
+/// The leader has lost its vote for itself, which its followers have in their own logs.
 #[tokio::test(start_paused = true)]
 async fn lost_vote_of_a_leader_is_noticed_by_its_followers() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
     b.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(6, 1) })]);
     b.answer(&wires, &url(2), 0x102);
-    let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
+    let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
     assert!(
-        matches!(verdict, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }),
-        "{verdict:?}"
+        matches!(decision, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }),
+        "{decision:?}"
     );
 }
 
-/// The original answers at its address while its copy starts at another one.
+/// The original responds at its address while its copy starts at another one.
 #[tokio::test(start_paused = true)]
 async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
@@ -472,8 +469,8 @@ async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
     let StartupDecision::Duplicate { found, .. } = copy else { panic!("{copy:?}") };
     assert!(found.contains("pi-1") && found.contains("10.0.0.1"), "{found}");
 
-    // The original restarts, at its old address and at a new one: its old incarnation is silent, or
-    // answers as the new one.
+    // The original restarts, first at its old address and then at a new one. Its old incarnation is
+    // gone.
     a.answer(&wires, &url(1), 0x105);
     assert_eq!(a.hello(&wires, &url(1), 7, 0x105).run().await, StartupDecision::Welcome);
     wires.0.lock().unwrap().remove(&url(1));
@@ -503,25 +500,25 @@ async fn copy_is_known_even_if_only_one_server_has_heard_the_original() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removed_node_is_told_who_removed_it() {
+async fn removed_node_learns_which_peer_reported_it() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
     b.change(Change::Retire(Retire { node: 1, reason: "removed by an operator".to_owned() }));
     b.answer(&wires, &url(2), 0x102);
-    let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
+    let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
     let reason = "removed by an operator".to_owned();
-    assert_eq!(verdict, StartupDecision::Retired { reason, who: NodeId::new(2) });
+    assert_eq!(decision, StartupDecision::Retired { reason, who: NodeId::new(2) });
 }
 
 #[tokio::test(start_paused = true)]
-async fn flags_that_differ_are_told() {
+async fn differing_flags_are_reported() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
     b.change(Change::RecordFlags(wire::RecordFlags { flags: Bytes::from_static(b"theirs") }));
     b.answer(&wires, &url(2), 0x102);
-    let verdict = a.hello(&wires, &url(1), 5, 0x101).run().await;
-    assert!(matches!(verdict, StartupDecision::FlagsDiffer { .. }), "{verdict:?}");
+    let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
+    assert!(matches!(decision, StartupDecision::FlagsDiffer { .. }), "{decision:?}");
 }
 
-/// A joiner has no state; it finds the members by what it was told.
+/// A joining node has no state, and finds the members through the contacts that it was given.
 #[tokio::test(start_paused = true)]
 async fn joiner_finds_the_members_by_its_contacts() {
     let (cards, wires) = (cards().await, Arc::new(Wires::default()));
@@ -557,7 +554,7 @@ async fn another_clusters_and_malformed_hellos_are_refused() {
     assert!(call(hello(0xc1, 1).encode_to_vec().into()).await.is_ok());
 }
 
-/// Answers everything with the same bytes.
+/// A transport that responds to everything with the same bytes.
 struct Says(Bytes);
 
 impl Transport for Says {
@@ -585,7 +582,7 @@ impl Transport for Says {
 }
 
 #[tokio::test]
-async fn witness_notes_promises_and_nothing_else() {
+async fn recorder_keeps_only_durable_promises() {
     use futures_util::StreamExt;
     use wire::append_reply::Result as Appended;
     let appended = |result| Bytes::from(AppendReply { result: Some(result) }.encode_to_vec());
@@ -627,7 +624,7 @@ async fn witness_notes_promises_and_nothing_else() {
 }
 
 #[test]
-fn book_keeps_the_highest() {
+fn records_keep_the_highest_values() {
     let (book, node) = (PeerRecords::default(), NodeId::new(2));
     for index in [5, 9, 7] {
         book.note_kept(node, log_id(1, 1, index));
@@ -646,7 +643,7 @@ async fn member_that_moved_is_found_through_one_that_has_heard_from_it() {
     let wires = Arc::new(Wires::default());
     let (a, b, c) = (Card::new(1).await, Card::new(2).await, Card::new(3).await);
     c.answer(&wires, &url(3), 30);
-    // Both have moved and say hello to the third one from where they are now.
+    // Both have moved, and contact the third node from their new addresses.
     for (card, moved) in [(&a, "https://10.9.9.1:2380"), (&b, "https://10.9.9.2:2380")] {
         card.answer(&wires, moved, card.id * 10);
         card.hello(&wires, moved, 5, card.id * 10).run().await;

@@ -1,4 +1,4 @@
-//! Converts between the messages of a hello and the types of the verdict.
+//! Converts between the `Hello` messages and the types of `decision`.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +21,18 @@ pub(super) fn wire_vote(vote: Vote) -> wire::Vote {
     wire::Vote { term: vote.term.get(), node: vote.node.get(), committed: vote.committed }
 }
 
-/// An entry's id as it is kept and sent.
+/// Converts a log id from its stored form.
 pub fn log_id(id: &wire::LogId) -> LogId {
     let (term, leader) = (Term::new(id.term), NodeId::new(id.leader));
     LogId { term, leader, index: LogIndex::new(id.index) }
 }
 
-/// The other way round.
+/// Converts a log id to its stored form.
 pub fn wire_log_id(id: LogId) -> wire::LogId {
     wire::LogId { term: id.term.get(), leader: id.leader.get(), index: id.index.get() }
 }
 
-/// The voters, by a stored membership.
+/// Returns the voters of a stored membership.
 pub(super) fn voters(stored: &wire::StoredMembership) -> Voters {
     let membership = stored.membership.clone().unwrap_or_default();
     let ids = |set: &wire::VoterSet| set.ids.iter().copied().map(NodeId::new).collect();
@@ -43,7 +43,7 @@ pub(super) fn voters(stored: &wire::StoredMembership) -> Voters {
     }
 }
 
-/// The members in a membership as it is kept and sent.
+/// Returns the members of a stored membership.
 pub fn members(stored: &wire::StoredMembership) -> Vec<Member> {
     let membership = stored.membership.clone().unwrap_or_default();
     let voters: BTreeSet<u64> =
@@ -51,7 +51,7 @@ pub fn members(stored: &wire::StoredMembership) -> Vec<Member> {
     membership.members.iter().map(|one| member(one, !voters.contains(&one.id))).collect()
 }
 
-/// The members without `own`.
+/// Returns the members of a stored membership other than `own`.
 pub fn others(stored: &wire::StoredMembership, own: NodeId) -> Vec<Member> {
     let mut others = members(stored);
     others.retain(|other| other.id != own);
@@ -69,12 +69,12 @@ pub(super) fn member(one: &wire::Member, learner: bool) -> Member {
     }
 }
 
-/// A hello that only wants to hear what the other knows.
+/// Returns an encoded probe: a request that does not announce a start.
 pub(super) fn probe(cluster: ClusterId, node: NodeId, incarnation: u64) -> Bytes {
     probe_request(cluster, node, incarnation).encode_to_vec().into()
 }
 
-/// The same, and the other is to ask back.
+/// Returns an encoded probe that makes the peer query the caller in turn.
 pub(super) fn ask_back(cluster: ClusterId, member: &Member, incarnation: u64) -> Bytes {
     HelloRequest { ask_back: true, ..probe_of(cluster, member, incarnation) }.encode_to_vec().into()
 }
@@ -92,13 +92,13 @@ fn probe_of(cluster: ClusterId, member: &Member, incarnation: u64) -> HelloReque
     }
 }
 
-/// A hello that only wants to hear what the other knows, for the caller to add to.
+/// Returns a probe to which the caller can add fields.
 pub(super) fn probe_request(cluster: ClusterId, node: NodeId, incarnation: u64) -> HelloRequest {
     probe_of(cluster, &Member { id: node, ..Member::default() }, incarnation)
 }
 
-/// What a reply says. `flags_differ` tells how its flags differ from this server's, if they do.
-pub(super) fn said(reply: &HelloReply, flags_differ: Option<String>) -> PeerResponse {
+/// Converts a reply. `flags_differ` describes how the peer's flags differ from this server's.
+pub(super) fn response(reply: &HelloReply, flags_differ: Option<String>) -> PeerResponse {
     PeerResponse {
         epoch: reply.epoch_known,
         vote: reply.vote_known.as_ref().map(vote),
@@ -115,6 +115,5 @@ pub(super) fn said(reply: &HelloReply, flags_differ: Option<String>) -> PeerResp
         has_met: reply.has_met,
         own_epoch: Some(reply.epoch).filter(|epoch| *epoch != 0),
         earlier: false,
-        restored: None,
     }
 }

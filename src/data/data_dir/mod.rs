@@ -19,7 +19,6 @@ mod inspect;
 mod open;
 mod repair;
 pub mod scrub;
-pub mod served;
 pub(crate) mod stamp;
 mod start_over;
 mod tuning;

@@ -1,8 +1,8 @@
-//! Finds out how the server named in `server:` relates to this one, which has a datastore already.
+//! Finds out how the server named in `server:` relates to this one, which already has a datastore.
 //!
-//! K3s ignores `server:` then, and so do we; but a card that was copied for the other boards, a
-//! board that began alone by mistake, and one that was left over from a former cluster all have a
-//! file that says where they belong.
+//! Like K3s, k3s-server does not join in that case. But the setting shows where a server belongs if
+//! its card was copied, if it was started alone by mistake, or if it is left over from an earlier
+//! cluster.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -12,63 +12,63 @@ use k3s_server_cluster::join::enrol::{Dial, is_own};
 use k3s_server_cluster::pki;
 use k3s_server_settings::config::{Config, ServerUrl, StartMode};
 
-/// How long one address may take. Nothing waits for it but the question itself.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for one address. The start does not wait for this query.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the named server is.
+/// The relation of the configured server to this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerRelation {
     /// Another member of the same cluster, or this one at the cluster address.
-    Fellow,
-    /// Another process with this node's own id: this card is a copy of that one, or that one of
-    /// this.
+    SameCluster,
+    /// Another process with this node's id. One of the two cards is a copy of the other.
     Copy,
     /// A server of another cluster.
     OtherCluster(ClusterId),
 }
 
-/// A question to the server that the configuration names.
+/// A query to the server that the configuration names.
 #[derive(Clone, Debug)]
 pub struct RelationQuery {
-    /// That server.
+    /// The configured server.
     pub server: ServerUrl,
-    /// This node.
+    /// This node's cluster and id.
     pub own: pki::CertificateOwner,
     listens: Vec<SocketAddr>,
     local: Vec<IpAddr>,
 }
 
 impl RelationQuery {
-    /// `None` if the configuration names no server.
+    /// Returns the query, or `None` if the configuration names no server.
     pub fn of(config: &Config, own: pki::CertificateOwner) -> Option<Self> {
         let StartMode::Join(server) = &config.start else { return None };
         let listens = config.peer_listen.addresses(&config.node_ips);
         Some(Self { server: server.clone(), own, listens, local: config.node_ips.clone() })
     }
 
-    /// `None` if no server answers there, or only this server itself.
+    /// Returns the relation, or `None` if no other server responds at that address.
     pub async fn ask(&self, dial: &dyn Dial) -> Option<ServerRelation> {
         let (host, port) = (self.server.host(), self.server.join_port());
-        let addresses = tokio::time::timeout(ANSWER_TIMEOUT, dial.resolve(host, port)).await;
+        let addresses = tokio::time::timeout(RESPONSE_TIMEOUT, dial.resolve(host, port)).await;
         for address in addresses.ok()?.ok()? {
             if is_own(address, &self.listens, &self.local) {
                 continue;
             }
             let was_here = self.is_here(address);
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, dial.connect(address)).await;
+            let answer = tokio::time::timeout(RESPONSE_TIMEOUT, dial.connect(address)).await;
             let Ok(Ok(stranger)) = answer else { continue };
             if let Some(Ok(shown)) = stranger.chain.first().map(pki::CertificateIdentity::of) {
                 let named = judge(self.own, shown.cluster, shown.node);
                 let is_itself =
                     named == ServerRelation::Copy && (was_here || self.is_here(address));
-                return Some(if is_itself { ServerRelation::Fellow } else { named });
+                return Some(if is_itself { ServerRelation::SameCluster } else { named });
             }
         }
         None
     }
 
-    /// Whether this is the server's own port at another address of its host, such as the cluster
-    /// address while it holds that. The kernel reaches such an address from the address itself.
+    /// Returns whether `address` is this server's own port at another address of its host, such as
+    /// the cluster address. The kernel uses a local address as the source for connections to
+    /// itself.
     fn is_here(&self, address: SocketAddr) -> bool {
         let source = || {
             let socket = UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -87,7 +87,7 @@ fn judge(own: pki::CertificateOwner, cluster: ClusterId, node: NodeId) -> Server
     } else if node == own.node {
         ServerRelation::Copy
     } else {
-        ServerRelation::Fellow
+        ServerRelation::SameCluster
     }
 }
 
@@ -99,7 +99,7 @@ mod tests {
     fn certificate_tells_what_the_named_server_is() {
         let own = pki::CertificateOwner { cluster: ClusterId::new(1), node: NodeId::new(7) };
         let judged = |cluster, node| judge(own, ClusterId::new(cluster), NodeId::new(node));
-        assert_eq!(judged(1, 8), ServerRelation::Fellow);
+        assert_eq!(judged(1, 8), ServerRelation::SameCluster);
         assert_eq!(judged(1, 7), ServerRelation::Copy);
         assert_eq!(judged(2, 7), ServerRelation::OtherCluster(ClusterId::new(2)));
     }

@@ -21,12 +21,12 @@ use k3s_server_raft::{Node, Status};
 use k3s_server_settings::config::Config;
 use k3s_server_store::apply;
 
-/// Between two questions to a server that does not answer.
-const PAUSE_FIRST: Duration = Duration::from_secs(2);
-const PAUSE_LAST: Duration = Duration::from_secs(60);
+/// The bounds of the backoff between queries to a server that does not respond.
+const BACKOFF_MIN: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Tells the server that bootstrapped the cluster how its file should go on, once others are there.
-/// With a new card it bootstraps a second cluster otherwise, unless the others call it in time.
+/// Advises replacing `cluster-init` with `server` once other voters exist. With a new card, this
+/// server would otherwise bootstrap a second cluster unless the others call it in time.
 pub async fn advise_founder(node: Node) {
     let mut status = node.watch_status();
     let has_others = |status: &Status| 1 < status.voters();
@@ -35,28 +35,30 @@ pub async fn advise_founder(node: Node) {
     if let Some(other) = other {
         let name = &other.name;
         tracing::info!(
-            "this server bootstrapped a cluster that has {} voters by now: write `server: https://{name}:6443` (or that server's address) instead of `cluster-init` into its configuration file, so that it joins again if its card is replaced",
+            "this server bootstrapped a cluster that now has {} voters: write `server: \
+             https://{name}:6443` (or that server's address) instead of `cluster-init` in \
+             its configuration file, so that it rejoins if its card is replaced",
             others.voters()
         );
     }
 }
 
-/// A server with a datastore, whose file names another one.
+/// The check of a server that has a datastore and whose configuration names another server.
 pub struct CopiedCardCheck {
-    /// The host.
+    /// The disk, clock and source of randomness.
     pub env: Env,
     /// The data directory.
     pub path: std::path::PathBuf,
-    /// What to ask the configured server.
+    /// The query to the configured server.
     pub question: RelationQuery,
-    /// No other node votes in this server's cluster.
+    /// Whether this server is the only voter of its cluster.
     pub alone: bool,
-    /// Whether it has what it takes to join.
+    /// Whether the configuration has a token with which to join.
     pub has_token: bool,
 }
 
-/// Runs beside the server, also while that waits for a quorum: the others may be in a new cluster
-/// by now. Ends its instance when the card is a copy.
+/// Runs the check, and ends the instance if the card is a copy. It also runs while the server waits
+/// for a quorum, because the other servers may be in a new cluster by now.
 pub async fn watch(
     placed: Option<CopiedCardCheck>,
     stopping: watch::Receiver<bool>,
@@ -75,66 +77,74 @@ pub async fn watch(
 }
 
 impl CopiedCardCheck {
-    /// Nothing for a server that is still on its way in, nor where the file names no other one.
+    /// Returns the check, or `None` if the server is still joining or its configuration names no
+    /// server.
     pub fn of(config: &Config, env: &Env, dir: &DataDir, alone: bool) -> Option<Self> {
         let Identity { cluster, node, phase, .. } = dir.identity;
         let question = RelationQuery::of(config, CertificateOwner { cluster, node })
             .filter(|_| !phase.joins())?;
-        // The named server follows a restore on this one, also if it is off now.
+        // After a restore, the configured server is expected to rejoin this one.
         let resets = dir.store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
-        let alone = alone && resets.last().is_none_or(|last| !last.calls && !last.followed);
+        let alone =
+            alone && resets.last().is_none_or(|last| !last.restored || last.left.is_empty());
         let (env, path, has_token) = (env.clone(), dir.path.clone(), config.token.is_some());
         Some(Self { env, path, question, alone, has_token })
     }
 
     async fn compare(&self) -> Result<Next, HealError> {
-        let (clock, mut pause, mut told) = (Arc::clone(&self.env.clock), PAUSE_FIRST, false);
+        let (clock, mut pause, mut told) = (Arc::clone(&self.env.clock), BACKOFF_MIN, false);
         loop {
             match self.question.ask(&NetworkDialer).await {
                 Some(ServerRelation::Copy) if self.alone => return self.leave().await,
-                // With others in the cluster, they tell which of the two may stay.
-                Some(ServerRelation::Copy | ServerRelation::Fellow) => {
+                // If the cluster has other members, they decide which of the two cards may stay.
+                Some(ServerRelation::Copy | ServerRelation::SameCluster) => {
                     return std::future::pending().await;
                 }
                 Some(ServerRelation::OtherCluster(cluster)) => {
-                    self.tell(&format!("belongs to another cluster ({cluster})"));
+                    self.warn(&format!("belongs to another cluster ({cluster})"));
                     return std::future::pending().await;
                 }
                 None if self.alone && !told => {
-                    self.tell("is not a member of it, and does not answer now");
+                    self.warn("is not a member of it, and does not respond");
                     told = true;
                 }
                 None => {}
             }
             clock.sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_LAST);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
-    fn tell(&self, what: &str) {
+    fn warn(&self, what: &str) {
         let (server, own) = (&self.question.server, self.question.own.cluster);
         trouble::notice(Some(format!(
-            "not in the cluster of {server}, which its file names: run `k3s-server join`, or remove `server`"
+            "not in the cluster of {server}, which the configuration names: run `k3s-server \
+             join`, or remove `server`"
         )));
         announce!(
             EventId::LoneCluster,
             { fields::CLUSTER } = %own,
-            "this server has data of the cluster {own}{}; {server}, which its file names in `server`, {what}. The data counts, so `server` has no effect\n  fix: to join {server}, run `k3s-server join`, which sets this data aside in its directory; to stay, remove `server`",
-            if self.alone { ", and is alone in it" } else { "" }
+            "this server has data of the cluster {own}{}; the configured `server` {server} \
+             {what}. Existing data takes precedence, so `server` has no effect\n  fix: to \
+             join {server}, run `k3s-server join`, which quarantines this data; to keep it, \
+             remove `server`",
+            if self.alone { ", and is its only member" } else { "" }
         );
     }
 
-    /// A copied card whose file says where it belongs.
+    /// Requests that this copied card leaves its cluster and joins the configured server.
     async fn leave(&self) -> Result<Next, HealError> {
         let server = &self.question.server;
-        let text =
-            format!("{server} answers with this server's id: this card is a copy of that one's");
+        let text = format!(
+            "{server} responds with this server's id, so this card is a copy of that \
+                 server's card"
+        );
         if !self.has_token {
             return Err(HealError::Duplicate(text));
         }
         announce!(
             EventId::SetAside,
-            "{text}. Its data is set aside, and this server joins as one of its own"
+            "{text}. This server quarantines its data and joins as a new member"
         );
         leave_cluster::ask(&self.env, &self.path).await?;
         Ok(Next::BeginAnew)

@@ -1,7 +1,7 @@
-//! Has a server resynchronised by the others when what is on its card cannot be used.
+//! Resyncs a server whose data is found to be damaged at its start.
 //!
-//! What is damaged here the others have. The server sets its data aside and joins again, empty, in
-//! its own place. Alone it stops: then the damaged data may be all there is.
+//! The server quarantines its data and rejoins empty under a new id. A server without other voters
+//! stops instead, because the damaged data may be the only copy.
 
 use std::io;
 use std::path::Path;
@@ -25,7 +25,7 @@ use k3s_server_store::mvcc::backend::StateOpenError;
 use k3s_server_store::mvcc::{self, DrainOn, FailureKind, Store, StoreError};
 use k3s_server_store::wal;
 
-/// Begins a resync, if this error is about damage and others vote beside this node.
+/// Begins a resync if the error is caused by damage and there are other voters.
 pub async fn refill(
     env: &Env,
     path: &Path,
@@ -37,12 +37,13 @@ pub async fn refill(
         start_check::members(known).iter().any(|one| one.id != identity.node && !one.learner)
     };
     let Some(membership) = known.filter(votes_elsewhere) else { return Err(error.into()) };
-    announce!(EventId::Quarantined, "{error}; the other servers have what is missing");
+    announce!(EventId::Quarantined, "{error}; this server resyncs from the other servers");
     quarantine::begin(env, path, identity, &membership).await?;
     Ok(Next::BeginAnew)
 }
 
-/// The same for a start that got further, until a read met the damage. `error` is what came of it.
+/// Like [`refill`], for damage that a read found later in the start. `error` is the resulting
+/// failure.
 pub async fn refill_after<E: From<HealError>>(
     env: &Env,
     path: &Path,
@@ -54,12 +55,12 @@ pub async fn refill_after<E: From<HealError>>(
     let Some(failure) = failure.filter(|failure| failure.fault() == FailureKind::Damaged) else {
         return Err(error);
     };
-    // It is read once more, for the members.
+    // The store is opened again to read the members.
     drop(store.close().await);
     Ok(refill(env, path, identity, StoreError::from(failure).into()).await?)
 }
 
-/// Whether bytes are lost on this card, and not only out of reach for a while.
+/// Returns whether the error means that data is lost, not just temporarily inaccessible.
 pub fn is_damage(error: &DataDirError) -> bool {
     match error {
         DataDirError::Damaged { .. } => true,
@@ -80,13 +81,12 @@ pub fn is_damage(error: &DataDirError) -> bool {
     }
 }
 
-/// The card does not give back what was written there.
+/// Returns whether the error means that the card cannot return what was written.
 fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EIO | Errno::EUCLEAN))
 }
 
-/// The members, from whatever can still be read: the state, the log, or what was written down for
-/// this.
+/// Returns the membership from the first readable source: the state, the log, or the contacts file.
 async fn members(env: &Env, path: &Path) -> Option<StoredMembership> {
     let is_known = |known: &StoredMembership| known.membership.is_some();
     let in_state = stored(env, path).await.filter(is_known);
@@ -98,7 +98,7 @@ async fn stored(env: &Env, path: &Path) -> Option<StoredMembership> {
     let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let store = Store::open(env, &path.join(STATE), &options).ok()?;
     let stored = store.read().ok().and_then(|view| stored::membership(&view).ok());
-    // What is not closed cleanly is set aside all the same.
+    // The state is quarantined even if it does not close cleanly.
     drop(store.close().await);
     stored
 }

@@ -1,14 +1,14 @@
-//! Finds the writes that only a quarantined state had, by comparing it with the cluster's.
+//! Finds the writes that exist only in a quarantined state, by comparing it with the cluster's.
 //!
-//! Two histories of one cluster are the same up to some revision. The last write that both have,
-//! with the same revision, key and value, is at or before that point; whatever the old state has
-//! after it is listed. A write of the common past that the cluster has since overwritten and
-//! compacted may be listed, too: rather one too many.
+//! Two histories of one cluster are equal up to some revision. The last write that both have, with
+//! the same revision, key and value, is at or before that point, and every later write of the old
+//! state is listed. The list may also include a shared write that the cluster has since overwritten
+//! and compacted.
 //!
 //! # Invariants
 //!
-//! - Memory does not grow with the state.
-//! - Each directory is compared once: its report, [`REPORT`], says that it was done.
+//! - Memory use does not grow with the state.
+//! - Each directory is compared once. The file [`REPORT`] marks it as done.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -23,37 +23,37 @@ use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{self, DrainOn, ReadTxn, Store, StoreError};
 
-/// Lists the writes, a line each, in the directory that they were found in.
+/// The name of the report in the quarantine directory. It has one line for each write.
 pub const REPORT: &str = "only-here.txt";
 
-/// History read at a time.
+/// The amount of history that is read at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Lines of a report. The number of writes is exact beyond that.
+/// The maximum number of lines in a report. The count of writes is exact regardless.
 const LINES_MAX: usize = 10_000;
 
-/// Why the two were not compared.
+/// The reason why a comparison failed.
 #[derive(Debug, Error)]
 pub enum CompareError {
-    /// One of them cannot be read.
+    /// One of the two states cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The file system said no.
+    /// A file operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// Where.
+        /// The file or directory.
         path: PathBuf,
-        /// What it said.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// What only one directory has: everything after the last write that it shares with the cluster.
+/// The writes of a quarantined state after the last one that it shares with the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OnlyHere {
-    /// How many writes.
+    /// The number of writes.
     pub writes: u64,
-    /// The first of them: revision and key.
+    /// The revision and key of the first writes.
     pub lines: Vec<(Revision, String)>,
 }
 
@@ -62,7 +62,7 @@ fn io(path: &Path) -> impl FnOnce(std::io::Error) -> CompareError {
     move |source| CompareError::Io { path, source }
 }
 
-/// Directories in the data directory that hold a voter's old state and no report.
+/// Returns the quarantine directories that have a state and no report.
 pub fn not_compared(env: &Env, dir: &Path) -> Result<Vec<PathBuf>, CompareError> {
     let mut found = Vec::new();
     for path in env.disk.list(dir).map_err(io(dir))? {
@@ -70,19 +70,24 @@ pub fn not_compared(env: &Env, dir: &Path) -> Result<Vec<PathBuf>, CompareError>
         if !name.starts_with("quarantine-") {
             continue;
         }
-        let aside = dir.join(name);
-        let exists = |file: &str| env.disk.exists(&aside.join(file)).map_err(io(&aside));
+        let quarantine_dir = dir.join(name);
+        let exists =
+            |file: &str| env.disk.exists(&quarantine_dir.join(file)).map_err(io(&quarantine_dir));
         if exists(STATE)? && !exists(REPORT)? {
-            found.push(aside);
+            found.push(quarantine_dir);
         }
     }
     Ok(found)
 }
 
-/// Compares one directory's state with the cluster's. Reads all of it.
-pub fn compare(env: &Env, aside: &Path, cluster: &Store) -> Result<OnlyHere, CompareError> {
+/// Compares a quarantined state with the cluster's. Reads the whole quarantined history.
+pub fn compare(
+    env: &Env,
+    quarantine_dir: &Path,
+    cluster: &Store,
+) -> Result<OnlyHere, CompareError> {
     let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
-    let old = Store::open(env, &aside.join(STATE), &options)?;
+    let old = Store::open(env, &quarantine_dir.join(STATE), &options)?;
     Ok(only_in(&old.read()?, &cluster.read()?)?)
 }
 
@@ -110,7 +115,8 @@ fn only_in(old: &ReadTxn, cluster: &ReadTxn) -> Result<OnlyHere, StoreError> {
     Ok(found)
 }
 
-/// Whether the cluster has this very write. A removed key tells nothing: both may have removed it.
+/// Returns whether the cluster has exactly this write. A deletion proves nothing, because both
+/// sides may have deleted the key.
 fn is_common(event: &Event, kv: &KeyValue, cluster: &ReadTxn) -> Result<bool, StoreError> {
     if event.r#type != i32::from(EventType::Put) {
         return Ok(false);
@@ -121,14 +127,18 @@ fn is_common(event: &Event, kv: &KeyValue, cluster: &ReadTxn) -> Result<bool, St
     Ok(there.is_some_and(|there| there.mod_revision == kv.mod_revision && there.value == kv.value))
 }
 
-/// Writes the report; returns where it is.
-pub async fn report(env: &Env, aside: &Path, found: &OnlyHere) -> Result<PathBuf, CompareError> {
+/// Writes the report, and returns its path.
+pub async fn report(
+    env: &Env,
+    quarantine_dir: &Path,
+    found: &OnlyHere,
+) -> Result<PathBuf, CompareError> {
     let mut text =
         format!("{} writes are in this directory and not in the cluster\n", found.writes);
     for (revision, key) in &found.lines {
         text.push_str(&format!("{} {key}\n", revision.get()));
     }
-    let path = aside.join(REPORT);
+    let path = quarantine_dir.join(REPORT);
     small_file::replace(env, &path, text.as_bytes()).await.map_err(io(&path))?;
     Ok(path)
 }
@@ -165,15 +175,15 @@ mod tests {
         Command::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
     }
 
-    /// Both began alike: `a` and `b`. Then one was put back and served alone.
+    /// Both states begin with `a` and `b`. Then an old image of one serves alone.
     #[tokio::test]
     async fn writes_after_the_last_common_one_are_counted_and_named() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let past = [put("a", "1"), put("b", "1")];
         let alone = [put("alone", "1"), put("a", "2"), delete("b")];
-        let aside = old.path().join("quarantine-a-7");
-        std::fs::create_dir(&aside).unwrap();
-        store(&aside, &[&past[..], &alone[..]].concat()).close().await.unwrap();
+        let quarantine_dir = old.path().join("quarantine-a-7");
+        std::fs::create_dir(&quarantine_dir).unwrap();
+        store(&quarantine_dir, &[&past[..], &alone[..]].concat()).close().await.unwrap();
         let compact = Command::Compact(CompactionRequest { revision: 4, physical: false });
         for others in
             [vec![put("c", "1"), put("c", "2")], vec![put("c", "1"), put("c", "2"), compact]]
@@ -182,15 +192,18 @@ mod tests {
             std::fs::create_dir(&cluster_dir).unwrap();
             let cluster = store(&cluster_dir, &[&past[..], &others[..]].concat());
             let env = host::env();
-            assert_eq!(not_compared(&env, old.path()).unwrap(), std::slice::from_ref(&aside));
-            let found = compare(&env, &aside, &cluster).unwrap();
+            assert_eq!(
+                not_compared(&env, old.path()).unwrap(),
+                std::slice::from_ref(&quarantine_dir)
+            );
+            let found = compare(&env, &quarantine_dir, &cluster).unwrap();
             let keys: Vec<_> = found.lines.iter().map(|(at, key)| (at.get(), &**key)).collect();
             assert_eq!((found.writes, &keys[..]), (3, &[(4, "alone"), (5, "a"), (6, "b")][..]));
             cluster.close().await.unwrap();
         }
         let env = host::env();
         let found = OnlyHere { writes: 1, lines: vec![(Revision::new(4), "alone".to_owned())] };
-        let path = report(&env, &aside, &found).await.unwrap();
+        let path = report(&env, &quarantine_dir, &found).await.unwrap();
         assert!(std::fs::read_to_string(path).unwrap().ends_with("\n4 alone\n"));
         assert!(not_compared(&env, old.path()).unwrap().is_empty(), "once");
     }

@@ -1,14 +1,13 @@
-//! Keeps a first server whose card was replaced from bootstrapping a second cluster: the members of
-//! the first one call it.
+//! Keeps a first server with a new card from bootstrapping a second cluster.
 //!
-//! An empty card with `cluster-init: true` bootstraps a cluster. If it takes the place of the first
-//! server's old card, its cluster lives on without it, and its other members go on looking for it
-//! at its address. So the first server listens for [`LISTEN`] first. Any host may call there; a
-//! call counts once it has proved that it knows the first server's token. That takes a token that
-//! was chosen by the operator: no other server knows one that was just made.
+//! An empty card with `cluster-init: true` bootstraps a cluster. If it replaces the first server's
+//! old card, the existing members keep looking for that server at its address. The first server
+//! therefore listens for [`LISTEN`] before it bootstraps. Any host can call, so a call counts only
+//! after the caller has proved that it knows the token. This needs a token that the operator chose,
+//! because no other server knows a newly generated one.
 //!
-//! The call is the exchange by which a server joins, with the cluster's id in its last message. It
-//! is never answered with credentials.
+//! The call is the join exchange with the cluster's id in its last message. The response never
+//! contains credentials.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +21,13 @@ use k3s_server_cluster::token::{Password, Token};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::ServerUrl;
 
-/// How long a first server listens: members call every [`CALL_EVERY`].
+/// The time for which a first server listens. Members call every [`CALL_EVERY`].
 pub const LISTEN: Duration = Duration::from_secs(8);
 
-/// Between two calls to members that do not answer.
+/// The interval between calls to members that do not respond.
 pub const CALL_EVERY: Duration = Duration::from_secs(3);
 
-/// Waits for a call. `None` when none came: then there is a cluster to bootstrap.
+/// Waits for a call. Returns `None` if none arrives, in which case the server bootstraps.
 pub async fn listen(book: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMember> {
     let mut former = book.former();
     let called = async {
@@ -41,8 +40,7 @@ pub async fn listen(book: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMem
     }
 }
 
-/// Calls a member that does not answer under its old identity. Whatever comes of it is for the
-/// other end to act on.
+/// Calls a member that does not respond under its old identity. Only the callee acts on the result.
 pub async fn call(
     env: &Env,
     dial: &Arc<dyn Dial>,

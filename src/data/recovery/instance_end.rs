@@ -1,4 +1,4 @@
-//! How an instance of a node ends: the stop signal for its tasks, and what the process does next.
+//! The end of an instance of a node: the stop signal for its tasks, and what the process does next.
 
 use std::net::IpAddr;
 
@@ -10,28 +10,30 @@ use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::AdoptError;
 use k3s_server_settings::config::ServerUrl;
 
-/// What comes after an instance that did not fail.
+/// The next step after an instance that did not fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// The process ends.
+    /// The process exits.
     Stop,
-    /// The process ends, because it has done what it was started for; what the operator does now.
+    /// The process has completed its task and exits. The text has the operator's next steps.
     Done(String),
-    /// Another instance, as a node with another id.
+    /// Another instance starts under a new node id.
     BeginAnew,
-    /// Another instance, as a new member of the cluster to which this server belonged.
+    /// Another instance starts without a backoff, because an operator's order has ended this one.
+    Restart,
+    /// Another instance starts, and joins the server's previous cluster as a new member.
     JoinThrough(ServerUrl),
-    /// Another instance, at another address.
+    /// Another instance starts at a new address.
     MoveTo(IpAddr),
 }
 
-/// Why no other instance follows.
+/// The reason why no further instance can start.
 #[derive(Debug, Error)]
 pub enum HealError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// What is needed to join again could not be kept.
+    /// The files that are needed to rejoin could not be written.
     #[error(transparent)]
     Adopt(#[from] AdoptError),
     /// The cluster has removed this node, for this reason.
@@ -51,8 +53,8 @@ impl From<IdentityError> for HealError {
     }
 }
 
-/// Completes when the node is to stop serving.
+/// Completes when the node must stop serving.
 pub async fn stopped(mut stopping: watch::Receiver<bool>) {
-    // A sender that is gone means the same.
+    // A dropped sender also means stop.
     drop(stopping.wait_for(|stop| *stop).await);
 }

@@ -1,5 +1,5 @@
-//! `k3s-server join`: has the next start leave the cluster on disk for the one that the
-//! configuration names.
+//! `k3s-server join`: requests that the next start leaves the cluster on disk and joins the one
+//! that the configuration names.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -14,28 +14,28 @@ use k3s_server_cluster::join::AdoptError;
 use k3s_server_cluster::join::plan::{self, PlanError, StartPlan};
 use k3s_server_settings::config::Config;
 
-/// Why nothing was asked for.
+/// The reason why no request was made.
 #[derive(Debug, Error)]
 pub enum JoinCommandError {
-    /// The configuration leads nowhere else.
+    /// The configuration names no server to join.
     #[error("there is no other server to join: the configuration has no `server`")]
     NoServer,
-    /// It has a server and something that contradicts it.
+    /// The configuration has a `server` and a setting that contradicts it.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// There is nothing to leave.
+    /// The data directory holds no cluster to leave.
     #[error("{0} holds no data of a cluster")]
     Nothing(String),
-    /// The other cluster would not let this server in: why, and what to do.
+    /// The other cluster would refuse this server. The text includes the fix.
     #[error("{0}")]
     Refused(String),
-    /// The operator said no, or there is no terminal to ask on.
+    /// The operator declined, or there is no terminal for the prompt.
     #[error("not confirmed; nothing was changed")]
     NotConfirmed,
     /// This server's identity cannot be read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The request could not be kept.
+    /// The request could not be written.
     #[error(transparent)]
     Ask(#[from] AdoptError),
     /// The output cannot be written.
@@ -44,12 +44,12 @@ pub enum JoinCommandError {
 }
 
 impl JoinCommandError {
-    /// Whether the configuration has to change first.
+    /// Returns whether the configuration must change before a retry can succeed.
     pub const fn is_configuration(&self) -> bool {
         matches!(self, Self::NoServer | Self::Plan(_) | Self::Refused(_))
     }
 
-    /// What the operator can do.
+    /// Returns the fix for the error.
     pub const fn remedy(&self) -> Option<&'static str> {
         let remedy = match self {
             Self::Refused(_) => return None,
@@ -57,19 +57,19 @@ impl JoinCommandError {
                 "write `server: https://<address of a server of that cluster>:6443` and its `token` into the configuration file"
             }
             Self::Plan(_) => "correct the listed lines",
-            Self::Nothing(_) => "start k3s-server: it joins the server that its file names",
+            Self::Nothing(_) => "start k3s-server, which then joins the configured server",
             Self::NotConfirmed => "answer with y, or add `--yes`",
             Self::Identity(_) | Self::Ask(_) | Self::Io(_) => {
-                "run this as root; if it fails again, look at the data directory"
+                "run this as root; if it fails again, check the data directory"
             }
         };
         Some(remedy)
     }
 }
 
-/// Asks `confirm`, unless told not to, and leaves the request for the next start. `refusal` asks
-/// the other cluster whether it lets this server in: the next start sets the data aside before it
-/// is there.
+/// Asks for confirmation unless `yes` is set, and writes the request for the next start. `refusal`
+/// first checks that the other cluster would admit this server, because the next start quarantines
+/// the data before it joins.
 pub fn run(
     env: &Env,
     config: &Config,
@@ -89,7 +89,9 @@ pub fn run(
         return Err(JoinCommandError::Refused(why));
     }
     let question = format!(
-        "This server leaves the cluster {} and joins {server}. Its data is set aside in {}, and its clients see the other cluster's. Go on?",
+        "WARNING: This server leaves the cluster {} and replaces its data with the data of \
+         {server}.\nThe old data is quarantined in {}. To undo this, run `k3s-server \
+         restore NAME` with a name from `k3s-server quarantine list`.\nContinue?",
         former.cluster,
         dir.display()
     );

@@ -1,22 +1,21 @@
-//! Lets a server leave its cluster for another one: everything that belongs to the old one is set
-//! aside, and the next start joins.
+//! Makes a server leave its cluster: all files of the old cluster are quarantined, and the next
+//! start joins another one.
 //!
 //! ```text
-//! 1  leaving                      asked for; empty
-//! 2  leaving                      names the directory below: from here on there is no way back
-//! 3  former-<old id>-<epoch>/     everything of the old cluster is moved there, file by file
-//! 4  leaving                      removed: the directory is that of a new server
+//! 1  leaving                      is created empty, as the request
+//! 2  leaving                      names the directory below; the operation is now committed
+//! 3  former-<old id>-<epoch>/     receives the files of the old cluster, one by one
+//! 4  leaving                      is removed; the data directory is that of a new server
 //! ```
 //!
-//! The old cluster is not told. Its members, if there are any, keep this server on their list until
-//! an operator removes it.
+//! The old cluster is not notified. It lists this server as a member until an operator removes it.
 //!
 //! # Invariants
 //!
-//! - Nothing is moved by who asks, but by the next start, which knows that the configuration leads
+//! - The requester moves nothing. The next start does, after checking that the configuration leads
 //!   to another cluster.
-//! - A start that finds step 2 repeats step 3, which is the same from wherever it was cut.
-//! - Nothing is deleted or replaced.
+//! - A start that finds step 2 repeats step 3, which is idempotent.
+//! - Nothing is deleted or overwritten.
 
 use std::ffi::OsStr;
 use std::io;
@@ -31,19 +30,21 @@ use k3s_server_cluster::identity;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::adopt::AdoptError;
 use k3s_server_cluster::known_resets;
+use k3s_server_cluster::start_check::orders;
 
-/// The request, in the data directory.
+/// The name of the request file in the data directory.
 pub const REQUEST: &str = "leaving";
 
-/// The small files of a cluster: see `layout`. Everything else stays where it is, such as backups,
-/// data that was set aside before, and what the owner has put there.
-const FILES: [&str; 13] = [
+/// The small files that belong to a cluster; see `layout`. Everything else stays in place, such as
+/// backups, earlier quarantine directories and the operator's own files.
+const FILES: [&str; 14] = [
     identity::FILE,
     TOKEN,
     FORMER_TOKENS,
     reset_flag::FILE,
     known_resets::FILE,
     known_resets::YIELDED,
+    orders::FILE,
     "served",
     "contacts",
     "joining",
@@ -53,10 +54,10 @@ const FILES: [&str; 13] = [
     "bearer",
 ];
 
-/// What comes in the place of the data.
+/// The source of the data that replaces the old data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Successor {
-    /// That of another cluster.
+    /// Another cluster.
     Cluster,
     /// A backup. The configuration may still have a token from before a rotation.
     Backup,
@@ -67,7 +68,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
     move |source| AdoptError::Io { path, source }
 }
 
-/// Asks the next start to leave.
+/// Requests that the next start leaves the cluster.
 pub async fn ask(env: &Env, dir: &Path) -> Result<(), AdoptError> {
     let path = dir.join(REQUEST);
     if is_asked(env, dir)? {
@@ -76,25 +77,25 @@ pub async fn ask(env: &Env, dir: &Path) -> Result<(), AdoptError> {
     small_file::replace(env, &path, b"").await.map_err(failed(&path))
 }
 
-/// Whether this start is to leave.
+/// Returns whether leaving has been requested.
 pub fn is_asked(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
     let path = dir.join(REQUEST);
     env.disk.exists(&path).map_err(failed(&path))
 }
 
-/// Whether some of the data may have been moved already.
+/// Returns whether some files may already have been moved.
 pub fn has_begun(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
     let path = dir.join(REQUEST);
     let named = small_file::read(&*env.disk, &path).map_err(failed(&path))?;
     Ok(named.is_some_and(|name| !name.is_empty()))
 }
 
-/// Sets everything aside. Returns where it is.
+/// Quarantines all files of the cluster, and returns the quarantine directory.
 pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBuf, AdoptError> {
     let (disk, request) = (&*env.disk, dir.join(REQUEST));
     let begun = small_file::read(disk, &request).map_err(failed(&request))?.unwrap_or_default();
     let name = if begun.is_empty() {
-        // What cannot be read any more can still be set aside.
+        // Data with an unreadable identity can still be quarantined.
         let former = Identity::load(env, dir).ok().flatten();
         let name = former.map_or_else(
             || format!("{FORMER}unknown"),
@@ -106,24 +107,25 @@ pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBu
     } else {
         String::from_utf8_lossy(&begun).into_owned()
     };
-    let aside = dir.join(&name);
-    disk.create_dir_all(&aside).map_err(failed(&aside))?;
+    let quarantine_dir = dir.join(&name);
+    disk.create_dir_all(&quarantine_dir).map_err(failed(&quarantine_dir))?;
     disk.sync_dir(dir).map_err(failed(dir))?;
     for part in [LOG, TLS] {
-        move_files(env, &dir.join(part), &aside.join(part), &|_| true)?;
+        move_files(env, &dir.join(part), &quarantine_dir.join(part), &|_| true)?;
     }
-    // Who this server was goes last, so that a look at the directory never finds an identity
-    // without its data.
+    // The identity moves last, so that a directory with data always has an identity.
     let is_identity = |name: &OsStr| name == OsStr::new(identity::FILE);
     let stays = |name: &OsStr| successor == Successor::Backup && name == OsStr::new(FORMER_TOKENS);
-    move_files(env, dir, &aside, &|name| belongs(name) && !is_identity(name) && !stays(name))?;
-    move_files(env, dir, &aside, &is_identity)?;
+    move_files(env, dir, &quarantine_dir, &|name| {
+        belongs(name) && !is_identity(name) && !stays(name)
+    })?;
+    move_files(env, dir, &quarantine_dir, &is_identity)?;
     disk.remove(&request).map_err(failed(&request))?;
     disk.sync_dir(dir).map_err(failed(dir))?;
-    Ok(aside)
+    Ok(quarantine_dir)
 }
 
-/// The same image may be put back and leave twice.
+/// Returns a name that no directory has yet. The same card image may leave twice.
 fn unused(env: &Env, dir: &Path, name: &str) -> Result<String, AdoptError> {
     let mut unused = name.to_owned();
     for number in 2.. {
@@ -136,7 +138,7 @@ fn unused(env: &Env, dir: &Path, name: &str) -> Result<String, AdoptError> {
     Ok(unused)
 }
 
-/// Whether an entry of the data directory is a file of the old cluster.
+/// Returns whether an entry of the data directory belongs to the old cluster.
 fn belongs(name: &OsStr) -> bool {
     let name = name.to_str().unwrap_or_default();
     let finished = [".new", ".spare"].iter().find_map(|end| name.strip_suffix(end));
@@ -203,9 +205,9 @@ mod tests {
         testkit::wait(identity.store(&env, dir)).unwrap();
         testkit::wait(small_file::replace(&env, &dir.join(STATE), b"second")).unwrap();
 
-        let aside = testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+        let quarantine_dir = testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
 
-        assert_eq!(disk.content(&aside.join(STATE)).unwrap(), b"second");
+        assert_eq!(disk.content(&quarantine_dir.join(STATE)).unwrap(), b"second");
         assert_eq!(disk.content(&dir.join("former-a-7").join(STATE)).unwrap(), STATE.as_bytes());
     }
 
@@ -217,10 +219,10 @@ mod tests {
                 let (disk, env) = world(seed);
                 disk.fail(Fault::power_loss(nth));
                 let left = testkit::wait(leave(&env, dir, Successor::Cluster));
-                if let Ok(aside) = left
+                if let Ok(quarantine_dir) = left
                     && !disk.has_failed()
                 {
-                    assert_eq!(aside, dir.join("former-a-7"));
+                    assert_eq!(quarantine_dir, dir.join("former-a-7"));
                     check(&disk);
                     assert!(20 < nth, "{nth}");
                     return;

@@ -1,26 +1,25 @@
-//! Quarantines a node that has lost votes or acknowledged entries, and lets it rejoin under a new
-//! id.
+//! Quarantines a node's log and state, and lets the node rejoin under a new id.
 //!
-//! Its log and state may lack votes and acknowledgements that others build on, so nothing of them
-//! is used again. They are set aside, not deleted: should the other cards be lost, they may be all
-//! there is.
+//! The log and state may lack votes and acknowledgements that other nodes rely on, so they are
+//! never used again. They are moved, not deleted, because they may be the only copy if the other
+//! cards are lost.
 //!
 //! ```text
-//! 1  contacts      the members, while the state can still be read
-//! 2  node.json     a new node id, "setting aside": from here on there is no way back
-//! 3  quarantine-<old id>-<new id>/   everything that belongs to the old id is moved there, file by file
-//! 4  node.json     "joining", in the place of the old id
+//! 1  contacts                        gets the members, while the state can still be read
+//! 2  node.json                       gets a new node id; the operation is now committed
+//! 3  quarantine-<old id>-<new id>/   receives the files of the old id, one by one
+//! 4  node.json                       marks the node as joining in place of the old id
 //! ```
 //!
-//! A learner that the leader has given up goes the same way ("given up"). What it holds is a part
-//! of what the others have, and it may be given up again and again, so there is one place for that,
-//! `given-up/`, and the last one's stays.
+//! A learner that the leader has given up follows the same steps. It holds only a part of what the
+//! others have and may be given up repeatedly, so a single directory, `given-up/`, keeps the latest
+//! attempt.
 //!
 //! # Invariants
 //!
-//! - The old id is not used again once step 2 is durable; before it nothing has changed.
-//! - A start that finds step 2 repeats step 3, which is the same from wherever it was cut.
-//! - Nothing that a voter held is deleted or replaced.
+//! - The old id is not used again once step 2 is durable. Before that, nothing has changed.
+//! - A start that finds step 2 repeats step 3, which is idempotent.
+//! - A voter's data is never deleted or overwritten.
 
 use std::ffi::OsStr;
 use std::io;
@@ -38,8 +37,8 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
     move |source| AdoptError::Io { path, source }
 }
 
-/// Begins: gives this node a new id. The caller then stops everything that has the log or the state
-/// open, and calls [`finish`], now or at the next start.
+/// Gives this node a new id. The caller then closes the log and the state, and calls [`finish`] now
+/// or at the next start.
 pub async fn begin(
     env: &Env,
     dir: &Path,
@@ -50,7 +49,7 @@ pub async fn begin(
     begin_as(env, dir, identity, MembershipPhase::SettingAside { replaces: identity.node }).await
 }
 
-/// As [`begin`], for a learner that was given up.
+/// Like [`begin`], for a learner that was given up.
 pub async fn begin_given_up(
     env: &Env,
     dir: &Path,
@@ -61,7 +60,7 @@ pub async fn begin_given_up(
     begin_as(env, dir, identity, MembershipPhase::GivenUp { replaces: identity.node }).await
 }
 
-/// One that has no membership yet finds the others as it found them before.
+/// Stores the members. A node without a membership keeps the contacts that it joined with.
 async fn keep_contacts(
     env: &Env,
     dir: &Path,
@@ -84,17 +83,17 @@ async fn begin_as(
     Ok(next)
 }
 
-/// Finishes what [`begin`] began; does nothing for any other node. Called at every start, before
-/// the log or the state is opened. Returns this node's identity, and where its old data is if it
-/// was moved now.
+/// Completes what [`begin`] started, if anything. Every start calls this before it opens the log or
+/// the state. Returns the node's identity, and the quarantine directory if data was moved.
 pub async fn finish(
     env: &Env,
     dir: &Path,
     identity: Identity,
 ) -> Result<(Identity, Option<PathBuf>), AdoptError> {
-    let (replaces, aside) = match identity.phase {
+    let (replaces, quarantine_dir) = match identity.phase {
         MembershipPhase::SettingAside { replaces } => {
-            // The same at every start that goes on with it, and another if the image comes back.
+            // The name stays the same across retries, and differs if the same image is quarantined
+            // again.
             (replaces, dir.join(format!("{QUARANTINE}{replaces}-{}", identity.node)))
         }
         MembershipPhase::GivenUp { replaces } => (replaces, dir.join(GIVEN_UP)),
@@ -102,20 +101,18 @@ pub async fn finish(
             return Ok((identity, None));
         }
     };
-    set_aside(env, dir, &aside)?;
+    move_old_files(env, dir, &quarantine_dir)?;
     let phase = MembershipPhase::Joining { replaces: Some(replaces) };
     let joining = Identity { phase, ..identity };
     joining.store(env, dir).await?;
-    Ok((joining, Some(aside)))
+    Ok((joining, Some(quarantine_dir)))
 }
 
-/// Moves everything that belongs to the old id. File by file: what was moved already is not there
-/// any more.
-fn set_aside(env: &Env, dir: &Path, aside: &Path) -> Result<(), AdoptError> {
+/// Moves the files of the old id one by one, so that a retry moves only the remaining ones.
+fn move_old_files(env: &Env, dir: &Path, quarantine_dir: &Path) -> Result<(), AdoptError> {
     let disk = &*env.disk;
-    // Its own name first: files that are moved into a directory that a power cut takes away are
-    // gone.
-    disk.create_dir_all(aside).map_err(failed(aside))?;
+    // The directory must be durable first, or a power cut would lose the files moved into it.
+    disk.create_dir_all(quarantine_dir).map_err(failed(quarantine_dir))?;
     disk.sync_dir(dir).map_err(failed(dir))?;
     let wal = dir.join(LOG);
     let state = |name: &OsStr| name.to_str().is_some_and(|name| name.starts_with(STATE));
@@ -124,10 +121,10 @@ fn set_aside(env: &Env, dir: &Path, aside: &Path) -> Result<(), AdoptError> {
         .flat_map(|role| [format!("{role}.crt"), format!("{role}.key")])
         .collect();
     let leaf = |name: &OsStr| leaves.iter().any(|leaf| OsStr::new(leaf) == name);
-    move_files(env, &wal, &aside.join(LOG), &|_| true)?;
-    move_files(env, dir, aside, &state)?;
-    // Certificates name the node; new ones are issued.
-    move_files(env, &dir.join(TLS), &aside.join(TLS), &leaf)?;
+    move_files(env, &wal, &quarantine_dir.join(LOG), &|_| true)?;
+    move_files(env, dir, quarantine_dir, &state)?;
+    // The certificates name the old id, so new ones are issued.
+    move_files(env, &dir.join(TLS), &quarantine_dir.join(TLS), &leaf)?;
     disk.sync_dir(dir).map_err(failed(dir))
 }
 
@@ -156,7 +153,8 @@ pub(crate) fn move_files(
     for name in names {
         disk.rename(&from.join(&name), &to.join(&name)).map_err(failed(&to.join(&name)))?;
     }
-    // The new names first: a file that has both is moved again, one that has none is lost.
+    // Sync the new names first: a file with both names is moved again, but one with neither is
+    // lost.
     disk.sync_dir(to).map_err(failed(to))?;
     disk.sync_dir(from).map_err(failed(from))
 }
@@ -201,7 +199,7 @@ mod tests {
         StoredMembership { log_id: Some(LogId::default()), ..StoredMembership::default() }
     }
 
-    /// What a start does, from whatever it finds.
+    /// Does what a start does, and returns the identity.
     fn start(env: &Env) -> Identity {
         let dir = Path::new(DIR);
         let identity = Identity::load(env, dir).unwrap().unwrap();
@@ -213,7 +211,7 @@ mod tests {
         disk.files().into_iter().map(|path| (path.clone(), disk.content(&path).unwrap())).collect()
     }
 
-    /// Everything of the old id is aside, once, and nothing else is.
+    /// Checks that exactly the files of the old id are quarantined, once each.
     fn check_moved(disk: &FaultDisk, identity: Identity) {
         assert_ne!(identity.node, NodeId::new(0xa));
         assert_eq!(identity.phase, MembershipPhase::Joining { replaces: Some(NodeId::new(0xa)) });
@@ -231,17 +229,17 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_belongs_to_the_old_id_is_set_aside_and_nothing_else() {
+    fn only_the_files_of_the_old_id_are_quarantined() {
         let (disk, env, identity) = world(1);
         let dir = Path::new(DIR);
         let next = testkit::wait(begin(&env, dir, identity, &told())).unwrap();
-        let (next, aside) = testkit::wait(finish(&env, dir, next)).unwrap();
-        assert_eq!(aside, Some(dir.join(format!("quarantine-a-{}", next.node))));
+        let (next, quarantine_dir) = testkit::wait(finish(&env, dir, next)).unwrap();
+        assert_eq!(quarantine_dir, Some(dir.join(format!("quarantine-a-{}", next.node))));
         check_moved(&disk, next);
         assert_eq!(testkit::wait(finish(&env, dir, next)).unwrap(), (next, None));
     }
 
-    /// A server that has not got the data yet knows the others only from when it joined.
+    /// A server that has not received the data yet has only the contacts that it joined with.
     #[test]
     fn server_without_a_membership_still_finds_the_others() {
         let (disk, env, identity) = world(1);
@@ -254,12 +252,12 @@ mod tests {
     }
 
     #[test]
-    fn what_learners_held_that_were_given_up_is_kept_once() {
+    fn only_the_latest_data_of_a_given_up_learner_is_kept() {
         let (disk, env, identity) = world(2);
         let (dir, none) = (Path::new(DIR), StoredMembership::default());
         let first = testkit::wait(begin_given_up(&env, dir, identity, &none)).unwrap();
-        let (first, aside) = testkit::wait(finish(&env, dir, first)).unwrap();
-        assert_eq!(aside, Some(dir.join("given-up")));
+        let (first, quarantine_dir) = testkit::wait(finish(&env, dir, first)).unwrap();
+        assert_eq!(quarantine_dir, Some(dir.join("given-up")));
         assert_eq!(first.phase, MembershipPhase::Joining { replaces: Some(identity.node) });
         assert_ne!(first.node, identity.node);
         for name in ["wal/0.wal", "state.redb"] {
@@ -311,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn same_image_set_aside_twice_keeps_both() {
+    fn same_image_quarantined_twice_keeps_both() {
         let (disk, env, identity) = world(1);
         let dir = Path::new(DIR);
         for round in ["first", "second"] {

@@ -1,5 +1,5 @@
-//! Lists and deletes the data that a server has set aside. Nothing else ever deletes it, and
-//! `restore` brings it back.
+//! Lists and deletes a server's quarantined data. Only the operator deletes it, and `restore`
+//! accepts it like a backup.
 
 use std::fs;
 use std::io;
@@ -9,34 +9,35 @@ use std::time::{Duration, SystemTime};
 
 use k3s_server_base::layout::{DAMAGED_LOG, FORMER, GIVEN_UP, QUARANTINE};
 
-/// How each name begins, and what such a directory holds.
+/// The prefix of each kind of directory, and a description of its contents.
 const KINDS: [(&str, &str); 4] = [
-    (QUARANTINE, "this server's data before it was resynchronised"),
+    (QUARANTINE, "this server's data before a resync"),
     (FORMER, "this server's data before a restore or a join"),
-    (GIVEN_UP, "what a join had received before it began again"),
+    (GIVEN_UP, "the partial data of an interrupted join"),
     (DAMAGED_LOG, "a damaged log"),
 ];
 
-/// One directory.
+/// A directory with quarantined data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuarantineDirectory {
-    /// In the data directory.
+    /// The directory's name in the data directory.
     pub name: String,
-    /// What it is, in a few words.
+    /// A short description of the contents.
     pub holds: &'static str,
-    /// What it takes of the card.
+    /// The disk space that the directory uses.
     pub bytes: u64,
-    /// When it was set aside.
+    /// The time at which the data was quarantined.
     pub since: SystemTime,
 }
 
 impl QuarantineDirectory {
-    /// Whether the server has set it aside by itself, and it may have writes that are nowhere else.
+    /// Returns whether the directory is from a resync, and may thus have writes that the cluster
+    /// lacks.
     pub fn is_quarantine(&self) -> bool {
         self.name.starts_with(QUARANTINE)
     }
 
-    /// How long ago that was.
+    /// Returns the time since the data was quarantined.
     pub fn age(&self, now: SystemTime) -> Duration {
         now.duration_since(self.since).unwrap_or_default()
     }
@@ -46,12 +47,12 @@ fn holds(name: &str) -> Option<&'static str> {
     KINDS.iter().find(|(begin, _)| name.starts_with(begin)).map(|(_, holds)| *holds)
 }
 
-/// Whether a path has the name of such a directory.
-pub(crate) fn is_named_so(path: &Path) -> bool {
+/// Returns whether the path has the name of a quarantine directory.
+pub(crate) fn is_quarantine_name(path: &Path) -> bool {
     path.file_name().and_then(|name| holds(name.to_str()?)).is_some()
 }
 
-/// All in a data directory, the oldest first.
+/// Returns the quarantine directories in a data directory, oldest first.
 pub fn list(dir: &Path) -> io::Result<Vec<QuarantineDirectory>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -67,7 +68,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<QuarantineDirectory>> {
     Ok(all)
 }
 
-/// Follows no link.
+/// Returns the disk space that a directory uses, without following links.
 fn bytes_in(dir: &Path) -> u64 {
     let of = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => bytes_in(&entry.path()),
@@ -76,9 +77,9 @@ fn bytes_in(dir: &Path) -> u64 {
     fs::read_dir(dir).into_iter().flatten().flatten().map(of).sum()
 }
 
-/// Deletes one that [`list`] has found in `dir`.
-pub fn delete(dir: &Path, aside: &QuarantineDirectory) -> io::Result<()> {
-    fs::remove_dir_all(dir.join(&aside.name))
+/// Deletes a directory that [`list`] has found in `dir`.
+pub fn delete(dir: &Path, quarantine_dir: &QuarantineDirectory) -> io::Result<()> {
+    fs::remove_dir_all(dir.join(&quarantine_dir.name))
 }
 
 #[cfg(test)]
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_directories_that_a_server_sets_aside_are_listed_and_no_link_is_followed() {
+    fn only_quarantine_directories_are_listed_and_no_link_is_followed() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["quarantine-1-2/wal", "backups", "wal", "elsewhere"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();

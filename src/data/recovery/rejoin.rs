@@ -1,4 +1,4 @@
-//! Gives a node a new id, under which it comes back once its instance has ended.
+//! Gives a node a new id, under which it rejoins after its instance has ended.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 
-/// Gives a node a new id, under which it comes back.
+/// A handle that gives a node a new id.
 #[derive(Clone)]
 pub struct Rejoin {
     pub(super) env: Env,
@@ -30,23 +30,23 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// Of the node in this data directory.
+    /// Returns the handle for the node in this data directory.
     pub fn of(env: &Env, dir: &DataDir) -> Self {
         let (store, wal) = (dir.store.clone(), dir.wal.clone());
         let (path, written) = (dir.path.clone(), Arc::clone(&dir.rejoining));
         Self { env: env.clone(), path, identity: dir.identity, store, wal, written }
     }
 
-    /// The caller closes everything and starts over; the data is set aside then.
+    /// Writes the new id. The caller then ends the instance, and the next one quarantines the data.
     pub async fn begin(&self) -> Result<Next, HealError> {
-        self.write_down(false).await
+        self.write_once(false).await
     }
 
-    /// As [`Rejoin::begin`], for a node whose own membership is of the past: the others are found
-    /// by theirs.
+    /// Like [`Rejoin::begin`], for a node whose own membership is outdated. The node rejoins
+    /// through `others`.
     pub async fn begin_among(&self, others: StoredMembership) -> Result<Next, HealError> {
         let Self { env, path, identity, .. } = self;
-        // A joiner that has got nothing yet leaves no quarantine.
+        // A joining node that has received nothing leaves no quarantine directory.
         let is_empty = self.store.read().is_ok_and(|view| stored::end(&view, &self.wal).is_none());
         let write = async {
             if is_empty {
@@ -59,18 +59,17 @@ impl Rejoin {
         Ok(Next::BeginAnew)
     }
 
-    /// The others have retired this node. One that may come back does; no other node can tell it
-    /// to.
+    /// Handles this node's removal: rejoins if the reason allows it, and fails otherwise.
     pub async fn retired(&self, reason: String) -> Result<Next, HealError> {
         if !Leaving::may_join_again(&reason) {
             return Err(HealError::Retired(reason));
         }
-        self.write_down(reason == Leaving::GivenUp.words()).await
+        self.write_once(reason == Leaving::GivenUp.words()).await
     }
 
-    /// Once only: the resync and the watch for a removal both learn of the same removal, and two
-    /// writers of the same files would fail each other.
-    async fn write_down(&self, given_up: bool) -> Result<Next, HealError> {
+    /// Writes the new id only once. The resync and the removal watch both learn of the same
+    /// removal, and concurrent writes of the same files would fail.
+    async fn write_once(&self, given_up: bool) -> Result<Next, HealError> {
         self.written.get_or_try_init(|| self.write(given_up)).await?;
         Ok(Next::BeginAnew)
     }
@@ -79,7 +78,7 @@ impl Rejoin {
         let Self { env, path, identity, .. } = self;
         let membership = match self.membership() {
             Some(membership) => membership,
-            // What was written down for this.
+            // The contacts file exists for this case.
             None => join::contacts(env, path)?.unwrap_or_default(),
         };
         if given_up {
@@ -90,7 +89,8 @@ impl Rejoin {
         Ok(())
     }
 
-    /// Of the log, or of the state if the log is damaged: that is as good for finding the others.
+    /// Returns the membership from the log, or from the state if the log is damaged. Either is good
+    /// enough to find the peers.
     fn membership(&self) -> Option<StoredMembership> {
         let view = self.store.read().ok()?;
         let tail = stored::tail(&view, &self.wal).map(|tail| tail.membership);

@@ -1,4 +1,4 @@
-//! Notices that the cluster has removed this node, and ends its instance.
+//! Detects that the cluster has removed this node, and ends its instance.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -17,27 +17,27 @@ use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{self as raft, Leaving, Node, Role};
 
-/// How long a question to another member may take.
-const ANSWER: Duration = Duration::from_secs(1);
+/// The timeout for a request to another member.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a learner makes sure that it still is one.
-const LEARNER_ASKS: Duration = Duration::from_secs(5);
+/// The interval at which a learner checks that it is still a member.
+const LEARNER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A node that others may have removed.
+/// The inputs of [`leave_when_removed`].
 pub struct RemovalWatch {
     /// The running node.
     pub node: Node,
-    /// What the other nodes have promised.
+    /// The records of the peers.
     pub book: Arc<PeerRecords>,
-    /// The way to the other nodes.
+    /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
-    /// The members as it was told before it had a log.
+    /// The members that the node was given when it joined.
     pub contacts: Vec<raft::Member>,
-    /// Gives the node a new id.
+    /// The handle that gives the node a new id.
     pub rejoin: Rejoin,
 }
 
-/// Ends the server when this node was removed; one that may come back starts over.
+/// Stops the server when this node is removed, or starts it over if it may rejoin.
 pub async fn leave_when_removed(
     member: RemovalWatch,
     stopping: watch::Receiver<bool>,
@@ -52,9 +52,9 @@ pub async fn leave_when_removed(
 }
 
 impl RemovalWatch {
-    /// Completes with the reason when this node learns that it was removed. The leader sends it
-    /// nothing from then on, so a voter learns it when it looks for a leader, and a learner, which
-    /// never does, by asking.
+    /// Completes with the reason when this node learns of its removal. The leader stops contacting
+    /// a removed node, so a voter learns it during its next election. A learner starts no elections
+    /// and has to ask.
     async fn removed(&self) -> String {
         let node = &self.node;
         let mut told = self.book.removed();
@@ -63,35 +63,40 @@ impl RemovalWatch {
                 return reason;
             }
             let status = node.status();
-            // One that was removed before it heard of its own membership knows no members at all.
+            // A node that was removed before it received its own membership knows no members.
             if status.role == Role::Learner || status.members.is_empty() {
                 let known =
                     if status.members.is_empty() { &*self.contacts } else { &*status.members };
                 for other in known.iter().filter(|other| other.id != status.node) {
-                    // The refusal is what counts, and it is in the book.
-                    drop(self.transport.call(other, Method::ReadIndex, Bytes::new(), ANSWER).await);
+                    // Only a refusal matters, and the transport records it.
+                    drop(
+                        self.transport
+                            .call(other, Method::ReadIndex, Bytes::new(), RESPONSE_TIMEOUT)
+                            .await,
+                    );
                 }
             }
             tokio::select! {
                 changed = told.changed() => if changed.is_err() { return pending().await },
-                () = node.env().clock.sleep(Timings::of_process().pause(LEARNER_ASKS)) => {}
+                () = node.env().clock.sleep(Timings::of_process().pause(LEARNER_POLL_INTERVAL)) => {}
             }
         }
     }
 }
 
-/// Tells that this node is out, for good or to come back.
+/// Logs that this node was removed, either for good or in order to rejoin.
 pub fn announce_retired(reason: &str) {
     if reason == Leaving::SetAside.words() {
         announce!(
             EventId::Quarantined,
-            "this server's card is damaged; the other servers have everything, so this one sets its data aside and is resynchronised"
+            "this server's card is damaged; it quarantines its data and resyncs from the other \
+             servers"
         );
     } else if Leaving::may_join_again(reason) {
         announce!(
             EventId::LearnerGivenUp,
             { fields::PEER } = "this node",
-            "this node was {reason}; it joins again under a new id"
+            "this node was {reason}; it rejoins under a new id"
         );
     } else {
         announce!(EventId::NodeRetired, "this node was removed from the cluster: {reason}");

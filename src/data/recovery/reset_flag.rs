@@ -1,12 +1,9 @@
-//! Keeps `cluster-reset` from happening twice: a flag on the card says that it was done, until a
-//! normal start.
+//! Keeps `cluster-reset` from running twice: a flag file marks it as done until the next normal
+//! start.
 //!
-//! As K3s, whose texts these are: with the argument left in the configuration, every restart would
-//! throw the others out again.
-//!
-//! # Not here
-//!
-//! What a reset writes: `raft::reset`.
+//! K3s does the same, and the messages about the flag are its own. If the argument stayed in the
+//! configuration, every restart would otherwise remove the other members again. `raft::reset` has
+//! the reset itself.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,46 +14,49 @@ use thiserror::Error;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::types::NodeId;
+use k3s_server_cluster::start_check::orders;
 use k3s_server_raft::Member;
 
-/// Name of the flag in the data directory; K3s' own.
+/// The name of the flag file in the data directory, as in K3s.
 pub const FILE: &str = "reset-flag";
 
-/// Why a reset is not begun.
+/// The reason why a reset is refused.
 #[derive(Debug, Error)]
 pub enum ResetRefused {
-    /// It was done.
+    /// A reset was already done.
     #[error(
         "cluster-reset was successfully performed, please remove the cluster-reset flag and start k3s-server normally; if you need to perform another cluster reset, you must first manually delete the file at {path}"
     )]
     Done {
-        /// The flag.
+        /// The flag file.
         path: PathBuf,
     },
-    /// The others do not need it.
+    /// The other servers have a quorum.
     #[error(
-        "cluster-reset is refused: {others} answer and are a majority without this server. A reset would make a second cluster beside theirs"
+        "cluster-reset is refused: {others} respond and have a majority without this server. A \
+         reset would create a second cluster"
     )]
     Needless {
-        /// Their names.
+        /// The names of these servers.
         others: String,
     },
-    /// The flag cannot be looked up or written.
+    /// The flag file cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// The flag.
+        /// The flag file.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl ResetRefused {
-    /// What the operator can do, where the text does not say it.
+    /// Returns the fix, unless the message already contains it.
     pub const fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::Needless { .. } => Some(
-                "start k3s-server without cluster-reset, and it joins them again; if this server's data shall count, stop k3s-server on the others first",
+                "start k3s-server without cluster-reset, so that it rejoins them; to keep this \
+                 server's data instead, stop k3s-server on the others first",
             ),
             Self::Done { .. } | Self::Io { .. } => None,
         }
@@ -68,8 +68,8 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> ResetRefused {
     move |source| ResetRefused::Io { path, source }
 }
 
-/// Refuses a reset beside others that have a quorum without this node. `there` are those that
-/// answer.
+/// Refuses a reset if the other members have a quorum without this node. `there` are the nodes that
+/// respond.
 pub fn check_others(
     node: NodeId,
     members: &[Member],
@@ -85,7 +85,7 @@ pub fn check_others(
     Ok(())
 }
 
-/// Refuses a second reset. Asked before anything is opened.
+/// Refuses a second reset. Called before anything is opened.
 pub fn check(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
     let path = dir.join(FILE);
     if env.disk.exists(&path).map_err(failed(&path))? {
@@ -94,14 +94,15 @@ pub fn check(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
     Ok(())
 }
 
-/// Remembers that the reset was done. After it: a crash in between repeats the reset, which then
-/// changes nothing that counts.
+/// Marks the reset as done. A crash before this call repeats the reset, which is harmless.
 pub async fn done(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
-    let path = dir.join(FILE);
+    // The operator has chosen this server's data, which cancels an earlier order to replace it.
+    let (path, order) = (dir.join(FILE), dir.join(orders::FILE));
+    small_file::remove(&*env.disk, &order).map_err(failed(&order))?;
     small_file::replace(env, &path, b"").await.map_err(failed(&path))
 }
 
-/// A normal start: the next reset is a new decision.
+/// Removes the flag at a normal start, so that a later reset is allowed.
 pub fn forget(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
     let path = dir.join(FILE);
     if !env.disk.exists(&path).map_err(failed(&path))? {
@@ -111,8 +112,8 @@ pub fn forget(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
     env.disk.sync_dir(dir).map_err(failed(&path))
 }
 
-/// What to tell the operator when a reset is done.
-pub fn guidance(left: &[Member], db_dir: &Path) -> String {
+/// Returns the operator's next steps after a reset.
+pub fn guidance(left: &[Member]) -> String {
     let mut text = "Managed etcd cluster membership has been reset, restart without --cluster-reset flag now. "
         .to_owned();
     if left.is_empty() {
@@ -122,9 +123,8 @@ pub fn guidance(left: &[Member], db_dir: &Path) -> String {
     let names: Vec<String> =
         left.iter().map(|one| format!("{} ({})", one.name, one.peer_urls.join(", "))).collect();
     text.push_str(&format!(
-        "Left behind and refused from now on: {}. On each of them: stop k3s-server, move {} away, and start it with `server` and the token of this server to rejoin",
-        names.join("; "),
-        db_dir.display()
+        "These servers are no longer members, and keep their data: {}. When they are online, run `k3s-server resolve-split --keep-local` on this server to resync them",
+        names.join("; ")
     ));
     text
 }
@@ -163,22 +163,22 @@ mod tests {
             check_others(NodeId::new(1), &members[..count], &there)
         };
         let refused = check(3, &[2, 3]).unwrap_err().to_string();
-        assert!(refused.contains("pi-2 and pi-3 answer"), "{refused}");
+        assert!(refused.contains("pi-2 and pi-3"), "{refused}");
         assert!(check(3, &[3]).is_ok() && check(2, &[2]).is_ok() && check(1, &[]).is_ok());
         assert!(check(4, &[1, 2, 4]).is_ok(), "neither this server nor a learner counts");
     }
 
     #[test]
-    fn guidance_names_everybody_who_was_left_behind() {
+    fn guidance_names_every_removed_member() {
         let member = |name: &str| Member {
             name: name.to_owned(),
             peer_urls: vec![format!("https://{name}:2380")],
             ..Member::default()
         };
-        let text = guidance(&[member("pi-2"), member("pi-3")], Path::new("/var/lib/k3s-server"));
-        for expected in ["pi-2", "https://pi-3:2380", "/var/lib/k3s-server", "--cluster-reset"] {
+        let text = guidance(&[member("pi-2"), member("pi-3")]);
+        for expected in ["pi-2", "https://pi-3:2380", "resolve-split", "--cluster-reset"] {
             assert!(text.contains(expected), "{text}");
         }
-        assert!(guidance(&[], Path::new("db")).contains("no other members"));
+        assert!(guidance(&[]).contains("no other members"));
     }
 }

@@ -1,17 +1,16 @@
-//! Has a server resynchronised by the others when a check of its card has found damage, if they can
-//! do without it meanwhile.
+//! Resyncs a running server from its peers after damage was found on its card.
 //!
-//! Damage that no read has needed yet is the best time to act: the others have everything. The
-//! server asks the leader to take it out of the cluster, which the leader does only if the others
-//! are a quorum without it; then it sets its data aside and joins again, empty.
+//! The server asks the leader to remove it, which the leader does only if the others have a quorum
+//! without it. The server then quarantines its data and rejoins empty. It acts even if no read has
+//! needed the damaged data yet, because the peers still have all of it.
 //!
 //! # Invariants
 //!
-//! - The leader decides which server may go, through the log, one after the other: of two servers
-//!   that find damage at the same moment, only one leaves.
-//! - A card that is damaged again soon after is failing. Its server stays as it is, and the
-//!   operator is told: filling it every week would wear out the rest of it, and the others'.
-//! - What was not copied elsewhere is not touched: a server without others only tells.
+//! - The leader serializes the removals through the log. If two servers find damage at once, only
+//!   one leaves.
+//! - A card that is damaged again soon after a resync is failing. The server only reports this,
+//!   because weekly resyncs would wear out its card and those of its peers.
+//! - A server without other voters only reports the damage.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -31,47 +30,47 @@ use k3s_server_base::timings::Timings;
 use k3s_server_raft::{ChangeError, Leaving, Node};
 use k3s_server_store::mvcc::{BackendFailure, FailureKind};
 
-/// How long the leader may take.
+/// The timeout for the leader to remove this node.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node whose card is checked.
+/// The inputs of [`run`].
 pub struct Resync {
-    /// The host.
+    /// The disk, clock and source of randomness.
     pub env: Env,
     /// The running node.
     pub node: Node,
-    /// Gives the node a new id.
+    /// The handle that gives the node a new id.
     pub rejoin: Rejoin,
     /// The data directory.
     pub path: PathBuf,
-    /// How often, and how long to wait.
+    /// The retry interval.
     pub timings: Timings,
-    /// Damaged places that the last check has found.
+    /// The number of damaged blocks that the last scrub has found.
     pub damaged: watch::Receiver<u64>,
 }
 
-/// What the decision hangs on.
+/// The inputs of [`decide`].
 #[derive(Clone, Debug)]
 struct Situation {
-    /// Voters other than this one.
+    /// The number of other voters.
     others: usize,
-    /// Whether this one is.
+    /// Whether this node is a voter.
     votes: bool,
     wall: SystemTime,
-    /// When it was resynchronised the last time.
+    /// The time of the last resync.
     last: Option<SystemTime>,
-    /// Bytes free on the card, and how many the others' data will take.
+    /// The free bytes on the card. `needed` is the space that a resync takes.
     free: u64,
     needed: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
-    /// If the leader agrees.
+    /// Resync, if the leader agrees.
     Refill,
-    /// Something else has to happen before; what.
+    /// Retry later, for the given reason.
     Wait(String),
-    /// It stays as it is; why, and what to do.
+    /// Do not resync. The text has the reason and the fix.
     Stay(String),
 }
 
@@ -83,17 +82,17 @@ fn decide(situation: &Situation) -> Decision {
         );
     }
     if let Some(last) = last {
-        // A clock that was set back makes it look as if it had just been.
+        // If the clock was set back, the last resync counts as recent.
         let ago = wall.duration_since(*last).unwrap_or_default();
         if ago < limits::REFILL_REST {
             return Decision::Stay(format!(
-                "the other servers have resynchronised it {} days ago already, so it is failing: replace it",
+                "it was already resynced {} days ago, so it is failing: replace it",
                 ago.as_secs() / 86_400
             ));
         }
     }
     if !votes {
-        return Decision::Wait("this server is being filled at the moment".to_owned());
+        return Decision::Wait("this server is still receiving the cluster's data".to_owned());
     }
     if free < needed {
         return Decision::Wait(format!(
@@ -105,7 +104,7 @@ fn decide(situation: &Situation) -> Decision {
     Decision::Refill
 }
 
-/// Waits for damage and acts on it. Ends with the server, or with the order to start over.
+/// Waits for damage and acts on it. Returns when the server stops or must start over.
 pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<Next, HealError> {
     let (node, rejoin) = (resync.node.clone(), resync.rejoin.clone());
     tokio::select! {
@@ -115,16 +114,17 @@ pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<
     }
 }
 
-/// Whether others make good what a failure has cost: then only [`run`] has to act on it.
+/// Returns whether the peers can replace what the failure has lost, so that only [`run`] needs to
+/// act on it.
 pub fn is_made_good(node: &Node, failure: &BackendFailure) -> bool {
     let status = node.status();
     let others = status.members.iter().filter(|one| !one.learner && one.id != status.node);
     failure.fault() == FailureKind::Damaged && 0 < others.count()
 }
 
-/// Waits until a read has met a damaged block. Without its state the node cannot go on; it is
-/// resynchronised by the others, if they can do without it meanwhile. If not, the process ends, and
-/// the next one votes until the block is needed again.
+/// Waits until a read hits a damaged block, after which the node cannot continue. The node resyncs
+/// if the others have a quorum without it. Otherwise the process exits, and the next one votes
+/// until the block is read again.
 async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, HealError> {
     let failure = node.store().failed().await;
     if !is_made_good(node, &failure) {
@@ -157,7 +157,7 @@ impl Resync {
                 return std::future::pending().await;
             }
             let mut said = None;
-            // Until the next check finds nothing, or this server starts over.
+            // Retry until a scrub finds no damage, or this server starts over.
             while 0 < *self.damaged.borrow_and_update() {
                 let (why, again) = match self.situation().map(|now| decide(&now)) {
                     Ok(Decision::Refill) => match self.refill().await {
@@ -174,7 +174,7 @@ impl Resync {
                         { fields::CODE } = if again { "resync-postponed" } else { "resync-refused" },
                         { fields::PATH } = %self.path.display(),
                         { fields::REASON } = %why,
-                        "this server's card is damaged, and stays in use: {why}"
+                        "this server's card is damaged, but stays in use: {why}"
                     );
                     said = Some(why);
                 }
@@ -206,21 +206,22 @@ impl Resync {
         })
     }
 
-    /// Goes, if the leader lets it; else why not.
+    /// Asks the leader to remove this node, and begins to rejoin. The outer error is the reason for
+    /// a refusal.
     async fn refill(&self) -> Result<Result<Next, HealError>, String> {
         let env = &self.env;
-        // Before: whatever happens next, it happens once.
+        // Record the resync first, so that a crash cannot cause a second one.
         let now = env.clock.wall();
         stamp::write(env, &record(&self.path), now).await.map_err(|error| error.to_string())?;
-        let aside = self.node.set_aside(env.clock.now() + REMOVAL_TIMEOUT).await;
-        let Err(error) = aside else {
+        let removed = self.node.set_aside(env.clock.now() + REMOVAL_TIMEOUT).await;
+        let Err(error) = removed else {
             let reason = Leaving::SetAside.words().to_owned();
             removal::announce_retired(&reason);
             return Ok(self.rejoin.retired(reason).await);
         };
         if error == ChangeError::TimedOut {
-            // Perhaps it is out, and the connection with it; then the others tell it when it asks
-            // them anything.
+            // The node may have been removed and disconnected. In that case, the peers report the
+            // removal at its next request.
             env.clock.sleep(REMOVAL_TIMEOUT).await;
         }
         let removed = env.disk.remove(&record(&self.path));
@@ -237,7 +238,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
-    fn server_is_filled_again_if_others_vote_the_card_has_room_and_it_was_not_done_lately() {
+    fn resync_needs_other_voters_free_space_and_no_recent_resync() {
         let wall = UNIX_EPOCH + 20_000 * DAY;
         let usual =
             Situation { others: 2, votes: true, wall, last: None, free: 10 << 30, needed: 1 << 30 };
@@ -247,9 +248,9 @@ mod tests {
             ("one of two", Situation { others: 1, ..usual.clone() }, None),
             ("long ago", last(wall - 22 * DAY), None),
             ("alone", Situation { others: 0, ..usual.clone() }, Some("etcdctl snapshot save")),
-            ("a week ago", last(wall - 8 * DAY), Some("8 days ago already")),
-            ("clock set back", last(wall + 900 * DAY), Some("0 days ago already")),
-            ("learner", Situation { votes: false, ..usual.clone() }, Some("being filled")),
+            ("a week ago", last(wall - 8 * DAY), Some("8 days")),
+            ("clock set back", last(wall + 900 * DAY), Some("0 days")),
+            ("learner", Situation { votes: false, ..usual.clone() }, Some("receiving")),
             ("full", Situation { free: 1 << 20, ..usual.clone() }, Some("needs 1024 MiB")),
         ] {
             match (decide(&situation), expected) {

@@ -1,9 +1,9 @@
-//! Takes a server out of service whose card turns out to be an old image, and says afterwards which
-//! writes only that card had.
+//! Stops a running server whose card turns out to be an old image or that receives an order, and
+//! later reports the writes that only the quarantined data has.
 //!
-//! An image from before the others joined makes a server that is alone in its cluster: it serves at
-//! once, because there is no peer to ask. It finds out as soon as one of the others calls. From
-//! then on it answers no client, sets its data aside and is resynchronised by them.
+//! An image from before the other servers joined is alone in its cluster, so it serves without
+//! asking any peer. It finds out when a peer calls. It then stops serving, quarantines its data,
+//! and resyncs.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,6 @@ use super::diverged_writes;
 use super::instance_end::HealError;
 use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
-use super::restored;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
@@ -21,21 +20,20 @@ use k3s_server_cluster::start_check::{DataProblem, OutdatedData, RunningCheck};
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::Store;
 
-/// Keys that a message names.
+/// The number of keys that the log message names.
 const KEYS_NAMED: usize = 5;
 
-/// A running node, and what it takes to leave.
+/// The inputs of [`leave_when_outdated`].
 pub struct StaleImageCheck {
     /// The running node.
     pub node: Node,
-    /// Asks the nodes that call.
+    /// The check that queries the peers.
     pub inquirer: RunningCheck,
-    /// Gives the node a new id.
+    /// The handle that gives the node a new id.
     pub rejoin: Rejoin,
 }
 
-/// Ends this instance when another server shows that the card is an old image, or that a backup
-/// was restored; the next one begins without its data.
+/// Ends this instance when a peer proves that the card is an old image, or when an order arrives.
 pub async fn leave_when_outdated(
     stale_image_check: StaleImageCheck,
     stopping: watch::Receiver<bool>,
@@ -46,53 +44,56 @@ pub async fn leave_when_outdated(
         () = stopped(stopping) => return Ok(Next::Stop),
     };
     match finding {
-        DataProblem::Restored(restored) => restored::follow(&rejoin, restored).await,
+        DataProblem::Ordered => Ok(Next::Restart),
         DataProblem::Outdated(OutdatedData { what, who, membership }) => {
             announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
-                "this server's card is an old image: {what}, as node {who} shows. It stops serving, sets its data aside, and is resynchronised"
+                "node {who} shows that this server's card is an old image: {what}. This server \
+                 stops serving, quarantines its data, and resyncs"
             );
             rejoin.begin_among(membership).await
         }
     }
 }
 
-/// Compares data that was set aside with the cluster's, once, and tells of writes that the cluster
-/// does not have.
+/// Compares each new quarantine directory with the cluster's data, and logs the writes that the
+/// cluster lacks.
 pub async fn tell_what_only_it_had(env: Env, path: PathBuf, store: Store) {
     let told = async {
-        for aside in diverged_writes::not_compared(&env, &path)? {
-            let (reading, from, store) = (env.clone(), aside.clone(), store.clone());
+        for quarantine_dir in diverged_writes::not_compared(&env, &path)? {
+            let (reading, from, store) = (env.clone(), quarantine_dir.clone(), store.clone());
             let compared = tokio::task::spawn_blocking(move || {
                 diverged_writes::compare(&reading, &from, &store)
             });
-            // The process is stopping; the next start compares.
+            // The process is stopping, and the next start repeats the comparison.
             let Ok(found) = compared.await else { return Ok(()) };
             let found = found?;
-            let report = diverged_writes::report(&env, &aside, &found).await?;
-            tell(&aside, &report, &found);
+            let report = diverged_writes::report(&env, &quarantine_dir, &found).await?;
+            log_result(&quarantine_dir, &report, &found);
         }
         Ok::<_, diverged_writes::CompareError>(())
     };
     if let Err(error) = told.await {
         tracing::warn!(
             %error,
-            "the data that was set aside cannot be read, so it is not known whether it had more than the cluster. A write that was acknowledged is on a majority of the servers"
+            "cannot read the quarantined data to check whether it has writes that the cluster \
+             lacks; every acknowledged write is on a majority of the servers"
         );
     }
 }
 
-fn tell(aside: &Path, report: &Path, found: &diverged_writes::OnlyHere) {
-    let aside = aside.display();
+fn log_result(quarantine_dir: &Path, report: &Path, found: &diverged_writes::OnlyHere) {
+    let quarantine_dir = quarantine_dir.display();
     if found.writes == 0 {
-        tracing::info!("the cluster has every write of the data in {aside}");
+        tracing::info!("the cluster has every write of the data in {quarantine_dir}");
         return;
     }
     let keys: Vec<&str> = found.lines.iter().take(KEYS_NAMED).map(|(_, key)| &**key).collect();
     announce!(
         EventId::SetAside,
-        "{} writes were on this card only, and the cluster does not have them: {}{}. They are listed in {}",
+        "{} writes were only on this card, and the cluster does not have them: {}{}. They are \
+         listed in {}",
         found.writes,
         keys.join(", "),
         if keys.len() < found.lines.len() { ", …" } else { "" },

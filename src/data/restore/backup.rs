@@ -1,5 +1,5 @@
-//! Finds a backup, reads all of it, and finds the token that opens it. Writes only into a directory
-//! that the caller removes.
+//! Finds a backup, reads it completely, and finds the token that decrypts it. Writes only to a
+//! scratch directory that the caller removes.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -23,47 +23,57 @@ use crate::import::ImportError;
 use k3s_server_k3s::token::bootstrap::{self, Bootstrap};
 use k3s_server_k3s::token::rotate;
 
-/// What the operator has named. Opened with the rights of the caller, which the data directory's
-/// owner may lack.
+/// The backup that the operator has named. It is opened with the caller's privileges, which the
+/// owner of the data directory may lack.
 #[derive(Debug)]
 pub struct RestoreRequest {
     named: PathBuf,
-    /// `None`: it may be in S3.
+    /// The open file, or `None` if the backup may be in S3.
     file: Option<(PathBuf, Arc<dyn DiskFile>)>,
-    /// Data that was set aside, in the place of a file.
-    aside: Option<PathBuf>,
-    /// The token of the configuration or the command line.
+    /// A quarantine directory to restore instead of a file.
+    quarantine_dir: Option<PathBuf>,
+    /// The token from the configuration or the command line.
     pub(super) given: Option<Password>,
-    /// The password that K3s on this board has.
+    /// The token that K3s on this board has.
     of_k3s: Option<Secret>,
+    /// The incarnations of the servers that the prompt has named. No other server gets an order.
+    pub confirmed: Vec<u64>,
 }
 
 impl RestoreRequest {
-    /// `named` is a file, or the name of a backup on this server or in S3, or data that was set
-    /// aside.
+    /// Opens `named`: a file, the name of a backup on this server or in S3, or a quarantine
+    /// directory.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
         let places =
             [named.to_owned(), backup::directory(config).join(named), config.db_dir.join(named)];
         let found = places.iter().find(|path| env.disk.exists(path).unwrap_or(false));
-        // A file that may not be looked at is told as that, not as missing.
+        // An inaccessible file is reported as such, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
         let found = found.or(places.first().filter(is_hidden));
-        let aside =
-            found.filter(|path| path.is_dir() && crate::recovery::quarantined::is_named_so(path));
-        let file = match found.filter(|_| aside.is_none()) {
+        let quarantine_dir = found
+            .filter(|path| path.is_dir() && crate::recovery::quarantined::is_quarantine_name(path));
+        let file = match found.filter(|_| quarantine_dir.is_none()) {
             Some(path) => Some((path.clone(), open(env, path)?)),
             None => None,
         };
-        let aside = aside.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+        let quarantine_dir =
+            quarantine_dir.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         let has_own = matches!(token::load(env, &config.db_dir), Ok(Some(_)));
         let given = match &config.token {
-            // Not waited for: a server with a token of its own needs no file.
+            // A server that has its own token does not wait for the file.
             Some(TokenSource::File(path)) if has_own && !path.exists() => None,
             Some(source) => Some(token::obtain(env, source).await?.password),
             None => None,
         };
         let of_k3s = rotate::token_of_k3s(&config.data_dir);
-        Ok(Self { named: named.to_owned(), file, aside, given, of_k3s })
+        Ok(Self {
+            named: named.to_owned(),
+            file,
+            quarantine_dir,
+            given,
+            of_k3s,
+            confirmed: Vec::new(),
+        })
     }
 
     async fn file(
@@ -75,9 +85,9 @@ impl RestoreRequest {
         if let Some(found) = self.file.clone() {
             return Ok(found);
         }
-        if let Some(path) = &self.aside {
+        if let Some(path) = &self.quarantine_dir {
             let made = super::from_quarantine::export(env, path, scratch).await;
-            let made = made.map_err(|why| RestoreError::Aside { path: path.clone(), why })?;
+            let made = made.map_err(|why| RestoreError::Quarantine { path: path.clone(), why })?;
             return Ok((path.clone(), open(env, &made)?));
         }
         let name = self.named.to_str().filter(|name| !name.contains('/'));
@@ -89,8 +99,9 @@ impl RestoreRequest {
         Err(RestoreError::NoBackup(self.named.clone(), backup::directory(config)))
     }
 
-    /// What may open a backup, each once: the token that was given, this server's own, then those
-    /// from before a rotation, of data that was set aside, and of K3s. And how many are current.
+    /// Returns the passwords to try, without duplicates, and how many of them are current. The
+    /// order is: the given token, this server's token, tokens from before a rotation, tokens of
+    /// quarantined data, and K3s' token.
     fn passwords(&self, env: &Env, dir: &Path) -> (Vec<Password>, usize) {
         let kept = |dir: &Path| Some(token::load(env, dir).ok()??.password);
         let mut all = Vec::new();
@@ -108,7 +119,7 @@ impl RestoreRequest {
     }
 }
 
-/// Each try of a password takes a Pi a second.
+/// Adds passwords without duplicates, because trying one takes a second on a Pi.
 fn add_new(all: &mut Vec<Password>, more: impl IntoIterator<Item = Password>) {
     for password in more {
         if !all.iter().any(|known| known.equals(&password)) {
@@ -121,28 +132,28 @@ fn open(env: &Env, path: &Path) -> Result<Arc<dyn DiskFile>, RestoreError> {
     env.disk.open(path, Open::Read).map_err(RestoreError::io(path))
 }
 
-/// What in a backup is encrypted with a token, and the password that opens it.
+/// The encrypted part of a backup, with the password that decrypts it if one was found.
 #[derive(Debug)]
 pub(super) enum Secrets {
-    /// Nothing, or only what the password that K3s has here opens.
+    /// Nothing is encrypted, or the token of the local K3s decrypts it.
     None,
-    /// The authority of one of our clusters.
+    /// The CA of a k3s-server cluster.
     Authority(Option<(Password, Credentials)>),
     /// K3s' own keys, in a snapshot of its etcd.
     OfK3s(Option<Password>),
 }
 
-/// A backup that was read to its end.
+/// A backup that has been read completely.
 #[derive(Debug)]
 pub(super) struct Backup {
     pub(super) path: PathBuf,
     pub(super) database: Database,
     pub(super) secrets: Secrets,
-    /// Of the file.
+    /// The size of the file.
     pub(super) bytes: u64,
-    /// Changes of keys, those of the past included.
+    /// The number of key changes, including history.
     changes: u64,
-    /// The password that opens it is neither the given one nor this server's.
+    /// Whether the backup's password is neither the given one nor this server's current one.
     by_former_token: bool,
 }
 
@@ -166,7 +177,7 @@ impl Backup {
         Ok(backup)
     }
 
-    /// The password of the cluster when the backup was made, if the backup tells.
+    /// Returns the cluster's password at the time of the backup, if it is known.
     pub(super) const fn password(&self) -> Option<&Password> {
         match &self.secrets {
             Secrets::Authority(Some((password, _))) | Secrets::OfK3s(Some(password)) => {
@@ -176,10 +187,11 @@ impl Backup {
         }
     }
 
-    /// Refuses a backup that this server cannot go on with. K3s' keys in a snapshot of its own must
-    /// open only if `for_k3s`: its token may be one that the store does not take.
+    /// Refuses a backup that this server cannot use. The keys in a snapshot of K3s must be
+    /// decryptable only if `for_k3s` is set, because K3s' token may be one that the datastore does
+    /// not accept.
     pub(super) fn check(&self, config: &Config, for_k3s: bool) -> Result<(), RestoreError> {
-        // The cluster's networks are in its data. A record that cannot be read says nothing.
+        // The data depends on the cluster's networks. An unreadable record is ignored.
         let record = self.database.origin().and_then(|origin| origin.record("flags"));
         let compared = record.map(|record| matching::start(&CriticalFlags::of(config), &record));
         if let Some(Err(error @ FlagsError::Differ(_))) = compared {
@@ -193,22 +205,24 @@ impl Backup {
         }
     }
 
-    /// What it holds, and which token it needs.
-    pub(super) fn in_words(&self) -> String {
+    /// Describes the contents of the backup and the token that it needs.
+    pub(super) fn describe(&self) -> String {
         let token = match (&self.secrets, self.password()) {
-            (Secrets::None, _) => "it has no CA of a cluster, so that of the server stays",
-            (_, None) => "it needs the token that the cluster had then, which is not this one",
-            (_, Some(_)) if self.by_former_token => {
-                "a former token opens it, which this server has kept and a new card lacks"
+            (Secrets::None, _) => "it contains no CA, so this server's CA is kept",
+            (_, None) => {
+                "it needs the token from the time of the backup, which this server does not have"
             }
-            (_, Some(_)) => "this server's token opens it",
+            (_, Some(_)) if self.by_former_token => {
+                "it needs a previous token, which this server has kept but a new card would lack"
+            }
+            (_, Some(_)) => "this server's token decrypts it",
         };
         let revision = self.database.facts().revision;
         format!("{} changes up to revision {revision}; {token}", self.changes)
     }
 }
 
-/// Counts the changes, checks their order, and finds the names under which K3s has its keys.
+/// Counts the changes, checks their order, and finds the keys under which K3s stores its secrets.
 fn scan(database: &mut Database) -> Result<(u64, Bootstrap), RestoreError> {
     let (mut changes, mut last, mut of_k3s) = (0, (0, 0), BTreeMap::new());
     loop {
@@ -254,24 +268,26 @@ fn secrets(
     Secrets::OfK3s(opens.cloned())
 }
 
-/// Works in a directory outside of the data directory, which a running server may hold.
-pub(super) async fn apart<T>(
+/// Runs `work` in a temporary directory outside of the data directory, which a running server may
+/// have locked.
+pub(super) async fn with_scratch_dir<T>(
     env: &Env,
     work: impl AsyncFnOnce(&Path) -> Result<T, RestoreError>,
 ) -> Result<T, RestoreError> {
     let name = format!("k3s-server-verify-{:016x}", env.entropy.next_u64());
     let scratch = std::env::temp_dir().join(name);
-    // It may get the cluster's keys.
+    // The directory may receive the cluster's private keys.
     DirBuilder::new().mode(0o700).create(&scratch).map_err(RestoreError::io(&scratch))?;
     let done = work(&scratch).await;
     drop(std::fs::remove_dir_all(&scratch));
     done
 }
 
-/// Reads all of a backup, and says whether it can be restored here.
+/// Reads a backup completely, and reports whether it can be restored on this server.
 pub async fn verify(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
     let request = RestoreRequest::open(config, env, named).await?;
     let backup =
-        apart(env, async |scratch| Backup::read(config, env, &request, scratch).await).await?;
-    Ok(format!("{} can be restored: {}", named.display(), backup.in_words()))
+        with_scratch_dir(env, async |scratch| Backup::read(config, env, &request, scratch).await)
+            .await?;
+    Ok(format!("{} can be restored: {}", named.display(), backup.describe()))
 }

@@ -1,28 +1,28 @@
-//! Decides which cluster a restored server belongs to. Pure.
+//! Decides which cluster id and CA a restored server gets. This module does no I/O.
 //!
-//! | the backup comes from | cluster and authority |
+//! | origin of the backup | cluster id and CA |
 //! |---|---|
-//! | this cluster | stay |
-//! | another one of ours, and other servers are to follow | stay: those trust no other authority |
-//! | another one of ours | become the backup's |
-//! | an etcd or K3s | stay; a new card makes its own |
+//! | this cluster | unchanged |
+//! | another k3s-server cluster, and this server has peers | unchanged, because the peers trust no other CA |
+//! | another k3s-server cluster | those of the backup |
+//! | etcd or K3s | unchanged; a new card creates its own |
 
 use k3s_server_base::types::ClusterId;
 
-/// Whose id and authority go on.
+/// The source of the cluster id and CA after a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cluster {
-    /// This server's, which are also the backup's.
+    /// This server and the backup have the same ones.
     Both,
-    /// This server's.
+    /// This server's are kept.
     Own,
-    /// The backup's.
+    /// The backup's are used.
     OfBackup,
-    /// Neither has any.
+    /// Neither has any, so new ones are created.
     New,
 }
 
-/// `own` and `of_backup` are the clusters whose authority is at hand.
+/// Chooses between `own` and `of_backup`, the clusters whose CA is available.
 pub(super) fn choose(
     own: Option<ClusterId>,
     of_backup: Option<ClusterId>,

@@ -1,4 +1,4 @@
-//! Why a backup was not restored, and what to do about it.
+//! The errors of `restore` and `resolve-split`, and their fixes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,36 +17,61 @@ use crate::etcd_file::database;
 use crate::import::ImportError;
 use crate::import::source::SourceReadError;
 
-/// Why a backup was not restored.
+/// The reason why a backup was not restored or a split brain not resolved.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// The name leads to no backup.
-    #[error("there is no backup {}, and none of that name in {}", .0.display(), .1.display())]
+    /// No backup has this name.
+    #[error("cannot find the backup {}, neither as a file nor in {}", .0.display(), .1.display())]
     NoBackup(PathBuf, PathBuf),
-    /// The backup is in S3, perhaps.
+    /// The backup cannot be fetched from S3.
     #[error("S3: {0}")]
     S3(#[from] BucketError),
     /// The backup cannot be read, or the new state cannot be written.
     #[error(transparent)]
     Import(#[from] ImportError),
-    /// A snapshot of K3s' own etcd, of a cluster whose token is not known here.
-    #[error("{}: K3s' data in it is encrypted with another token than this server's", .0.display())]
+    /// The backup is a snapshot of K3s' etcd, and its token is not known here.
+    #[error("{}: K3s' data in this backup is encrypted with a token that this server does not have", .0.display())]
     TokenOfK3s(PathBuf),
-    /// The critical flags are not those of the backup's cluster.
-    #[error("{0}\nHere \"the cluster\" is that of the backup")]
+    /// The critical flags differ from those of the backup's cluster.
+    #[error("{0}\nThe cluster's values are those in the backup")]
     Flags(FlagsError),
-    /// Two at once would make two clusters.
-    #[error("a restore was begun on {0} within the last minute; nothing was changed here")]
+    /// A restore on the named server is in progress. A second one would cause a split brain.
+    #[error("a restore was started on {0} within the last minute; nothing was changed here")]
     Another(String),
     /// A trial would disturb a cluster.
-    #[error("a trial needs a board of its own, and {0}; nothing was changed")]
+    #[error("a trial needs a spare board, but {0}; nothing was changed")]
     NoSpare(String),
-    /// Data that was set aside cannot be read.
+    /// A trial would replace a cluster's data, and the operator has not allowed that.
+    #[error("{0} holds the data of a cluster, and a trial would replace it; nothing was changed")]
+    TrialOverData(String),
+    /// The local server does not respond on its peer port.
+    #[error("k3s-server does not respond on this board; nothing was changed")]
+    NotRunning,
+    /// There is no split brain to resolve.
+    #[error("no server with different data responds; nothing was changed")]
+    NoSplit,
+    /// The operator's choice does not select one other side.
+    #[error("expected the name of one of these servers, to select its side: {0}")]
+    WhichSide(String),
+    /// The side whose data is to be kept does not serve.
+    #[error(
+        "the data on {0} cannot be copied, because that side has no quorum; nothing was changed"
+    )]
+    NoQuorum(String),
+    /// Every server that would resync has the name of a server on the kept side.
+    #[error(
+        "{0} cannot join, because the other side has servers of the same names; nothing was changed"
+    )]
+    Namesakes(String),
+    /// These servers have restarted, have a full card, or run a release without orders.
+    #[error("{0} did not accept the order to resync")]
+    OrderRefused(String),
+    /// Quarantined data cannot be read.
     #[error("{}: {why}", path.display())]
-    Aside {
-        /// Its directory.
+    Quarantine {
+        /// The quarantine directory.
         path: PathBuf,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
     /// The configured token cannot be read.
@@ -55,7 +80,7 @@ pub enum RestoreError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// `cluster-reset` is not begun.
+    /// The `cluster-reset` is refused.
     #[error(transparent)]
     Refused(#[from] ResetRefused),
 }
@@ -90,35 +115,51 @@ impl RestoreError {
         move |source| Self::Import(ImportError::Io { path, source })
     }
 
-    /// What the operator can do, where there is something.
+    /// Returns the fix for the error, if there is one.
     pub fn remedy(&self) -> Option<String> {
         let remedy = match self {
             Self::NoBackup(..) => {
-                "name a file, or a backup of `k3s-server etcd-snapshot ls` that is on this server"
+                "name a file, or a backup on this server that `k3s-server etcd-snapshot ls` lists"
             }
             Self::Import(error) => error.remedy(),
             Self::TokenOfK3s(path) => ImportError::OtherToken(path.clone()).remedy(),
             Self::Flags(_) => {
-                "write the backup's values, then run the restore again; a start without it goes on with the data that is here"
+                "write the backup's values into the configuration, then run the restore again; \
+                 a normal start keeps the present data"
             }
             Self::Token(error) => return Some(error.remedy()),
             Self::DataDir(error) => return Some(error.remedy()),
             Self::Refused(refused) => refused.remedy()?,
             Self::Another(_) => {
-                "let that restore finish; if it was given up, run this one again in a minute"
+                "let that restore finish; if it was cancelled, run this one again in a minute"
             }
             Self::NoSpare(_) => {
-                "run it on a spare board whose file has the token, and neither `server` nor `cluster-address`"
+                "run it on a spare board whose configuration has the token, and neither \
+                 `server` nor `cluster-address`"
             }
-            Self::S3(_) | Self::Aside { .. } => return None,
+            Self::TrialOverData(_) => "use a spare board, or add `--replace-data`",
+            Self::OrderRefused(_) => {
+                "run this command again; on a server of release 0.2.0, run `k3s-server join` instead"
+            }
+            Self::S3(_)
+            | Self::Quarantine { .. }
+            | Self::NotRunning
+            | Self::NoSplit
+            | Self::WhichSide(_)
+            | Self::NoQuorum(_)
+            | Self::Namesakes(_) => return None,
         };
         Some(remedy.to_owned())
     }
 
-    /// Whether trying again changes nothing before the operator has changed something.
+    /// Returns whether the operator must change something before a retry can succeed.
     pub fn is_configuration(&self) -> bool {
         match self {
-            Self::NoBackup(..) | Self::TokenOfK3s(_) | Self::Flags(_) | Self::NoSpare(_) => true,
+            Self::NoBackup(..)
+            | Self::TokenOfK3s(_)
+            | Self::Flags(_)
+            | Self::NoSpare(_)
+            | Self::TrialOverData(_) => true,
             Self::Import(error) => !error.may_pass(),
             Self::Token(error) => matches!(error, ObtainError::Token { .. }),
             Self::DataDir(DataDirError::NotADirectory { .. } | DataDirError::Foreign { .. }) => {
@@ -126,7 +167,15 @@ impl RestoreError {
             }
             Self::DataDir(error) => error.is_newer(),
             Self::Refused(refused) => !matches!(refused, ResetRefused::Io { .. }),
-            Self::S3(_) | Self::Another(_) | Self::Aside { .. } => false,
+            Self::S3(_)
+            | Self::Another(_)
+            | Self::Quarantine { .. }
+            | Self::NotRunning
+            | Self::NoSplit
+            | Self::WhichSide(_)
+            | Self::NoQuorum(_)
+            | Self::Namesakes(_)
+            | Self::OrderRefused(_) => false,
         }
     }
 }

@@ -1,16 +1,16 @@
-//! Gathers what restored data must remember of the cluster that it replaces: every reset, every
-//! node that ever was a member, and the highest term and revision.
+//! Collects what restored data must record about the cluster that it replaces: every reset, every
+//! past member, and the highest term and revision.
 //!
-//! This server's data, the backup and each server that answers may know a part that the others
-//! lack. A node that is missing here could come back with its old data and be believed.
+//! This server's data, the backup, and each responding server may know a part that the others lack.
+//! A node that is missing here could return with its old data and be trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use k3s_server_base::mutants::{Mutant, is_planted};
-use k3s_server_base::proto::node::{Agreement, HelloReply, NodeRecord, Reset};
-use k3s_server_base::types::{LogId, NodeId, Revision, Term};
-use k3s_server_cluster::start_check;
+use k3s_server_base::proto::node::{HelloReply, NodeRecord, Reset};
+use k3s_server_base::types::{NodeId, Revision, Term};
+use k3s_server_cluster::start_check::{self, sides};
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::{self as raft, Leaving, Member, reset};
 use k3s_server_store::apply;
@@ -19,28 +19,26 @@ use k3s_server_store::wal::Wal;
 
 use crate::import::convert::Succession;
 
-/// The resets and members that a restore leaves behind.
+/// The resets and members of the history that a restore replaces.
 #[derive(Clone, Debug, Default)]
 pub struct ReplacedHistory {
     resets: Vec<Reset>,
-    /// Every node, and why it has left if it has.
+    /// Every node, with the reason for its removal if it was removed.
     nodes: BTreeMap<NodeId, Option<String>>,
-    /// Those whose names and addresses are known; the first of a name is the newest.
+    /// The members whose names and addresses are known. The first one of each name is the newest.
     members: Vec<Member>,
     term: Term,
     revision: Revision,
-    /// The resets that this server's own data has gone through.
+    /// The ids of the resets in this server's own data.
     own_resets: BTreeSet<u64>,
-    /// The servers that have answered, and are on this server's side of every reset.
-    agreed: Vec<Agreement>,
-    /// One of them is of a release that knows no agreements.
-    has_older: bool,
-    /// The end of the log that this server has shared with others.
-    last: Option<LogId>,
+    /// The servers that have responded from this server's side, or hold an order to join it.
+    same_side: BTreeSet<NodeId>,
+    /// The id that this server had before the restore.
+    pub(super) own: Option<NodeId>,
 }
 
 impl ReplacedHistory {
-    /// Of a stopped server's state and log. Also returns its members.
+    /// Reads the history from a stopped server's state and log. Also returns the server's members.
     pub fn of_data(view: &ReadTxn, wal: &Wal) -> Result<(Self, Vec<Member>), String> {
         let tail = stored::tail(view, wal)?;
         let (state, members) = (wal.hard_state(), start_check::members(&tail.membership));
@@ -57,11 +55,10 @@ impl ReplacedHistory {
         } else {
             former.add_own(&members, tail.resets, nodes);
         }
-        former.last = stored::end(view, wal).filter(|_| 1 < members.len());
         Ok((former, members))
     }
 
-    /// Takes up what this server's own files know.
+    /// Adds what this server's own files record.
     pub fn add_own(
         &mut self,
         members: &[Member],
@@ -75,7 +72,7 @@ impl ReplacedHistory {
     fn add(&mut self, members: &[Member], resets: Vec<Reset>, nodes: Vec<(NodeId, NodeRecord)>) {
         for (node, record) in nodes {
             let retired = self.nodes.entry(node).or_default();
-            // A removal outlasts the reset that another source has for the same node.
+            // A removal takes precedence over a reset that another source has for the same node.
             if record.retired && retired.as_deref().is_none_or(Leaving::was_reset) {
                 *retired = Some(record.retired_reason);
             }
@@ -89,12 +86,14 @@ impl ReplacedHistory {
         }
         for one in resets {
             if self.resets.iter().all(|known| known.id != one.id) {
-                self.resets.push(one);
+                // An earlier release would take these fields as permission to replace its data.
+                let agreed = Vec::new();
+                self.resets.push(Reset { followed: false, calls: false, agreed, ..one });
             }
         }
     }
 
-    /// Takes up the members and the records that a backup of this cluster carries.
+    /// Adds the members and records from a backup of this cluster.
     pub fn add_backup(
         &mut self,
         members: &[Member],
@@ -104,20 +103,18 @@ impl ReplacedHistory {
         Ok(())
     }
 
-    /// Takes up the answer of the server `who` to the node `own`.
+    /// Adds the response of the server `who` to the node `own`.
     pub fn add_answer(&mut self, own: NodeId, who: NodeId, reply: &HelloReply) {
         let mut members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
-        let resets = reply.resets.clone().unwrap_or_default().all;
-        // A reset that it lacks has parted the two: this may be a copy for trials, and it the
-        // original.
+        let resets = sides::resets(reply).to_vec();
+        // If the peer lacks one of this server's resets, this server may be a rehearsal and the
+        // peer the real cluster.
         let knows = |id: &u64| resets.iter().any(|one| one.id == *id);
-        if reply.last.is_none() || self.own_resets.iter().all(knows) {
-            self.agreed.push(Agreement { node: who.get(), at_millis: reply.wall_millis });
-            self.has_older |= reply.self_.is_none();
-            let last = reply.last.as_ref().map(start_check::log_id);
-            self.last = self.last.max(last.filter(|_| 1 < members.len()));
+        let is_ordered = self.own_resets.contains(&reply.ordered_to);
+        if reply.last.is_none() || is_ordered || self.own_resets.iter().all(knows) {
+            self.same_side.insert(who);
         }
-        // One that waits to be admitted is in no membership.
+        // A server that waits for admission is in no membership.
         members.extend(reply.self_.clone().filter(|one| one.id != 0).map(raft::member_from_wire));
         let (retired, retired_reason) = (reply.retired, reply.retired_reason.clone());
         let of_own = (own, NodeRecord { retired, retired_reason, ..NodeRecord::default() });
@@ -126,44 +123,41 @@ impl ReplacedHistory {
         self.revision = self.revision.max(Revision::new(reply.revision));
     }
 
-    /// Nothing of this cluster goes on, but its clients have seen its revisions.
+    /// Returns a history with only the revision. Clients of the replaced cluster have seen its
+    /// revisions even if nothing else of it is kept.
     #[must_use]
     pub fn revision_only(&self) -> Self {
         Self { revision: self.revision, ..Self::default() }
     }
 
-    /// Whether this server has answered, and will follow.
-    pub fn has_agreed(&self, node: NodeId) -> bool {
-        self.agreed.iter().any(|one| one.node == node.get())
+    /// Returns whether the node has responded from this server's side.
+    pub fn is_on_same_side(&self, node: NodeId) -> bool {
+        self.same_side.contains(&node)
     }
 
-    /// Whether the id of this node may not be used again.
-    pub fn has_left(&self, node: NodeId) -> bool {
-        matches!(self.nodes.get(&node), Some(Some(_)))
+    /// Returns the id of the side that begins with the restore `id`.
+    pub fn side_after(&self, id: u64) -> u64 {
+        sides::id_of(&[&self.resets[..], &[Reset { id, ..Reset::default() }]].concat())
     }
 
-    /// Every member whose address is known, and that has not left in an orderly way.
+    /// Returns every member that has a known address and was not removed.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let reason = |member: &Member| self.nodes.get(&member.id).and_then(Option::as_deref);
         self.members.iter().filter(move |member| reason(member).is_none_or(Leaving::was_reset))
     }
 
-    /// The other servers that a restore on `server` leaves behind, each board once.
+    /// Returns the other servers that a restore on `server` leaves behind, one for each name.
     pub fn left(&self, server: &Member) -> Vec<Member> {
         let mut names = BTreeSet::from([&server.name]);
-        let mut others: Vec<_> = self.members().filter(|member| member.id != server.id).collect();
-        others.sort_by_key(|member| !self.has_agreed(member.id));
+        let mut others: Vec<_> =
+            self.members().filter(|one| one.id != server.id && Some(one.id) != self.own).collect();
+        others.sort_by_key(|member| !self.is_on_same_side(member.id));
         others.into_iter().filter(|member| names.insert(&member.name)).cloned().collect()
     }
 
-    /// What follows the backup's keys when `restore` puts them on `server`.
+    /// Returns the records that follow the backup's keys when `restore` is made on `server`.
     pub fn succession(&self, server: &Member, restore: Reset) -> Succession {
-        let restore = Reset {
-            agreed: if restore.calls { self.agreed.clone() } else { Vec::new() },
-            followed: restore.calls && self.has_older,
-            last: self.last.map(start_check::wire_log_id),
-            ..reset::on(server, &self.left(server), restore)
-        };
+        let restore = reset::on(server, &self.left(server), restore);
         let others = self.nodes.iter().filter(|(node, _)| **node != server.id);
         let retired = others.map(|(node, reason)| {
             let removal = reason.clone().filter(|reason| !Leaving::was_reset(reason));

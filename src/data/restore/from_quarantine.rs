@@ -1,4 +1,4 @@
-//! Makes a backup file of data that was set aside, which stays as it is.
+//! Exports quarantined data as a backup file, without changing the quarantine directory.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
@@ -23,34 +23,39 @@ fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// Returns the file, which is in `scratch`.
-pub(super) async fn export(env: &Env, aside: &Path, scratch: &Path) -> Result<PathBuf, String> {
+/// Exports the directory, and returns the path of the file in `scratch`.
+pub(super) async fn export(
+    env: &Env,
+    quarantine_dir: &Path,
+    scratch: &Path,
+) -> Result<PathBuf, String> {
     let (state, copy, made) =
-        (aside.join(STATE), scratch.join("aside.redb"), scratch.join("aside.db"));
+        (quarantine_dir.join(STATE), scratch.join("aside.redb"), scratch.join("aside.db"));
     if !state.exists() {
-        return Err(format!("found no {STATE} in it, and so no keys to restore"));
+        return Err(format!("the directory has no {STATE}, so there are no keys to restore"));
     }
     fs::copy(&state, &copy).map_err(text)?;
     let options = StoreOptions { cache_bytes: 4 << 20, drain: DrainOn::Thread };
     let store = Store::open(env, &copy, &options).map_err(text)?;
     let written = async {
-        replay(env, &store, &log_dir(aside)).await?;
-        write(env, aside, &store, &made)
+        replay(env, &store, &log_dir(quarantine_dir)).await?;
+        write(env, quarantine_dir, &store, &made)
     };
     let written = written.await;
     let _closed = (store.close().await, fs::remove_file(&copy));
     written.map(|()| made)
 }
 
-/// The state is that of the last checkpoint; the last minutes are in the log only. As in a reset,
-/// entries count that were not known to be committed: they may have been acknowledged.
+/// Applies the log to the state, which is from the last checkpoint. As in a reset, entries that
+/// were not known to be committed are included, because they may have been acknowledged.
 async fn replay(env: &Env, store: &Store, log: &Path) -> Result<(), String> {
     if !wal::inspect::is_there(&*env.disk, log).map_err(text)? {
         return Ok(());
     }
     let damaged = |why: String| {
         format!(
-            "its log cannot be read ({why}); with {} moved away, it is restored without its last minutes",
+            "cannot read the log ({why}); move {} away to restore the data without its last \
+             minutes",
             log.display()
         )
     };
@@ -59,7 +64,7 @@ async fn replay(env: &Env, store: &Store, log: &Path) -> Result<(), String> {
     for entry in wal::inspect::entries(&*env.disk, log).map_err(text).map_err(damaged)? {
         let entry = entry.map_err(text).map_err(damaged)?;
         if next < entry.id.index {
-            return Err(damaged(format!("it lacks entry {next}")));
+            return Err(damaged(format!("entry {next} is missing")));
         } else if entry.id.index < next {
             continue;
         }
@@ -72,21 +77,22 @@ async fn replay(env: &Env, store: &Store, log: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn write(env: &Env, aside: &Path, store: &Store, to: &Path) -> Result<(), String> {
+fn write(env: &Env, quarantine_dir: &Path, store: &Store, to: &Path) -> Result<(), String> {
     let view = store.read().map_err(text)?;
     let cluster = view.cluster_id().filter(|_| view.applied().is_some());
-    let cluster = cluster.ok_or("found a state that no cluster has written to")?;
+    let cluster = cluster.ok_or("the state is empty")?;
     let records = view.records("").map_err(text)?;
-    let origin = BackupOrigin { cluster, authority: authority(env, aside, cluster), records };
+    let origin =
+        BackupOrigin { cluster, authority: authority(env, quarantine_dir, cluster), records };
     let members = start_check::members(&stored::membership(&view)?);
     let mut out = BufWriter::new(File::create(to).map_err(text)?);
     source::write_stopped(view, members, &origin, &mut out).map_err(text)?;
     out.flush().map_err(text)
 }
 
-/// Only what a former cluster has left has a CA and a token of its own.
-fn authority(env: &Env, aside: &Path, cluster: ClusterId) -> Option<Vec<u8>> {
-    let taken = take::take(aside).ok()?;
+/// Returns the sealed CA of the directory. Only `former-…` directories have their own CA and token.
+fn authority(env: &Env, quarantine_dir: &Path, cluster: ClusterId) -> Option<Vec<u8>> {
+    let taken = take::take(quarantine_dir).ok()?;
     let credentials = Credentials {
         cluster: cluster.get(),
         authority_pem: taken.authority.into(),

@@ -1,5 +1,5 @@
-//! Reads what a server has before a backup takes the place of its data, as far as that can still be
-//! read: a damaged card is what backups are for.
+//! Reads a server's data before a restore replaces it. Damaged parts are skipped, because a damaged
+//! card is a common reason for a restore.
 
 use std::path::Path;
 
@@ -18,21 +18,19 @@ use crate::data_dir::{LockedDataDir, medium_of, tuning};
 use crate::recovery::damaged;
 use k3s_server_k3s::token::take;
 
-/// What this server's data directory holds before a restore. The default is a new card.
+/// The contents of this server's data directory before a restore. The default describes a new card.
 #[derive(Debug, Default)]
-pub(super) struct Here {
+pub(super) struct LocalData {
     pub(super) identity: Option<Identity>,
-    /// Whether its log was read. Otherwise it does not know what it has promised under its id.
-    pub(super) is_intact: bool,
     pub(super) members: Vec<Member>,
     pub(super) former: ReplacedHistory,
     pub(super) authority: Option<Credentials>,
     pub(super) password: Option<Password>,
 }
 
-impl Here {
-    /// By the small files beside log and state, which can be read while the server runs.
-    pub(super) fn glance(env: &Env, dir: &Path) -> Result<Self, RestoreError> {
+impl LocalData {
+    /// Reads only the small files beside the log and the state, which works while the server runs.
+    pub(super) fn from_small_files(env: &Env, dir: &Path) -> Result<Self, RestoreError> {
         let Some(identity) = Identity::load(env, dir)? else { return Ok(Self::default()) };
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
         let (members, mut former) = (start_check::members(&contacts), ReplacedHistory::default());
@@ -45,10 +43,10 @@ impl Here {
         });
         let password = token::load(env, dir).ok().flatten().map(|token| token.password);
         let identity = Some(identity);
-        Ok(Self { identity, is_intact: false, members, former, authority, password })
+        Ok(Self { identity, members, former, authority, password })
     }
 
-    /// With log and state. Counts no start, and gives the lock back.
+    /// Also reads the log and the state. Does not count as a start, and releases the lock.
     pub(super) async fn read(
         config: &Config,
         env: &Env,
@@ -56,8 +54,8 @@ impl Here {
     ) -> Result<Self, RestoreError> {
         let path = locked.path.clone();
         let identity = locked.identity(env)?;
-        let here = Self::glance(env, &path)?;
-        // A node on its way in has nothing that the files beside its state do not say.
+        let here = Self::from_small_files(env, &path)?;
+        // A joining node has nothing beyond its small files.
         let Some(identity) = identity.filter(|one| !one.phase.joins()) else { return Ok(here) };
         let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
         let dir = match locked.open(env, identity, &tuning).await {
@@ -67,9 +65,9 @@ impl Here {
         };
         let view = dir.store.read().ok();
         let read = view.and_then(|view| ReplacedHistory::of_data(&view, &dir.wal).ok());
-        // Nothing was written that a failure here could lose.
+        // Nothing was written, so a failure to close loses nothing.
         let _closed = (dir.wal.close().await, dir.store.close().await);
         let Some((former, members)) = read else { return Ok(here) };
-        Ok(Self { is_intact: true, members, former, ..here })
+        Ok(Self { members, former, ..here })
     }
 }

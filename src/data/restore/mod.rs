@@ -1,22 +1,23 @@
-//! Restores a backup: this server goes on alone with the data of another time.
+//! Restores a backup: this server becomes the only member of a cluster with the backup's data, and
+//! orders the servers that it reaches to resync.
 //!
-//! # Shape
+//! # Modules
 //!
-//! `backup` finds the file, reads all of it and finds its token. `here` reads what this server has,
-//! `others` asks the servers that answer. [`former`] gathers from all three what the restored data
-//! must remember, `cluster` decides whose authority goes on, and `run` puts these steps in order;
-//! `replace_files` replaces the files. [`unit`] stops and starts the service for
-//! `k3s-server restore`. `from_quarantine` makes a backup of data that was set aside, and [`resolve_split`]
-//! ends a split.
+//! `backup` finds and reads the backup and its token. `here` reads this server's data, and `others`
+//! queries the other servers. [`former`] collects from all three what the restored data must
+//! record, and `cluster` chooses the cluster id and CA. `run` puts these steps in order, and
+//! [`replace_files`] replaces the files. [`unit`] stops and starts the service. `from_quarantine`
+//! turns quarantined data into a backup, and [`resolve_split`] ends a split brain.
 //!
 //! # Invariants
 //!
-//! - A restore that is refused, or fails before the new state is whole, leaves the data directory
-//!   as it was. On a new card it leaves none.
-//! - The restored data has every reset and every former member on record that this server, the
-//!   backup or a server that answers knows of. So no server with older data can displace it.
-//! - The revision goes on far above everything that the replaced data can have reached, and what
-//!   was before counts as compacted: caches and watches begin anew.
+//! - A restore that is refused, or fails before the new state is complete, leaves the data
+//!   directory unchanged and sends no order. On a new card it leaves no directory.
+//! - Only servers that the prompt has named get an order.
+//! - The restored data records every reset and past member that this server, the backup or a
+//!   responding server knows. No server with older data can therefore displace it.
+//! - The revision continues far above any that the replaced data can have reached, and all earlier
+//!   revisions count as compacted. Clients therefore rebuild their caches and watches.
 
 mod backup;
 mod cluster;
@@ -32,6 +33,10 @@ pub mod unit;
 
 #[cfg(test)]
 mod tests;
+
+/// The last line of every prompt that leads to replaced data.
+const UNDO: &str = "Each server quarantines its old data. To undo this, run `k3s-server restore NAME` \
+    with a name from `k3s-server quarantine list`.";
 
 pub use backup::{RestoreRequest, verify};
 pub use error::RestoreError;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use k3s_server_base::env::Env;
-use k3s_server_base::proto::node::{Credentials, HelloReply};
+use k3s_server_base::proto::node::{Credentials, HelloReply, Order};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::{CallMetadata, Peers};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, PkiError};
@@ -15,23 +16,32 @@ use k3s_server_raft::{self as raft, Member};
 use super::error::RestoreError;
 use super::former::ReplacedHistory;
 
-/// The answers, by node.
-pub(super) type Answers = BTreeMap<NodeId, HelloReply>;
+/// The responses, by node.
+pub(super) type Responses = BTreeMap<NodeId, HelloReply>;
 
-/// The way to the other servers.
-pub(super) struct Others {
-    pub(super) finder: Finder,
+/// A server and its response.
+pub(super) type Responder = (Member, HelloReply);
+
+/// Returns the names and addresses of servers, for the operator.
+pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    let name = |one: &Member| format!("{} ({})", one.name, one.peer_urls.join(", "));
+    members.into_iter().map(name).collect::<Vec<_>>().join(", ")
+}
+
+/// A command's connections to the other servers.
+pub(super) struct PeerClient {
+    finder: Finder,
     peers: Peers,
 }
 
-impl Drop for Others {
+impl Drop for PeerClient {
     fn drop(&mut self) {
         self.peers.close();
     }
 }
 
-impl Others {
-    /// For calls as this node. The certificates are issued into `scratch`.
+impl PeerClient {
+    /// Prepares calls as `node`, with certificates that are issued into `scratch`.
     pub(super) async fn new(
         env: &Env,
         scratch: &Path,
@@ -52,13 +62,14 @@ impl Others {
         Ok(Self { finder, peers })
     }
 
-    /// Asks the members in `former`, then those that their answers name, and adds what they say.
-    pub(super) async fn ask(&self, former: &mut ReplacedHistory) -> Answers {
+    /// Queries the members in `former` and those that their responses name, and adds the responses
+    /// to `former`.
+    pub(super) async fn ask(&self, former: &mut ReplacedHistory) -> Responses {
         let Self { finder, .. } = self;
-        let (mut asked, mut answers) = (vec![finder.node], Answers::new());
+        let (mut asked, mut responses) = (vec![finder.node], Responses::new());
         loop {
             let mut next: Vec<Member> = former.members().cloned().collect();
-            // A board whose card was replaced answers at the old address under another id.
+            // A board whose card was replaced responds at the old address under a new id.
             let strangers = finder.transport.strangers().into_iter();
             let strangers = strangers.filter(|id| next.iter().all(|member| member.id != *id));
             let strangers: Vec<_> =
@@ -66,32 +77,46 @@ impl Others {
             next.extend(strangers);
             next.retain(|member| !asked.contains(&member.id));
             if next.is_empty() {
-                return answers;
+                return responses;
             }
             asked.extend(next.iter().map(|member| member.id));
             for (who, reply) in finder.answers(&next).await {
                 former.add_answer(finder.node, who, &reply);
-                answers.insert(who, reply);
+                responses.insert(who, reply);
             }
         }
     }
 
-    /// Tells the servers that will follow of the restore on the server `on`. Every command asks in
-    /// the same order, so of two at once the first server decides which goes on.
-    pub(super) async fn announce(
+    /// Reserves the servers for a restore on the server `on`. Every command asks in the same order,
+    /// so the first server decides which of two concurrent restores goes ahead.
+    pub(super) async fn reserve(
         &self,
         on: &str,
-        former: &ReplacedHistory,
-        answers: &Answers,
+        servers: &[Responder],
     ) -> Result<(), RestoreError> {
-        let agreed = answers.iter().filter(|(who, _)| former.has_agreed(**who));
-        for place in agreed.filter_map(|(_, answer)| answer.self_.clone()) {
-            let reply = self.finder.announce_restore(&raft::member_from_wire(place), on).await;
-            let expected = reply.unwrap_or_default().expects_restore;
-            if !expected.is_empty() && expected != on {
-                return Err(RestoreError::Another(expected));
+        for (server, _) in servers {
+            let reply = self.finder.announce_restore(server, on).await;
+            let holder = reply.unwrap_or_default().expects_restore;
+            if !holder.is_empty() && holder != on {
+                return Err(RestoreError::Another(holder));
             }
         }
         Ok(())
+    }
+
+    /// Orders each recipient to take the data `target` from `sources`, which form the side `side`.
+    /// Returns the servers that have not accepted the order.
+    pub(super) async fn order(
+        &self,
+        recipients: &[Responder],
+        (target, side): (u64, u64),
+        sources: &[Member],
+    ) -> Vec<Member> {
+        let send = async |(server, reply): &Responder| {
+            let servers = sources.iter().map(raft::wire_member).collect();
+            let order = Order { node: server.id.get(), nonce: reply.nonce, target, servers };
+            (!self.finder.order(server, order, side).await).then(|| server.clone())
+        };
+        join_all(recipients.iter().map(send)).await.into_iter().flatten().collect()
     }
 }

@@ -1,12 +1,11 @@
-//! Puts the state that a backup gives in the place of a server's data. What that state holds
-//! besides the backup's keys, `restore` has decided.
+//! Replaces a server's data with the state that was converted from a backup.
 //!
-//! ```text
-//! 1  the backup is converted in `restoring/`                 cut here: nothing has happened
-//! 2  `import.json` says that the new state is whole          the same, if there is old data
-//! 3  the old data is set aside (`recovery::depart`)          the next start finishes it
-//! 4  the new state becomes this server's (`stage::install`)  the next start finishes it
-//! ```
+//! | step | after a crash at this step |
+//! |---|---|
+//! | 1. The backup is converted in `restoring/` | nothing has changed |
+//! | 2. `import.json` marks the new state as complete | nothing has changed, if there is old data |
+//! | 3. The old data is quarantined (`recovery::leave_cluster`) | the next start finishes the restore |
+//! | 4. The new state is installed (`stage::install`) | the next start finishes the restore |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,7 +22,7 @@ use crate::import::source::ImportSource;
 use crate::import::stage::{self, Converted, Credentials, ImportStage};
 use crate::import::{ImportError, ImportProgress};
 
-/// Makes an empty directory for everything that a restore writes before it is sure to succeed.
+/// Creates an empty directory for everything that a restore writes before it is committed.
 pub fn scratch(env: &Env, dir: &Path) -> Result<PathBuf, ImportError> {
     remove_scratch(dir)?;
     let path = dir.join(RESTORING);
@@ -31,7 +30,7 @@ pub fn scratch(env: &Env, dir: &Path) -> Result<PathBuf, ImportError> {
     Ok(path)
 }
 
-/// Removes that directory.
+/// Removes the directory of [`scratch`].
 pub fn remove_scratch(dir: &Path) -> Result<(), ImportError> {
     let path = dir.join(RESTORING);
     match std::fs::remove_dir_all(&path) {
@@ -40,39 +39,39 @@ pub fn remove_scratch(dir: &Path) -> Result<(), ImportError> {
     }
 }
 
-/// Steps 1 and 2, after [`scratch`]. `path` is where the backup came from.
+/// Runs steps 1 and 2, after [`scratch`]. `path` is the origin of the backup.
 pub async fn prepare(
     env: &Env,
     dir: &Path,
     (path, source): (&Path, &mut dyn ImportSource),
-    (heir, credentials): (&TargetNode<'_>, Credentials),
+    (node, credentials): (&TargetNode<'_>, Credentials),
     progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<Summary, ImportError> {
     let (made, staged) = (dir.join(RESTORING).join(STATE), stage::new_state(dir));
     let (applied, summary) =
-        convert::convert(env, &made, DrainOn::Thread, source, heir, progress).await?;
-    // An import that was never started gives way.
+        convert::convert(env, &made, DrainOn::Thread, source, node, progress).await?;
+    // A pending import that was never started is discarded.
     stage::clear(env, dir)?;
     env.disk.rename(&made, &staged).map_err(ImportError::io(&staged))?;
     let offer = Offer {
         kind: DatastoreKind::Snapshot,
         origin: path.to_owned(),
         chosen: true,
-        name: heir.name.to_owned(),
+        name: node.name.to_owned(),
         files: Vec::new(),
     };
-    let converted = Converted::new(offer, heir.identity, applied, summary.clone());
-    let converted = Box::new(converted.with(heir.identity.epoch, credentials));
+    let converted = Converted::new(offer, node.identity, applied, summary.clone());
+    let converted = Box::new(converted.with(node.identity.epoch, credentials));
     let stored = async {
         env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
         stage::store(env, dir, ImportStage::Converted(converted)).await
     };
-    // What cannot be removed either, the next start removes.
+    // If the cleanup fails too, the next start repeats it.
     stored.await.inspect_err(|_| drop(stage::clear(env, dir)))?;
     Ok(summary)
 }
 
-/// Steps 3 and 4. Returns where the old data is, if there was any.
+/// Runs steps 3 and 4. Returns the quarantine directory, if there was old data.
 pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
     if Identity::load(env, dir)?.is_some() {
         leave_cluster::ask(env, dir).await?;
@@ -80,17 +79,18 @@ pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportErr
     finish(env, dir).await
 }
 
-/// Finishes a restore that was cut after step 2, whatever the configuration asks for, and removes
-/// what one that was cut before has written. Returns where the old data is, if it was moved now.
+/// Finishes a restore that was interrupted after step 2, regardless of the configuration, and
+/// removes the files of one that was interrupted earlier. Returns the quarantine directory, if data
+/// was moved now.
 pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
     remove_scratch(dir)?;
     if !matches!(stage::load(env, dir)?, Some(ImportStage::Converted(new)) if new.replaces()) {
         return Ok(None);
     }
-    let mut aside = None;
+    let mut quarantine_dir = None;
     if leave_cluster::is_asked(env, dir)? {
-        aside = Some(leave_cluster::leave(env, dir, Successor::Backup).await?);
+        quarantine_dir = Some(leave_cluster::leave(env, dir, Successor::Backup).await?);
     }
     stage::install(env, dir).await?;
-    Ok(aside)
+    Ok(quarantine_dir)
 }

@@ -1,64 +1,144 @@
-//! Tells the servers of one side of a split to set their data aside and join the other side.
+//! Ends a split brain: orders the servers of one side to take the data of another side.
+//!
+//! Only the peer port is used, so this also works on and for servers that wait for a quorum.
 
-use std::path::Path;
+use std::collections::BTreeSet;
 
 use k3s_server_base::env::Env;
-use k3s_server_base::proto::node::{HelloReply, OtherSide};
-use k3s_server_cluster::identity::{self, Identity};
+use k3s_server_cluster::identity;
 use k3s_server_cluster::start_check::sides;
-use k3s_server_raft::Member;
+use k3s_server_raft::{self as raft, Member};
+use k3s_server_settings::config::Config;
 
-use super::backup::apart;
+use super::backup::with_scratch_dir;
 use super::error::RestoreError;
-use super::here::Here;
-use super::others::Others;
+use super::here::LocalData;
+use super::others::{PeerClient, Responder, names};
 
-async fn with_others<T: Default>(
+/// The operator's choice of the data to keep.
+#[derive(Clone, Copy, Debug)]
+pub struct Choice<'a> {
+    /// Whether this server's side keeps its data. Otherwise the other side does.
+    pub keep_local: bool,
+    /// The name of a server of the other side, to choose among several sides.
+    pub other: Option<&'a str>,
+}
+
+/// Sends the orders if `confirm` accepts the warning. Returns the report for the operator, or
+/// `None` if the operator declined.
+pub async fn resolve(
+    config: &Config,
     env: &Env,
-    dir: &Path,
-    call: impl AsyncFnOnce(&Others) -> T,
-) -> Result<T, RestoreError> {
-    let Some(authority) = Here::glance(env, dir)?.authority else { return Ok(T::default()) };
-    apart(env, async |scratch| {
-        Ok(call(&Others::new(env, scratch, identity::random_node(env), &authority).await?).await)
+    choice: Choice<'_>,
+    confirm: impl FnOnce(&str) -> bool,
+) -> Result<Option<String>, RestoreError> {
+    let LocalData { identity, authority, mut former, .. } =
+        LocalData::from_small_files(env, &config.db_dir)?;
+    let (own, authority) = identity.zip(authority).ok_or(RestoreError::NotRunning)?;
+    with_scratch_dir(env, async |scratch| {
+        let others = PeerClient::new(env, scratch, identity::random_node(env), &authority).await?;
+        let responses = others.ask(&mut former).await;
+        let reported = responses.into_values().flat_map(|reply| reply.other_sides);
+        let reported = reported.flat_map(|side| side.servers).map(raft::member_from_wire);
+        former.add_own(&reported.collect::<Vec<_>>(), Vec::new(), Vec::new());
+        let responses = others.ask(&mut former).await;
+        // A copy of this card may respond under the same id.
+        let local = responses.get(&own.node).filter(|reply| reply.epoch == own.epoch);
+        let local = sides::id(local.ok_or(RestoreError::NotRunning)?);
+        let all = former.members().filter_map(|one| Some((one.clone(), responses.get(&one.id)?.clone())));
+        let (kept, replaced) = divide(all.collect(), local, choice)?;
+        let (target, kept) = (sides::id(&kept[0].1), members(&kept));
+        let warning = format!(
+            "WARNING: This replaces the data on {} with the data from {}, and restarts K3s there.\n{}",
+            names(&members(&replaced)),
+            names(&kept),
+            super::UNDO
+        );
+        if !confirm(&warning) {
+            return Ok(None);
+        }
+        match others.order(&replaced, (target, target), &kept).await {
+            refused if refused.is_empty() => Ok(Some(format!(
+                "Now resyncing: {}. `k3s-server status` shows the progress.",
+                names(&members(&replaced))
+            ))),
+            refused => Err(RestoreError::OrderRefused(names(&refused))),
+        }
     })
     .await
 }
 
-/// Takes out of `members` those that have gone to another side than the server in `dir`. Returns
-/// the other sides that the rest hear, each once.
-pub async fn other_sides(
-    env: &Env,
-    dir: &Path,
-    members: &mut Vec<Member>,
-) -> Result<Vec<OtherSide>, RestoreError> {
-    let answers =
-        with_others(env, dir, async |others| others.finder.answers(members).await).await?;
-    let own = Identity::load(env, dir)?.map(|own| own.node);
-    let side = |reply: &HelloReply| reply.resets.as_ref().map(|resets| sides::id(&resets.all));
-    let own = answers.iter().find(|(who, _)| Some(*who) == own).and_then(|(_, reply)| side(reply));
-    let (here, gone): (Vec<_>, Vec<_>) =
-        answers.into_iter().partition(|(_, reply)| side(reply) == own);
-    members.retain(|member| gone.iter().all(|(who, _)| *who != member.id));
-    let mut sides: Vec<_> = here.into_iter().flat_map(|(_, reply)| reply.other_sides).collect();
-    sides.sort_by_key(|side| side.id);
-    sides.dedup_by_key(|side| side.id);
-    Ok(sides)
+fn members(responders: &[Responder]) -> Vec<Member> {
+    responders.iter().map(|(member, _)| member.clone()).collect()
 }
 
-/// Returns those that have not taken the order.
-pub async fn order(
-    env: &Env,
-    dir: &Path,
-    side: &[Member],
-    to: &OtherSide,
-) -> Result<Vec<Member>, RestoreError> {
-    with_others(env, dir, async |others| {
-        let tell = async |one: &Member| {
-            let reply = others.finder.order_to_yield(one, to).await;
-            reply.is_none_or(|reply| !reply.yields).then(|| one.clone())
-        };
-        futures_util::future::join_all(side.iter().map(tell)).await.into_iter().flatten().collect()
-    })
-    .await
+/// Returns the servers that keep their data and the servers that replace theirs. Neither is empty.
+fn divide(
+    mut all: Vec<Responder>,
+    local: u64,
+    Choice { keep_local, other }: Choice<'_>,
+) -> Result<(Vec<Responder>, Vec<Responder>), RestoreError> {
+    all.retain(|(_, reply)| sides::has_side(reply));
+    let (here, mut there): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(_, reply)| sides::id(reply) == local);
+    let named = there.iter().filter(|(one, _)| other.is_none_or(|name| one.name == name));
+    let chosen: BTreeSet<u64> = named.map(|(_, reply)| sides::id(reply)).collect();
+    if there.is_empty() {
+        return Err(RestoreError::NoSplit);
+    } else if chosen.is_empty() || 1 < chosen.len() && !keep_local {
+        return Err(RestoreError::WhichSide(names(&members(&there))));
+    }
+    there.retain(|(_, reply)| chosen.contains(&sides::id(reply)));
+    let (kept, mut replaced) = if keep_local { (here, there) } else { (there, here) };
+    // Otherwise the orders would leave no side that serves.
+    if !kept.iter().any(|(_, reply)| sides::serves(reply)) {
+        return Err(RestoreError::NoQuorum(names(&members(&kept))));
+    }
+    // The cluster would not admit a second server under the name of a running one.
+    let namesakes = names(&members(&replaced));
+    replaced.retain(|(one, _)| kept.iter().all(|(member, _)| member.name != one.name));
+    if replaced.is_empty() { Err(RestoreError::Namesakes(namesakes)) } else { Ok((kept, replaced)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_base::proto::node::{HelloReply, LogId, Reset, Resets};
+
+    use super::*;
+
+    fn server(name: &str, restore: u64, serves: bool) -> Responder {
+        let resets = Some(Resets { all: vec![Reset { id: restore, ..Reset::default() }] });
+        let reply =
+            HelloReply { resets, serves, last: Some(LogId::default()), ..HelloReply::default() };
+        (Member { name: name.to_owned(), ..Member::default() }, reply)
+    }
+
+    /// The first server is the local one. Returns the names whose data is replaced, or the error.
+    fn replaced(all: &[Responder], keep_local: bool, other: Option<&str>) -> String {
+        match divide(all.to_vec(), sides::id(&all[0].1), Choice { keep_local, other }) {
+            Ok((_, replaced)) => replaced.into_iter().map(|(one, _)| one.name).collect(),
+            Err(error) => format!("{error:?}").split('(').take(1).collect(),
+        }
+    }
+
+    #[test]
+    fn only_a_side_that_serves_and_is_named_unambiguously_is_kept() {
+        let all = [server("a", 1, true), server("b", 1, true), server("c", 2, false)];
+        let three_sides = [&all[..], &[server("d", 3, true)]].concat();
+        let copies = [server("a", 1, true), server("a", 2, true), server("b", 2, true)];
+        for (all, keep_local, other, expected) in [
+            (&all[..], true, None, "c"),
+            (&all, false, None, "NoQuorum"),
+            (&all, true, Some("b"), "WhichSide"),
+            (&all[..2], true, None, "NoSplit"),
+            (&three_sides, true, None, "cd"),
+            (&three_sides, true, Some("d"), "d"),
+            (&three_sides, false, None, "WhichSide"),
+            (&three_sides, false, Some("d"), "ab"),
+            (&copies, true, None, "b"),
+            (&copies, false, None, "Namesakes"),
+        ] {
+            assert_eq!(replaced(all, keep_local, other), expected, "{keep_local} {other:?}");
+        }
+    }
 }

@@ -1,6 +1,5 @@
-//! The steps of a restore in their order, and what is said of it.
+//! Runs the steps of a restore in order, and builds its prompt and its report.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -23,19 +22,19 @@ use super::backup::{self, Backup, RestoreRequest, Secrets};
 use super::cluster::{self, Cluster};
 use super::error::RestoreError;
 use super::former::ReplacedHistory;
-use super::here::Here;
-use super::others::{Answers, Others};
+use super::here::LocalData;
+use super::others::{PeerClient, Responder, Responses, names};
 use super::replace_files;
 use crate::data_dir::LockedDataDir;
 use crate::import::convert::{Summary, TargetNode};
 use crate::import::source::ImportSource;
 use crate::import::{ImportError, ImportProgress, stage};
 
-/// Room that a node needs beside its state: its log, and the ballast.
-const ROOM_BESIDE: u64 = 96 << 20;
+/// The space that a node needs for its log and ballast, in addition to its state.
+const LOG_AND_BALLAST_BYTES: u64 = 96 << 20;
 
-/// `cluster-reset-restore-path`: as in K3s, the operator sees to the other servers. Returns what to
-/// tell the operator.
+/// Runs `cluster-reset-restore-path`. As in K3s, the other servers are left to the operator.
+/// Returns the report.
 pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
     let dir = &config.db_dir;
     reset_flag::check(env, dir)?;
@@ -43,21 +42,24 @@ pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String
     let restore = Restore { config, env, request: &request, reach: Reach::Alone };
     let done = restore.run(&mut |progress| tracing::info!("{progress}")).await?;
     reset_flag::done(env, dir).await?;
-    Ok(format!("{}. {}", done.in_words(), reset_flag::guidance(&done.left, dir)))
+    Ok(format!("{}. {}", done.describe(), reset_flag::guidance(&done.left)))
 }
 
-/// Whom a restore is for.
+/// The servers that a restore applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// K3s' flags: this server, and the operator sees to the others.
+    /// Only this server, as with K3s' flags.
     Alone,
-    /// `k3s-server restore`: the servers that it reaches follow.
+    /// This server and the servers that `k3s-server restore` reaches.
     All,
-    /// A new cluster, which no server of the backup's takes for its own.
-    Trial,
+    /// Only this server, as a new cluster that is unrelated to the backup's.
+    Trial {
+        /// Whether the operator allows the trial to replace the data of a cluster.
+        replaces_data: bool,
+    },
 }
 
-/// `k3s-server restore`. Returns what to tell the operator.
+/// Runs `k3s-server restore`, and returns the report.
 pub async fn replace(
     config: &Config,
     env: &Env,
@@ -65,83 +67,89 @@ pub async fn replace(
     progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<String, RestoreError> {
     let done = Restore { config, env, request, reach }.run(progress).await?;
-    Ok(format!("{}{}", done.in_words(), done.others))
+    Ok(format!("{}{}", done.describe(), done.others))
 }
 
-/// What [`replace`] would do, or why it would not. May be asked while the server runs.
+/// Returns the warning that describes what [`replace`] would do, and the value for
+/// [`RestoreRequest::confirmed`]. It changes no data, and works while the server runs.
 pub async fn preview(
     config: &Config,
     env: &Env,
     (request, reach): (&RestoreRequest, Reach),
-) -> Result<String, RestoreError> {
-    backup::apart(env, async |scratch| {
+) -> Result<(String, Vec<u64>), RestoreError> {
+    backup::with_scratch_dir(env, async |scratch| {
         let backup = Backup::read(config, env, request, scratch).await?;
         backup.check(config, true)?;
-        check_room(env, &config.db_dir, &backup)?;
-        let here = Here::glance(env, &config.db_dir)?;
+        check_space(env, &config.db_dir, &backup)?;
+        let here = LocalData::from_small_files(env, &config.db_dir)?;
         let server = server(config, here.identity.map(|one| one.node).unwrap_or_default());
-        let (authority, mut former) = succeed(config, &here, &backup, &server, reach)?;
-        let mut answers = Answers::new();
+        let (authority, mut former) = choose_authority(config, &here, &backup, &server, reach)?;
+        let mut recipients = Vec::new();
         if let Some(authority) = &authority {
-            // Not as this server, which is asked too.
-            let others = Others::new(env, scratch, identity::random_node(env), authority).await?;
-            answers = others.ask(&mut former).await;
-            others.announce(&server.name, &former, &answers).await?;
+            // A random id, because this server is still running and is queried too.
+            let others = PeerClient::new(env, scratch, identity::random_node(env), authority).await?;
+            let responses = others.ask(&mut former).await;
+            recipients = find_recipients(&former, &server, responses);
+            // A server on another side may be the real cluster, and this one a spare board.
+            recipients.retain(|(one, _)| former.is_on_same_side(one.id));
+            others.reserve(&server.name, &recipients).await?;
         }
-        let (name, left) = (&server.name, former.left(&server));
-        let effect = if reach == Reach::Trial {
-            format!("It becomes a cluster of its own on {name}, with a new id and CA. Its K3s runs the backup's pods and jobs.")
-        } else {
-            let others = if left.is_empty() { String::new() } else { format!(", {}", names(&left)) };
-            format!("It takes the place of the data on {name}{others}. Every write since the backup is taken back, and K3s restarts.")
-        };
-        let others = about_others(&left, &former, &answers, &backup);
-        Ok(format!("{}: {}\n{effect}{others}", backup.path.display(), backup.in_words()))
+        let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
+        let replaced = server.name.clone() + &others.collect::<String>();
+        let mut text = format!("{}: {}\n", backup.path.display(), backup.describe());
+        if matches!(reach, Reach::Trial { .. }) {
+            text += "The backup becomes a separate cluster with a new id and CA. Its K3s runs the backup's pods and jobs.\n";
+        }
+        text += &format!(
+            "WARNING: This replaces the data on {replaced} with the backup, and restarts K3s there. Every write since the backup is lost.{}\n{}",
+            exceptions(&former.left(&server), &recipients, &backup),
+            super::UNDO
+        );
+        Ok((text, recipients.iter().map(|(_, reply)| reply.incarnation).collect()))
     })
     .await
 }
 
-/// A line for each thing that becomes of other servers.
-fn about_others(
-    left: &[Member],
+/// Returns the other servers that have responded and can take an order, sorted by id.
+fn find_recipients(
     former: &ReplacedHistory,
-    answers: &Answers,
-    backup: &Backup,
-) -> String {
-    let needed = backup.bytes + ROOM_BESIDE;
-    let fate = |one: &Member| match answers.get(&one.id) {
-        None => {
-            "not reached; each follows when it is back, unless it has a quorum without this server"
-                .to_owned()
-        }
-        Some(_) if !former.has_agreed(one.id) => {
-            "on another side of a reset, and go on with their data".to_owned()
-        }
-        Some(answer) if answer.resets.is_none() => {
-            "to follow only once they are upgraded".to_owned()
-        }
-        Some(answer) if answer.self_.is_some() && answer.free_bytes < needed => format!(
-            "to follow only with room for {} MiB beside their old data, which `k3s-server aside delete` there removes",
-            needed >> 20
-        ),
-        Some(_) => "to follow as soon as they reach this server".to_owned(),
-    };
-    let mut fates = BTreeMap::<String, Vec<&Member>>::new();
-    left.iter().for_each(|one| fates.entry(fate(one)).or_default().push(one));
-    fates.into_iter().map(|(fate, all)| ["\n", &fate, ": ", &names(all)].concat()).collect()
+    server: &Member,
+    mut all: Responses,
+) -> Vec<Responder> {
+    let mut left = former.left(server);
+    left.sort_by_key(|one| one.id);
+    let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
+    // Release 0.2.0 does not report `self_`, and takes no orders.
+    responders.filter(|(_, reply)| reply.self_.is_some()).collect()
 }
 
-fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
-    let name = |one: &Member| format!("{} ({})", one.name, one.peer_urls.join(", "));
-    members.into_iter().map(name).collect::<Vec<_>>().join(", ")
+/// Returns a line about the servers that get no order, and one for each recipient that lacks space.
+fn exceptions(left: &[Member], recipients: &[Responder], backup: &Backup) -> String {
+    let needed = backup.bytes + LOG_AND_BALLAST_BYTES;
+    let full = recipients.iter().filter(|(_, reply)| reply.free_bytes < needed);
+    let full = full.map(|(Member { name, .. }, _)| {
+        format!("\n{name} resyncs only when it has {} MiB of free space.", needed >> 20)
+    });
+    let is_missed = |one: &&Member| recipients.iter().all(|(other, _)| other.id != one.id);
+    not_ordered(&names(left.iter().filter(is_missed))) + &full.collect::<String>()
+}
+
+fn not_ordered(names: &str) -> String {
+    if names.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\nThese servers were not reached or cannot take part, and keep their data: {names}. When they \
+         are online, run `k3s-server resolve-split --keep-local` on this server to resync them."
+    )
 }
 
 fn server(config: &Config, id: NodeId) -> Member {
     Member { id, name: config.node_name.clone(), ..Member::default() }
 }
 
-fn check_room(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreError> {
-    let needed = backup.bytes.saturating_mul(2) + ROOM_BESIDE;
+fn check_space(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreError> {
+    let needed = backup.bytes.saturating_mul(2) + LOG_AND_BALLAST_BYTES;
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let free = env.disk.free_bytes(existing).map_err(RestoreError::io(dir))?;
     if free < needed {
@@ -150,16 +158,21 @@ fn check_room(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreError
     Ok(())
 }
 
-/// The authority that goes on, unless a new one is needed, and what is known of its cluster here.
-fn succeed(
+/// Returns the CA to keep, unless a new one is needed, and the locally known history of its
+/// cluster.
+fn choose_authority(
     config: &Config,
-    here: &Here,
+    here: &LocalData,
     backup: &Backup,
     server: &Member,
     reach: Reach,
 ) -> Result<(Option<Credentials>, ReplacedHistory), RestoreError> {
-    if reach == Reach::Trial {
-        return check_spare(config, here, server).map(|()| (None, here.former.revision_only()));
+    if let Reach::Trial { replaces_data } = reach {
+        check_spare(config, here, server)?;
+        if here.identity.is_some() && !replaces_data {
+            return Err(RestoreError::TrialOverData(server.name.clone()));
+        }
+        return Ok((None, here.former.revision_only()));
     }
     let origin = backup.database.origin();
     let of_backup = match &backup.secrets {
@@ -167,7 +180,7 @@ fn succeed(
         Secrets::None | Secrets::OfK3s(_) => None,
     };
     let id = |authority: &Option<Credentials>| Some(ClusterId::new(authority.as_ref()?.cluster));
-    // A damaged card may have lost the authority that the backup brings back.
+    // A damaged card may have lost the CA that the backup contains.
     let own = here.identity.map(|identity| identity.cluster);
     let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
     let has_followers = reach == Reach::All && !here.former.left(server).is_empty();
@@ -180,48 +193,64 @@ fn succeed(
     if let Some(origin) = origin.filter(|origin| Some(origin.cluster) == id(&authority)) {
         former.add_backup(backup.database.members(), &origin.records)?;
     }
+    former.own = here.identity.map(|identity| identity.node);
     Ok((authority, former))
 }
 
-fn check_spare(config: &Config, here: &Here, server: &Member) -> Result<(), RestoreError> {
+fn check_spare(config: &Config, here: &LocalData, server: &Member) -> Result<(), RestoreError> {
     let peers = here.members.iter().filter(|one| one.id != server.id);
     let found = match (names(peers), &config.start) {
-        (peers, _) if !peers.is_empty() => format!("this one is in a cluster with {peers}"),
-        (_, StartMode::Join(_)) => "the file of this one has `server`".to_owned(),
+        (peers, _) if !peers.is_empty() => format!("this server is in a cluster with {peers}"),
+        (_, StartMode::Join(_)) => "this server's configuration has `server`".to_owned(),
         _ if config.cluster_address.is_some() => {
-            "the file of this one has `cluster-address`".to_owned()
+            "this server's configuration has `cluster-address`".to_owned()
         }
         _ => return Ok(()),
     };
     Err(RestoreError::NoSpare(found))
 }
 
-/// Deletes what the servers of the backup's cluster had agreed on, such as their address.
+/// Returns the command that deletes the shared records of the backup's cluster, such as its
+/// address.
 fn without_records() -> Command {
     let (key, range_end) = ("/k3s-server/".into(), "/k3s-server0".into());
     Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
-/// What came of a backup.
-struct Done {
+/// The result of a restore.
+struct Outcome {
     path: PathBuf,
     summary: Summary,
-    aside: Option<PathBuf>,
+    quarantine_dir: Option<PathBuf>,
     left: Vec<Member>,
-    /// What becomes of them.
+    /// The lines about the servers in `left` that need the operator's attention.
     others: String,
-    /// What the operator must know about the token.
+    /// A note about the token, or an empty string.
     token: &'static str,
 }
 
-impl Done {
-    fn in_words(&self) -> String {
+impl Outcome {
+    fn describe(&self) -> String {
         let Summary { keys, revision, .. } = self.summary;
-        let aside =
-            self.aside.as_ref().map(|path| format!("; what was here is in {}", path.display()));
-        let (path, aside) = (self.path.display(), aside.unwrap_or_default());
-        format!("{keys} keys are back from {path}, at revision {revision}{aside}{}", self.token)
+        let quarantine_dir = self
+            .quarantine_dir
+            .as_ref()
+            .map(|path| format!("; the previous data is in {}", path.display()));
+        let (path, quarantine_dir) = (self.path.display(), quarantine_dir.unwrap_or_default());
+        format!(
+            "Restored {keys} keys from {path} at revision {revision}{quarantine_dir}{}",
+            self.token
+        )
     }
+}
+
+/// The orders that are sent once the restored data is in place.
+struct PendingOrders {
+    others: PeerClient,
+    recipients: Vec<Responder>,
+    /// The ids of the restore and of the side that it begins.
+    target: (u64, u64),
+    server: Member,
 }
 
 struct Restore<'a> {
@@ -232,17 +261,17 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn run(&self, progress: &mut dyn FnMut(ImportProgress)) -> Result<Done, RestoreError> {
+    async fn run(&self, progress: &mut dyn FnMut(ImportProgress)) -> Result<Outcome, RestoreError> {
         let (env, dir) = (self.env, &self.config.db_dir);
         let (was_there, was_empty) =
             (dir.exists(), env.disk.list(dir).unwrap_or_default().is_empty());
         let locked = LockedDataDir::take(env, dir)?;
-        finish_others(env, dir).await?;
-        let here = Here::read(self.config, env, locked).await?;
+        finish_interrupted(env, dir).await?;
+        let here = LocalData::read(self.config, env, locked).await?;
         let _locked = LockedDataDir::take(env, dir)?;
         let prepared = self.prepare(&here, progress).await;
         if prepared.is_err() {
-            // The error that led here is the one to tell.
+            // Cleanup errors are ignored, so that the original error is reported.
             drop(replace_files::remove_scratch(dir));
             if was_empty {
                 drop(env.disk.remove(&dir.join(LOCK)));
@@ -251,93 +280,109 @@ impl Restore<'_> {
                 drop(fs::remove_dir(dir));
             }
         }
-        let done = prepared?;
+        let (done, PendingOrders { others, recipients, target, server }) = prepared?;
         for password in here.password.iter().chain(&self.request.given) {
-            // The configuration may have it, and so may a later backup.
+            // The configuration or a later backup may still use this token.
             token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
         }
-        Ok(Done { aside: replace_files::replace(env, dir).await?, ..done })
+        let quarantine_dir = replace_files::replace(env, dir).await?;
+        // Last, so that a restore which fails or is interrupted leaves no order behind.
+        let refused = others.order(&recipients, target, &[server]).await;
+        Ok(Outcome { quarantine_dir, others: done.others + &not_ordered(&names(&refused)), ..done })
     }
 
-    /// Everything that may be refused or fail without a trace.
+    /// Runs all steps that may be refused or fail without changing the data.
     async fn prepare(
         &self,
-        here: &Here,
+        here: &LocalData,
         progress: &mut dyn FnMut(ImportProgress),
-    ) -> Result<Done, RestoreError> {
+    ) -> Result<(Outcome, PendingOrders), RestoreError> {
         let Self { config, env, request, reach } = *self;
         let scratch = replace_files::scratch(env, &config.db_dir)?;
         let mut backup = Backup::read(config, env, request, &scratch).await?;
         let is_new = here.identity.is_none() && request.given.is_some();
         backup.check(config, reach != Reach::Alone || is_new)?;
-        check_room(env, &config.db_dir, &backup)?;
+        check_space(env, &config.db_dir, &backup)?;
         let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
-        let (authority, mut former) = succeed(config, here, &backup, &server(config, node), reach)?;
+        let (authority, mut former) =
+            choose_authority(config, here, &backup, &server(config, node), reach)?;
         let authority = match authority {
             Some(authority) => authority,
             None => new_authority(env, &scratch).await?,
         };
-        let others = Others::new(env, &scratch, node, &authority).await?;
-        let answers = others.ask(&mut former).await;
-        match reach {
-            Reach::Alone => {
-                self.refuse_beside_quorum(here, &scratch, (node, &authority), &answers).await?
-            }
-            Reach::All => others.announce(&config.node_name, &former, &answers).await?,
-            Reach::Trial => {}
+        let others = PeerClient::new(env, &scratch, node, &authority).await?;
+        let responses = others.ask(&mut former).await;
+        if reach == Reach::Alone {
+            self.refuse_beside_quorum(here, &scratch, (node, &authority), &responses).await?;
         }
-        drop(others);
-        let identity = next_identity(env, here, ClusterId::new(authority.cluster), &former);
-        let server = server(config, identity.node);
+        // Always a new id: a copy of this card from before the restore has the old one.
+        let (cluster, node) = (ClusterId::new(authority.cluster), identity::random_node(env));
+        let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Founding };
+        let server = server(config, node);
+        let mut recipients = find_recipients(&former, &server, responses);
+        recipients.retain(|(_, reply)| request.confirmed.contains(&reply.incarnation));
+        others.reserve(&server.name, &recipients).await?;
         let password = backup.password().or(here.password.as_ref()).or(request.given.as_ref());
         let password = password.cloned().unwrap_or_else(|| Password::random(env));
         let hash = AuthorityHash::of(&authority.authority_pem);
         let token = rotation::seal(&*env.entropy, &authority.authority_key_pem, hash, &password);
         let (id, token) = (env.entropy.next_u64(), token.into());
-        let (calls, at_millis) = (reach == Reach::All, unix_millis(env.clock.wall()));
-        let record = Reset { id, restored: true, calls, at_millis, token, ..Reset::default() };
+        let at_millis = unix_millis(env.clock.wall());
+        let record = Reset { id, restored: true, at_millis, token, ..Reset::default() };
         let mut succession = former.succession(&server, record);
-        succession.left.extend((reach == Reach::Trial).then(without_records));
-        let heir = TargetNode { identity, name: &server.name, succession: Some(&succession) };
-        let heir = (&heir, stage::Credentials::new(&authority, &password));
+        succession.left.extend(matches!(reach, Reach::Trial { .. }).then(without_records));
+        let target_node =
+            TargetNode { identity, name: &server.name, succession: Some(&succession) };
+        let target_node = (&target_node, stage::Credentials::new(&authority, &password));
         let source = (&*backup.path, &mut backup.database as &mut dyn ImportSource);
-        let summary = replace_files::prepare(env, &config.db_dir, source, heir, progress).await?;
-        let token = about_token(here, &backup, &password);
-        let left = former.left(&server);
-        let others = about_others(&left, &former, &answers, &backup);
-        Ok(Done { path: backup.path, summary, aside: None, left, others, token })
+        let summary =
+            replace_files::prepare(env, &config.db_dir, source, target_node, progress).await?;
+        let token = token_note(here, &backup, &password);
+        let (left, target) = (former.left(&server), (id, former.side_after(id)));
+        let notes = exceptions(&left, &recipients, &backup);
+        let done = Outcome {
+            path: backup.path,
+            summary,
+            quarantine_dir: None,
+            left,
+            others: notes,
+            token,
+        };
+        Ok((done, PendingOrders { others, recipients, target, server }))
     }
 
-    /// Servers that do not follow would go on as a second cluster.
+    /// Refuses a restore with K3s' flags while the other servers have a quorum, because they would
+    /// continue as a second cluster.
     async fn refuse_beside_quorum(
         &self,
-        here: &Here,
+        here: &LocalData,
         scratch: &Path,
         (node, authority): (NodeId, &Credentials),
-        answers: &Answers,
+        responses: &Responses,
     ) -> Result<(), RestoreError> {
-        let check = |members: &[Member], answers: &Answers| {
-            reset_flag::check_others(node, members, &answers.keys().copied().collect())
+        let check = |members: &[Member], responses: &Responses| {
+            reset_flag::check_others(node, members, &responses.keys().copied().collect())
         };
         let own = here.identity.map(|identity| identity.cluster.get());
         if own == Some(authority.cluster) && !here.members.is_empty() {
-            return Ok(check(&here.members, answers)?);
+            return Ok(check(&here.members, responses)?);
         }
-        for membership in answers.values().filter_map(|answer| answer.membership.as_ref()) {
-            check(&start_check::members(membership), answers)?;
+        for membership in responses.values().filter_map(|answer| answer.membership.as_ref()) {
+            check(&start_check::members(membership), responses)?;
         }
-        // The cluster that this server leaves for the backup's.
+        // Also check the cluster that this server leaves for the backup's.
         if let Some(own) = here.authority.as_ref().filter(|own| own.cluster != authority.cluster) {
             let mut former = here.former.clone();
-            let answers = Others::new(self.env, scratch, node, own).await?.ask(&mut former).await;
-            check(&here.members, &answers)?;
+            let responses =
+                PeerClient::new(self.env, scratch, node, own).await?.ask(&mut former).await;
+            check(&here.members, &responses)?;
         }
         Ok(())
     }
 }
 
-/// Brings to an end what a power cut has interrupted here, as a start would.
-async fn finish_others(env: &Env, dir: &Path) -> Result<(), ImportError> {
+/// Finishes any operation that a power cut has interrupted, as a start would.
+async fn finish_interrupted(env: &Env, dir: &Path) -> Result<(), ImportError> {
     replace_files::finish(env, dir).await?;
     join::undo_unfinished(env, dir).await?;
     if leave_cluster::has_begun(env, dir)? {
@@ -359,26 +404,12 @@ async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, Restore
     })
 }
 
-/// The server keeps its id where it can: the others know where to find that one.
-fn next_identity(env: &Env, here: &Here, cluster: ClusterId, former: &ReplacedHistory) -> Identity {
-    let stays =
-        |own: &Identity| here.is_intact && own.cluster == cluster && !former.has_left(own.node);
-    match here.identity.filter(stays) {
-        Some(own) => Identity { epoch: own.epoch + 1, phase: MembershipPhase::Founding, ..own },
-        None => Identity {
-            cluster,
-            node: identity::random_node(env),
-            epoch: 0,
-            phase: MembershipPhase::Founding,
-        },
-    }
-}
-
-fn about_token(here: &Here, backup: &Backup, password: &Password) -> &'static str {
+fn token_note(here: &LocalData, backup: &Backup, password: &Password) -> &'static str {
     if matches!(backup.secrets, Secrets::OfK3s(None)) {
-        "; K3s' data in it is encrypted with a token that is not known here, and K3s needs that one"
+        "; K3s' data in it is encrypted with a token that is not known here, and K3s needs that \
+         token"
     } else if here.password.as_ref().is_some_and(|before| !before.equals(password)) {
-        "; the cluster has the token of the backup's time again"
+        "; the cluster now has the token from the time of the backup"
     } else {
         ""
     }

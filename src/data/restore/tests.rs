@@ -1,4 +1,4 @@
-//! A whole restore on a disk that fails at each of its steps.
+//! Tests of a whole restore on a disk that fails at each step.
 
 use std::path::Path;
 use std::process::Command;
@@ -30,13 +30,13 @@ fn config(place: &Path) -> Config {
     config::resolve(&[source], Problems::default(), &request).unwrap().config
 }
 
-/// Whether it came to its end.
+/// Runs a restore, and returns whether it completed.
 async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
     let request = RestoreRequest::open(config, &host::env(), backup).await.unwrap();
     replace(config, env, (&request, Reach::All), &mut |_| {}).await.is_ok()
 }
 
-/// What the next start finds: how many restores its data has gone through.
+/// Does what the next start does, and returns the number of restores in the data.
 async fn next_start(dir: &Path) -> usize {
     let env = host::env();
     replace_files::finish(&env, dir).await.unwrap();
@@ -54,8 +54,8 @@ async fn next_start(dir: &Path) -> usize {
     resets
 }
 
-/// On a new card, then over the data that this has left. Each attempt ends one step later than
-/// the one before, and begins with the same files: every restore adds steps to the next one.
+/// Restores onto a new card, and then over that data. Each attempt fails one step later than the
+/// previous one, and starts from the same files, because every restore adds steps to the next.
 #[test]
 fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
     let place = tempfile::tempdir().unwrap();

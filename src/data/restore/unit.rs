@@ -1,33 +1,33 @@
-//! Stops and starts the service around a restore. K3s ends and starts with it.
+//! Stops and starts the systemd service around a restore. K3s stops and starts with it.
 
 use std::io;
 
 use k3s_server_host::systemctl;
 
-/// Whether systemd runs this host and has the service.
+/// Returns whether systemd runs on this host and has the service.
 pub fn is_installed() -> bool {
     systemctl::is_booted()
         && systemctl::property("LoadState", systemctl::DATASTORE)
             .is_ok_and(|state| state == "loaded")
 }
 
-/// Whether the service runs, is starting, or is about to try again.
+/// Returns whether the service is running, starting, or about to restart.
 pub fn is_wanted() -> bool {
     systemctl::property("ActiveState", systemctl::DATASTORE)
         .is_ok_and(|state| !matches!(&*state, "inactive" | "failed"))
 }
 
-/// Returns when it has ended.
+/// Stops the service, and waits until it has exited.
 pub fn stop() -> io::Result<()> {
     systemctl::run(&["stop", systemctl::DATASTORE])
 }
 
-/// Returns when it serves.
+/// Starts the service, and waits until it serves.
 pub fn start() -> io::Result<()> {
     systemctl::run(&["start", systemctl::DATASTORE])
 }
 
-/// Returns at once: with its old data the server may wait for a quorum.
+/// Starts the service without waiting, because the server may need a quorum for its old data.
 pub fn resume() -> io::Result<()> {
     systemctl::run(&["--no-block", "start", systemctl::DATASTORE])
 }

@@ -18,7 +18,6 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use futures_util::TryFutureExt as _;
 use tokio::sync::watch;
@@ -63,7 +62,7 @@ use k3s_server_cluster::start_check::{
 use k3s_server_cluster::token::EstablishTokenError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
-use k3s_server_data::data_dir::{DataDir, LockedDataDir, Tuning, medium_of, served, tuning};
+use k3s_server_data::data_dir::{DataDir, LockedDataDir, Tuning, medium_of, tuning};
 use k3s_server_data::recovery::copied_card::{self, CopiedCardCheck};
 use k3s_server_data::recovery::damaged;
 use k3s_server_data::recovery::instance_end::{Next, stopped};
@@ -177,7 +176,6 @@ pub(crate) async fn enter(
     };
     let path = locked.path.clone();
     let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
-    let served = served::until(env, &path).await;
     let dir = match locked.open(env, identity, &tuning).await {
         Ok(dir) => dir,
         Err(error) => {
@@ -188,7 +186,7 @@ pub(crate) async fn enter(
     let hardware_id = HardwareId::of(Path::new("/"), &path);
     hardware_id.tell(env, &path);
     let store = dir.store.clone();
-    match meet(config, context, follower, ports, (dir, served), flags, tuning).await {
+    match meet(config, context, follower, ports, dir, flags, tuning).await {
         Ok(ControlFlow::Continue(entered)) => {
             hardware_id.keep(env, &path).await;
             Ok(ControlFlow::Continue(entered))
@@ -208,7 +206,7 @@ async fn meet(
     context: &ProcessContext,
     follower: &Follower,
     ports: Ports,
-    (dir, served): (DataDir, Option<SystemTime>),
+    dir: DataDir,
     flags: Arc<CriticalFlags>,
     tuning: Tuning,
 ) -> Result<ControlFlow<Next, Entered>, RunError> {
@@ -237,7 +235,7 @@ async fn meet(
     context.metrics_server.meets(&links.peers);
     let doing = "checking with the other servers that this one has lost no data";
     context.phases.set(StartupPhase::Meeting, doing);
-    let greeted = links.greet(context, follower, &dir, &member, contacts.clone(), served).await?;
+    let greeted = links.greet(context, follower, &dir, &member, contacts.clone()).await?;
     let own = match links.unless_former(config, context, &dir.path, greeted).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
@@ -624,7 +622,6 @@ impl PeerLinks {
         dir: &DataDir,
         member: &Member,
         contacts: Option<StoredMembership>,
-        served: Option<SystemTime>,
     ) -> Result<ControlFlow<Next, LocalState>, RunError> {
         let env = &context.env;
         let missed = Missed::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
@@ -638,7 +635,6 @@ impl PeerLinks {
             store: &dir.store,
             wal: &dir.wal,
             contacts,
-            served,
             // A single peer's record may be out of date, so the flags are compared later, with a
             // quorum. See `admission`.
             compare: Arc::new(|_record| None),
@@ -658,9 +654,6 @@ impl PeerLinks {
         verdict.announce();
         match verdict {
             StartupDecision::Welcome | StartupDecision::Wait { .. } => {
-                let noted = served::again(env, &dir.path);
-                noted
-                    .map_err(|error| RunError::Hello(format!("{}: {error}", dir.path.display())))?;
                 Ok(ControlFlow::Continue(own))
             }
             StartupDecision::Amnesia { .. } => {
@@ -689,5 +682,5 @@ async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<Next, RunErr
     let left = reset::only_member(&dir.wal, &dir.store, member, env.clock.wall());
     let left = left.await.map_err(RunError::Reset)?;
     k3s_server_data::recovery::reset_flag::done(env, &dir.path).await?;
-    Ok(Next::Done(k3s_server_data::recovery::reset_flag::guidance(&left, &dir.path)))
+    Ok(Next::Done(k3s_server_data::recovery::reset_flag::guidance(&left)))
 }

@@ -18,7 +18,7 @@ use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::peers::Peers;
-use k3s_server_cluster::start_check::{self, LackOfSpace, PeerRecords};
+use k3s_server_cluster::start_check::{self, LackOfSpace, PeerRecords, orders, splits};
 use k3s_server_cluster::status::Outage;
 use k3s_server_data::data_dir::DataDir;
 use k3s_server_raft::Member;
@@ -76,6 +76,7 @@ impl Missed {
         let clock = &context.env.clock;
         let since = clock.now();
         let (mut said, mut missed) = (String::new(), None);
+        let mut logged_split = None;
         let shown = context.outlook.show(ConditionView::Unknown);
         loop {
             clock.sleep(LOOK).await;
@@ -101,18 +102,31 @@ impl Missed {
             let silent = others.filter(|one| !self.peers.is_connected(one.id)).map(|one| one.id);
             let silent: BTreeSet<NodeId> = silent.collect();
             let outage = Outage::among(members, since, &silent);
-            let mut splits = self.book.splits.all(clock.now());
-            splits.retain(|split| !split.is_call);
+            let (splits, order) = (&self.book.splits.all(clock.now()), self.book.order());
+            let order = order.as_ref();
             context.monitor.waits(&Wait {
                 members,
                 own: *own,
                 outage: &outage,
                 lack,
-                splits: &splits,
+                splits,
+                order,
             });
             let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
             shown.set(ConditionView::waiting(&context.monitor));
-            if lack.is_some() {
+            let split = splits::describe(splits);
+            if let Some(split) = split.as_ref().filter(|_| split != logged_split) {
+                announce!(EventId::SplitCluster, "{split}");
+            }
+            let ordered =
+                order.map(|order| format!("waiting for the data of {}", orders::sources(order)));
+            if let Some(sentence) = ordered.as_ref().or(split.as_ref()) {
+                context.notifier.status(sentence);
+                context.phases.set(StartupPhase::Meeting, sentence.clone());
+                said.clone_from(sentence);
+            }
+            logged_split = split;
+            if lack.is_some() || order.is_some() || logged_split.is_some() {
                 continue;
             }
             if said != sentence {

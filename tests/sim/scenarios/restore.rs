@@ -1,6 +1,10 @@
-//! A restore is final: whichever boards come back afterwards with older data, the servers that went
-//! on from the last reset or restore keep theirs, and every write since. So an acknowledged
-//! write is lost only to a restore that was ordered on its own side.
+//! Restores, resets, and the boards that they leave behind.
+//!
+//! # Invariants that are checked after every step
+//!
+//! - No board discards its data unless the operator has sent an order to that very board. There is
+//!   no exception for idle clusters, copies of cards, boot order or wrong clocks.
+//! - The servers that continue from the last restore have its keys and every later write.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use k3s_server::command::Command;
 use k3s_server::proto::etcdserverpb::PutRequest;
-use k3s_server::proto::node::Reset;
+use k3s_server::proto::node::Order;
 use k3s_server::testkit::Random;
 use tokio::time::{Instant, sleep};
 
@@ -16,13 +20,16 @@ use super::{ELECTED_WITHIN, Scene};
 use crate::machine::{Live, Machine, text};
 use crate::operator::{self, Backup};
 
-/// Begins the names of these scenarios.
+/// The prefix of the names of these scenarios.
 pub(super) const PREFIX: &str = "a_restore_is_final_";
 
-/// Boards that come back have met the others after this time.
+/// The time within which a board that is switched on has met the others.
 const MET_WITHIN: Duration = Duration::from_secs(45);
 
-/// One thing that an operator does.
+/// The time between two boards in a staggered boot.
+const BOOT_GAP: Duration = Duration::from_secs(25);
+
+/// One thing that happens to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Backup,
@@ -30,121 +37,143 @@ enum Step {
     Grow,
     /// The newest server is switched off and removed.
     Remove,
-    /// All are switched off, and the oldest is reset.
+    /// All servers are switched off, and the oldest is reset.
     Reset,
-    /// The oldest backup that there is replaces the data.
-    Restore {
-        new_card: bool,
-        others: Others,
-    },
-    /// That backup is restored on a spare board without a cable, which goes into a drawer.
+    /// The oldest backup replaces the cluster's data.
+    Restore(Online),
+    /// The same restore, and the power fails on all boards before the restored server starts.
+    RestoreAndPowerCut,
+    /// The backup is restored on a spare board without a cable, which stays off.
     Spare,
-    /// It is opened on a spare board with K3s' flags. That copy runs beside the cluster, and gets
-    /// a restore for all that reaches the cluster's servers.
-    Copy,
-    /// It is restored on two servers at once, and neither command reaches a server.
-    Twice,
-    /// The oldest server is off while another one joins. Then the step is taken on the oldest.
+    /// A spare board with the backup runs beside the cluster, and gets a second restore whose
+    /// command reaches the cluster's servers.
+    RestoreOnSpare,
+    /// A restore or a reset is rehearsed on copies of all cards. Then the original cards go back
+    /// in, and the rehearsal's orders are replayed to them. The copies stay off.
+    Rehearsal {
+        reset: bool,
+    },
+    /// The oldest server is off while another one joins. Then the step is taken.
     Unaware(&'static Step),
-    /// The boards that were left behind or removed are switched on.
+    /// The boards outside of the cluster are switched on.
     OthersReturn,
+    /// The power fails. The boards outside of the cluster start first, then the cluster's servers
+    /// one after the other.
+    StaggeredBoot,
+    /// The operator runs `resolve-split --keep-local` on the cluster.
+    ResolveSplit,
+    /// Every clock jumps by up to a year, forwards or backwards.
+    WrongClocks,
+    /// Clients stop writing for good.
+    Idle,
 }
 
-/// What the other servers are to a restore.
+/// The other servers that run during a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Others {
-    /// Switched off, and not called: K3s' flags.
-    Left,
-    /// Called, and all switched off.
-    Off,
-    /// Called, and they run.
-    Reached,
-    /// The same, but the newest is off.
+enum Online {
+    None,
+    All,
     AllButOne,
 }
 
-const RESTORE: Step = Step::Restore { new_card: false, others: Others::Left };
-const FOR_ALL: Step = Step::Restore { new_card: false, others: Others::Reached };
-const FOR_ALL_BUT_ONE: Step = Step::Restore { new_card: false, others: Others::AllButOne };
-const FOR_ALL_UNREACHED: Step = Step::Restore { new_card: false, others: Others::Off };
-const FOR_ALL_ON_A_NEW_CARD: Step = Step::Restore { new_card: true, others: Others::Reached };
-
-/// The steps of a scenario, and how many boards follow a restore in it.
+/// Returns the steps of a scenario, and the number of boards that must resync in it.
 fn steps(name: &str) -> Option<(Vec<Step>, Option<usize>)> {
-    use Step::{Backup, Copy, Grow, OthersReturn, Remove, Reset, Spare, Twice, Unaware};
-    let (steps, followers) = match name.strip_prefix(PREFIX)? {
-        "when_it_is_the_second" => (vec![Backup, RESTORE, RESTORE], 0),
-        "when_a_removed_server_returns" => (vec![Remove, Backup, RESTORE, Grow], 0),
-        "after_a_reset" => (vec![Backup, Reset, RESTORE], 0),
-        "on_a_server_that_missed_a_join" => (vec![Backup, Unaware(&RESTORE)], 0),
+    use Step::*;
+    const ALONE: Step = Restore(Online::None);
+    const FOR_ALL: Step = Restore(Online::All);
+    const ONE_IS_OFF: Step = Restore(Online::AllButOne);
+    let (steps, resynced) = match name.strip_prefix(PREFIX)? {
+        "when_it_is_the_second" => (vec![Backup, ALONE, ALONE], 0),
+        "when_a_removed_server_returns" => (vec![Remove, Backup, ALONE, Grow], 0),
+        "after_a_reset" => (vec![Backup, Reset, ALONE], 0),
+        "on_a_server_that_missed_a_join" => (vec![Backup, Unaware(&ALONE)], 0),
         "and_so_is_a_reset_that_missed_a_join" => (vec![Unaware(&Reset)], 0),
-        "and_followed_by_all_but_the_removed" => (vec![Backup, Grow, Remove, FOR_ALL], 2),
-        "and_not_followed_by_a_quorum_before_it" => (vec![Backup, RESTORE, Grow, FOR_ALL], 1),
-        "and_not_followed_by_a_quorum_that_was_off" => (vec![Backup, FOR_ALL_UNREACHED], 0),
-        "and_followed_by_one_that_was_off" => (vec![Backup, FOR_ALL_BUT_ONE], 2),
-        "but_not_from_a_spare_board" => (vec![Backup, Spare], 0),
-        "but_not_from_a_copy" => (vec![Backup, Copy], 0),
-        "beside_another_one" => (vec![Backup, Twice], 1),
-        "and_followed_from_a_new_card" => (vec![Backup, FOR_ALL_ON_A_NEW_CARD], 3),
+        "and_taken_by_all_but_the_removed" => (vec![Backup, Grow, Remove, FOR_ALL], 2),
+        "and_not_taken_by_an_earlier_side" => (vec![Backup, ALONE, Grow, FOR_ALL], 1),
+        "and_not_taken_by_an_offline_server" => (vec![Idle, Backup, ONE_IS_OFF], 1),
+        "and_taken_by_it_on_an_order" => (vec![Backup, ONE_IS_OFF, OthersReturn, ResolveSplit], 2),
+        "across_a_power_cut" => (vec![Backup, WrongClocks, RestoreAndPowerCut], 2),
+        "but_not_on_a_spare_board" => (vec![Backup, Spare, RestoreOnSpare], 0),
+        "but_not_in_a_staggered_boot" => (vec![Backup, Idle, Spare, WrongClocks, StaggeredBoot], 0),
+        "but_not_in_a_rehearsal" => (vec![Backup, Rehearsal { reset: false }, StaggeredBoot], 0),
+        "and_nor_is_a_rehearsed_reset" => (vec![Idle, Rehearsal { reset: true }], 0),
         other => return Some((by_chance(other.strip_prefix("by_chance_")?.parse().ok()?), None)),
     };
-    Some(([steps, vec![OthersReturn]].concat(), Some(followers)))
+    Some(([steps, vec![OthersReturn]].concat(), Some(resynced)))
 }
 
 fn by_chance(seed: u64) -> Vec<Step> {
     let mut random = Random::new(seed);
-    let mut step = || match random.below(11) {
-        0 => Step::Backup,
-        1 | 2 => Step::Grow,
-        3 => Step::Remove,
-        4 => Step::Reset,
-        5 => Step::OthersReturn,
-        6 => Step::Spare,
-        7 => Step::Copy,
-        _ => {
-            let others = match random.below(4) {
-                0 => Others::Left,
-                1 => Others::Off,
-                2 => Others::Reached,
-                _ => Others::AllButOne,
-            };
-            Step::Restore { new_card: random.below(2) == 0, others }
-        }
-    };
-    let steps: Vec<Step> = (0..9).map(|_| step()).collect();
+    let choices = [
+        Step::Backup,
+        Step::Grow,
+        Step::Grow,
+        Step::Remove,
+        Step::Reset,
+        Step::Restore(Online::None),
+        Step::Restore(Online::All),
+        Step::Restore(Online::AllButOne),
+        Step::RestoreAndPowerCut,
+        Step::Spare,
+        Step::RestoreOnSpare,
+        Step::Rehearsal { reset: false },
+        Step::Rehearsal { reset: true },
+        Step::OthersReturn,
+        Step::StaggeredBoot,
+        Step::WrongClocks,
+        Step::Idle,
+    ];
+    let steps: Vec<Step> = (0..9).map(|_| choices[random.index(choices.len())]).collect();
     [vec![Step::Backup], steps, vec![Step::OthersReturn]].concat()
 }
 
-/// What the operator has.
+/// What the operator has and knows.
 #[derive(Default)]
 struct Shelf {
-    /// Each with the keys that it holds.
+    /// The backups, each with the keys that it holds.
     backups: Vec<(Backup, BTreeSet<Bytes>)>,
-    /// The keys that the cluster must have, and no others.
+    /// The keys that the cluster must have. It must have no others.
     keys: BTreeSet<Bytes>,
-    /// Boards that are not part of the cluster any more.
+    /// The boards that are not part of the cluster.
     boards: Vec<Machine>,
-    /// How many were made.
+    /// The orders that the operator has sent to the cards that are in the boards now.
+    orders: Vec<Order>,
+    /// The number of restores so far.
     restores: u64,
+    is_idle: bool,
 }
 
 impl Scene {
     pub(super) async fn operate(&mut self, name: &str) -> Result<(), String> {
-        let (steps, followers) = steps(name).ok_or("no such scenario")?;
+        let (steps, expected) = steps(name).ok_or("no such scenario")?;
         self.form(3).await?;
         let mut shelf = Shelf::default();
         for (at, step) in steps.iter().enumerate() {
             let done = async {
                 self.put_one(&mut shelf).await?;
                 self.take(*step, &mut shelf).await?;
+                self.check_orders(&shelf)?;
                 self.put_one(&mut shelf).await?;
-                self.all_have(&shelf.keys).await
+                self.all_have(&shelf.keys).await?;
+                self.check_orders(&shelf)
             };
             done.await.map_err(|what| format!("after {:?}: {what}", &steps[..=at]))?;
         }
-        let followed = shelf.boards.iter().filter(|board| board.has_followed()).count();
-        match followers.filter(|expected| *expected != followed) {
-            Some(expected) => Err(format!("{followed} boards follow, expected {expected}")),
+        let resynced = shelf.boards.iter().filter(|board| board.has_discarded_data()).count();
+        match expected.filter(|expected| *expected != resynced) {
+            Some(expected) => Err(format!("{resynced} boards resync, expected {expected}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that every board which has discarded its data was sent an order.
+    fn check_orders(&self, shelf: &Shelf) -> Result<(), String> {
+        let has_order = |board: &Machine| shelf.orders.iter().any(|one| one.node == board.id.get());
+        let mut boards = self.cluster.machines().into_iter().chain(shelf.boards.clone());
+        match boards.find(|board| board.has_discarded_data() && !has_order(board)) {
+            Some(board) => {
+                Err(format!("node {} has discarded its data without an order", board.id))
+            }
             None => Ok(()),
         }
     }
@@ -167,42 +196,26 @@ impl Scene {
                 shelf.boards.push(self.cluster.put_away(last));
             }
             Step::Reset => {
-                self.leave_alone(&machines[0], &[], shelf);
+                machines.iter().for_each(Machine::kill);
+                self.continue_with(&machines[0], shelf);
                 operator::reset(&machines[0]).await?;
                 machines[0].start();
             }
-            Step::Spare | Step::Copy => {
-                let spare = self.cluster.put_away(&self.cluster.add_machine());
-                self.cluster.around.oracle.apart(spare.id);
-                self.restore(&spare, step == Step::Spare, &[], shelf).await?;
-                if step == Step::Copy {
-                    self.restore(&spare, true, &machines, shelf).await?;
+            Step::Restore(online) => self.restore_cluster(online, shelf).await?.start(),
+            Step::RestoreAndPowerCut => {
+                let restored = self.restore_cluster(Online::All, shelf).await?;
+                machines.iter().for_each(Machine::power_cut_losing_everything);
+                boot_staggered(&[&machines[..], &[restored]].concat()).await;
+            }
+            Step::Spare | Step::RestoreOnSpare => {
+                let mut spare = self.restore_on_spare(None, &[], shelf).await?;
+                if step == Step::RestoreOnSpare {
+                    spare = self.restore_on_spare(Some(&spare), &machines, shelf).await?;
                     spare.start();
                 }
                 shelf.boards.push(spare);
             }
-            Step::Twice => {
-                Box::pin(self.take(FOR_ALL_UNREACHED, shelf)).await?;
-                self.restore(&machines[1], true, &[], shelf).await?;
-                machines[1].start();
-            }
-            Step::Restore { new_card, others } => {
-                let machine =
-                    if new_card { self.cluster.add_machine() } else { machines[0].clone() };
-                let running = match others {
-                    Others::Left | Others::Off => &[],
-                    Others::Reached => &machines[..],
-                    Others::AllButOne => &machines[..machines.len() - 1],
-                };
-                self.leave_alone(&machine, running, shelf);
-                self.restore(&machine, others != Others::Left, running, shelf).await?;
-                let keys = &shelf.backups[0].1;
-                shelf.keys.clone_from(keys);
-                if 1 < shelf.backups.len() {
-                    shelf.backups.remove(0);
-                }
-                machine.start();
-            }
+            Step::Rehearsal { reset } => self.rehearse(reset, shelf).await?,
             Step::Unaware(step) => {
                 machines[0].kill();
                 self.grow(1).await?;
@@ -212,26 +225,101 @@ impl Scene {
                 shelf.boards.iter().for_each(Machine::start);
                 sleep(MET_WITHIN).await;
             }
+            Step::StaggeredBoot => {
+                machines.iter().for_each(Machine::power_cut);
+                shelf.boards.iter().for_each(Machine::start);
+                boot_staggered(&machines).await;
+            }
+            Step::ResolveSplit => {
+                shelf.orders.extend(operator::keep_side_of(&machines[0], &shelf.boards).await?);
+            }
+            Step::WrongClocks => {
+                let mut random = self.world.random();
+                for board in machines.iter().chain(&shelf.boards) {
+                    board.clock.step((random.below(731).cast_signed() - 365) * 86_400);
+                }
+            }
+            Step::Idle => shelf.is_idle = true,
         }
         Ok(())
     }
 
-    async fn restore(
-        &self,
-        machine: &Machine,
-        calls: bool,
-        reached: &[Machine],
-        shelf: &mut Shelf,
-    ) -> Result<(), String> {
+    /// Restores the oldest backup on the oldest server. Returns that server under its new id.
+    async fn restore_cluster(&self, online: Online, shelf: &mut Shelf) -> Result<Machine, String> {
+        let machines = self.cluster.machines();
+        let running = match online {
+            Online::None => 0,
+            Online::All => machines.len(),
+            Online::AllButOne => machines.len() - 1,
+        };
+        machines[running..].iter().for_each(Machine::kill);
+        machines[0].retire();
+        let restored = self.cluster.add_machine();
+        self.continue_with(&restored, shelf);
         shelf.restores += 1;
-        let restore = Reset { id: shelf.restores, restored: true, calls, ..Reset::default() };
-        operator::restore(machine, &shelf.backups[0].0, restore, reached).await
+        let (backup, keys) = &shelf.backups[0];
+        let boards = (Some(&machines[0]), &restored);
+        shelf.orders.extend(operator::restore(boards, backup, shelf.restores, &machines).await?);
+        shelf.keys.clone_from(keys);
+        if 1 < shelf.backups.len() {
+            shelf.backups.remove(0);
+        }
+        Ok(restored)
     }
 
-    /// Switches it off, and all but `running`. From here on the cluster is this machine.
-    fn leave_alone(&self, machine: &Machine, running: &[Machine], shelf: &mut Shelf) {
-        let runs = |one: &Machine| one.id != machine.id && running.iter().any(|it| it.id == one.id);
-        self.cluster.machines().iter().filter(|one| !runs(one)).for_each(Machine::kill);
+    /// Restores the oldest backup on a board outside of the cluster, over the data of `previous`.
+    /// The operator does not mean the cluster's servers, so no order to them counts.
+    async fn restore_on_spare(
+        &self,
+        previous: Option<&Machine>,
+        reached: &[Machine],
+        shelf: &mut Shelf,
+    ) -> Result<Machine, String> {
+        let spare = self.cluster.put_away(&self.cluster.add_machine());
+        self.cluster.around.oracle.apart(spare.id);
+        shelf.restores += 1;
+        operator::restore((previous, &spare), &shelf.backups[0].0, shelf.restores, reached).await?;
+        Ok(spare)
+    }
+
+    /// The copies run in the original boards, as in a rehearsal with swapped cards. The servers
+    /// that have new ids at its end continue as boards of their own.
+    async fn rehearse(&mut self, reset: bool, shelf: &mut Shelf) -> Result<(), String> {
+        let originals = self.cluster.machines();
+        originals.iter().chain(&shelf.boards).for_each(Machine::power_cut);
+        let cards: Vec<_> = originals.iter().map(|machine| machine.card.image()).collect();
+        let checks = self.cluster.around.oracle.suspend();
+        let (backups, keys) = (shelf.backups.clone(), shelf.keys.clone());
+        let mut rehearsal = Shelf { backups, keys, restores: shelf.restores, ..Shelf::default() };
+        originals.iter().for_each(Machine::start);
+        self.all_have(&shelf.keys).await?;
+        let step = if reset { Step::Reset } else { Step::Restore(Online::All) };
+        Box::pin(self.take(step, &mut rehearsal)).await?;
+        self.leader().await?;
+        self.grow(2).await?;
+        self.check_orders(&rehearsal)?;
+
+        let copies = self.cluster.machines();
+        copies.iter().for_each(|copy| self.cluster.put_away(copy).power_cut());
+        let is_new = |copy: &Machine| originals.iter().all(|original| original.id != copy.id);
+        shelf.boards.extend(copies.into_iter().filter(is_new));
+        shelf.restores = rehearsal.restores;
+        originals.iter().for_each(Machine::power_cut);
+        self.cluster.around.oracle.resume(checks);
+        for (machine, card) in originals.iter().zip(&cards) {
+            machine.insert_card(card);
+            self.cluster.put_back(machine);
+            machine.start();
+        }
+        self.all_have(&shelf.keys).await?;
+        for order in rehearsal.orders {
+            operator::send(&originals, order).await;
+        }
+        Ok(())
+    }
+
+    /// Makes `machine` the whole cluster.
+    fn continue_with(&self, machine: &Machine, shelf: &mut Shelf) {
         shelf.boards.extend(self.others(machine).iter().map(|other| self.cluster.put_away(other)));
         self.cluster.around.oracle.begins_anew(machine.id);
     }
@@ -242,6 +330,9 @@ impl Scene {
     }
 
     async fn put_one(&mut self, shelf: &mut Shelf) -> Result<(), String> {
+        if shelf.is_idle {
+            return Ok(());
+        }
         self.written += 1;
         let key = Bytes::from(format!("/kept/{}", self.written));
         let put = Command::Put(PutRequest { key: key.clone(), ..PutRequest::default() });
@@ -259,13 +350,13 @@ impl Scene {
         Err(last)
     }
 
-    /// Every server of the cluster runs, has these keys, and none that a restore has taken back.
+    /// Checks that every server of the cluster runs and has exactly these keys.
     async fn all_have(&self, keys: &BTreeSet<Bytes>) -> Result<(), String> {
         let machines = self.cluster.machines();
         let known = || machines.iter().all(Machine::is_known).then(|| self.cluster.converged())?;
         let equal = self.cluster.wait(ELECTED_WITHIN, known).await;
         if let Some(out) = machines.iter().find(|machine| machine.is_out()) {
-            return Err(format!("node {} has given its data up", out.id));
+            return Err(format!("node {} has left the cluster", out.id));
         }
         equal.ok_or_else(|| format!("not equal: {:?}", self.cluster.statuses()))?;
         self.cluster.compare_states();
@@ -277,5 +368,12 @@ impl Scene {
             }
         }
         Ok(())
+    }
+}
+
+async fn boot_staggered(machines: &[Machine]) {
+    for machine in machines {
+        machine.start();
+        sleep(BOOT_GAP).await;
     }
 }
