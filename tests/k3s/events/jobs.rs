@@ -118,6 +118,9 @@ pub fn restore(scene: &mut Scene<'_>) {
     until("the backup's data", || has(scene, "before") && !has(scene, "after"));
     scene.conditions();
     scene.power_on(2);
+    until("the late server accepts the order", || {
+        scene.host(0).command(&["k3s-server", "resolve-split", "--keep-local", "--yes"]).0 == 0
+    });
     until("the late server has resynced", || {
         let (status, output) = scene.host(2).command(&["kubectl", "get", "namespaces"]);
         status == 0 && !output.contains("after")

@@ -1,19 +1,19 @@
-//! `cluster-reset`: the way back when a majority of the cards is lost.
-
-use std::fs;
+//! `cluster-reset`: recovery after the loss of a majority of the cards.
 
 use crate::cluster::ledger::Load;
 use crate::support::cluster::{Cluster, members};
+use crate::support::events::{EventId, assert_mentions};
+use crate::support::fixes::quoted;
 use crate::support::machine::CONFIGURATION;
 
 #[test]
-fn one_of_three_goes_on_alone_and_the_others_are_told() {
+fn one_of_three_continues_alone_and_the_others_rejoin_on_one_command() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
     load.goes_on(60);
     let ledger = load.stop();
     let at = cluster.followers()[0];
-    // Everything promised is on the card that stays.
+    // The surviving card has every acknowledged write.
     ledger.check(&cluster.machines[at]);
     for machine in &mut cluster.machines {
         machine.kill();
@@ -23,8 +23,9 @@ fn one_of_three_goes_on_alone_and_the_others_are_told() {
     survivor.start_with(&["--cluster-reset"]);
     let (status, said) = survivor.ended();
     assert_eq!(status, 0, "{said}");
-    assert!(said.contains("Managed etcd cluster membership has been reset"), "{said}");
-    assert!(said.contains("Left behind and refused from now on"), "{said}");
+    // K3s prints the same words.
+    assert_mentions(&said, &["Managed etcd cluster membership has been reset"]);
+    let command = quoted(&said, "k3s-server resolve-split").to_owned();
     survivor.start_with(&["--cluster-reset"]);
     let (status, said) = survivor.ended();
     assert_eq!(status, CONFIGURATION, "twice by mistake: {said}");
@@ -34,16 +35,12 @@ fn one_of_three_goes_on_alone_and_the_others_are_told() {
     survivor.put("alone", "yes");
 
     for other in cluster.followers_without(at) {
-        let lines = cluster.machines[other].joining(&cluster.machines[at]);
-        let machine = &mut cluster.machines[other];
-        machine.start();
-        let (status, said) = machine.ended();
-        assert_eq!(status, CONFIGURATION, "{said}");
-        assert!(said.contains("the cluster was reset to"), "{said}");
-        assert!(said.contains("move the data directory away"), "{said}");
-        fs::rename(machine.db_dir(), machine.dir.join("old-db")).unwrap();
-        machine.configure(&lines);
-        machine.up();
+        cluster.machines[other].start();
+        cluster.machines[other].wait_for(EventId::SplitCluster);
+    }
+    cluster.machines[at].run(&command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>());
+    for other in cluster.followers_without(at) {
+        cluster.machines[other].wait_for(EventId::RestoreFollowed);
     }
     cluster.settled(3);
     cluster.all_have("alone", "yes");

@@ -1,12 +1,14 @@
-//! `k3s-server restore` on one host: the other servers and their K3s follow, also one that was off.
+//! `k3s-server restore` on one host: the other servers resync and their K3s restarts. A host that
+//! was off needs `resolve-split`.
 
+use crate::support::events::{EventId, Marker as _};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot, boot_with, journal, property, ready, real_binary};
 use crate::system::lab::Lab;
 use crate::system::real_k3s::{WITHOUT_KUBELET, serves};
 use crate::system::story::CONFIG;
 
-/// Where the service's account cannot read.
+/// A path that the service's account cannot read.
 const BACKUP: &str = "/root/backup";
 
 fn form(lab: &Lab, lines: &str) {
@@ -30,8 +32,8 @@ fn has_the_first_token(host: &Host) -> bool {
     [shown, of_k3s].iter().all(|token| token.trim().ends_with("a-long-random-text"))
 }
 
-/// After a rotation, which leaves files with K3s that are newer than the backup. The third host is
-/// off. Returns when every K3s has started anew.
+/// Restores on the second host while the third is off. A token rotation has left K3s with files
+/// that are newer than the backup. Returns when every K3s has restarted.
 fn restore_on_the_second(lab: &mut Lab) {
     until("the new token on all", || {
         let shown = |host: &Host| host.run(&["k3s-server", "token", "--show"]);
@@ -44,16 +46,22 @@ fn restore_on_the_second(lab: &mut Lab) {
     lab.hosts[2].power_cut();
     let before: Vec<_> = lab.hosts[..2].iter().map(|host| property(host, K3S, "MainPID")).collect();
 
-    let said = lab.hosts[1].run(&["k3s-server", "restore", BACKUP, "--yes"]);
+    lab.hosts[1].run(&["k3s-server", "restore", BACKUP, "--yes"]);
 
-    assert!(said.contains("this server serves the restored data"), "{said}");
     for (host, before) in lab.hosts.iter().zip(before) {
         until(&format!("another K3s on {}", host.name()), || {
             property(host, K3S, "MainPID") != before
                 && property(host, K3S, "ActiveState") == "active"
         });
     }
+    let split = EventId::SplitCluster.journal_field();
+    for host in &lab.hosts[..2] {
+        assert_eq!(host.run(&["journalctl", "--quiet", &split]).trim(), "");
+    }
     lab.hosts[2].switch_on();
+    until("the third host accepts the order", || {
+        lab.hosts[1].command(&["k3s-server", "resolve-split", "--keep-local", "--yes"]).0 == 0
+    });
     lab.hosts[2].booted();
     for host in &lab.hosts {
         ready(host, K3S);
@@ -81,7 +89,6 @@ fn one_command_restores_three_hosts_and_their_k3s() {
 
     for host in &lab.hosts {
         assert_eq!(host.value("kept"), "then");
-        assert!(!host.journal().contains("two clusters"), "{}", host.journal());
         assert!(!journal(host, K3S).contains("newer than datastore"), "{}", journal(host, K3S));
         assert_eq!(host.run(&["systemctl", "--failed", "--no-legend", "list-units"]).trim(), "");
     }

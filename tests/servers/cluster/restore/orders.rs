@@ -1,0 +1,223 @@
+//! A server replaces its data only on an order that it has received itself, and a restore can be
+//! undone from the data that it has quarantined.
+
+use std::fs;
+
+use super::other_servers::{save, three, wait_for_value, with_its_token};
+use crate::cluster::conditions::{comes, listed};
+use crate::support::cluster::Cluster;
+use crate::support::events::{EventId, assert_mentions};
+use crate::support::fixes::{expect_fix, quoted};
+use crate::support::machine::{CONFIGURATION, Machine, copy_dir, until};
+
+fn quarantined(machine: &Machine) -> Vec<String> {
+    let all = machine.cli(&["quarantine", "list", "-o", "json"]).json();
+    all.as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap().to_owned()).collect()
+}
+
+fn cluster_id(machine: &Machine) -> String {
+    machine.cli(&["status", "-o", "json"]).json()["disk"]["cluster"].to_string()
+}
+
+/// Waits for the critical condition `split-cluster`, and returns the command that it names.
+fn split_command(machine: &Machine) -> String {
+    let condition = comes(machine, "split-cluster", None);
+    assert_eq!(condition["severity"], "critical");
+    quoted(condition["remedy"].as_str().unwrap(), "k3s-server ").to_owned()
+}
+
+fn run_confirmed(machine: &Machine, command: &str) {
+    machine.run(&command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>());
+}
+
+#[test]
+fn offline_server_keeps_its_data_until_the_command_in_the_condition_is_run() {
+    let (mut cluster, backup) = three();
+    cluster.machines[2].kill();
+    cluster.machines[0].stop();
+    let said = cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    assert_mentions(&said, &["pi-2", "pi-3", "resolve-split --keep-local", "quarantine list"]);
+    cluster.machines[0].up();
+    wait_for_value(&cluster.machines[1], "kept", "then");
+
+    cluster.machines[2].start();
+
+    let command = split_command(&cluster.machines[0]);
+    assert_eq!(split_command(&cluster.machines[2]), command);
+    assert_eq!(quarantined(&cluster.machines[2]), [""; 0]);
+    let (status, said) = cluster.machines[2].command(&["resolve-split", "--keep-local", "--yes"]);
+    assert_eq!(status, 1, "a side without a quorum cannot be kept: {said}");
+    let (status, said) = cluster.machines[0].command(&["resolve-split", "--keep-local"]);
+    assert_eq!(status, 1, "{said}");
+    assert_mentions(&said, &["pi-3", "quarantine list", "--yes"]);
+
+    run_confirmed(&cluster.machines[0], &command);
+    wait_for_value(&cluster.machines[2], "kept", "then");
+    cluster.settled(3);
+    until("the split is over", || listed(&cluster.machines[0], "split-cluster", None).is_none());
+    assert_eq!(quarantined(&cluster.machines[2]).len(), 1);
+    assert_eq!(cluster.machines[0].command(&["resolve-split", "--keep-local", "--yes"]).0, 1);
+}
+
+#[test]
+fn servers_that_boot_one_by_one_beside_a_restored_spare_board_keep_their_data() {
+    let (mut cluster, backup) = three();
+    let lines = with_its_token(&cluster);
+    cluster.machines.iter_mut().for_each(Machine::kill);
+    cluster.add().configure(&lines);
+    cluster.machines[3].run(&["restore", &backup, "--yes"]);
+    cluster.machines[3].up();
+
+    // The first server meets the spare board while it has no quorum.
+    cluster.machines[0].start();
+    cluster.machines[0].wait_for(EventId::SplitCluster);
+    cluster.machines[1..3].iter_mut().for_each(Machine::start);
+
+    cluster.machines[..3].iter().for_each(|machine| wait_for_value(machine, "kept", "since"));
+    split_command(&cluster.machines[3]);
+    cluster.machines[3].run(&["yield", "--yes"]);
+    wait_for_value(&cluster.machines[3], "kept", "since");
+    assert!(cluster.machines[..3].iter().all(|machine| quarantined(machine).is_empty()));
+}
+
+#[test]
+fn restore_that_was_rehearsed_on_copies_of_the_cards_does_not_affect_the_originals() {
+    let (mut cluster, backup) = three();
+    let (dir, joining) =
+        (cluster.dir().to_owned(), cluster.machines[1].joining(&cluster.machines[0]));
+    let original = |at: usize| dir.join(format!("original-{at}"));
+    for (at, machine) in cluster.machines.iter_mut().enumerate() {
+        machine.kill();
+        copy_dir(machine.db_dir(), &original(at));
+    }
+    cluster.machines[1..].iter_mut().for_each(Machine::start);
+    wait_for_value(&cluster.machines[1], "kept", "since");
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    cluster.machines[0].up();
+    cluster.machines.iter().for_each(|machine| wait_for_value(machine, "kept", "then"));
+    cluster.settled(3);
+
+    cluster.machines.iter_mut().for_each(Machine::kill);
+    for at in 0..3 {
+        cluster.add().configure(&joining);
+        let (board, spare) = (cluster.machines[at].db_dir(), cluster.machines[3 + at].db_dir());
+        fs::rename(board, spare).unwrap();
+        fs::rename(original(at), board).unwrap();
+    }
+    cluster.machines.iter_mut().for_each(Machine::start);
+
+    for machine in &mut cluster.machines[..3] {
+        machine.wait_for(EventId::SplitCluster);
+        wait_for_value(machine, "kept", "since");
+        assert_eq!(quarantined(machine), [""; 0]);
+    }
+}
+
+#[test]
+fn ordered_server_waits_with_its_data_across_a_power_cut_and_the_order_can_be_cancelled() {
+    let (mut cluster, backup) = three();
+    cluster.machines[0].stop();
+    let (status, said) = cluster.machines[0].command(&["restore", &backup]);
+    assert_eq!(status, 1, "{said}");
+    cluster.machines[1].put("declined", "still serving");
+
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    for machine in &mut cluster.machines[1..] {
+        machine.wait_for(EventId::OrderReceived);
+        machine.kill();
+        machine.start();
+    }
+
+    let waiting = comes(&cluster.machines[1], "no-quorum", None);
+    assert_mentions(waiting["remedy"].as_str().unwrap(), &["pi-1", "`order`"]);
+    for machine in &mut cluster.machines[1..] {
+        machine.kill();
+        fs::remove_file(machine.db_dir().join("order")).unwrap();
+    }
+    cluster.machines[1..].iter_mut().for_each(Machine::start);
+    wait_for_value(&cluster.machines[1], "declined", "still serving");
+}
+
+#[test]
+fn trial_is_a_separate_cluster_and_replaces_data_only_with_a_flag() {
+    let mut cluster = Cluster::of(2, "");
+    cluster.machines[0].put("kept", "then");
+    cluster.machines[0].put("/k3s-server/of-the-real-one", "{}");
+    let (backup, lines) = (save(&cluster, "tried"), with_its_token(&cluster));
+    cluster.machines[0].put("kept", "since");
+    let trial = ["restore", "--trial", &backup, "--yes"];
+    let forced = [&trial[..], &["--replace-data"]].concat();
+    let (status, said) = cluster.machines[0].command(&forced);
+    assert_eq!(status, CONFIGURATION, "a member of a cluster is no spare board: {said}");
+
+    // The token has its long form, which names a CA that the trial does not have.
+    cluster.add().configure(&lines);
+    cluster.machines[2].run(&trial);
+    let (status, said) = cluster.machines[2].command(&trial);
+    assert_eq!(status, CONFIGURATION, "{said}");
+    expect_fix(&said, &["--replace-data"]);
+    assert_mentions(&cluster.machines[2].run(&forced), &["pi-3", "quarantine list"]);
+    cluster.machines[2].up();
+
+    let (real, trial) = (&cluster.machines[0], &cluster.machines[2]);
+    assert_eq!([real.value("kept"), trial.value("kept")], ["since", "then"]);
+    assert_eq!(trial.value("/k3s-server/of-the-real-one"), "");
+    assert_ne!(cluster_id(real), cluster_id(trial));
+    comes(trial, "restored", None);
+    assert_eq!(listed(trial, "server-away", Some("pi-1")), None);
+    assert_eq!(listed(real, "split-cluster", None), None);
+}
+
+#[test]
+fn second_restore_at_the_same_time_is_refused() {
+    let (mut cluster, backup) = three();
+    cluster.machines[..2].iter_mut().for_each(Machine::stop);
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    until("pi-3 waits for pi-1", || {
+        let waiting = listed(&cluster.machines[2], "no-quorum", None);
+        waiting.is_some_and(|one| one["remedy"].as_str().unwrap().contains("`order`"))
+    });
+
+    let (status, said) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
+
+    assert!(status == 1 && said.contains("pi-1"), "{said}");
+    assert_eq!(quarantined(&cluster.machines[1]), [""; 0]);
+    cluster.machines[0].up();
+    wait_for_value(&cluster.machines[2], "kept", "then");
+}
+
+#[test]
+fn restore_is_undone_from_the_data_that_any_server_has_quarantined() {
+    let (mut cluster, backup) = three();
+    cluster.machines[2].kill();
+    let mut restore = |at: usize, what: &str, kept: &str| {
+        cluster.machines[at].stop();
+        cluster.machines[at].run(&["restore", what, "--yes"]);
+        cluster.machines[at].up();
+        cluster.machines[..2].iter().for_each(|machine| wait_for_value(machine, "kept", kept));
+        cluster.settled(2);
+        [quarantined(&cluster.machines[0]), quarantined(&cluster.machines[1])]
+    };
+
+    let [former, quarantine] = restore(0, &backup, "then");
+    assert!(former[0].starts_with("former-") && quarantine[0].starts_with("quarantine-"));
+    restore(1, &quarantine[0], "since");
+    restore(0, &backup, "then");
+    restore(0, &former[0], "since");
+
+    // The offline server is reported through all of these restores, until it is removed.
+    let machine = &cluster.machines[0];
+    let missing = comes(machine, "server-away", Some("pi-3"));
+    comes(machine, "restored", None);
+    run_confirmed(machine, quoted(missing["remedy"].as_str().unwrap(), "k3s-server member remove"));
+    until("pi-3 is no longer reported", || listed(machine, "server-away", Some("pi-3")).is_none());
+
+    assert!(machine.command(&["status"]).1.contains(&former[0]));
+    let before = quarantined(machine);
+    let delete = ["quarantine", "delete", &former[0]];
+    for refused in [&delete[..], &[&delete[..], &["wal", "--yes"]].concat()] {
+        assert_eq!((machine.command(refused).0, &quarantined(machine)), (1, &before));
+    }
+    machine.run(&["aside", "delete", &former[0], "--yes"]);
+    assert_eq!(quarantined(machine), before[1..]);
+}
