@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared bench-bulk build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-robustness test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared bench-bulk build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -50,6 +50,11 @@ test-system: setup
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for the table's other rows
 test-k3s: setup
 	tests/k3s/run
+
+# etcd's own robustness checks against three and five real servers; see tests/robustness/run. Needs root and Go.
+#   make test-robustness ONLY=Snapshot     the tests whose names match
+test-robustness: setup
+	tests/robustness/run
 
 # The unit tests, the simulator, the crash tests and etcd's transcripts as arm64 programs. On amd64 under qemu-user: root.
 #   make test-arm64 ONLY="sim mixed"       some of: lib sim crash state_crash etcd mixed

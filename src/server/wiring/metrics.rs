@@ -179,6 +179,11 @@ fn consensus(page: &mut Page<'_>, status: &raft::Status, stats: &raft::NodeStats
             stats.leader_changes,
         ),
         (
+            "k3s_server_raft_snapshots_installed",
+            "Snapshots that this node has received from a leader and installed",
+            stats.snapshots_received,
+        ),
+        (
             "etcd_server_proposals_committed",
             "The total number of consensus proposals committed",
             status.committed.get(),
