@@ -1,4 +1,5 @@
-//! Calls port 2379 as any etcd client does: finds a server that answers, with or without TLS.
+//! A client for the etcd API on port 2379. Connects to the first reachable endpoint, with or
+//! without TLS.
 
 use std::future::Future;
 use std::io;
@@ -30,42 +31,44 @@ use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_settings::config::Config;
 
-/// A server that is there answers much sooner, also on a slow board.
+/// The connection timeout. A running server accepts much sooner, even on a slow board.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest wait for an answer: longer than the server's own limit of 15 s, which has more to say
-/// about the reason.
+/// The timeout of one request. It exceeds the server's own limit of 15 s, because the server's
+/// error explains the cause better.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Longest wait for the first of several servers: one that leads, or knows the leader, answers much
-/// sooner.
+/// The overall timeout for querying a list of servers. A server that is the leader, or knows the
+/// leader, responds much sooner.
 const ANY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The same for a question whose answer is nearly always no.
+/// The overall timeout for checking whether this server was removed. It is short because the result
+/// is nearly always negative.
 const REMOVED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a server begins that refuses the certificate of a removed one. The reason follows.
+/// The prefix of the error with which a server rejects a removed member's certificate. The reason
+/// for the removal follows. Other releases match this text, so it must not change.
 pub const REMOVED: &str = "certificate refused, its server is no member any more: ";
 
-/// Where servers answer, and what to show them.
+/// The endpoints to connect to, and the TLS files to authenticate with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientTarget {
     /// URLs of port 2379, tried in order.
     pub endpoints: Vec<String>,
-    /// CA, certificate and key.
+    /// The paths of the CA certificate, the client certificate and its key.
     pub files: ClientPaths,
 }
 
-/// Why no server could be asked.
+/// An error connecting to the etcd API.
 #[derive(Debug, Error)]
 pub enum ConnectionError {
-    /// Not the URL of a server.
+    /// An endpoint is not a valid server URL.
     #[error("{0} is not an endpoint: expected https://HOST:PORT")]
     Endpoint(String),
     /// A certificate or key cannot be used.
     #[error(transparent)]
     Files(#[from] ClientFilesError),
-    /// No server answered; one line for each endpoint.
+    /// No endpoint was reachable. Holds each endpoint with its error.
     #[error("no server answers:{}", lines(.0))]
     Unreachable(Vec<(String, String)>),
 }
@@ -75,7 +78,7 @@ fn lines(tried: &[(String, String)]) -> String {
 }
 
 impl ConnectionError {
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> String {
         match self {
             Self::Endpoint(_) => "correct --endpoint".to_owned(),
@@ -87,7 +90,7 @@ impl ConnectionError {
                 error.path.display()
             ),
             Self::Unreachable(_) => match PhaseReport::read(Path::new(run_dir::DAEMON)) {
-                // It knows why no client is served yet.
+                // The daemon's startup phase explains why it does not serve clients yet.
                 Some(report) if report.is_alive() && report.phase != StartupPhase::Ready => {
                     format!("this host's server is {}: {}", report.phase.word(), report.detail)
                 }
@@ -99,7 +102,7 @@ impl ConnectionError {
 }
 
 impl ClientTarget {
-    /// To this host's own server, as its configuration says.
+    /// Returns the target for this host's server, as given by its configuration.
     pub fn of(config: &Config) -> Self {
         let scheme = if config.insecure_http { "http" } else { "https" };
         let reachable = |address: SocketAddr| match address.ip() {
@@ -122,17 +125,17 @@ impl ClientTarget {
         Self { endpoints: endpoints.collect(), files }
     }
 
-    /// The same, to another member.
+    /// Returns a target with the same TLS files and different endpoints.
     pub fn to(&self, endpoints: &[String]) -> Self {
         Self { endpoints: endpoints.to_vec(), files: self.files.clone() }
     }
 
-    /// Connects to the first endpoint that answers.
+    /// Connects to the first reachable endpoint.
     pub async fn open(&self) -> Result<Channel, ConnectionError> {
         self.open_for(CALL_TIMEOUT).await
     }
 
-    /// The same, for calls that may take so long.
+    /// Connects to the first reachable endpoint, with a custom timeout for each request.
     pub async fn open_for(&self, timeout: Duration) -> Result<Channel, ConnectionError> {
         let mut tried = Vec::new();
         for endpoint in &self.endpoints {
@@ -145,8 +148,8 @@ impl ClientTarget {
         Err(ConnectionError::Unreachable(tried))
     }
 
-    /// The critical flags as a quorum has them, from the first of these servers that knows. They
-    /// may be other members than the endpoints.
+    /// Reads the cluster's critical flags, confirmed by a quorum, from the first of `servers` that
+    /// can provide them. `servers` is used instead of this target's endpoints.
     pub async fn ask_any_flags(&self, servers: &[String]) -> Option<FlagsReply> {
         let asked = async {
             for server in servers {
@@ -163,8 +166,8 @@ impl ClientTarget {
         tokio::time::timeout(ANY_TIMEOUT, asked).await.ok().flatten()
     }
 
-    /// Why the cluster has removed this server, if it has. Its certificate is refused then, which
-    /// the first of these servers says that answers.
+    /// Returns the reason for this server's removal from the cluster, if it was removed. The first
+    /// reachable one of `servers` reveals this by rejecting the client certificate.
     pub async fn ask_any_removed(&self, servers: &[String]) -> Option<String> {
         let asked = async {
             for server in servers {
@@ -206,7 +209,7 @@ impl ClientTarget {
 }
 
 async fn open(connector: Connector, timeout: Duration) -> Result<Channel, String> {
-    // The connector knows the way; the URI only names the CA in requests.
+    // The connector holds the real address; this URI only supplies the `:authority` of requests.
     let endpoint = Endpoint::from_static("http://k3s-server")
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(timeout)
@@ -215,7 +218,7 @@ async fn open(connector: Connector, timeout: Duration) -> Result<Channel, String
     endpoint.connect_with_connector(connector).await.map_err(|error| innermost(&error))
 }
 
-/// "transport error" says nothing; its cause does.
+/// Returns the root cause of an error, because tonic's own message is only "transport error".
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
@@ -224,13 +227,13 @@ fn innermost(error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-/// Runs a command to its end.
+/// Runs a future to completion on a new single-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(future))
 }
 
-/// Bytes to and from a server.
+/// A byte stream to a server, with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}

@@ -1,4 +1,4 @@
-//! What makes servers a cluster: the connections between them, certificates, and joining.
+//! Connects servers into a cluster: peer connections, certificates, tokens and joining.
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 

@@ -1,14 +1,13 @@
-//! Records the hardware ids of card and board, and notices when the data has moved to others.
+//! Records the hardware ids of the SD card and the board, and detects that the data has moved to
+//! other hardware.
 //!
-//! Evidence for people, and nothing else. Whether this node may go on is decided by what the others
-//! remember of it ([`start_check`](crate::start_check)), which also holds where hardware has no
-//! numbers; a card in another board is the same node, and a copy that takes a dead card's place is
-//! as good as it. What only the hardware tells is which of two is the copy. So the journal says it
-//! before the two can meet, at every start until this node takes part.
+//! The ids only inform the operator. Whether this node may start is decided by the peers' records
+//! of it ([`start_check`](crate::start_check)), which also works on hardware without serial
+//! numbers. A card in another board is the same node, and a copy may replace a dead card. But only
+//! the hardware ids show which of two cards is the copy, so a change is logged at every start,
+//! before the two can meet, until this node has rejoined the cluster.
 //!
-//! # Not here
-//!
-//! Reading `/sys` and `/proc`: [`hardware`].
+//! [`hardware`] reads the ids from `/sys` and `/proc`.
 
 use std::io;
 use std::path::Path;
@@ -21,13 +20,13 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::hardware;
 
-/// Its name in the data directory.
+/// The name of the file in the data directory that holds the hardware ids.
 const FILE: &str = "bearer";
 
-/// What bears a node. What is not told is left out.
+/// The serial numbers of the card and the board that a node runs on. Unavailable ones are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardwareId {
-    /// The card's number, or what a disk calls itself.
+    /// The card's name and serial number, or a disk's own identifier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     card: Option<String>,
     /// The board's serial number.
@@ -35,17 +34,18 @@ pub struct HardwareId {
     board: Option<String>,
 }
 
-/// How data comes to another place.
+/// The way in which a node's data moved to other hardware.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Moved {
-    /// It was written to another card.
+    /// The data was copied to another card.
     Copied { from: String, to: String },
     /// The card was put into another board.
     Carried { from: String, to: String },
 }
 
 impl HardwareId {
-    /// What bears `directory`, on the machine below `root` (`/`).
+    /// Reads the ids of the board and of the card that holds `directory`. `root` is `/` except in
+    /// tests.
     pub fn of(root: &Path, directory: &Path) -> Self {
         let name = |card: hardware::Card| match (card.name, card.identity) {
             (Some(name), Some(number)) => Some(format!("{name} {number}")),
@@ -54,10 +54,11 @@ impl HardwareId {
         Self { card: hardware::card(root, directory).and_then(name), board: hardware::serial(root) }
     }
 
-    /// Says it if the data was elsewhere when this node took part last.
+    /// Logs a message if the data was on other hardware when this node last took part in the
+    /// cluster.
     pub fn tell(&self, env: &Env, directory: &Path) {
-        // A hint that cannot be read is none; a card that cannot be read is reported where it is
-        // needed.
+        // An unreadable file is treated as absent. Code that depends on the card reports read
+        // errors.
         let before = Self::load(env, directory).ok().flatten().unwrap_or_default();
         match before.moved(self) {
             Some(Moved::Copied { from, to }) => announce!(
@@ -72,8 +73,8 @@ impl HardwareId {
         }
     }
 
-    /// Writes it down, if it is not what was written before. Nothing depends on it, so nothing
-    /// fails by it.
+    /// Stores the ids if they have changed. A failure is only logged, because nothing depends on
+    /// the file.
     pub async fn keep(&self, env: &Env, directory: &Path) {
         if let Err(error) = self.try_keep(env, directory).await {
             tracing::info!("{}: {error}", directory.join(FILE).display());
@@ -123,7 +124,7 @@ mod tests {
             (("a", "1"), ("a", "2"), carried()),
             (("a", "1"), ("b", "1"), copied()),
             (("a", "1"), ("b", "2"), copied()),
-            // What is not known has not changed.
+            // An unknown id does not count as a change.
             (("", ""), ("a", "1"), None),
             (("a", "1"), ("", ""), None),
             (("a", ""), ("b", "1"), copied()),

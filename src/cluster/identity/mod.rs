@@ -1,13 +1,13 @@
-//! A node's identity and how far it has come: `node.json` in the data directory.
+//! A node's identity and membership phase, stored in `node.json` in the data directory.
 //!
 //! The log and the state carry the same ids, so a file that was copied, edited or restored from
-//! elsewhere is noticed. The epoch counts starts: the cluster remembers the highest it has seen of
-//! a node, so an old image and a copied card are noticed too.
+//! elsewhere is detected. The epoch counts starts. The cluster remembers the highest epoch that it
+//! has seen of each node, which also detects an old disk image or a copied card.
 //!
 //! # Format
 //!
-//! Version 2. Version 1 had no epoch and no phase; it is read as a bootstrap that may not be
-//! finished, because finishing it again does nothing.
+//! The current version is 2. Version 1 had no epoch and no phase. It is read as a bootstrap that
+//! may be unfinished, because repeating a finished bootstrap has no effect.
 
 pub mod hardware_id;
 
@@ -27,30 +27,30 @@ pub const FILE: &str = "node.json";
 const FORMAT: u32 = 2;
 const FORMAT_OLDEST: u32 = 1;
 
-/// How far a node has come on its way into a cluster.
+/// A node's progress towards cluster membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipPhase {
-    /// It bootstraps a cluster: every step is to be repeated until the first membership is applied.
+    /// The node is bootstrapping a cluster. Every step is repeated until the first membership is
+    /// applied.
     Founding,
-    /// It has the cluster's credentials and is to be admitted, in the place of the node it was
-    /// before if there is one.
+    /// The node has the cluster's credentials and is waiting for admission.
     Joining {
-        /// The id it had before.
+        /// The node's previous id, which the admission replaces.
         replaces: Option<NodeId>,
     },
-    /// It does not trust what it remembers: its log and state are to be set aside (`quarantine`),
-    /// then it joins in the place of the node it was.
+    /// The node no longer trusts its data. It will quarantine its log and state, and then join
+    /// under a new id.
     SettingAside {
-        /// The id it had before.
+        /// The node's previous id, which the admission replaces.
         replaces: NodeId,
     },
-    /// It was given up before it had a vote: as [`MembershipPhase::SettingAside`], but its data will never be
-    /// needed.
+    /// The node was dropped from the cluster before it became a voter. It proceeds as in
+    /// [`MembershipPhase::SettingAside`], but its data will never be needed.
     GivenUp {
-        /// The id it had before.
+        /// The node's previous id, which the admission replaces.
         replaces: NodeId,
     },
-    /// It is a member.
+    /// The node is a member of the cluster.
     Member,
 }
 
@@ -71,7 +71,8 @@ impl MembershipPhase {
         }
     }
 
-    /// Whether it is to be admitted, or will be once its old data is out of the way.
+    /// Returns whether the node is waiting for admission, or will be once its old data is
+    /// quarantined.
     pub const fn joins(self) -> bool {
         match self {
             Self::Joining { .. } | Self::SettingAside { .. } | Self::GivenUp { .. } => true,
@@ -79,7 +80,7 @@ impl MembershipPhase {
         }
     }
 
-    /// The id that this node had before, if it has to be replaced.
+    /// Returns the node's previous id, if the admission has to replace it.
     pub const fn replaces(self) -> Option<NodeId> {
         match self {
             Self::Joining { replaces } => replaces,
@@ -103,47 +104,43 @@ impl MembershipPhase {
 /// This node's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster it belongs to.
+    /// The id of the cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// Itself.
+    /// The node's own id.
     pub node: NodeId,
-    /// Counts its starts. 0 before the first.
+    /// The number of times the node has started; 0 before the first start.
     pub epoch: u64,
-    /// How far it has come.
+    /// The node's progress towards membership.
     pub phase: MembershipPhase,
 }
 
-/// Why the identity could not be read or made.
+/// An error reading or writing `node.json`.
 #[derive(Debug, Error)]
 pub enum IdentityError {
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
         path: String,
-        /// What it said.
         source: io::Error,
     },
-    /// The file is not what this program wrote.
+    /// The file is malformed or fails its checksum.
     #[error("{path} is not a node identity: {found}")]
     Damaged {
-        /// The file.
         path: String,
-        /// What is wrong with it.
+        /// A description of the damage.
         found: String,
     },
-    /// Written by a newer release.
+    /// The file was written by a newer release.
     #[error("{path} has format {found}, this release reads {FORMAT_OLDEST} to {FORMAT}")]
     Format {
-        /// The file.
         path: String,
-        /// Its format number.
+        /// The format version in the file.
         found: u32,
     },
 }
 
-/// The file's contents. `check` covers everything that decides something, so that one flipped digit
-/// does not make another node.
+/// The contents of `node.json`. `check` is a checksum of all significant fields, so that one
+/// flipped digit cannot turn the file into another node's identity.
 #[derive(Serialize, Deserialize)]
 struct Document {
     format: u32,
@@ -158,7 +155,7 @@ struct Document {
     check: u32,
 }
 
-/// What version 1 checked.
+/// Returns the bytes that the checksum of format version 1 covers.
 fn check_ids(identity: &Identity) -> Vec<u8> {
     let mut bytes = identity.cluster.get().to_le_bytes().to_vec();
     bytes.extend(identity.node.get().to_le_bytes());
@@ -205,7 +202,8 @@ impl Document {
 }
 
 impl Identity {
-    /// Makes a random one that bootstraps a cluster. 0 is left out: on the wire it means "none".
+    /// Creates a random identity that bootstraps a new cluster. Ids are never 0, which means "none"
+    /// on the wire.
     pub fn random(env: &Env) -> Self {
         let cluster = ClusterId::new(nonzero(env));
         Self { cluster, node: random_node(env), epoch: 0, phase: MembershipPhase::Founding }
@@ -232,7 +230,7 @@ impl Identity {
         document.identity().map(Some).map_err(damaged)
     }
 
-    /// Writes the identity: whole and durable, or not at all.
+    /// Writes the identity atomically and durably.
     pub async fn store(self, env: &Env, dir: &Path) -> Result<(), IdentityError> {
         let path = dir.join(FILE);
         let io = |source| IdentityError::Io { path: path.display().to_string(), source };
@@ -251,15 +249,15 @@ impl Identity {
         small_file::replace(env, &path, &text).await.map_err(io)
     }
 
-    /// Counts a start: durable when it returns, so no two starts of this card have the same epoch.
-    /// Call it once per start, before any peer hears of this node.
+    /// Increments the epoch and stores it durably, so that no two starts from this card share an
+    /// epoch. Call this once per start, before contacting any peer.
     pub async fn next_epoch(self, env: &Env, dir: &Path) -> Result<Self, IdentityError> {
         let next = Self { epoch: self.epoch.saturating_add(1), ..self };
         next.store(env, dir).await?;
         Ok(next)
     }
 
-    /// The node is a member from now on. Does nothing if it was before.
+    /// Records that the node is a member. Does nothing if that is already recorded.
     pub async fn become_member(self, env: &Env, dir: &Path) -> Result<Self, IdentityError> {
         if self.phase == MembershipPhase::Member {
             return Ok(self);
@@ -274,7 +272,7 @@ fn nonzero(env: &Env) -> u64 {
     std::iter::repeat_with(|| env.entropy.next_u64()).find(|id| *id != 0).unwrap_or(1)
 }
 
-/// An id that no node has had.
+/// Returns a new random node id.
 pub fn random_node(env: &Env) -> NodeId {
     NodeId::new(nonzero(env))
 }
@@ -342,7 +340,7 @@ mod tests {
         assert!(error.to_string().contains("has format 9, this release reads 1 to 2"), "{error}");
     }
 
-    /// Written by release 0.1.0.
+    /// The fixture was written by release 0.1.0.
     #[test]
     fn format_1_is_read_as_a_founding_to_be_finished() {
         let dir = tempfile::tempdir().unwrap();
@@ -354,8 +352,7 @@ mod tests {
         assert_eq!(found, Identity { epoch: 0, ..identity(MembershipPhase::Founding) });
     }
 
-    /// Whatever a power cut leaves, the next start has an epoch that no earlier start has shown to
-    /// a peer.
+    /// After any power cut, the next start has an epoch that no earlier start has sent to a peer.
     #[test]
     fn no_two_starts_have_the_same_epoch() {
         let dir = Path::new("db");

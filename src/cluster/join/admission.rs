@@ -1,10 +1,12 @@
-//! Admission: how a node with the cluster's credentials becomes a member. Both sides.
+//! Admission: both sides of the request by which a node with the cluster's credentials becomes a
+//! member.
 //!
 //! # Invariants
 //!
-//! - The leader adds no node whose critical flags are not the cluster's: it asks for the proof.
-//! - Asking again changes nothing: the answer is the same, whatever was interrupted.
-//! - A name belongs to one living member. A node that takes the name of a dead one replaces it.
+//! - The leader only adds a node whose critical flags match the cluster's.
+//! - The request is idempotent: a retry gets the same response, wherever the first attempt was
+//!   interrupted.
+//! - A name belongs to one live member. A node that takes the name of a dead member replaces it.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -25,19 +27,19 @@ use k3s_server_raft::{ChangeError, Member, Node, Role, Status};
 use k3s_server_settings::critical_flags::matching::{self, NotAdmitted};
 use k3s_server_store::apply;
 
-/// How long the leader works on one admission.
+/// The time that the leader may spend on one admission request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to do with a node that asks for admission.
+/// The leader's decision on an admission request.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// It is a member.
+    /// The node is already a member.
     Already,
-    /// It becomes one.
+    /// The node is added as this learner.
     Add(Member),
-    /// A living member has its name.
+    /// A live member has the same name.
     NameTaken(String),
-    /// Too many are being added.
+    /// The cluster already has the maximum number of learners.
     Later,
 }
 
@@ -66,8 +68,8 @@ fn decide(
     if limits::LEARNERS_MAX <= members.iter().filter(|member| member.learner).count() {
         return Decision::Later;
     }
-    // After a restore its former id is no member. That id tells the servers of the old side who has
-    // gone over: see `sides`.
+    // After a restore, the node's previous id is not a member. It is still recorded, so that
+    // servers with the old data can see which of their peers have moved to the restored cluster.
     let replaces = former.or_else(|| namesake.map(|namesake| namesake.id)).or(replaces);
     Decision::Add(Member { learner: true, replaces, ..wanted })
 }
@@ -76,7 +78,7 @@ fn reply(result: Answer, detail: impl Into<String>) -> AdmitReply {
     AdmitReply { result: result.into(), detail: detail.into(), ..AdmitReply::default() }
 }
 
-/// Nodes that ask to be let in again in place of a voter.
+/// The voters that have lost their data and are requesting readmission under a new id.
 #[derive(Debug, Default)]
 pub struct PendingReplacements(Mutex<Forgot>);
 
@@ -87,7 +89,8 @@ struct Forgot {
 }
 
 impl PendingReplacements {
-    /// Notes a knock. What to say, the first time that too few are left to choose a leader.
+    /// Records an admission request. Returns a message to log when too few voters remain to elect a
+    /// leader, unless the same message was returned last time.
     fn note(
         &self,
         status: &Status,
@@ -96,15 +99,15 @@ impl PendingReplacements {
     ) -> Option<String> {
         let mut forgot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let replaces = NodeId::new(request.replaces);
-        // The leader, or a node that takes itself for one: without a majority of voters there is
-        // none.
+        // Every node tracks this, because there is no leader without a majority of voters.
         forgot.voters.insert(replaces);
-        // A new card in the place of an old one has the old one's name, and no id of it.
+        // A reinstalled server has the name of the member that it replaces, but does not know its
+        // id.
         let name = request.member.as_ref().map(|member| member.name.as_str());
         let namesake = status.members.iter().find(|member| Some(&*member.name) == name);
         forgot.voters.extend(namesake.map(|one| one.id).filter(|id| !alive.contains(id)));
         forgot.voters.retain(|id| status.members.iter().any(|one| one.id == *id && !one.learner));
-        // This node knows nothing of voters that do not ask, so they count as there.
+        // Nothing is known about voters that sent no request, so they count as available.
         let all = status.members.iter().map(|member| member.id).collect();
         let text = stranded(&status.members, &forgot.voters, &all)?;
         if forgot.told.as_ref() == Some(&text) {
@@ -115,7 +118,7 @@ impl PendingReplacements {
     }
 }
 
-/// The leader's side.
+/// Handles an admission request from the node `from`. Only the leader can grant it.
 pub async fn answer(
     node: &Node,
     waiting: &PendingReplacements,
@@ -126,7 +129,7 @@ pub async fn answer(
         AdmitRequest::decode(request).map_err(|error| Refused::Malformed(error.to_string()))?;
     let status = node.status();
     let alive = match status.leader {
-        // Only the leader asks; another one's members are its own matter.
+        // Only the leader probes the members. A follower assumes that all are alive.
         Some(leader) if leader != status.node => {
             status.members.iter().map(|member| member.id).collect()
         }
@@ -190,21 +193,22 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     }
 }
 
-/// What came of asking every member once.
+/// The result of sending an admission request to every known member once.
 #[derive(Debug)]
 pub enum AdmissionAttempt {
-    /// The leader answered.
+    /// The leader responded.
     Answered(AdmitReply),
-    /// No member could admit it.
+    /// No member could process the request.
     Nobody {
-        /// Why, of the last one asked.
+        /// The error from the last member that was tried.
         why: String,
-        /// Members that answered and kept their identity.
+        /// The members that responded and still have their identity.
         there: BTreeSet<NodeId>,
     },
 }
 
-/// The asking side: one round, which follows the answers to the leader.
+/// Requests admission from each of `contacts` in turn, trying next whichever member is named as the
+/// leader.
 pub async fn ask(
     transport: &dyn Transport,
     contacts: &[Member],
@@ -221,7 +225,7 @@ pub async fn ask(
                 Err(error) => last = format!("{}: {error}", to.name),
             },
             Err(CallError::Refused(Refused::NotLeader(Some(leader)))) => {
-                // Asked next, unless it was asked already.
+                // Try the leader next, unless it was already tried.
                 if let Some(at) = left.iter().position(|other| other.id == leader) {
                     let leader = left.remove(at);
                     left.push(leader);
@@ -240,7 +244,7 @@ pub async fn ask(
     AdmissionAttempt::Nobody { why: last, there }
 }
 
-/// What a node says of itself when it asks.
+/// Builds the admission request of this node.
 pub fn request(member: &Member, flags: Vec<u8>, replaces: Option<NodeId>) -> AdmitRequest {
     AdmitRequest {
         member: Some(raft::wire_member(member)),

@@ -1,20 +1,20 @@
-//! Makes a server out of a data directory and a cluster's credentials, so that a crash at any point
-//! is finished or undone.
+//! Installs a cluster's credentials in a data directory. After a crash at any point, the next start
+//! completes or rolls back the installation.
 //!
 //! ```text
-//! <db-dir>/joining      marker: what follows is not finished
+//! <db-dir>/joining      marker: the files below are incomplete
 //!          tls/ca.crt, tls/ca.key
 //!          token
-//!          contacts     the members, to find them by before there is a log
-//!          node.json    last: from here on this is a node of the cluster
+//!          contacts     the members' addresses, needed before there is a log
+//!          node.json    written last: from here on this is a node of the cluster
 //! ```
 //!
 //! # Invariants
 //!
-//! - Without `node.json`, everything that the marker covers is removed by the next start
-//!   ([`undo_unfinished`]): the join starts over, perhaps with another cluster. With it, the marker
-//!   is.
-//! - Nothing is removed that the marker does not cover: a CA's key may be the only copy.
+//! - If the marker exists without `node.json`, the next start removes the files above
+//!   ([`undo_unfinished`]) and the join starts over, possibly with another cluster. If both exist,
+//!   only the marker is removed.
+//! - Nothing is removed without the marker, because the CA's key may be the only copy.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,39 +33,36 @@ use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::types::NodeId;
 use k3s_server_settings::critical_flags::MatchedFlags;
 
-/// Says that a join has begun.
+/// The name of the marker file that exists while a join is in progress.
 const MARKER: &str = "joining";
-/// The members as the cluster named them.
+/// The name of the file that holds the last known membership.
 const CONTACTS: &str = "contacts";
-/// Of the contacts' file: version, then a checksum, then the message.
+/// The format version of the contacts file, which holds this byte, a checksum and the membership.
 const CONTACTS_VERSION: u8 = 1;
 
-/// Why the credentials cannot be kept or read back.
+/// An error storing or reading the cluster's credentials.
 #[derive(Debug, Error)]
 pub enum AdoptError {
-    /// The disk.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file or directory.
         path: PathBuf,
-        /// The kernel's answer.
         source: io::Error,
     },
-    /// The CA.
+    /// The CA could not be installed.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// The token.
+    /// The token could not be stored.
     #[error(transparent)]
     Token(#[from] ObtainError),
-    /// The identity.
+    /// `node.json` could not be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The members' file is not what this program wrote.
+    /// The contacts file is damaged.
     #[error("{path} is damaged: {found}")]
     Contacts {
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the damage.
         found: &'static str,
     },
 }
@@ -74,8 +71,8 @@ fn failed(path: PathBuf) -> impl FnOnce(io::Error) -> AdoptError {
     move |source| AdoptError::Io { path, source }
 }
 
-/// Keeps what a server of the cluster gave, under a new node id. Before this, nothing was written;
-/// when it returns, this is a node that is to be admitted.
+/// Stores the credentials received from a member, and creates a new node id. This is the first
+/// write of a join. On return, the node is ready to request admission.
 pub async fn adopt(
     env: &Env,
     dir: &Path,
@@ -99,8 +96,8 @@ pub async fn adopt(
     Ok(identity)
 }
 
-/// Finishes or undoes a join that a crash interrupted. The first thing a start does with a data
-/// directory. Tells whether there was something to undo.
+/// Completes or rolls back a join that a crash interrupted, and returns whether it was rolled back.
+/// Call this before anything else uses the data directory.
 pub async fn undo_unfinished(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
     let marker = dir.join(MARKER);
     if !env.disk.exists(&marker).map_err(failed(marker.clone()))? {
@@ -116,7 +113,7 @@ pub async fn undo_unfinished(env: &Env, dir: &Path) -> Result<bool, AdoptError> 
             let path = dir.join(name);
             small_file::remove(&*env.disk, &path).map_err(failed(path))?;
         }
-        // Before the marker goes, so that what it covers is gone for good.
+        // The removals must be durable before the marker is removed.
         env.disk.sync_dir(dir).map_err(failed(dir.to_owned()))?;
     }
     small_file::remove(&*env.disk, &marker).map_err(failed(marker))?;
@@ -124,7 +121,7 @@ pub async fn undo_unfinished(env: &Env, dir: &Path) -> Result<bool, AdoptError> 
     Ok(!finished)
 }
 
-/// Keeps the members, for a node that is not one of them yet.
+/// Writes the membership to the contacts file, so that a node without a log can find the members.
 pub async fn store_contacts(
     env: &Env,
     dir: &Path,
@@ -138,28 +135,28 @@ pub async fn store_contacts(
     small_file::replace(env, &path, &bytes).await.map_err(failed(path))
 }
 
-/// Keeps the members where they can still be read when state and log are damaged. Writes only what
-/// is new.
+/// Updates the contacts file if the membership has changed. The file remains readable when the
+/// state and the log are damaged.
 pub async fn keep_contacts(
     env: &Env,
     dir: &Path,
     membership: &StoredMembership,
 ) -> Result<(), AdoptError> {
-    // What cannot be read is written again.
+    // An unreadable file is rewritten.
     if contacts(env, dir).ok().flatten().as_ref() == Some(membership) {
         return Ok(());
     }
     store_contacts(env, dir, membership).await
 }
 
-/// Whether this server has been in a cluster with others, as far as is written down.
+/// Returns whether the contacts file lists any member other than `own`.
 pub fn has_others(env: &Env, dir: &Path, own: NodeId) -> bool {
     let told = contacts(env, dir).ok().flatten().and_then(|stored| stored.membership);
     told.is_some_and(|told| told.members.iter().any(|member| member.id != own.get()))
 }
 
-/// The members as they were last written down: when this node got its credentials, or when they
-/// changed. `None` if they never were.
+/// Reads the membership from the contacts file, which is written at the join and at each membership
+/// change. Returns `None` if there is no such file.
 pub fn contacts(env: &Env, dir: &Path) -> Result<Option<StoredMembership>, AdoptError> {
     let path = dir.join(CONTACTS);
     let bytes = small_file::read(&*env.disk, &path).map_err(failed(path.clone()))?;

@@ -1,35 +1,34 @@
-//! Decides whether a source may try the token now, and remembers the exchanges under way.
+//! Rate limits join attempts, and tracks the key exchanges in progress.
 //!
-//! An attempt costs the server a few multiplications on a curve, and an attacker one guess. Both
-//! are bounded before any work is done: per source, so that one does not shut out the others, and
-//! for all together.
+//! An attempt costs the server a few elliptic curve multiplications and gives an attacker one guess
+//! at the token. Attempts are limited before any work is done, both in total and per source, so
+//! that one source cannot lock out the others.
 //!
-//! # Shape
-//!
-//! Pure: time is an argument, and it is monotonic.
+//! This module does no I/O. Callers pass in monotonic time.
 //!
 //! # Invariants
 //!
-//! - No more than [`SESSIONS_MAX`] exchanges and [`SOURCES_MAX`] sources are remembered, however
-//!   many ask.
+//! - At most [`SESSIONS_MAX`] exchanges and [`SOURCES_MAX`] sources are tracked, however many
+//!   clients connect.
 //! - A session is used at most once, and not after [`SESSION_LIFE`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-/// Exchanges under way. The global rate admits fewer than this within a session's life.
+/// The maximum number of key exchanges in progress. The global rate limit admits fewer than this
+/// within a session's lifetime.
 pub const SESSIONS_MAX: usize = 128;
-/// How long an exchange may take.
+/// The time after which an unfinished key exchange expires.
 pub const SESSION_LIFE: Duration = Duration::from_secs(10);
-/// Sources remembered; the one that was heard of least recently gives way.
+/// The maximum number of tracked sources. The least recently active one is evicted first.
 pub const SOURCES_MAX: usize = 1_024;
-/// How often refusals are written to the journal.
+/// The minimum interval between log lines about rejected attempts.
 pub const MENTION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Attempts of one source: a few at once, then one in two seconds.
+/// The rate limit for one source.
 const SOURCE: Rate = Rate { burst: 5, interval: Duration::from_secs(2) };
-/// Attempts of all together.
+/// The rate limit for all sources together.
 const GLOBAL: Rate = Rate { burst: 20, interval: Duration::from_millis(200) };
 
 const _: () = {
@@ -37,7 +36,7 @@ const _: () = {
     assert!(in_a_life < SESSIONS_MAX as u128);
 };
 
-/// How fast a bucket fills.
+/// The capacity of a token bucket and the interval at which it gains a token.
 #[derive(Clone, Copy, Debug)]
 struct Rate {
     burst: u32,
@@ -56,7 +55,7 @@ impl Bucket {
         Self { rate, full_at: now }
     }
 
-    /// Zero if one may be taken now, else how long to wait.
+    /// Returns the time until a token is available, which is zero if one is available now.
     fn wait(&self, now: Instant) -> Duration {
         let after = self.full_at.max(now) + self.rate.interval;
         after.saturating_duration_since(now + self.rate.interval * self.rate.burst)
@@ -73,8 +72,7 @@ impl Bucket {
     }
 }
 
-/// The source that attempts are counted for: an IPv4 address, or an IPv6 network of the size that
-/// one household gets.
+/// The unit of rate limiting: an IPv4 address or an IPv6 /64 network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Source(IpAddr);
 
@@ -91,7 +89,7 @@ impl Source {
     }
 }
 
-/// Names an exchange under way: random, so that it cannot be guessed.
+/// The id of a key exchange in progress. It is random, so that it cannot be guessed.
 pub type SessionId = [u8; 16];
 
 struct Open<T> {
@@ -100,7 +98,7 @@ struct Open<T> {
     ends: Instant,
 }
 
-/// The attempts at the token, by source. `T` is what a session holds.
+/// The rate limiter for join attempts, with the open sessions. `T` is the state of one session.
 pub struct Attempts<T> {
     global: Bucket,
     sources: BTreeMap<Source, Bucket>,
@@ -112,22 +110,22 @@ pub struct Attempts<T> {
 #[derive(Debug)]
 pub struct Admitted(Source);
 
-/// It is not; how long to wait.
+/// The error for an attempt that exceeds a rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooMany {
-    /// Until the next attempt may succeed.
+    /// The time until the next attempt may succeed.
     pub wait: Duration,
 }
 
 impl<T> Attempts<T> {
-    /// Without any attempt so far.
+    /// Creates a rate limiter with full buckets.
     pub const fn new(now: Instant) -> Self {
         let global = Bucket::new(GLOBAL, now);
         Self { global, sources: BTreeMap::new(), sessions: BTreeMap::new() }
     }
 
-    /// Counts an attempt, if it is within bounds. One that is not does not count against other
-    /// sources.
+    /// Counts an attempt if the rate limits allow it. A rejected attempt does not count against
+    /// other sources.
     pub fn admit(&mut self, now: Instant, address: IpAddr) -> Result<Admitted, TooMany> {
         self.sessions.retain(|_, open| now < open.ends);
         let source = Source::of(address);
@@ -148,7 +146,7 @@ impl<T> Attempts<T> {
 
     fn remember(&mut self, now: Instant, source: Source, bucket: Bucket) {
         if SOURCES_MAX <= self.sources.len() && !self.sources.contains_key(&source) {
-            // A full bucket says nothing that a new one would not say.
+            // A full bucket is equivalent to a new one, so it can be dropped.
             self.sources.retain(|_, bucket| now < bucket.full_at);
             let oldest = self.sources.iter().min_by_key(|(_, bucket)| bucket.full_at);
             if SOURCES_MAX <= self.sources.len()
@@ -160,21 +158,20 @@ impl<T> Attempts<T> {
         self.sources.insert(source, bucket);
     }
 
-    /// Remembers an exchange that was admitted.
+    /// Stores the session of an admitted attempt.
     pub fn open(&mut self, now: Instant, admitted: Admitted, id: SessionId, session: T) {
         let open = Open { session, source: admitted.0, ends: now + SESSION_LIFE };
         self.sessions.insert(id, open);
     }
 
-    /// Takes an exchange out, if this source has begun it and it has not ended. It cannot be taken
-    /// again.
+    /// Removes a session, and returns it if it was opened by the same source and has not expired.
     pub fn take(&mut self, now: Instant, address: IpAddr, id: &[u8]) -> Option<T> {
         let id: SessionId = id.try_into().ok()?;
         let open = self.sessions.remove(&id)?;
         (now < open.ends && open.source == Source::of(address)).then_some(open.session)
     }
 
-    /// The attempt was right: it does not count.
+    /// Refunds a successful attempt, so that it does not count against the rate limits.
     pub fn forgive(&mut self, address: IpAddr) {
         self.global.give_back();
         if let Some(bucket) = self.sources.get_mut(&Source::of(address)) {
@@ -183,7 +180,7 @@ impl<T> Attempts<T> {
     }
 }
 
-/// Says at most one line a second, and how many it left out.
+/// Limits a log message to one line a second, and counts the suppressed lines.
 #[derive(Debug, Default)]
 pub struct LogLimiter {
     last: Option<Instant>,
@@ -191,7 +188,8 @@ pub struct LogLimiter {
 }
 
 impl LogLimiter {
-    /// Whether to say it; with how many that were not said since.
+    /// Returns the number of lines suppressed since the last one if a line may be logged now, and
+    /// `None` otherwise.
     pub fn mention(&mut self, now: Instant) -> Option<u64> {
         let due = |last| MENTION_INTERVAL <= now.saturating_duration_since(last);
         if !self.last.is_none_or(due) {

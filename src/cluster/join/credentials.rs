@@ -13,15 +13,14 @@ use k3s_server_raft::storage::stored;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 
-/// Gives this server's credentials away.
+/// Provides this server's copy of the cluster's credentials to joining nodes.
 pub struct OwnCredentials {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its CA.
+    /// The certificates, including the cluster's CA.
     pub pki: Pki,
-    /// The state.
+    /// The store from which the membership and the critical flags are read.
     pub store: Store,
-    /// What the other nodes have promised.
+    /// The peer records, in which discovery requests from previous members are noted.
     pub book: Arc<PeerRecords>,
 }
 
@@ -29,7 +28,8 @@ impl JoinGrant for OwnCredentials {
     fn credentials(&self) -> Result<Credentials, String> {
         let view = self.store.read().map_err(|error| error.to_string())?;
         let flags = apply::flags(&view).map_err(|error| error.to_string())?;
-        // A first server that has not come so far, or a joiner that has not got the data yet.
+        // The flags are missing while the first server bootstraps, or until a joiner has received
+        // the data.
         let flags = flags.ok_or("this server is not ready itself")?;
         let key = self.pki.authority_key_pem().map_err(|error| error.to_string())?;
         let key = key.ok_or("this server does not have the cluster's CA; ask another one")?;
@@ -49,7 +49,7 @@ impl JoinGrant for OwnCredentials {
     }
 
     fn format(&self) -> u32 {
-        // A store that cannot be read gives out no credentials.
+        // If the store is unreadable, `credentials` fails anyway.
         let view = self.store.read().ok();
         let format = view.and_then(|view| apply::format(&view).ok());
         format.map_or(versions::FORMAT_FIRST, |record| record.format)

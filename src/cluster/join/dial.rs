@@ -8,7 +8,7 @@ use super::enrol::{Dial, UnverifiedServer};
 use crate::peers;
 use k3s_server_base::env::BoxFuture;
 
-/// The network.
+/// The implementation of [`Dial`] that uses the real network.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetworkDialer;
 

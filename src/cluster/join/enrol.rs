@@ -1,17 +1,15 @@
-//! The joining side: proves the token to a member, and gets the cluster's credentials.
+//! The joining side: proves knowledge of the token to a member, and receives the cluster's
+//! credentials.
 //!
-//! # Shape
-//!
-//! [`enrol`] asks until a server answers or says something that asking again will not change.
-//! Nothing is written here: what comes back is [`Enrolled`], whose critical flags are to be
-//! compared before [`super::adopt`] writes anything.
+//! [`Enrolment::run`] retries until it succeeds or fails permanently. This module writes nothing to
+//! disk. The caller must compare the critical flags in the resulting [`Enrolled`] before
+//! [`super::adopt`] stores it.
 //!
 //! # Invariants
 //!
-//! - If the token names a CA, its hash is compared before anything else is sent.
-//! - The certificate that the other end has proved to own must be signed by that CA.
-//! - What a server says after the exchange is read only if it has proved that it knows the password
-//!   too.
+//! - If the token includes a CA hash, the hash is compared before anything else is sent.
+//! - The server's certificate must be signed by that CA.
+//! - The credentials are only read after the server has proved that it also knows the password.
 
 use std::fmt;
 use std::io;
@@ -42,27 +40,27 @@ use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
 use k3s_server_settings::config::ServerUrl;
 
-/// How long one call may take. K3s gives its bootstrap 15 s.
+/// The timeout of one request. K3s uses the same 15 s for its bootstrap.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Between attempts: soon at first, then rarely enough not to disturb.
+/// The initial backoff between attempts. It doubles up to [`PAUSE_LAST`].
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
 const PAUSE_LAST: Duration = Duration::from_secs(10);
-/// Attempts between two lines of the journal that say the same.
+/// The number of attempts between two "waiting to join" log lines.
 const MENTION_EVERY: u32 = 6;
-/// Largest message taken from a server: a membership with all its addresses is far smaller.
+/// The maximum size of a response. A membership with all its addresses is far smaller.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// The calls of the Join service, over one connection.
 pub trait JoinCalls: Send + Sync {
-    /// `Introduce`.
+    /// Calls `Introduce`, which returns the server's CA and versions.
     fn introduce(&self, request: IntroduceRequest) -> JoinCall<'_, IntroduceReply>;
-    /// `Begin`.
+    /// Calls `Begin`, which starts the key exchange.
     fn begin(&self, request: BeginRequest) -> JoinCall<'_, BeginReply>;
-    /// `Finish`.
+    /// Calls `Finish`, which confirms the key exchange and returns the encrypted credentials.
     fn finish(&self, request: FinishRequest) -> JoinCall<'_, FinishReply>;
 }
 
-/// One call under way.
+/// A pending request to the Join service.
 pub type JoinCall<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
 impl JoinCalls for Channel {
@@ -86,35 +84,35 @@ fn client(channel: &Channel) -> JoinClient<Channel> {
     JoinClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// A connection to a server that may or may not be a member of the right cluster.
+/// A connection to a server whose membership in the right cluster is not yet verified.
 pub struct UnverifiedServer {
-    /// Calls on this connection.
+    /// The client of the Join service on this connection.
     pub calls: Box<dyn JoinCalls>,
-    /// The certificates shown, the other end's own first. It has proved that it has that one's key,
-    /// and nothing else.
+    /// The server's certificate chain, leaf first. The handshake only proves that the server holds
+    /// the leaf's key.
     pub chain: Vec<CertificateDer<'static>>,
-    /// What the other end knows too if no attacker sits in between.
+    /// The TLS channel binding, which is equal at both ends unless the connection is intercepted.
     pub binding: ChannelBinding,
 }
 
-/// Finds and connects to servers: `peers`, or a test's.
+/// Resolves and connects to servers. Tests provide their own implementation.
 pub trait Dial: Send + Sync {
-    /// The addresses of a host.
+    /// Resolves a host name to socket addresses.
     fn resolve(&self, host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>>;
     /// Connects, without checking which server answers.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>>;
 }
 
-/// What a server needs to become a member. Holds the CA's key: not to be printed.
+/// The credentials and cluster data that a server needs to become a member. Includes the CA's
+/// private key, so it must never be printed.
 #[derive(Clone)]
 pub struct Enrolled {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// `ca.crt`.
+    /// The contents of `ca.crt`.
     pub authority_pem: Bytes,
-    /// `ca.key`.
+    /// The contents of `ca.key`.
     pub(super) authority_key_pem: Bytes,
-    /// The members, as the server that answered knows them.
+    /// The membership as known to the server that responded.
     pub membership: StoredMembership,
     /// The critical flags as recorded (`critical_flags::ClusterFlags::decode`); empty if none are.
     pub flags: Bytes,
@@ -128,92 +126,92 @@ impl fmt::Debug for Enrolled {
     }
 }
 
-/// Why a server is not let in.
+/// An error obtaining the cluster's credentials.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// No server answers there, or not to the end.
+    /// The connection failed, was interrupted or timed out.
     #[error("{server} cannot be reached: {found}")]
     Unreachable {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
-        /// What happened.
+        /// The underlying error.
         found: String,
     },
-    /// Its name has no address here.
+    /// The server's host name could not be resolved.
     #[error("{server} cannot be reached, because its name is not found: {found}")]
     Unknown {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
-        /// What happened.
+        /// The resolver's error.
         found: String,
     },
-    /// The server asks to come back later.
+    /// The server is temporarily unable to handle the request.
     #[error("{server} cannot admit a server yet: {found}")]
     Later {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
-        /// What it said.
+        /// The server's error message.
         found: String,
     },
-    /// That is this server, and no other.
+    /// The `server` URL resolves only to this server.
     #[error("`server` is this server itself: {address} is its own address")]
     OwnAddress {
-        /// What it resolved to.
+        /// The address that the URL resolved to.
         address: SocketAddr,
     },
-    /// The token names another CA; in K3s' words.
+    /// The token's CA hash does not match the server's CA. The message is the same as in K3s.
     #[error("token CA hash does not match the Cluster CA certificate hash: {token} != {found}")]
     HashMismatch {
-        /// In the token.
+        /// The hash in the token.
         token: AuthorityHash,
-        /// Of what the server presented.
+        /// The hash of the CA that the server presented.
         found: AuthorityHash,
     },
-    /// Certificate and CA do not belong together.
+    /// The server's certificate was not issued by the CA that it presented.
     #[error("{server} is not what it says: its certificate is not signed by its CA: {found}")]
     Impostor {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
-        /// What is wrong.
+        /// The verification error.
         found: String,
     },
     /// The password is not the cluster's.
     #[error("{server} refuses the token: its password is not the one of this cluster")]
     WrongPassword {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
     },
-    /// The other end does not know the password either.
+    /// The server failed to prove that it knows the password.
     #[error("{server} has not proved that it knows the token's password; nothing was sent to it")]
     NotConfirmed {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
     },
-    /// No common version.
+    /// The two releases share no protocol version or data format.
     #[error("{server} runs a release that does not work with this one ({}): {found}", versions::own().name)]
     Incompatible {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
-        /// What it said.
+        /// A description of the mismatch.
         found: String,
     },
-    /// It speaks our protocol and says nonsense.
+    /// The server sent an invalid response.
     #[error("{server} answers what this release does not understand: {found}")]
     Nonsense {
-        /// The address in the configuration.
+        /// The configured `server` URL.
         server: String,
-        /// What.
+        /// A description of the invalid response.
         found: String,
     },
 }
 
 impl JoinError {
-    /// Whether asking again may help without a change by the operator.
+    /// Returns whether the error is transient, so that a retry may succeed without operator action.
     pub const fn may_pass(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Unknown { .. } | Self::Later { .. })
     }
 
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         match self {
             Self::Unreachable { .. } => {
@@ -241,8 +239,8 @@ impl JoinError {
     }
 }
 
-/// Whether an address is one on which this server listens itself. An unspecified one stands for
-/// every address in `local`.
+/// Returns whether this server listens on `address`. A wildcard address in `listens` matches
+/// loopback and every address in `local`.
 pub fn is_own(address: SocketAddr, listens: &[SocketAddr], local: &[std::net::IpAddr]) -> bool {
     listens.iter().any(|own| {
         let same_host = own.ip() == address.ip()
@@ -252,25 +250,26 @@ pub fn is_own(address: SocketAddr, listens: &[SocketAddr], local: &[std::net::Ip
     })
 }
 
-/// How a server asks to be let in.
+/// The parameters for requesting a cluster's credentials from one of its servers.
 pub struct Enrolment {
-    /// The world.
+    /// The clock and the source of randomness.
     pub env: Env,
-    /// How servers are reached.
+    /// The resolver and connector.
     pub dial: Arc<dyn Dial>,
-    /// The addresses to ask.
+    /// The URL of the server to join through.
     pub server: ServerUrl,
-    /// The secret, and perhaps the CA's hash.
+    /// The join token: a password and an optional CA hash.
     pub token: Token,
-    /// Whether an address is this server's own: see [`is_own`].
+    /// Returns whether an address belongs to this server; see [`is_own`].
     pub is_own: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
-    /// What the caller says of itself if it does not want to join: see `recovery::former_cluster`.
+    /// The discovery request to send if the caller is looking for its own cluster instead of
+    /// joining; see `recovery::former_cluster`.
     pub seeker: Option<DiscoveryRequest>,
 }
 
 impl Enrolment {
-    /// Asks until a server lets us in or says something final. Progress and the reasons to wait go
-    /// to the journal; `waits` hears each reason.
+    /// Retries with backoff until a server returns the credentials or the error is permanent. Each
+    /// transient error is passed to `waits`, and some are logged.
     pub async fn run(&self, waits: impl Fn(&JoinError)) -> Result<Enrolled, JoinError> {
         let mut pause = PAUSE_FIRST;
         let mut attempts = 0u32;
@@ -324,7 +323,7 @@ impl Enrolment {
         let addresses = self.limited(self.dial.resolve(self.server.host(), port)).await;
         let addresses =
             addresses.map_err(|found| JoinError::Unknown { server: self.server(), found })?;
-        // A name that all servers share has this one's address too.
+        // A DNS name that is shared by all servers also resolves to this one.
         let (own, others): (Vec<_>, Vec<_>) =
             addresses.into_iter().partition(|address| (self.is_own)(*address));
         if let (Some(address), []) = (own.first(), others.as_slice()) {
@@ -373,7 +372,7 @@ impl Enrolment {
         answer.map_err(|status| self.refusal(&status))
     }
 
-    /// What a status of the Join service means: see `door`.
+    /// Maps a gRPC status of the Join service to an error; see [`super::service`].
     fn refusal(&self, status: &Status) -> JoinError {
         let (server, found) = (self.server(), status.message().to_owned());
         match status.code() {
@@ -382,7 +381,7 @@ impl Enrolment {
             Code::InvalidArgument | Code::Unimplemented | Code::Unauthenticated => {
                 JoinError::Nonsense { server, found }
             }
-            // Also from tonic itself, when the connection ends.
+            // tonic also reports `Unavailable` when the connection closes.
             Code::ResourceExhausted | Code::NotFound | Code::Unavailable => {
                 JoinError::Later { server, found }
             }
@@ -398,7 +397,7 @@ impl Enrolment {
         }
     }
 
-    /// The whole conversation.
+    /// Runs the whole join protocol on one connection.
     async fn ask(&self, stranger: &UnverifiedServer) -> Result<Enrolled, JoinError> {
         let introduced = self.introduce(stranger).await?;
         let context = ExchangeContext {
@@ -409,7 +408,7 @@ impl Enrolment {
         let credentials = self.exchange(stranger, context).await?;
         let enrolled = self.enrolled(&introduced, credentials)?;
         if self.token.authority.is_none() {
-            // Once it has let us in: it may be asked many times before.
+            // Warn only after success, because there may be many attempts before it.
             tracing::warn!(
                 "Cluster CA certificate is not trusted by the host CA bundle, but the token does not include a CA hash. \
                  Use the full token from the server's token file to enable Cluster CA validation. \
@@ -420,7 +419,8 @@ impl Enrolment {
         Ok(enrolled)
     }
 
-    /// The identity that the other end claims, as far as it can be checked.
+    /// Requests the server's CA and versions, and verifies them as far as possible without the
+    /// password.
     async fn introduce(&self, stranger: &UnverifiedServer) -> Result<Introduced, JoinError> {
         let request = IntroduceRequest {
             wire_version_min: *versions::own().wire.start(),
@@ -455,7 +455,8 @@ impl Enrolment {
         Ok(Introduced { hash, cluster: identity.cluster, authority_pem: reply.authority_pem })
     }
 
-    /// Both sides prove that they know the password; then the server's credentials are opened.
+    /// Runs the key exchange, in which both sides prove that they know the password, and decrypts
+    /// the credentials.
     async fn exchange(
         &self,
         stranger: &UnverifiedServer,
@@ -508,7 +509,7 @@ impl Enrolment {
     }
 }
 
-/// The other end, as checked before anything secret happens.
+/// The server's CA and cluster id, verified before the password is used.
 struct Introduced {
     hash: AuthorityHash,
     cluster: ClusterId,

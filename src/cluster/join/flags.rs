@@ -1,18 +1,15 @@
-//! Keeps a server's critical flags and the cluster's record together: at its start, and while it
-//! runs.
+//! Compares a server's critical flags with the cluster's record, at startup and while it runs.
 //!
-//! # Shape
-//!
-//! [`establish`] compares once Raft runs, and records the flags where there is no record yet, which
-//! is how a cluster is bootstrapped. [`follow`] notices when an operator changes the record, and
-//! keeps what it saw last in a file ([`seen`]), so that a start that will be refused is noticed
-//! before anything is opened.
+//! [`establish`] compares them once Raft runs, and creates the record if there is none, as in a new
+//! cluster. [`follow`] detects that an operator has changed the record and caches it in a file
+//! ([`seen`]), so that the next start can detect a mismatch before it opens the store.
 //!
 //! # Invariants
 //!
-//! - A start that was interrupted before the record was written writes it at the next start.
-//! - The file is a hint: it may be old, and decides nothing by itself.
-//! - A server goes on with flags that were changed under it, also after a restart, and says so.
+//! - If a start is interrupted before the record is written, the next start writes it.
+//! - The file is only a hint: it may be outdated and decides nothing by itself.
+//! - A server whose flags became outdated through a change of the record keeps running, also after
+//!   a restart, and logs a warning.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,20 +32,21 @@ use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
-/// In the data directory: a [`SeenCluster`] and its CRC-32C.
+/// The name of the file in the data directory that holds a [`SeenCluster`] and its CRC-32C.
 pub const FILE: &str = "flags";
 
 const CRC_BYTES: usize = 4;
 
-/// How often the record is looked at, at most. It changes once in a cluster's life, if ever.
+/// The interval between checks of the record, which rarely changes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// As long as there is none: a cluster is bootstrapped, or joined, within moments.
+/// The interval between checks while there is no record yet. A bootstrap or join provides one
+/// within moments.
 const LOOK_INTERVAL_FIRST: Duration = Duration::from_millis(100);
 
-/// Why a server could not be matched with its cluster.
+/// An error comparing a server's critical flags with the cluster's.
 #[derive(Debug, Error)]
 pub enum EstablishFlagsError {
-    /// It does not match, or that cannot be told.
+    /// The flags differ, or the record cannot be interpreted.
     #[error(transparent)]
     Flags(#[from] FlagsError),
     /// The store failed.
@@ -59,16 +57,16 @@ pub enum EstablishFlagsError {
     Propose(#[from] ProposeError),
 }
 
-/// How a server's flags fit its cluster.
+/// The result of comparing a server's critical flags with the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlagCompatibility {
-    /// They are the cluster's.
+    /// The flags match the cluster's.
     Equal,
-    /// They were, before the operator changed them on purpose. [`follow`] says which.
+    /// The flags matched until the operator changed the record. [`follow`] logs the differences.
     Outdated,
 }
 
-/// Compares with the record in the store. `None`: there is none.
+/// Compares `own` with the record in the store. Returns `None` if there is no record.
 fn compare(
     own: &CriticalFlags,
     view: &ReadTxn,
@@ -82,8 +80,8 @@ fn compare(
     }))
 }
 
-/// Compares with the record, and writes it first where there is none: then these flags are the
-/// cluster's. To be called when the store has all that a quorum has, see [`Node::read_barrier`].
+/// Compares `own` with the cluster's record, first creating the record from `own` if there is none.
+/// Call this only when the store is up to date; see [`Node::read_barrier`].
 pub async fn establish(
     node: &Node,
     own: &CriticalFlags,
@@ -96,26 +94,27 @@ pub async fn establish(
     let (record, _) = own.found(node.env().clock.wall(), node_name);
     let outcome = node.propose(record_command(&record), deadline).await?;
     if let Ok(Reply::Cluster(answer)) = &outcome.reply {
-        // With a conflict another server was first; then its record counts.
+        // A conflict means that another server wrote the record first, and its record applies.
         tracing::debug!(result = ?answer.result(), "the critical flags were offered as the cluster's");
     }
     compare(own, &node.store().read()?)?.ok_or_else(|| FlagsError::Unrecorded.into())
 }
 
-/// The cluster as this server saw it last. A file that is damaged is none.
+/// Reads the cached critical flags and client URLs of the cluster. A damaged file is treated as
+/// absent.
 pub fn seen(env: &Env, dir: &Path) -> io::Result<Option<SeenCluster>> {
     Ok(k3s_server_base::env::small_file::read(&*env.disk, &dir.join(FILE))?
         .and_then(|bytes| parse(&bytes)))
 }
 
-/// What the file says; `None` if it is damaged.
+/// Parses the cache file. Returns `None` if it is damaged.
 pub fn parse(bytes: &[u8]) -> Option<SeenCluster> {
     let (message, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
     let sound = crc32c::crc32c(message) == u32::from_le_bytes(*crc);
     sound.then(|| SeenCluster::decode(message).ok()).flatten()
 }
 
-/// Keeps it for [`seen`]; writes only what is new.
+/// Writes the cache file for [`seen`], unless it is up to date.
 pub async fn keep(env: &Env, dir: &Path, cluster: &SeenCluster) -> io::Result<()> {
     if seen(env, dir)?.as_ref() == Some(cluster) {
         return Ok(());
@@ -125,12 +124,12 @@ pub async fn keep(env: &Env, dir: &Path, cluster: &SeenCluster) -> io::Result<()
     k3s_server_base::env::small_file::replace(env, &dir.join(FILE), &bytes).await
 }
 
-/// Compares whenever the record changes, for as long as the node runs; says where this server
-/// differs, and keeps what it saw in `dir`.
+/// Watches the record until the node stops. Logs any flags in which this server differs, and caches
+/// the record in `dir`.
 pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
     let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
     let (mut last, mut looked_at) = (SeenCluster::default(), None);
-    // The status ends with the node.
+    // The status channel closes when the node stops.
     while status.has_changed().is_ok() {
         let applied = status.borrow().applied;
         if looked_at.replace(applied) != Some(applied) {
@@ -140,7 +139,7 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                         report(&own, &last.flags, &cluster.flags);
                     }
                     if let Err(error) = keep(node.env(), &dir, &cluster).await {
-                        // A refusal is noticed later then, and nothing else is lost.
+                        // The only consequence is that the next start detects a mismatch later.
                         tracing::debug!(%error, "{FILE} was not written");
                     }
                     last = cluster;
@@ -171,7 +170,7 @@ fn look(node: &Node) -> Result<SeenCluster, StoreError> {
 
 fn report(own: &CriticalFlags, before: &[u8], record: &[u8]) {
     match matching::against(own, record) {
-        // The start has just said so.
+        // The startup has just logged this.
         Ok(_) if before.is_empty() => {}
         Ok(_) => announce!(EventId::FlagsMatch, "the critical flags are those of the cluster"),
         Err(FlagsError::Differ(mismatches)) => mismatches.announce_outdated(),
@@ -182,8 +181,8 @@ fn report(own: &CriticalFlags, before: &[u8], record: &[u8]) {
     }
 }
 
-/// The command that records the flags of a new cluster. May be repeated: a record that is there
-/// stays.
+/// Returns the command that records the flags of a new cluster. It is idempotent and never replaces
+/// an existing record.
 fn record_command(record: &ClusterFlags) -> Command {
     let flags = record.encode().into();
     Command::Cluster(ClusterChange { change: Some(Change::RecordFlags(RecordFlags { flags })) })

@@ -1,5 +1,5 @@
-//! Whole joins: a real CA, a real TLS connection in memory, a door and a joiner; and an attacker in
-//! between.
+//! End-to-end tests of the join protocol with a real CA and an in-memory TLS connection, including
+//! man-in-the-middle attacks.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -87,7 +87,7 @@ fn server(cluster: u64, password: &str) -> Server {
     Server { env, clock, pki, door, hash, key_pem }
 }
 
-/// A finished handshake with a server: what its two ends know.
+/// Completes a TLS handshake with a server. Returns both channel bindings and the server's chain.
 fn handshake(server: &Server) -> (ChannelBinding, ChannelBinding, Vec<CertificateDer<'static>>) {
     let name = ServerName::try_from("join").unwrap();
     let mut client = ClientConnection::new(call_stranger().unwrap(), name).unwrap();
@@ -117,13 +117,13 @@ fn handshake(server: &Server) -> (ChannelBinding, ChannelBinding, Vec<Certificat
     (ChannelBinding::of(&client).unwrap(), ChannelBinding::of(&served).unwrap(), chain)
 }
 
-/// Calls a door over one connection, and remembers every byte that the joiner sent.
+/// Calls a Join service over one connection, and records every byte that the joiner sends.
 struct Wire {
     door: Arc<JoinService>,
     caller: Caller,
     sent: Arc<Mutex<Vec<u8>>>,
     begun: Arc<AtomicUsize>,
-    /// What the man in the middle says in the place of the introduction.
+    /// The response that a man in the middle substitutes for the server's introduction.
     introduction: Option<IntroduceReply>,
 }
 
@@ -207,7 +207,7 @@ fn enrolment(
     }
 }
 
-/// A connection to `server`, with no attacker in between.
+/// Returns a direct connection to `server`.
 fn straight(server: &Server, world: &World) -> UnverifiedServer {
     let (ours, theirs, chain) = handshake(server);
     UnverifiedServer { calls: Box::new(Wire::to(server, theirs, world)), chain, binding: ours }
@@ -263,14 +263,14 @@ fn another_authority_than_the_tokens_ends_it_before_anything_is_sent() {
     assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the exchange was begun");
 }
 
-/// A man in the middle: TLS with his own certificates to the joiner, TLS to the real server behind
-/// him, every message passed on.
+/// Returns a connection through a man in the middle, who terminates TLS with his own certificates
+/// and relays every message to the real server.
 fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> UnverifiedServer {
     let (_, behind, _) = handshake(real);
     let (ours, _, chain) = handshake(middle);
     let mut wire = Wire::to(real, behind, world);
     if !pretends {
-        // He introduces himself with his own CA.
+        // The attacker presents his own CA.
         let authority_pem = Bytes::copy_from_slice(middle.pki.authority_pem().as_bytes());
         wire.introduction = Some(IntroduceReply {
             authority_pem,
@@ -295,8 +295,8 @@ fn man_in_the_middle_who_shows_the_real_authority_is_an_impostor() {
     }
 }
 
-/// With a bare password the joiner cannot know the CA. The exchange still fails, on the server's
-/// side, and neither side has given anything away.
+/// A token without a CA hash cannot identify the CA. The key exchange still fails on the server's
+/// side, and neither side discloses anything.
 #[test]
 fn man_in_the_middle_who_relays_a_bare_password_learns_nothing() {
     let (real, middle) = (server(0xc1, PASSWORD), server(0xc2, "his-own-password"));
@@ -308,7 +308,7 @@ fn man_in_the_middle_who_relays_a_bare_password_learns_nothing() {
     assert!(!contains(&world.sent.lock().unwrap(), PASSWORD.as_bytes()));
 }
 
-/// He answers himself, with a guess.
+/// The attacker runs the key exchange himself, with a guessed password.
 #[test]
 fn man_in_the_middle_who_guesses_wrong_learns_nothing() {
     let middle = server(0xc2, "his-own-password");
@@ -401,7 +401,7 @@ fn flood_of_bad_requests_is_cheap_and_shuts_out_nobody_for_long() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let mut answered = 0;
     for round in 0..100_000u32 {
-        // Right in form, so that only the gate stands between them and the arithmetic.
+        // The requests are well formed, so only the rate limit prevents the curve arithmetic.
         let mut message = vec![0x41; super::pake::MESSAGE_BYTES];
         message[1..5].copy_from_slice(&round.to_le_bytes());
         let reply = runtime.block_on(wire.begin(BeginRequest { exchange: message.into() }));
@@ -471,7 +471,7 @@ fn matched() -> k3s_server_settings::critical_flags::MatchedFlags {
     CriticalFlags::of(&loaded.config).found(std::time::SystemTime::UNIX_EPOCH, "pi-2").1
 }
 
-/// Starts on a disk as the program would: first what a crash left, then this node's identity.
+/// Starts as the daemon does: recovers from an interrupted join, then loads the identity.
 fn start(env: &Env) -> Option<Identity> {
     let dir = Path::new("db");
     testkit::wait(undo_unfinished(env, dir)).unwrap();
@@ -518,7 +518,7 @@ fn join_cut_at_every_disk_operation_is_finished_or_undone() {
     }
 }
 
-/// Everything is there that the next steps need, and issues certificates that the cluster takes.
+/// Checks that all files of a finished join exist, and that the CA issues valid certificates.
 fn check_adopted(env: &Env, identity: Identity) {
     let dir = Path::new("db");
     assert_eq!(adopt::contacts(env, dir).unwrap(), Some(membership()));

@@ -1,19 +1,19 @@
-//! How a server that has nothing but the token becomes a member.
+//! The join protocol, by which a server that only has the token becomes a member.
 //!
-//! # Shape
-//!
-//! - [`plan`]: what a start does at all. [`flags`]: whether its settings are the cluster's.
-//! - [`pake`]: the proof that both sides know the token. [`attempts`]: how often a source may try.
-//! - [`service`]: the member's side of joining. [`enrol`]: the joiner's side; [`adopt`](mod@adopt):
-//!   what it keeps. [`admission`]: how the leader makes it a member.
-//! - [`worker_session`]: how a worker talks to a server, without becoming a member.
+//! - [`plan`] decides whether a start bootstraps, joins or continues.
+//! - [`flags`] compares the server's critical flags with the cluster's.
+//! - [`pake`] proves that both sides know the token, and [`attempts`] rate limits it.
+//! - [`service`] is the member's side of the protocol, and [`enrol`] the joiner's side.
+//! - [`adopt`](mod@adopt) stores the received credentials.
+//! - [`admission`] asks the leader to add the node as a member.
+//! - [`worker_session`] lets a worker talk to a server without becoming a member.
 //!
 //! # Invariants
 //!
-//! - Ids are random numbers made once. Addresses and host names are attributes, never identity.
-//! - Every step may be repeated: a crash anywhere in between is finished or undone by the next
-//!   start.
-//! - The token's password never travels.
+//! - Ids are random numbers that are generated once. Addresses and host names never identify a
+//!   node.
+//! - Every step is idempotent. After a crash, the next start completes or rolls back the join.
+//! - The token's password is never sent over the network.
 
 pub mod flags;
 pub mod plan;

@@ -1,28 +1,25 @@
 //! Password-authenticated key exchange: both sides prove that they know the password, and agree on
-//! a key, without sending it.
+//! a key, without sending the password.
 //!
-//! SPAKE2 gives both sides a key that is equal only if their passwords are. Two confirmations then
-//! prove it, the joiner's first. An attacker in between can try one password per attempt, on-line,
-//! and learns nothing else; one that only records can try none.
+//! SPAKE2 gives both sides the same key only if their passwords are equal. Two confirmations then
+//! prove this, the joiner's first. An active attacker can test one password per online attempt and
+//! learns nothing else. A passive attacker can test none.
 //!
-//! # Shape
-//!
-//! Pure but for randomness: [`Joiner::begin`] → message → [`answer`] → message → [`Joiner::finish`]
-//! → confirmation → [`Session::confirm`] → confirmation and sealed credentials →
-//! [`Confirmed::open`]. Each step consumes the one before, so none is used twice.
+//! The steps are [`Joiner::begin`] → message → [`answer`] → message → [`Joiner::finish`] →
+//! confirmation → [`Session::confirm`] → confirmation and encrypted credentials →
+//! [`Confirmed::open`]. Each step consumes the state of the previous one, so no state is used
+//! twice. The module does no I/O.
 //!
 //! # Invariants
 //!
-//! - Everything is bound to one [`ExchangeContext`]: CA, cluster, and the TLS connection by its exporter
-//!   (RFC 9266). An exchange relayed over another connection has another exporter and does not
-//!   confirm.
-//! - The server says nothing that depends on the password before the joiner has proved that it
-//!   knows it.
-//! - Role and both messages are under every confirmation: nothing can be reflected or replayed.
+//! - Everything is bound to one [`ExchangeContext`]: the CA, the cluster, and the TLS connection
+//!   through its exporter (RFC 9266). An exchange that is relayed over another connection has a
+//!   different exporter and fails to confirm.
+//! - The server sends no proof of the password before the joiner has proved that it knows it.
+//! - Every confirmation covers the sender's role and both messages, so nothing can be reflected or
+//!   replayed.
 //!
-//! # Not here
-//!
-//! How often one may try (`gate`), and what is sealed (`door`, `enrol`).
+//! Rate limiting is in `attempts`. The encrypted payload is defined by `service` and `enrol`.
 
 use bytes::Bytes;
 use rand_core_06::{CryptoRng, RngCore};
@@ -35,38 +32,38 @@ use crate::token::{AuthorityHash, Password};
 use k3s_server_base::env::Entropy;
 use k3s_server_base::types::ClusterId;
 
-/// What names this protocol in every derivation. A change of the protocol changes it.
+/// The protocol label that goes into every key derivation. Change it whenever the protocol changes.
 const PROTOCOL: &[u8] = b"k3s-server join 1";
 
-/// Length of a message of the exchange: a side and a point.
+/// The length of a SPAKE2 message: one byte for the side, and a curve point.
 pub const MESSAGE_BYTES: usize = 33;
 
-/// What an exchange is bound to. Both sides must see the same.
+/// The values that a key exchange is bound to. They must be equal on both sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExchangeContext {
-    /// The CA's certificate.
+    /// The hash of the CA's certificate.
     pub authority: AuthorityHash,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The TLS connection: its exporter.
+    /// The keying material exported from the TLS connection.
     pub exporter: [u8; 32],
 }
 
-/// Why an exchange ended. Does not say more, so that the other side does not learn more.
+/// An error in the key exchange. It deliberately carries no details that the other side could learn
+/// from.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum PakeError {
-    /// Not a message of this protocol.
+    /// The message is not a valid SPAKE2 message.
     #[error("the message is not one of the key exchange")]
     Malformed,
-    /// The other side has another password, or does not see the same connection.
+    /// The other side has a different password, or sees a different TLS connection.
     #[error("the other side does not know the same token, or the connection was tampered with")]
     NotConfirmed,
-    /// What was sealed has been changed, or is not for us.
+    /// The encrypted message was modified, or was encrypted with another key.
     #[error("the sealed message cannot be opened")]
     NotOpened,
 }
 
-/// Random numbers in the shape that spake2 takes.
+/// An adapter from [`Entropy`] to the random number traits that spake2 requires.
 struct Chance<'a>(&'a dyn Entropy);
 
 impl RngCore for Chance<'_> {
@@ -126,7 +123,7 @@ pub struct Joiner {
 }
 
 impl Joiner {
-    /// Begins; the message is for the server.
+    /// Starts a key exchange. Returns the joiner's state and the message to send to the server.
     pub fn begin(
         entropy: &dyn Entropy,
         password: &Password,
@@ -142,7 +139,8 @@ impl Joiner {
         (Self { state, context, message: message.clone() }, message)
     }
 
-    /// Takes the server's message; the confirmation is for the server.
+    /// Processes the server's message. Returns the next state and the confirmation to send to the
+    /// server.
     pub fn finish(self, message: &[u8]) -> Result<(AwaitingConfirmation, Bytes), PakeError> {
         let shared = self.state.finish(message).map_err(|_| PakeError::Malformed)?;
         let keys = Keys::derive(&shared, &self.context, &self.message, message);
@@ -157,7 +155,8 @@ pub struct AwaitingConfirmation {
 }
 
 impl AwaitingConfirmation {
-    /// Checks the server's confirmation. Only then is anything it sent worth reading.
+    /// Verifies the server's confirmation. Nothing that the server sent can be trusted before this
+    /// succeeds.
     pub fn confirm(self, confirmation: &[u8]) -> Result<Confirmed, PakeError> {
         self.keys.check(Side::Server, confirmation)?;
         Ok(Confirmed { keys: self.keys })
@@ -171,7 +170,7 @@ pub struct Confirmed {
 }
 
 impl Confirmed {
-    /// Opens what the server sealed.
+    /// Decrypts and authenticates the message from the server.
     pub fn open(self, sealed: &[u8]) -> Result<Vec<u8>, PakeError> {
         let mut bytes = sealed.to_vec();
         let key = self.keys.sealing();
@@ -181,7 +180,7 @@ impl Confirmed {
         Ok(opened.to_vec())
     }
 
-    /// Seals for the joiner. Consumes the key, because it may be used once.
+    /// Encrypts a message for the joiner. Consumes the key, which must be used only once.
     pub fn seal(self, plain: &[u8]) -> Result<Bytes, PakeError> {
         let mut bytes = plain.to_vec();
         self.keys
@@ -197,8 +196,8 @@ pub struct Session {
     keys: Keys,
 }
 
-/// Answers a joiner's message; what is returned goes to the joiner. Costs a few multiplications on
-/// the curve, so ask `gate` before.
+/// Processes a joiner's first message. Returns the server's state and the message to send back.
+/// This costs a few curve multiplications, so check the rate limit in `attempts` first.
 pub fn answer(
     entropy: &dyn Entropy,
     password: &Password,
@@ -220,7 +219,7 @@ pub fn answer(
 }
 
 impl Session {
-    /// Checks the joiner's confirmation; the server's own is for the joiner.
+    /// Verifies the joiner's confirmation, and returns the server's confirmation to send back.
     pub fn confirm(self, confirmation: &[u8]) -> Result<(Confirmed, Bytes), PakeError> {
         self.keys.check(Side::Joiner, confirmation)?;
         let ours = self.keys.confirmation(Side::Server);
@@ -228,7 +227,7 @@ impl Session {
     }
 }
 
-/// What both sides derive from the shared secret and everything they saw.
+/// The key material that both sides derive from the shared secret and the transcript.
 struct Keys {
     root: hkdf::Prk,
     transcript: [u8; 32],
@@ -246,8 +245,8 @@ impl hkdf::KeyType for Length {
 impl Keys {
     fn derive(shared: &[u8], context: &ExchangeContext, joiner: &[u8], server: &[u8]) -> Self {
         let mut transcript = Sha256::new();
-        // All of fixed length, but for the messages, whose lengths were checked before they were
-        // used.
+        // The concatenation is unambiguous: the lengths of the two messages were checked, and all
+        // other parts have a fixed length.
         transcript.update(PROTOCOL);
         transcript.update(context.authority.bytes());
         transcript.update(context.cluster.get().to_be_bytes());
@@ -286,7 +285,7 @@ impl Keys {
         Bytes::copy_from_slice(tag.as_ref())
     }
 
-    /// In constant time.
+    /// Verifies the confirmation of `side` in constant time.
     fn check(&self, side: Side, confirmation: &[u8]) -> Result<(), PakeError> {
         hmac::verify(&self.confirming(side), &self.message(side), confirmation)
             .map_err(|_| PakeError::NotConfirmed)
@@ -301,7 +300,7 @@ impl Keys {
     }
 }
 
-/// Each key seals one message, so any nonce will do.
+/// Returns a fixed nonce, which is safe because each key encrypts only one message.
 fn nonce() -> aead::Nonce {
     aead::Nonce::assume_unique_for_key([0; 12])
 }
@@ -321,7 +320,7 @@ mod tests {
         ExchangeContext { authority, cluster: ClusterId::new(7), exporter: [9; 32] }
     }
 
-    /// A whole exchange; what the joiner opened.
+    /// Runs a whole key exchange, and returns the payload that the joiner decrypted.
     fn exchange(
         joiner: (&str, ExchangeContext),
         server: (&str, ExchangeContext),

@@ -1,20 +1,20 @@
-//! Decides what a start does: bootstrap, join, go on, or nothing.
+//! Decides whether a start bootstraps a cluster, joins one, continues with existing data, or fails.
 //!
-//! | on disk | asked for | then |
+//! | on disk | configuration | result |
 //! |---|---|---|
-//! | a datastore | anything but a reset | go on with it; what was asked for is ignored and said, as in K3s, but `server` still helps to find the others |
+//! | a datastore | anything but a reset | continue; first-start arguments are ignored and logged, as in K3s, but `server` still helps to find the other servers |
 //! | a datastore | `cluster-reset` | reset |
 //! | nothing | `server` and a token | join |
-//! | nothing | `cluster-init`, or nothing | found |
-//! | nothing | `server` without a token | refused: K3s begins a new, lone datastore here |
-//! | nothing | `server` naming this server itself | refused |
-//! | nothing | `server` and `cluster-init` | refused: a cluster bootstrapped by mistake is expensive |
-//! | nothing | `datastore-endpoint` | refused: this daemon is the datastore |
-//! | nothing | `cluster-reset` | refused, unless a backup is named |
-//! | nothing | a line that may have been meant to be one of these | refused: see `config::founding` |
-//! | nothing | a token that no server could join with | refused |
+//! | nothing | `cluster-init`, or nothing | bootstrap |
+//! | nothing | `server` without a token | error (K3s would start a new, separate datastore) |
+//! | nothing | `server` naming this server itself | error |
+//! | nothing | `server` and `cluster-init` | error, because a cluster bootstrapped by mistake is expensive |
+//! | nothing | `datastore-endpoint` | error, because this daemon is the datastore |
+//! | nothing | `cluster-reset` | error, unless a backup is named |
+//! | nothing | a line that looks like a misspelling of one of these | error; see `Config::doubts` |
+//! | nothing | a token that no server could join with | error |
 //!
-//! Pure: a configuration and what the disk says in, a plan or everything that is wrong out.
+//! The decision does no I/O. It returns either a plan or all problems at once.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,16 +27,16 @@ use k3s_server_settings::config::{
     is_unfilled,
 };
 
-/// What a start does.
+/// The action that a starting server takes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartPlan {
-    /// Make a new cluster of which this is the first server.
+    /// Bootstrap a new cluster with this server as its first member.
     Found,
     /// Become a member through this server.
     Join(ServerUrl),
-    /// Go on with the datastore on disk.
+    /// Continue with the datastore on disk.
     Continue {
-        /// Arguments that only a first start heeds.
+        /// The configured arguments that only apply to a first start.
         ignored: Vec<DatastoreArgument>,
     },
     /// Become the only member.
@@ -47,10 +47,11 @@ pub enum StartPlan {
 }
 
 impl StartPlan {
-    /// For the journal: that arguments are ignored, and why.
+    /// Returns a log message that lists the ignored arguments, if there are any.
     pub fn note(&self) -> Option<String> {
         let Self::Continue { ignored } = self else { return None };
-        // Where the others are if their addresses have changed while all were off.
+        // `server` is still used to find the peers if all addresses changed while the cluster was
+        // off.
         let (servers, ignored): (Vec<_>, Vec<_>) =
             ignored.iter().partition(|argument| argument.name == "server");
         let names: Vec<String> = ignored.iter().map(ToString::to_string).collect();
@@ -64,12 +65,12 @@ impl StartPlan {
     }
 }
 
-/// Why nothing is started. Waiting or trying again changes nothing.
+/// The configuration problems that prevent a start. Retrying does not help.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanError(Problems);
 
 impl PlanError {
-    /// Everything that is wrong, with places.
+    /// Returns all problems, each with its location in the configuration.
     pub const fn problems(&self) -> &Problems {
         &self.0
     }
@@ -83,7 +84,7 @@ impl fmt::Display for PlanError {
 
 impl std::error::Error for PlanError {}
 
-/// Decides whether a start bootstraps, joins or goes on.
+/// Decides whether a start bootstraps, joins, resets or continues.
 pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPlan, PlanError> {
     let start = config.start.clone();
     if let Some(on_disk) = on_disk {
@@ -116,7 +117,8 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     })
 }
 
-/// What is still under way is not ignored: a join through `server`, a bootstrap by `cluster-init`.
+/// Returns the arguments that this start ignores. `server` and `cluster-init` still apply while the
+/// join or the bootstrap is unfinished.
 fn ignored(phase: MembershipPhase, config: &Config) -> Vec<DatastoreArgument> {
     let founds = phase == MembershipPhase::Founding;
     let joins = phase.joins();
@@ -133,8 +135,8 @@ fn ignored(phase: MembershipPhase, config: &Config) -> Vec<DatastoreArgument> {
     ignored
 }
 
-/// A token in the configuration with which no cluster can be bootstrapped or joined. One in a file
-/// is looked at when it is read: the file may not be there yet.
+/// Returns a problem if the inline token can neither bootstrap nor join a cluster. A token file is
+/// checked later, when it is read, because it may not exist yet.
 fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
     let Some(TokenSource::Inline(secret)) = &config.token else { return None };
     let text = secret.expose();
@@ -208,8 +210,8 @@ fn refuse_join(url: &ServerUrl, config: &Config, problems: &mut Problems) {
     }
 }
 
-/// The URL in words, if it leads back to this server. A name shared by all servers may lead
-/// anywhere and is none of ours.
+/// Returns the URL's host and port if they refer to this server. A DNS name that is shared by all
+/// servers may resolve to any of them, so it does not count.
 fn own_address(url: &ServerUrl, config: &Config) -> Option<String> {
     let port = url.join_port();
     let listening = config.peer_listen.addresses(&config.node_ips);
@@ -231,7 +233,7 @@ fn own_address(url: &ServerUrl, config: &Config) -> Option<String> {
     })
 }
 
-/// What the owner of a server does that its cluster has removed.
+/// Returns the fix to suggest when the cluster has removed this server.
 pub const fn remedy_of_removal() -> &'static str {
     "to join again as a new server, move the data directory away, set `server` and `token`, and start"
 }

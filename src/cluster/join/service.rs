@@ -1,17 +1,14 @@
-//! The Join service (the *door*), which every member offers to nodes that have only the token.
+//! The Join service, which every member offers to nodes that only have the token.
 //!
-//! # Shape
-//!
-//! [`JoinService`] implements the service. What happened on the connection (its exporter, the caller's
-//! address) is in each request's [`Caller`]; what is given away in the end comes from [`JoinGrant`].
+//! [`JoinService`] implements the service. Each request's [`Caller`] carries the TLS exporter and
+//! the address of its connection. [`JoinGrant`] supplies the credentials.
 //!
 //! # Invariants
 //!
-//! - Until the joiner has proved that it knows the password it gets nothing but what is public: the
-//!   CA's certificate, the cluster's id, version numbers.
-//! - A request that is refused for its rate or its form costs no arithmetic on the curve and no
-//!   memory that stays.
-//! - The journal gets at most one line a second, with the caller's address, whatever callers do.
+//! - Until the joiner has proved that it knows the password, it only receives public data: the CA's
+//!   certificate, the cluster id and version numbers.
+//! - A rate-limited or malformed request causes no curve arithmetic and retains no memory.
+//! - Rejections are logged at most once a second, with the caller's address.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -39,58 +36,58 @@ use k3s_server_base::proto::node::{
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
 
-/// Longest request. An honest one has about a hundred bytes.
+/// The maximum size of a request. A legitimate one has about a hundred bytes.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
-/// What a server gives to a node that has proved that it knows the token.
+/// The source of the credentials for a node that has proved that it knows the token.
 pub trait JoinGrant: Send + Sync + 'static {
-    /// As of now. The error says why this server cannot answer yet; the joiner asks again.
+    /// Returns the current credentials, or the reason why this server cannot provide them yet. The
+    /// joiner retries after an error.
     fn credentials(&self) -> Result<Credentials, String>;
 
-    /// A member of a cluster looks for another one here, and has proved that it knows the token. It
-    /// gets no credentials.
+    /// Records a discovery request from a cluster member that has proved that it knows the token.
+    /// Such a caller receives no credentials.
     fn called_by(&self, _former: PreviousMember) {}
 
-    /// The cluster's format, which a joiner must read.
+    /// Returns the cluster's data format, which a joiner must be able to read.
     fn format(&self) -> u32 {
         versions::FORMAT_FIRST
     }
 }
 
-/// What is public, and the secret to compare with.
+/// The cluster's public identity, and the password that joiners must know.
 #[derive(Clone, Debug)]
 pub struct JoinServiceState {
-    /// The cluster.
     pub cluster: ClusterId,
     /// `ca.crt`, byte for byte.
     pub authority_pem: Bytes,
-    /// The token's, also after a rotation.
+    /// The token's current password, which follows token rotations.
     pub password: Current,
 }
 
-/// Why a joiner does not get further. The texts cross the wire, so they say nothing that a stranger
-/// may not know.
+/// The reason for rejecting a join request. The messages are sent to unauthenticated callers, so
+/// they must not disclose anything private.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum JoinRefused {
     /// Too many attempts; the joiner waits and tries again.
     #[error("too many attempts to join, try again in {} ms", wait.as_millis())]
     Busy {
-        /// When it may succeed.
+        /// The time until a retry may succeed.
         wait: Duration,
     },
-    /// Not a message of this protocol.
+    /// The request is not a valid message of the join protocol.
     #[error("malformed request: {0}")]
     Malformed(String),
-    /// The exchange was not begun here, or has ended; the joiner begins again.
+    /// The key exchange is unknown or has expired. The joiner starts a new one.
     #[error("no such exchange, or it took too long")]
     UnknownSession,
-    /// The token's password is another one.
+    /// The joiner's password differs from the cluster's.
     #[error("the token's password is not the one of this cluster")]
     WrongPassword,
-    /// The versions have nothing in common.
+    /// The two releases share no protocol version or data format.
     #[error("incompatible: {0}")]
     Incompatible(String),
-    /// The server is not far enough itself.
+    /// This server cannot provide the credentials yet.
     #[error("not ready: {0}")]
     NotReady(String),
 }
@@ -109,7 +106,7 @@ impl From<JoinRefused> for Status {
     }
 }
 
-/// Admits servers that prove the token.
+/// The gRPC service that gives the cluster's credentials to servers that know the token.
 pub struct JoinService {
     env: Env,
     house: JoinServiceState,
@@ -124,7 +121,7 @@ struct State {
 }
 
 impl JoinService {
-    /// Opens when it is served.
+    /// Creates the service. It receives requests once [`Self::service`] is served.
     pub fn new(env: &Env, house: JoinServiceState, grant: Arc<dyn JoinGrant>) -> Self {
         let state =
             State { attempts: Attempts::new(env.clock.now()), mentions: LogLimiter::default() };
@@ -132,7 +129,7 @@ impl JoinService {
         Self { env: env.clone(), house, authority, grant, state: Mutex::new(state) }
     }
 
-    /// As a gRPC service, which decodes nothing that is longer than any honest request.
+    /// Returns the gRPC server, with a tight limit on the request size.
     pub fn service(self: &Arc<Self>) -> JoinServer<Self> {
         JoinServer::from_arc(Arc::clone(self)).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
@@ -149,7 +146,7 @@ impl JoinService {
     fn introduction(&self, request: &IntroduceRequest) -> Result<IntroduceReply, JoinRefused> {
         let own = versions::own();
         let theirs = request.wire_version_min..=request.wire_version_max;
-        // A name from a stranger, for people: short, and nothing but letters and digits.
+        // The release name comes from an unauthenticated caller and is logged, so sanitize it.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || ".-".contains(*c);
         let name: String = request.release.chars().filter(is_plain).take(32).collect();
         if versions::common(&own.wire, &theirs).is_none() {
@@ -222,7 +219,8 @@ impl JoinService {
         Ok(FinishReply { confirmation, sealed })
     }
 
-    /// Ends an exchange: the caller knows the password, or is refused.
+    /// Completes a key exchange, and fails unless the caller knows the password. `what` describes
+    /// the caller in the log.
     pub(super) fn confirm(
         &self,
         what: &str,
@@ -239,7 +237,7 @@ impl JoinService {
         Ok(confirmed)
     }
 
-    /// Tells the journal of a refusal, not too often.
+    /// Logs a rejected join attempt, subject to a rate limit, and returns the rejection.
     fn note(&self, caller: &Visitor, refused: JoinRefused) -> JoinRefused {
         self.note_of("an attempt to join", caller, refused)
     }
@@ -262,8 +260,8 @@ impl JoinService {
     }
 }
 
-/// What the caller wants. This server may have been off when the cluster got a new token; a member
-/// that looks for it then knows another one.
+/// Describes a request for the log message about a wrong password. If this server was off during a
+/// token rotation, a member's discovery request uses a different token.
 const fn purpose(request: &FinishRequest) -> &'static str {
     match request.member_of {
         0 => "an attempt to join",
@@ -275,7 +273,7 @@ fn malformed(error: &PakeError) -> JoinRefused {
     JoinRefused::Malformed(error.to_string())
 }
 
-/// The caller, and its connection.
+/// The address and the channel binding of an unauthenticated caller.
 pub(super) struct Visitor {
     address: IpAddr,
     binding: ChannelBinding,

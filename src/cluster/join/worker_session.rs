@@ -1,12 +1,12 @@
-//! Carries the messages of workers, which have no certificate, over the connection for joining.
+//! Carries the messages of workers, which have no certificate, over a connection of the join
+//! protocol.
 //!
-//! A worker proves the token once ([`WorkerSession::prove`]), and so learns the CA and whatever secret the
-//! [`WorkerHandler`] gives it. From then on it knows servers by that CA, and its messages carry its own
-//! proof ([`WorkerSession::send`]). So a new token does not lock it out, and it never holds the CA's key.
+//! A worker proves once that it knows the token ([`WorkerSession::prove`]). It thereby learns the
+//! CA, and receives a secret from the [`WorkerHandler`]. From then on it authenticates servers by
+//! that CA, and its messages carry their own proof ([`WorkerSession::send`]). A token rotation
+//! therefore does not lock the worker out, and it never holds the CA's key.
 //!
-//! # Not here
-//!
-//! What the messages say: `rollout` of the appliance.
+//! The appliance's `rollout` module defines the messages.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -28,26 +28,27 @@ use k3s_server_base::proto::node::visits_server::{Visits, VisitsServer};
 use k3s_server_base::proto::node::{BeginRequest, IntroduceRequest, VisitReply, VisitRequest};
 use k3s_server_base::versions;
 
-/// Longest request. An honest one has some hundred bytes.
+/// The maximum size of a request. A legitimate one has a few hundred bytes.
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
 
 /// Answers the messages of workers.
 pub trait WorkerHandler: Send + Sync + 'static {
-    /// `knows_token`: the caller has proved it on this connection.
+    /// Handles one message. `knows_token` is true if the caller proved on this connection that it
+    /// knows the token.
     fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 }
 
-/// Where the desk is put once the node runs. The port opens before that.
+/// The slot that receives the [`WorkerHandler`] once the node runs. The port opens earlier.
 pub type DeskSlot = Arc<OnceLock<Box<dyn WorkerHandler>>>;
 
-/// The server's side.
+/// The gRPC service that receives the messages of workers.
 pub struct WorkerListener {
     door: Arc<JoinService>,
     desk: DeskSlot,
 }
 
 impl WorkerListener {
-    /// As a gRPC service, to be served beside that of `door`.
+    /// Returns the gRPC server, which is served on the same port as the Join service.
     pub fn service(door: Arc<JoinService>, desk: DeskSlot) -> VisitsServer<Self> {
         VisitsServer::new(Self { door, desk }).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
@@ -72,25 +73,25 @@ impl Visits for WorkerListener {
     }
 }
 
-/// Why a visit has failed.
+/// An error in a worker's request to a server.
 #[derive(Debug, Error)]
 pub enum VisitError {
-    /// No connection.
+    /// The connection failed.
     #[error(transparent)]
     Connect(#[from] std::io::Error),
-    /// The server's answer.
+    /// The server returned an error.
     #[error("{}", .0.message())]
     Refused(#[from] Status),
-    /// Its certificate is not from the CA that it names.
+    /// The server's certificate was not issued by the CA that it presented.
     #[error("its certificate is not signed by its CA: {0}")]
     Impostor(#[from] rustls::Error),
-    /// It does not know the password.
+    /// The key exchange failed, for example because the server has a different password.
     #[error(transparent)]
     Exchange(#[from] PakeError),
 }
 
-/// The worker's side: a connection to a server of the CA [`Self::authority`]. It has no deadline
-/// of its own.
+/// A worker's connection to a server whose certificate was issued by the CA [`Self::authority`].
+/// The caller must apply its own timeouts.
 pub struct WorkerSession {
     channel: Channel,
     context: ExchangeContext,
@@ -105,7 +106,7 @@ impl WorkerSession {
             wire_version_min: *own.wire.start(),
             wire_version_max: *own.wire.end(),
             release: own.name.to_owned(),
-            // A worker reads no data, so its release may be older than the cluster's format.
+            // A worker reads no stored data, so its release may be older than the cluster's format.
             format: u32::MAX,
         };
         let mut join = JoinClient::new(connection.channel.clone());
@@ -120,20 +121,21 @@ impl WorkerSession {
         Ok(Self { channel: connection.channel, context })
     }
 
-    /// The server's CA. Compare it with the known one before [`Self::send`] carries a secret.
+    /// Returns the hash of the server's CA. Compare it with the known hash before passing a secret
+    /// to [`Self::send`].
     pub const fn authority(&self) -> AuthorityHash {
         self.context.authority
     }
 
-    /// Sends a message as it is.
+    /// Sends a message without proving knowledge of the token, and returns the response.
     pub async fn send(&self, message: Bytes) -> Result<Bytes, VisitError> {
         let request = VisitRequest { message, ..VisitRequest::default() };
         let mut visits = VisitsClient::new(self.channel.clone());
         Ok(visits.visit(request).await?.into_inner().message)
     }
 
-    /// Sends a message that is no secret, with the proof of the password. The answer comes from a
-    /// server that knows the password too.
+    /// Sends a message together with a proof of the password. The message must not be secret. The
+    /// response is only returned if the server also knows the password.
     pub async fn prove(
         &self,
         env: &Env,

@@ -1,17 +1,17 @@
-//! Counts open connections and decides whether one more may come in.
+//! Counts open connections and decides whether to accept another one.
 //!
-//! Pure bookkeeping: no sockets, and time is an argument. Connections without a finished handshake
-//! are counted apart from the others, so that strangers compete with strangers only. Loopback is
-//! exempt from what counts per address, because everything on this node comes from one address: the
-//! API server alone opens a hundred connections.
+//! This module only does bookkeeping: it has no sockets, and callers pass in the time. Unfinished
+//! handshakes are counted separately from established connections, so that unauthenticated callers
+//! only compete with each other. Loopback is exempt from the per-address limits, because all local
+//! clients share one address and the API server alone opens a hundred connections.
 //!
 //! # Invariants
 //!
-//! - An established connection never makes room for another one, and no number of unfinished
-//!   handshakes takes its place; except where a handshake proves nothing ([`Caps::yields_after`]):
-//!   there the network that holds most places gives one back, its oldest.
-//! - When too many handshakes are open, the oldest ends and the newest may try: a quick client gets
-//!   in, even while others do nothing but open connections.
+//! - An established connection is never evicted, however many handshakes are open. The exception is
+//!   a port whose handshake authenticates no caller ([`Caps::yields_after`]): there the network
+//!   with the most connections loses its oldest one.
+//! - When too many handshakes are open, the oldest is aborted in favour of the newest. A fast
+//!   client therefore gets in even during a connection flood.
 //! - Memory is bounded by the caps.
 
 use std::collections::{BTreeMap, HashMap};
@@ -22,28 +22,28 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-/// Most connections at a time.
+/// The limits on concurrent connections of one port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caps {
-    /// Established ones, in all.
+    /// The maximum number of established connections.
     pub total: usize,
-    /// Of these, so many are for loopback only.
+    /// The share of `total` that is reserved for loopback.
     pub for_loopback: usize,
-    /// Established ones from one address, loopback excepted.
+    /// The maximum number of established connections from one address other than loopback.
     pub per_address: usize,
-    /// Still in the handshake, in all.
+    /// The maximum number of unfinished handshakes.
     pub handshakes: usize,
-    /// Still in the handshake, from one address, loopback excepted: idle connections must not lock
-    /// others out.
+    /// The maximum number of unfinished handshakes from one address other than loopback, so that
+    /// idle connections cannot lock others out.
     pub handshakes_per_address: usize,
-    /// For callers that have proved nothing: an IPv6 network of the size that one household gets
-    /// counts as one address, and when all places are taken, a connection this old makes room for a
-    /// new one.
+    /// The age at which a connection may be evicted for a new one when all slots are taken. Set
+    /// this for ports with unauthenticated callers. An IPv6 /64 network then counts as one address.
     pub yields_after: Option<Duration>,
 }
 
 impl Caps {
-    /// For the etcd API: more than any cluster of Pis needs, and well below the descriptor limit.
+    /// The limits of the etcd API: more than any cluster of Pis needs, and well below the file
+    /// descriptor limit.
     pub const CLIENTS: Self = Self {
         total: 2_048,
         for_loopback: 0,
@@ -52,7 +52,7 @@ impl Caps {
         handshakes_per_address: 32,
         yields_after: None,
     };
-    /// For peers: a budget of their own, so clients cannot use it up.
+    /// The limits for peers. They are separate, so that clients cannot exhaust them.
     pub const PEERS: Self = Self {
         total: 256,
         for_loopback: 0,
@@ -61,7 +61,7 @@ impl Caps {
         handshakes_per_address: 16,
         yields_after: None,
     };
-    /// For nodes that have only a token. They need one connection each, for a second or two.
+    /// The limits for joining nodes, which each need one connection for a second or two.
     pub const JOINERS: Self = Self {
         total: 16,
         for_loopback: 0,
@@ -70,7 +70,7 @@ impl Caps {
         handshakes_per_address: 4,
         yields_after: Some(Duration::from_secs(5)),
     };
-    /// For metrics and health.
+    /// The limits of the metrics and health port.
     pub const OBSERVERS: Self = Self {
         total: 64,
         for_loopback: 16,
@@ -85,12 +85,14 @@ impl Caps {
     }
 }
 
-/// Handshakes that one address may fail before it has to wait, and how soon it may fail another
-/// one. A handshake costs this node a signature; those that succeed are not counted.
+/// The number of handshakes that one address may fail before it is throttled to one per
+/// [`FAILURE_FORGIVEN`]. Each handshake costs this node a signature. Successful ones are not
+/// counted.
 const FAILURES_MAX: u32 = 64;
 const FAILURE_FORGIVEN: Duration = Duration::from_millis(125);
 
-/// Addresses share this many counters at random: no caller can make the table grow.
+/// The number of failure counters. Addresses are hashed onto them, so callers cannot grow the
+/// table.
 const BUCKETS: usize = 512;
 
 /// The connections of one port. Clones share the counts.
@@ -104,15 +106,15 @@ pub struct ConnectionSlots {
 struct Counts {
     established: usize,
     by_address: HashMap<IpAddr, OfAddress>,
-    /// Open handshakes in the order in which they began, and how to end them.
+    /// The unfinished handshakes, oldest first, each with the sender that aborts it.
     handshakes: BTreeMap<u64, oneshot::Sender<()>>,
     next_handshake: u64,
-    /// Established connections that may have to go, in the order in which they began.
+    /// The established connections that may be evicted, oldest first.
     yielding: BTreeMap<u64, Yielding>,
     failures: Failures,
 }
 
-/// An established connection that has proved nothing.
+/// An established but unauthenticated connection, which may be evicted.
 #[derive(Debug)]
 struct Yielding {
     address: IpAddr,
@@ -120,29 +122,29 @@ struct Yielding {
     end: oneshot::Sender<()>,
 }
 
-/// One address's share. Absent from the map when it has no connection, so the map is as small as
-/// the caps.
+/// The counts of one address. The entry is removed with its last connection, so the caps bound the
+/// map.
 #[derive(Clone, Copy, Debug, Default)]
 struct OfAddress {
     established: usize,
     handshakes: usize,
 }
 
-/// The right to be connected. Given back when dropped.
+/// A permit for one connection, which is released on drop.
 #[derive(Debug)]
 #[must_use = "the connection's place is given back when this is dropped"]
 pub struct ConnectionSlot {
     places: ConnectionSlots,
     address: IpAddr,
-    /// Numbers are given in the order of coming.
+    /// The sequence number, in order of arrival.
     number: u64,
-    /// Whether the handshake goes on.
+    /// Whether the handshake is still in progress.
     shakes_hands: bool,
     pushed_out: Option<oneshot::Receiver<()>>,
 }
 
 impl ConnectionSlots {
-    /// Without any connection.
+    /// Creates the counts for a port without connections.
     pub fn new(caps: Caps) -> Self {
         let counts = Counts {
             established: 0,
@@ -155,7 +157,7 @@ impl ConnectionSlots {
         Self { caps, counts: Arc::new(Mutex::new(counts)) }
     }
 
-    /// A place for one more connection, which begins with a handshake, if there is one.
+    /// Acquires a slot for a new connection's handshake. Returns `None` if a limit is reached.
     pub fn enter(&self, address: IpAddr, now: Instant) -> Option<ConnectionSlot> {
         // An IPv4 caller on an IPv6 socket is the same caller.
         let address = self.caps.counted(address.to_canonical());
@@ -174,7 +176,7 @@ impl ConnectionSlots {
         if self.caps.handshakes <= counts.handshakes.len()
             && let Some((_, oldest)) = counts.handshakes.pop_first()
         {
-            // A task that is not there to hear it has ended anyway.
+            // The send only fails if that handshake has already ended.
             oldest.send(()).ok();
         }
         let (sender, pushed_out) = oneshot::channel();
@@ -188,7 +190,7 @@ impl ConnectionSlots {
         Some(ConnectionSlot { places, address, number, shakes_hands: true, pushed_out })
     }
 
-    /// Connections open now, those in the handshake included.
+    /// Returns the number of open connections, including unfinished handshakes.
     pub fn open(&self) -> usize {
         let counts = self.lock();
         counts.established + counts.handshakes.len()
@@ -200,7 +202,7 @@ impl ConnectionSlots {
 }
 
 impl ConnectionSlot {
-    /// Completes when this handshake, or this connection, has to make room for another one.
+    /// Completes when this handshake or connection is evicted in favour of another one.
     pub fn pushed_out(&mut self) -> impl Future<Output = ()> + Send + 'static {
         let pushed_out = self.pushed_out.take();
         async move {
@@ -209,13 +211,14 @@ impl ConnectionSlot {
                 None => false,
             };
             if !told {
-                // The handshake has ended before, one way or the other.
+                // The handshake has already succeeded or failed.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// The handshake is over and went well. False if everything is full meanwhile.
+    /// Marks the handshake as successful. Returns false if no slot for an established connection is
+    /// left.
     #[must_use]
     pub fn established(&mut self, now: Instant) -> bool {
         if !self.shakes_hands {
@@ -266,7 +269,7 @@ impl Drop for ConnectionSlot {
 }
 
 impl Caps {
-    /// What connections are counted for.
+    /// Returns the address under which a connection is counted: its /64 network where that applies.
     fn counted(&self, address: IpAddr) -> IpAddr {
         match address {
             IpAddr::V6(six) if self.yields_after.is_some() && !six.is_loopback() => {
@@ -278,7 +281,7 @@ impl Caps {
 }
 
 impl Counts {
-    /// One of an address's connections or handshakes is over.
+    /// Decrements an address's count of connections or handshakes.
     fn left(&mut self, address: IpAddr, which: fn(&mut OfAddress) -> &mut usize) {
         let Some(of_address) = self.by_address.get_mut(&address) else { return };
         let count = which(of_address);
@@ -288,8 +291,8 @@ impl Counts {
         }
     }
 
-    /// The connection that has to go first: the oldest of the network that holds most, if it has
-    /// had its time.
+    /// Selects the connection to evict. Among those that are old enough, it is the oldest of the
+    /// network with the most connections.
     fn first_to_go(&self, caps: Caps, now: Instant) -> Option<u64> {
         let old = caps.yields_after?;
         let had_its_time =
@@ -305,7 +308,7 @@ impl Counts {
         self.first_to_go(caps, now).is_some()
     }
 
-    /// Ends a connection for a new one. Its place is free at once; the connection notices.
+    /// Evicts a connection and frees its slot at once. Returns false if none can be evicted.
     fn make_room(&mut self, caps: Caps, now: Instant) -> bool {
         let Some(gone) = self.first_to_go(caps, now).and_then(|gone| self.yielding.remove(&gone))
         else {
@@ -313,13 +316,13 @@ impl Counts {
         };
         self.established -= 1;
         self.left(gone.address, |of_address| &mut of_address.established);
-        // A connection that is not there to hear it has ended anyway.
+        // The send only fails if that connection has already ended.
         gone.end.send(()).ok();
         true
     }
 }
 
-/// How many handshakes addresses have begun and not finished well, lately: a leaky bucket for each.
+/// Leaky buckets that count the recently failed handshakes of each address.
 #[derive(Debug)]
 struct Failures {
     hasher: RandomState,
@@ -339,7 +342,8 @@ impl Default for Failures {
 }
 
 impl Failures {
-    /// Counts the attempt as failed until [`Failures::succeeded`].
+    /// Returns whether `address` may start a handshake, which then counts as failed until
+    /// [`Failures::succeeded`] is called.
     fn may_try(&mut self, address: IpAddr, now: Instant) -> bool {
         let Some(bucket) = self.bucket(address) else { return true };
         if let Some(counted_at) = bucket.counted_at {
@@ -366,7 +370,8 @@ impl Failures {
         }
     }
 
-    /// A network of IPv6 counts as one address: every host in it has as many as it likes.
+    /// Returns the bucket of an address. An IPv6 /64 network shares one, because a host can use any
+    /// number of its addresses.
     fn bucket(&mut self, address: IpAddr) -> Option<&mut Bucket> {
         let network = match address {
             IpAddr::V4(address) => u64::from(address.to_bits()),

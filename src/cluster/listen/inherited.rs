@@ -1,12 +1,11 @@
 //! Listening sockets of the previous process, passed on by systemd.
 //!
-//! A Go client that is refused once tries again after a second, so a restart of 50 ms would cost
-//! Kubernetes that second. While systemd holds the socket, a connection waits for the next process
-//! instead.
+//! A Go client retries a refused connection after one second, so a restart of 50 ms would cost
+//! Kubernetes a full second. While systemd holds the socket, new connections wait for the next
+//! process instead.
 //!
-//! # Not here
-//!
-//! Port 2380: other nodes take a refusal there for the end of the process, and shall.
+//! Port 2380 is deliberately not inherited: peers rely on a refused connection there to detect that
+//! the process has ended.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,12 +16,13 @@ use listenfd::ListenFd;
 #[derive(Debug, Default)]
 pub struct Inherited {
     is_some: bool,
-    /// What has not been taken over yet.
+    /// The sockets that have not been taken over yet.
     sockets: Mutex<Vec<TcpListener>>,
 }
 
 impl Inherited {
-    /// What systemd says in the environment. Once, and before there are other threads.
+    /// Takes the sockets that systemd passed in `LISTEN_FDS`. Call this once, before starting other
+    /// threads.
     pub fn from_environment() -> Self {
         let mut passed = ListenFd::from_env();
         let sockets = (0..passed.len()).filter_map(|at| passed.take_tcp_listener(at).ok()?);
@@ -33,13 +33,13 @@ impl Inherited {
         Self { is_some: !sockets.is_empty(), sockets: Mutex::new(sockets) }
     }
 
-    /// Whether there were any.
+    /// Returns whether any sockets were inherited.
     pub const fn is_some(&self) -> bool {
         self.is_some
     }
 
-    /// Closes those on other addresses: the configuration has changed, and `0.0.0.0:2379` cannot
-    /// be had beside `127.0.0.1:2379`.
+    /// Closes the sockets that are not bound to one of `addresses`. After a configuration change
+    /// they could conflict, as `0.0.0.0:2379` does with `127.0.0.1:2379`.
     pub fn keep_only(&self, addresses: &[SocketAddr]) {
         let is_wanted = |own| addresses.contains(&own);
         self.sockets().retain(|socket| socket.local_addr().is_ok_and(is_wanted));
@@ -49,7 +49,7 @@ impl Inherited {
         self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The socket that listens on exactly this address.
+    /// Removes and returns the socket that listens on exactly this address.
     pub(super) fn take(&self, address: SocketAddr) -> Option<TcpListener> {
         let mut sockets = self.sockets();
         let is_it = |socket: &TcpListener| socket.local_addr().is_ok_and(|own| own == address);

@@ -1,30 +1,27 @@
-//! Accepts connections: addresses, caps, handshakes, and the identity of the other end.
-//!
-//! # Shape
+//! Accepts connections: binds addresses, enforces limits, runs TLS handshakes and identifies
+//! callers.
 //!
 //! [`Listeners::bind`] opens every address or none. [`Listeners::accept`] runs one accept loop per
-//! address and yields established [`AcceptedConnection`]s as a stream, ready for tonic's
-//! `serve_with_incoming_shutdown` and for `telemetry::http`. A TLS handshake runs in a task of its
-//! own, so a client that stalls in it delays no other client. [`ConnectionSlots`] is the pure part: it
-//! counts and says yes or no.
+//! address and yields a stream of [`AcceptedConnection`]s for tonic's
+//! `serve_with_incoming_shutdown` and for `telemetry::http`. Each TLS handshake runs in its own
+//! task, so a stalled client delays no other. [`ConnectionSlots`] enforces the limits and does no
+//! I/O.
 //!
-//! [`Listeners::accept_peers`] is for port 2380, where two kinds of callers come: nodes, and
-//! newcomers that have only a token. What a caller asks for in its first message (ALPN) decides
-//! which; the two never meet again.
+//! [`Listeners::accept_peers`] serves port 2380, which has two kinds of callers: members, and
+//! joining nodes that only have a token. The ALPN protocol in the client hello separates them into
+//! two streams.
 //!
 //! # Invariants
 //!
 //! - Plain TCP is accepted on loopback addresses only, except for the read-only metrics port.
-//! - A connection holds its place in the caps from accept to close, handshake included.
-//! - A newcomer that finds no place is turned away before it costs a signature.
-//! - A connection that reaches the stream has finished its handshake; its certificate's owner is in
-//!   [`Caller`].
-//! - Running out of file descriptors pauses accepting; it ends nothing.
+//! - A connection holds its slot from accept to close, including the handshake.
+//! - A joining node that gets no slot is rejected before it costs a signature.
+//! - A connection in the stream has finished its handshake, and [`Caller`] holds its certificate's
+//!   identity.
+//! - Running out of file descriptors pauses accepting, and closes no connection.
 //!
-//! # Not here
-//!
-//! Timeouts of requests, limits per connection (tonic's settings), and membership checks of peers
-//! (`raft`).
+//! Request timeouts and per-connection limits are tonic's settings. Membership is checked by
+//! `peers`.
 
 use std::fmt;
 use std::io;
@@ -63,106 +60,100 @@ pub use connection_slots::{Caps, ConnectionSlot, ConnectionSlots};
 pub use inherited::Inherited;
 use outbox::Outbox;
 
-/// A client has this long to finish its TLS handshake.
+/// The time that a client has to finish its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When a port is closed, connections that are in the middle of their handshake have this long. The
-/// server's shutdown waits for them.
+/// The grace period for unfinished handshakes when a port is closed. The server's shutdown waits
+/// for them.
 const COMING_THROUGH: Duration = Duration::from_millis(200);
 
-/// From the end of a handshake until the client has been greeted by HTTP/2.
+/// The time allowed between the end of a handshake and the server's HTTP/2 preface.
 const GREETING: Duration = Duration::from_millis(10);
 
 /// A connection is dead when sent data stays unacknowledged for this long: a peer that lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An idle connection is probed after this long, and then as often.
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE_SECS: u32 = 10;
 
-/// Pause after the kernel ran out of something.
+/// The delay before accepting again after the kernel ran out of a resource.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(250);
 
-/// Connections that the kernel keeps until they are accepted. Beyond that it drops a call, which is
-/// repeated after a second; and an API server has hundreds of connections, which all come back at
-/// once when this process is restarted.
+/// The length of the kernel's accept queue. On overflow a client retries after one second, and an
+/// API server reopens hundreds of connections at once when this process restarts.
 const BACKLOG: u16 = 1024;
 
-/// Established connections waiting for the server to take them. The server takes them at once.
+/// The capacity of the queue of established connections. The server drains it immediately.
 const QUEUE: usize = 16;
 
-/// Handshakes of one port that compute at the same time. Each takes a Pi milliseconds, and an API
-/// server that starts makes a hundred.
+/// The maximum number of handshakes of one port that compute at the same time. Each takes
+/// milliseconds on a Pi, and a starting API server opens a hundred.
 const SIGNING_MAX: usize = 2;
 
-/// How connections are protected.
+/// The transport security of a port.
 #[derive(Clone, Debug)]
 pub enum Security {
     /// Mutual TLS.
     Tls(Arc<ServerConfig>),
-    /// Nothing: for tests and demos, on loopback addresses only.
+    /// No TLS, on loopback addresses only. Intended for tests and demos.
     PlainLoopback,
-    /// Nothing, on any address: for metrics and health, which have no secrets
+    /// No TLS, on any address. Intended for metrics and health, which hold no secrets
     /// (`etcd-expose-metrics`).
     PlainReadOnly,
-    /// The port is taken, but no connection is let in before [`Listeners::with_tls`].
+    /// The port is bound, but must not accept connections before [`Listeners::with_tls`].
     ClosedUntilTls,
 }
 
-/// Whether an address has to be there when it is listened on.
+/// Whether an address must already be assigned to this host when it is bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Now, or it is an error.
+    /// The address must be assigned now, or binding fails.
     Now,
-    /// It may come later: from then on callers are heard.
+    /// The address may be assigned later (`IP_FREEBIND`).
     Later,
 }
 
-/// Why an address cannot be listened on.
+/// An error listening on an address.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Plain TCP was asked for on an address that others can reach.
+    /// Plain TCP was requested on an address other than loopback.
     #[error(
         "{purpose} without TLS is for loopback only: found {address}, expected 127.0.0.1 or [::1]"
     )]
     PlainExposed {
-        /// What listens there.
+        /// The name of the service, such as "the etcd API".
         purpose: &'static str,
-        /// The address.
         address: SocketAddr,
     },
     /// Another process has the port.
     #[error("{purpose} cannot listen on {address}: the port is in use by {holder}")]
     InUse {
-        /// What was to listen there.
+        /// The name of the service, such as "the etcd API".
         purpose: &'static str,
-        /// The address.
         address: SocketAddr,
-        /// The process, as far as it can be seen.
+        /// A description of the process that holds the port, as far as it is visible.
         holder: String,
     },
     /// This machine does not have the address.
     #[error("{purpose} cannot listen on {address}: no network interface has this address")]
     NoSuchAddress {
-        /// What was to listen there.
+        /// The name of the service, such as "the etcd API".
         purpose: &'static str,
-        /// The address.
         address: SocketAddr,
     },
-    /// Something else.
+    /// Binding or listening failed for another reason.
     #[error("{purpose} cannot listen on {address}: {source}")]
     Io {
-        /// What was to listen there.
+        /// The name of the service, such as "the etcd API".
         purpose: &'static str,
-        /// The address.
         address: SocketAddr,
-        /// The kernel's answer.
         #[source]
         source: io::Error,
     },
 }
 
 impl ListenError {
-    /// The address that could not be opened.
+    /// Returns the address that could not be opened.
     pub const fn address(&self) -> SocketAddr {
         match self {
             Self::PlainExposed { address, .. }
@@ -172,7 +163,7 @@ impl ListenError {
         }
     }
 
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> String {
         match self {
             Self::PlainExposed { .. } => {
@@ -214,8 +205,8 @@ impl Listeners {
         Self::bind_at(addresses, &Inherited::default(), Presence::Now, security, purpose)
     }
 
-    /// As [`Listeners::bind`], also where this machine does not have the addresses yet. What the
-    /// process before this one listened on is taken over.
+    /// Binds like [`Listeners::bind`], but reuses inherited sockets and can bind addresses that
+    /// this host does not have yet.
     pub fn bind_at(
         addresses: &[SocketAddr],
         inherited: &Inherited,
@@ -237,9 +228,10 @@ impl Listeners {
         Ok(Self { listeners, security, purpose, floating: Vec::new() })
     }
 
-    /// Also accepts at whatever address this names, whenever this host has it. It is not among
-    /// [`Listeners::addresses`], and not for plain TCP on loopback. Port 2380 lets only newcomers
-    /// in there: a connection between nodes would break whenever the address moves.
+    /// Also accepts on a floating address, which may change, whenever this host has it. The address
+    /// is not among [`Listeners::addresses`] and is ignored for plain TCP on loopback. On port 2380
+    /// it only accepts joining nodes, because a connection between members would break whenever the
+    /// address moves.
     #[must_use]
     pub fn also_at(mut self, address: watch::Receiver<Option<IpAddr>>, port: u16) -> Self {
         let is_allowed = !matches!(self.security, Security::PlainLoopback);
@@ -247,18 +239,19 @@ impl Listeners {
         self
     }
 
-    /// Mutual TLS from here on.
+    /// Enables mutual TLS with this configuration.
     #[must_use]
     pub fn with_tls(self, config: Arc<ServerConfig>) -> Self {
         Self { security: Security::Tls(config), ..self }
     }
 
-    /// The addresses really listened on: port 0 has become a port.
+    /// Returns the bound addresses, with port 0 replaced by the assigned port.
     pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
         self.listeners.iter().map(TcpListener::local_addr).collect()
     }
 
-    /// The same sockets once more: they listen until both are closed.
+    /// Duplicates the sockets' file descriptors. A socket listens until all its descriptors are
+    /// closed.
     pub fn duplicates(&self) -> io::Result<Vec<OwnedFd>> {
         self.listeners.iter().map(|listener| listener.as_fd().try_clone_to_owned()).collect()
     }
@@ -276,8 +269,8 @@ impl Listeners {
         self.run(tls, None, caps, metrics)
     }
 
-    /// Starts accepting nodes, which have a certificate, and newcomers, which do not. Dropping the
-    /// nodes' stream closes the sockets for both.
+    /// Starts accepting members, which have a certificate, and joining nodes, which do not.
+    /// Dropping the members' stream closes the sockets for both.
     pub fn accept_peers(self, doors: InboundPeers, metrics: ConnectionMetrics) -> PeersIncoming {
         let (sender, newcomers) = mpsc::channel(QUEUE);
         let side =
@@ -315,27 +308,27 @@ impl Listeners {
     }
 }
 
-/// Both doors of port 2380.
+/// The two TLS configurations of port 2380.
 #[derive(Clone, Debug)]
 pub struct InboundPeers {
-    /// For nodes: [`Port::Peers`](crate::pki::Port::Peers).
+    /// The configuration for members: [`Port::Peers`](crate::pki::Port::Peers).
     pub nodes: Arc<ServerConfig>,
-    /// For newcomers that want to become one: [`Port::Join`](crate::pki::Port::Join).
+    /// The configuration for joining nodes: [`Port::Join`](crate::pki::Port::Join).
     pub newcomers: Arc<ServerConfig>,
 }
 
 /// Established connections of port 2380.
 #[derive(Debug)]
 pub struct PeersIncoming {
-    /// Their certificates say which nodes they are.
+    /// Connections of members, identified by their certificates.
     pub nodes: IncomingConnections,
-    /// They have shown nothing; [`Caller::binding`] is there.
+    /// Unauthenticated connections of joining nodes. [`Caller::binding`] is set for these.
     pub newcomers: IncomingConnections,
 }
 
 fn listen_on(address: SocketAddr, presence: Presence) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Connections of the process before this one may still be ending.
+    // Connections of the previous process may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     if presence == Presence::Later {
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
@@ -346,7 +339,8 @@ fn listen_on(address: SocketAddr, presence: Presence) -> io::Result<TcpListener>
 
 fn take_over(socket: std::net::TcpListener) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
-    // What listens already takes the new number: the process before may have had another one.
+    // Calling listen again updates the backlog, which the previous process may have set
+    // differently.
     listen(&socket, Backlog::new(BACKLOG)?)?;
     socket.try_into()
 }
@@ -372,7 +366,7 @@ pub struct IncomingConnections {
 }
 
 impl IncomingConnections {
-    /// To close its ports before it is dropped.
+    /// Returns a handle that can close the ports gracefully before this stream is dropped.
     pub fn door(&self) -> ListenerHandle {
         self.door.clone()
     }
@@ -384,13 +378,13 @@ impl Stream for IncomingConnections {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match ready!(self.receiver.poll_recv(cx)) {
             Some(connection) => Poll::Ready(Some(Ok(connection))),
-            // Behind a closed door. The code that serves the connections decides when that ends.
+            // The ports are closed. The server that reads this stream decides when to stop.
             None => Poll::Pending,
         }
     }
 }
 
-/// Closes the ports of an [`IncomingConnections`] in good order.
+/// A handle for closing the ports of an [`IncomingConnections`] gracefully.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerHandle {
     /// Each accept loop has a receiver.
@@ -398,19 +392,19 @@ pub struct ListenerHandle {
 }
 
 impl ListenerHandle {
-    /// Accepts no more connections, and returns when those that were in the middle of it have come
-    /// through: a client whose connection is cut there waits a second before it tries again.
+    /// Stops accepting, and waits briefly for the handshakes in progress. A client whose handshake
+    /// is aborted would wait a second before it retries.
     pub async fn close(self) {
         self.closing.send_replace(true);
         if tokio::time::timeout(COMING_THROUGH, self.closing.closed()).await.is_err() {
             tracing::debug!("a handshake is cut: it takes too long");
         }
-        // The last of them have yet to hear that they are in.
+        // Give the last connections time to receive the HTTP/2 preface.
         tokio::time::sleep(GREETING).await;
     }
 }
 
-/// What every accept loop shares.
+/// The state that all accept loops of a port share.
 #[derive(Clone)]
 struct Acceptor {
     places: ConnectionSlots,
@@ -418,13 +412,13 @@ struct Acceptor {
     metrics: ConnectionMetrics,
     tls: Option<Arc<ServerConfig>>,
     side: Option<SideDoor>,
-    /// Whether it accepts at the address of [`Listeners::also_at`].
+    /// Whether this loop accepts on a floating address of [`Listeners::also_at`].
     floats: bool,
     purpose: &'static str,
     sender: mpsc::Sender<AcceptedConnection>,
 }
 
-/// Where callers go that ask to join: few at a time.
+/// The TLS configuration, connection slots and queue for joining nodes.
 #[derive(Clone)]
 struct SideDoor {
     tls: Arc<ServerConfig>,
@@ -432,17 +426,16 @@ struct SideDoor {
     sender: mpsc::Sender<AcceptedConnection>,
 }
 
-/// What to do after `accept` failed.
+/// The reaction to a failed `accept`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AfterError {
-    /// That connection is gone; the next one may be fine.
+    /// Only that connection failed, so accept the next one.
     Next,
-    /// The kernel has run out of something; give it time.
+    /// The kernel ran out of a resource, so wait before accepting again.
     Pause,
 }
 
-/// Every error of accept(2) that can happen on a listening socket concerns one connection or passes
-/// with time.
+/// Classifies an error of accept(2). None is fatal: each concerns one connection or is transient.
 fn after(error: &io::Error) -> AfterError {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(
@@ -453,7 +446,7 @@ fn after(error: &io::Error) -> AfterError {
 }
 
 impl Acceptor {
-    /// Accepts at one address after the other.
+    /// Accepts on a floating address, and binds again whenever the address changes.
     async fn follow(
         self,
         mut address: watch::Receiver<Option<IpAddr>>,
@@ -495,13 +488,14 @@ impl Acceptor {
                 Ok((stream, remote)) => {
                     exhausted = false;
                     self.admit(stream, remote, &mut handshakes);
-                    // Or a burst would push out handshakes that have not had their first turn.
+                    // Without this yield, a burst would evict handshakes that have not been polled
+                    // yet.
                     tokio::task::yield_now().await;
                 }
                 Err(error) if after(&error) == AfterError::Next => {}
                 Err(error) => {
-                    // Once per shortage: a line per attempt would fill the journal while the
-                    // machine is in trouble.
+                    // Log once per shortage, so as not to flood the journal of a struggling
+                    // machine.
                     if !exhausted {
                         tracing::warn!(%error, purpose = self.purpose, "connections cannot be accepted for now");
                     }
@@ -540,7 +534,7 @@ impl Acceptor {
 
     fn refused(&self, remote: SocketAddr) {
         self.metrics.refused.inc();
-        // One text for all callers: what repeats is told with its number.
+        // The text omits the caller's address, so that the journal can collapse repetitions.
         announce!(
             EventId::ConnectionsRefused,
             { fields::ADDRESS } = %remote,
@@ -565,7 +559,7 @@ impl Acceptor {
         if let Some(side) = &self.side
             && wants_to_join(&hello.client_hello())
         {
-            // The place among the nodes' handshakes is free again from here on.
+            // A joining node uses separate slots, so release the one for members.
             drop(place);
             return self.establish_newcomer(side, hello, caller).await;
         }
@@ -634,15 +628,15 @@ fn wants_to_join(hello: &ClientHello<'_>) -> bool {
     hello.alpn().is_some_and(|mut protocols| protocols.any(|protocol| protocol == ALPN_JOIN))
 }
 
-/// The owner of the certificate, which the verifier has accepted.
+/// Returns the identity in the client's certificate, which the verifier has already accepted.
 fn owner(stream: &TlsStream<TcpStream>) -> io::Result<CertificateIdentity> {
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let certificate = certificate.ok_or_else(|| io::Error::other("no client certificate"))?;
     CertificateIdentity::of(certificate).map_err(io::Error::other)
 }
 
-/// No delay for small replies, and a dead peer is noticed in seconds instead of in a quarter of an
-/// hour.
+/// Disables Nagle's algorithm, and sets timeouts that detect a dead peer in seconds instead of 15
+/// minutes.
 fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
@@ -660,7 +654,7 @@ enum Io {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// Counts an open connection, and gives its place back when it closes.
+/// A guard that counts an open connection and releases its slot on drop.
 #[derive(Debug)]
 struct Open {
     _place: ConnectionSlot,
@@ -673,11 +667,11 @@ impl Drop for Open {
     }
 }
 
-/// Completes when a connection has to make room for another one.
+/// A future that completes when the connection is evicted.
 type PushedOut = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An established connection, for a server that reads from it whenever it runs, as hyper does: then
-/// leaves what was flushed before.
+/// An established connection. Flushed writes are sent during the next read, so the server must poll
+/// for reading whenever its task runs, as hyper does.
 pub struct AcceptedConnection {
     io: Io,
     outbox: Outbox,
@@ -696,7 +690,7 @@ impl fmt::Debug for AcceptedConnection {
 }
 
 impl AcceptedConnection {
-    /// The other end.
+    /// Returns the address and identity of the caller.
     pub const fn info(&self) -> &Caller {
         &self.info
     }
@@ -717,7 +711,7 @@ impl AsyncRead for AcceptedConnection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.unwanted.as_mut().poll(cx).is_ready() {
-            // Stays so: the other side of a server's connection is not polled after its end.
+            // A completed future must not be polled again, so replace it with a ready one.
             self.unwanted = Box::pin(std::future::ready(()));
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
@@ -752,7 +746,7 @@ impl AsyncWrite for AcceptedConnection {
         let this = &mut *self;
         match &mut this.io {
             Io::Plain(stream) => this.outbox.poll_write(stream, cx, slices),
-            // A raw stream gathers by itself, and its writer does not read.
+            // A raw stream does its own batching, and its writer never polls for reading.
             Io::Tls(stream) if this.info.is_raw_stream => {
                 Pin::new(stream).poll_write_vectored(cx, slices)
             }

@@ -1,19 +1,19 @@
-//! Gathers what a connection writes, so that it leaves in few large pieces.
+//! Coalesces the writes of a connection into a few large ones.
 //!
-//! What is applied together is answered by as many tasks, and each wakes the connection, which
-//! would run right after the first of them and send that one answer alone. And HTTP/2 hands over
-//! one frame of a long answer after the other, 16 KiB each, and wants each to be flushed. Both cost
-//! a record, a packet, a system call and a switch to the reader for each.
+//! Entries that are applied together are answered by separate tasks. Each wakes the connection,
+//! which would otherwise run after the first task and send that response alone. HTTP/2 also writes
+//! a long response in frames of 16 KiB and flushes each. Every small write costs a TLS record, a
+//! packet, a system call and a context switch to the reader.
 //!
-//! So the first write waits for one turn of the tasks that can run now, while HTTP/2 gathers short
-//! answers; and full frames are gathered here.
+//! The first write therefore yields once to the runnable tasks, while HTTP/2 collects short
+//! responses. Full frames are buffered here.
 //!
 //! # Invariants
 //!
-//! - What is held leaves when the connection runs the next time, if it was flushed. An [`Outbox`]
+//! - Buffered bytes that were flushed are sent the next time the connection runs. The [`Outbox`]
 //!   wakes the connection for that.
-//! - All connections together gather no more than [`PLACES`] allow, because no other budget counts
-//!   these bytes. A connection that finds no place writes directly.
+//! - [`PLACES`] limits how many connections buffer at once, because no other budget counts these
+//!   bytes. A connection without a permit writes directly.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -25,23 +25,23 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::limits::GATHERING_CONNECTIONS_MAX;
 
-/// At most so much is gathered.
+/// The maximum size of one connection's buffer.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The longest frame of HTTP/2, if the client does not ask for longer ones.
+/// The default maximum frame size of HTTP/2.
 const FRAME_BYTES: usize = 16 << 10;
 
-/// Where connections gather that may do so now.
+/// The permits for buffering, shared by all connections.
 pub(super) static PLACES: Semaphore = Semaphore::const_new(GATHERING_CONNECTIONS_MAX);
 
-/// What a connection has written and not yet sent.
+/// The write buffer of one connection.
 #[derive(Debug)]
 pub(super) struct Outbox {
     places: &'static Semaphore,
-    /// Held as long as there is memory for `bytes`.
+    /// The permit, which is held as long as `bytes` is allocated.
     place: Option<SemaphorePermit<'static>>,
     bytes: Vec<u8>,
-    /// Of these, how many are written.
+    /// The length of the prefix of `bytes` that is already written.
     written: usize,
     is_flush_due: bool,
     /// Whether the first write of this flush has waited.
@@ -60,7 +60,7 @@ impl Outbox {
         }
     }
 
-    /// Takes from these slices what there is room for.
+    /// Buffers or writes as much of `slices` as fits, and returns the number of bytes taken.
     pub(super) fn poll_write<W: AsyncWrite + Unpin>(
         &mut self,
         to: &mut W,
@@ -75,8 +75,8 @@ impl Outbox {
         if BYTES_MAX <= self.bytes.len() {
             match self.poll_empty(to, cx) {
                 Poll::Ready(done) => done?,
-                // The client takes it slowly. The task that watches the connection sees that only
-                // by what is taken here.
+                // The client reads slowly. Accept more bytes, because the task that watches for
+                // stalled connections only sees progress through them.
                 Poll::Pending if FRAME_BYTES <= self.written => {
                     self.bytes.drain(..self.written);
                     self.written = 0;
@@ -105,12 +105,13 @@ impl Outbox {
             return Poll::Ready(());
         }
         self.has_waited = true;
-        // A task that wakes itself comes after those that wait already.
+        // A task that wakes itself is queued behind the tasks that are already runnable.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    /// Flushes, or promises to do so soon.
+    /// Flushes now if nothing is buffered, and otherwise schedules a flush for the next
+    /// [`Self::run`].
     pub(super) fn poll_flush<W: AsyncWrite + Unpin>(
         &mut self,
         to: &mut W,
@@ -118,7 +119,7 @@ impl Outbox {
     ) -> Poll<io::Result<()>> {
         if self.bytes.is_empty() {
             ready!(Pin::new(to).poll_flush(cx))?;
-            // What comes next is gathered again.
+            // The next write yields again.
             self.has_waited = false;
             return Poll::Ready(Ok(()));
         }
@@ -129,7 +130,7 @@ impl Outbox {
         Poll::Ready(Ok(()))
     }
 
-    /// The connection runs again: does what was promised, as far as the other side takes it.
+    /// Performs a scheduled flush, as far as the socket accepts data.
     pub(super) fn run<W: AsyncWrite + Unpin>(
         &mut self,
         to: &mut W,
@@ -137,7 +138,7 @@ impl Outbox {
     ) -> io::Result<()> {
         if self.is_flush_due && self.poll_all(to, cx)?.is_ready() {
             self.is_flush_due = false;
-            // Most connections are idle most of the time.
+            // Free the buffer, because most connections are idle most of the time.
             self.bytes = Vec::new();
             self.place = None;
         }
@@ -160,7 +161,8 @@ impl Outbox {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while let rest @ [_, ..] = &self.bytes[self.written..] {
-            // A Pi has no instructions for ciphers: a long list would keep all other tasks waiting.
+            // A Pi has no cipher instructions, so encrypting a long response would block other
+            // tasks.
             let mut write = || Pin::new(&mut *to).poll_write(cx, rest);
             let is_long = BYTES_MAX <= rest.len();
             match ready!(if is_long { blocking(write) } else { write() })? {
@@ -187,7 +189,7 @@ mod tests {
         client: DuplexStream,
     }
 
-    /// A connection whose client has room for so many bytes.
+    /// A test connection whose client accepts a limited number of bytes.
     fn world(room: usize) -> World {
         let (socket, client) = duplex(room);
         let places = Box::leak(Box::new(Semaphore::new(1)));
@@ -195,7 +197,7 @@ mod tests {
     }
 
     impl World {
-        /// Writes as HTTP/2 does, a head and the rest. How much was taken.
+        /// Writes a frame header and payload as HTTP/2 does. Returns the number of bytes taken.
         fn send(&mut self, frame: &[u8]) -> usize {
             let cx = &mut Context::from_waker(std::task::Waker::noop());
             let mut left = frame;
@@ -216,7 +218,7 @@ mod tests {
             self.outbox.run(&mut self.socket, cx).unwrap();
         }
 
-        /// What the client gets without waiting.
+        /// Returns the bytes that the client can read without waiting.
         fn received(&mut self) -> Vec<u8> {
             let mut bytes = vec![0; 1 << 20];
             let read = self.client.read(&mut bytes).now_or_never().map_or(0, Result::unwrap);

@@ -13,19 +13,17 @@ use nix::unistd::{Uid, User};
 /// The kernel's number for a listening TCP socket.
 const LISTEN: &str = "0A";
 
-/// The holder of the port, as far as it can be seen.
+/// The process that holds a port, as far as it is visible to this user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
     /// A process of our own user, or of any user if we are root.
     Process {
-        /// Its id.
         pid: u32,
-        /// Its command name.
         command: String,
     },
-    /// A process of this user.
+    /// An unidentified process of the user with this id.
     User(u32),
-    /// Not to be seen.
+    /// No matching socket is visible.
     Unknown,
 }
 
@@ -62,18 +60,19 @@ struct Socket {
     inode: u64,
 }
 
-/// Whether a socket listening on `held` keeps us from listening on `wanted`.
+/// Returns whether a socket listening on `held` prevents listening on `wanted`.
 fn conflicts(held: SocketAddr, wanted: SocketAddr) -> bool {
     held.port() == wanted.port()
         && (held.ip() == wanted.ip() || held.ip().is_unspecified() || wanted.ip().is_unspecified())
 }
 
-/// The listening sockets of a table.
+/// Returns the listening sockets in the text of `/proc/net/tcp` or `/proc/net/tcp6`.
 fn parse(table: &str) -> Vec<Socket> {
     table.lines().skip(1).filter_map(parse_row).collect()
 }
 
-/// `sl local rem state tx:rx tr:when retransmits uid timeout inode …`
+/// Parses a row with the columns `sl local rem state tx:rx tr:when retransmits uid timeout inode
+/// …`.
 fn parse_row(row: &str) -> Option<Socket> {
     let columns: Vec<&str> = row.split_ascii_whitespace().collect();
     let [_, local, _, state, _, _, _, uid, _, inode, ..] = columns.as_slice() else { return None };
@@ -89,7 +88,7 @@ fn parse_row(row: &str) -> Option<Socket> {
     })
 }
 
-/// 32-bit words in the machine's own byte order, printed as hexadecimal numbers.
+/// Parses an address that is printed as hexadecimal 32-bit words in native byte order.
 fn parse_ip(hex: &str) -> Option<IpAddr> {
     let word = |at: usize| {
         let word = u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16).ok()?;
@@ -108,7 +107,7 @@ fn parse_ip(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// The process that has the socket with this inode open.
+/// Finds the process that has the socket with this inode open.
 fn process_with(inode: u64) -> Option<Holder> {
     let wanted = format!("socket:[{inode}]");
     for entry in fs::read_dir("/proc").ok()?.flatten() {

@@ -50,7 +50,7 @@ async fn pki() -> (tempfile::TempDir, Pki) {
     (dir, pki)
 }
 
-/// Whether the other end has closed: it sends nothing else.
+/// Returns whether the server has closed the connection. The server sends no data.
 async fn is_closed(stream: &mut TcpStream) -> bool {
     matches!(stream.read(&mut [0; 1]).await, Ok(0) | Err(_))
 }
@@ -177,7 +177,7 @@ async fn dropping_the_stream_closes_the_port_and_keeps_established_connections()
     assert_eq!(text, "still here");
 }
 
-/// A Go client that is cut there waits a second before it tries again.
+/// A Go client whose handshake is aborted waits a second before it retries.
 #[tokio::test]
 async fn closing_door_lets_those_through_who_are_in_the_middle_of_it() {
     let (_dir, pki) = pki().await;
@@ -186,7 +186,7 @@ async fn closing_door_lets_those_through_who_are_in_the_middle_of_it() {
     let connector = TlsConnector::from(pki.call_server().unwrap());
     let name = || ServerName::try_from("localhost").unwrap();
     let in_the_middle = TcpStream::connect(address).await.unwrap();
-    // Callers are taken one after the other: once this one is in, the first is inside the door.
+    // Connections are accepted in order, so once this one is established, the first was accepted.
     let stream = TcpStream::connect(address).await.unwrap();
     let (_second, accepted) = tokio::join!(connector.connect(name(), stream), incoming.next());
     accepted.unwrap().unwrap();

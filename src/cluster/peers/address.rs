@@ -1,18 +1,16 @@
-//! Decides where to look for a node: every place where it may be, the likeliest first.
+//! Tracks the candidate addresses of a node, most likely first.
 //!
-//! Addresses come from a router that may give others tomorrow, to one node or to all of them at
-//! once. So an address is only a guess, and several places offer one: the membership, the node
-//! itself when it last called, its name, the configuration. The certificate at the other end says
-//! whether the guess was right.
+//! DHCP may reassign the address of one node, or of all at once, so an address is only a guess.
+//! Candidates come from the membership, the node's last greeting, its name and the configuration.
+//! The certificate at the other end decides whether a guess was right.
 //!
 //! # Invariants
 //!
-//! - A place where another node answered is still tried, but last: the node may come back there.
-//! - The book has bounds, whatever a node says of itself.
+//! - An address at which another node responded is still tried, but last, because the node may get
+//!   it back.
+//! - The address book is bounded, whatever a node announces.
 //!
-//! # Not here
-//!
-//! Connecting (`dial`), resolving names (`lane`).
+//! `dial` opens connections, and `lane` resolves names.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,30 +18,31 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::PEER_PORT;
 
-/// Places tried in one attempt.
+/// The maximum number of locations tried in one connection attempt.
 const CANDIDATES_MAX: usize = 12;
 
-/// Places kept of those that a node gave itself.
+/// The maximum number of locations kept from a node's own announcements.
 const LEARNED_MAX: usize = 8;
 
-/// Wrong nodes remembered.
+/// The maximum number of remembered addresses at which a different node responded.
 const STRANGERS_MAX: usize = 32;
 
-/// The longest host name there is.
+/// The maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
 
-/// A place where a node may be.
+/// A network location at which a node may be reachable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Location {
-    /// Known exactly.
+    /// An IP address and port.
     Address(SocketAddr),
-    /// To be resolved: a host name, or an address on one network interface (`fe80::1%eth0`).
+    /// A name and port that must be resolved: a host name, or an address with a zone
+    /// (`fe80::1%eth0`).
     Name(String, u16),
 }
 
 impl Location {
-    /// Reads `https://host[:port]`. `None` for anything else, and for addresses that are no place
-    /// (`0.0.0.0`).
+    /// Parses `https://host[:port]`. Returns `None` for anything else, and for addresses that
+    /// identify no host, such as `0.0.0.0`.
     pub fn of_url(url: &str) -> Option<Self> {
         let authority = url.strip_prefix("https://")?;
         let authority = authority.strip_suffix('/').unwrap_or(authority);
@@ -65,7 +64,8 @@ impl Location {
         Self::new(host, port)
     }
 
-    /// A host name or an IP address without brackets.
+    /// Creates a location from a host name or an IP address without brackets. Returns `None` if it
+    /// is unusable.
     pub fn new(host: &str, port: u16) -> Option<Self> {
         if port == 0 {
             return None;
@@ -83,7 +83,6 @@ impl Location {
         usable.then(|| Self::Name(host.to_ascii_lowercase(), port))
     }
 
-    /// The port.
     pub const fn port(&self) -> u16 {
         match self {
             Self::Address(address) => address.port(),
@@ -101,29 +100,29 @@ impl fmt::Display for Location {
     }
 }
 
-/// Where a member says that it is.
+/// Returns the locations in a member's peer URLs.
 pub(super) fn places(member: &Member) -> Vec<Location> {
     let urls = member.peer_urls.iter().take(CANDIDATES_MAX);
     urls.filter_map(|url| Location::of_url(url)).collect()
 }
 
-/// Everything known about where one node may be.
+/// The known candidate locations of one node.
 #[derive(Debug, Default)]
 pub struct AddressBook {
     name: String,
     recorded: Vec<Location>,
-    /// Newest first.
+    /// The locations that the node announced or connected from, newest first.
     learned: Vec<Location>,
     hints: Vec<Location>,
     good: Option<SocketAddr>,
-    /// Where it listens on the host from which it called last.
+    /// The source IP of the node's last connection, combined with its listening port.
     called_from: Option<SocketAddr>,
-    /// Places where another node answered, and which.
+    /// The addresses at which a different node responded, each with a description of that node.
     strangers: Vec<(SocketAddr, String)>,
 }
 
 impl AddressBook {
-    /// Takes over what the cluster has on record. True if that is news.
+    /// Stores the name and peer URLs from the membership. Returns whether they changed.
     pub fn record(&mut self, member: &Member) -> bool {
         let places = places(member);
         if self.name == member.name && places == self.recorded {
@@ -135,7 +134,8 @@ impl AddressBook {
         true
     }
 
-    /// Takes over where the node says that it is, or called from. True if that is news.
+    /// Stores locations that the node announced or connected from. Returns whether the list
+    /// changed.
     pub fn learn(&mut self, locations: impl IntoIterator<Item = Location>) -> bool {
         let mut learned = Vec::with_capacity(LEARNED_MAX);
         let given = locations.into_iter().take(LEARNED_MAX);
@@ -152,40 +152,41 @@ impl AddressBook {
         true
     }
 
-    /// Takes over where some member is, perhaps this one.
+    /// Stores locations that belong to some member, possibly this one.
     pub fn hint(&mut self, hints: &[Location]) {
         self.hints = hints.to_vec();
     }
 
-    /// What people call the node; empty as long as it is not known.
+    /// Returns the node's name, which is empty until it is known.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The port that the node listens on, as far as one can tell.
+    /// Returns the best guess of the node's listening port.
     pub fn port(&self) -> u16 {
         let own = self.learned.first().or_else(|| self.recorded.first());
         own.map_or(PEER_PORT, Location::port)
     }
 
-    /// The node was found here.
+    /// Records a successful connection to the node at this address.
     pub fn found(&mut self, address: SocketAddr) {
         self.good = Some(address);
         self.strangers.retain(|(known, _)| *known != address);
     }
 
-    /// The node called from this host, and listens there on this port.
+    /// Records the source IP of the node's connection, combined with its listening port.
     pub const fn called_from(&mut self, address: SocketAddr) {
         self.called_from = Some(address);
     }
 
-    /// Where it was found, by us or by itself. Not a guess, but perhaps the past.
+    /// Returns the addresses that the node was last reached at or connected from. They were
+    /// verified, but may be outdated.
     pub fn proven(&self) -> Vec<SocketAddr> {
         let called_from = self.called_from.filter(|address| self.good != Some(*address));
         self.good.into_iter().chain(called_from).collect()
     }
 
-    /// Another node answered here. True if that is news.
+    /// Records that a different node responded at this address. Returns whether that is new.
     pub fn stranger(&mut self, address: SocketAddr, who: &str) -> bool {
         if self.good == Some(address) {
             self.good = None;
@@ -201,7 +202,7 @@ impl AddressBook {
         true
     }
 
-    /// Where to look, in this order.
+    /// Returns the locations to try, most likely first.
     pub fn candidates(&self) -> Vec<Location> {
         let named = |suffix: &str| Location::new(&format!("{}{suffix}", self.name), self.port());
         let names = if self.name.is_empty() { [None, None] } else { [named(""), named(".local")] };
@@ -225,7 +226,8 @@ impl AddressBook {
             if self.strangers.iter().any(|(known, _)| known == address))
     }
 
-    /// Places may have been swapped: news about one node puts the old verdicts in doubt.
+    /// Forgets where other nodes responded. A change of one address suggests that addresses were
+    /// swapped.
     fn believe_again(&mut self) {
         self.strangers.clear();
     }

@@ -1,8 +1,7 @@
-//! The headers that each side sends with every call, and whether the two are compatible.
+//! The headers that each side sends with every call, and the compatibility check between them.
 //!
-//! The certificate proves which node it is. The rest a node can only claim: which release it runs,
-//! which messages it reads, which start of the process this is. HTTP/2 sends headers that do not
-//! change as one byte each.
+//! The certificate proves a node's identity. The release, the supported message versions and the
+//! incarnation are unverified claims. HTTP/2 compresses each unchanged header to one byte.
 
 use std::ops::RangeInclusive;
 
@@ -20,26 +19,26 @@ const RELEASE: &str = "k3s-release";
 const INCARNATION: &str = "k3s-incarnation";
 const EPOCH: &str = "k3s-epoch";
 
-/// A longer release name is none of ours.
+/// The maximum length of a release name. Real ones are much shorter.
 const RELEASE_BYTES_MAX: usize = 64;
 
-/// One process of one node, as it presents itself.
+/// The metadata with which one process of a node identifies itself to its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallMetadata {
-    /// The cluster it belongs to.
+    /// The id of the node's cluster.
     pub cluster: ClusterId,
-    /// Versions of the messages between nodes that it reads.
+    /// The versions of the peer protocol that the node supports.
     pub wire: RangeInclusive<u32>,
-    /// Its release.
+    /// The name of the release that the node runs.
     pub release: String,
-    /// Random, new with every start of the process.
+    /// A random number that is new for every start of the process.
     pub incarnation: u64,
-    /// Number of its starts.
+    /// The number of times the node has started.
     pub epoch: u64,
 }
 
 impl CallMetadata {
-    /// Of this process: this release, a new incarnation.
+    /// Creates the metadata of this process, with a new incarnation.
     pub fn new(cluster: ClusterId, epoch: u64, entropy: &dyn Entropy) -> Self {
         Self {
             cluster,
@@ -50,8 +49,8 @@ impl CallMetadata {
         }
     }
 
-    /// Whether messages of `theirs` may be read, and in which version the two talk: the newest that
-    /// both read. `theirs` is the other end of a connection.
+    /// Checks that the peer with the metadata `theirs` is in the same cluster, and returns the
+    /// newest protocol version that both support.
     pub fn check(&self, theirs: &Self) -> Result<u32, Refused> {
         if self.cluster != theirs.cluster {
             let text = format!("found {}, expected {}", theirs.cluster, self.cluster);
@@ -68,7 +67,7 @@ impl CallMetadata {
         })
     }
 
-    /// Whether a message in this version may be read.
+    /// Checks that this node supports the protocol version of a message.
     pub(super) fn reads(&self, version: u32) -> Result<(), Refused> {
         if self.wire.contains(&version) {
             return Ok(());
@@ -90,8 +89,8 @@ impl CallMetadata {
 
     pub(super) fn write(&self, headers: &mut MetadataMap) {
         for (name, value) in self.fields() {
-            // Digits, dashes and a release name are always valid; a name that is not is left out
-            // and then missed.
+            // Digits, dashes and release names are valid header values. An invalid value is
+            // omitted, and the peer then reports the missing header.
             if let Ok(value) = value.parse() {
                 headers.insert(name, value);
             }
@@ -102,7 +101,7 @@ impl CallMetadata {
         Self::of_fields(|name| headers.get(name)?.to_str().ok())
     }
 
-    /// For a raw stream, which has no headers.
+    /// Encodes the metadata as text lines for a raw stream, which has no headers.
     pub(super) fn to_lines(&self) -> Bytes {
         self.fields().map(|(name, value)| format!("{name}: {value}\n")).concat().into()
     }

@@ -42,17 +42,18 @@ use k3s_server_raft::transport::{CallError, Refused};
 /// A connection is dead when sent data stays unacknowledged for this long: a peer that lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An end that hears nothing for the first asks, and gives up after the second: together no more
-/// than [`USER_TIMEOUT`].
+/// The idle time before an HTTP/2 ping. Together with [`PING_TIMEOUT`] it does not exceed
+/// [`USER_TIMEOUT`].
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What may be under way before the receiver has taken it, per stream and per connection. Several
-/// streams that are not read leave room for the others.
+/// The HTTP/2 flow control window of one stream. The connection's window is larger, so that a few
+/// unread streams do not block the others.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Everything up to the answer of the greeting. Generous: a Pi 3 under load takes a while to sign.
+/// The timeout for connecting, including the greeting. It is generous because a loaded Pi 3 signs
+/// slowly.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The header by which the answer to a greeting offers raw streams. Earlier releases lack it.
@@ -64,7 +65,7 @@ pub(super) async fn tls(
     config: Arc<ClientConfig>,
 ) -> io::Result<TlsStream<TcpStream>> {
     let stream = tcp(address).await?;
-    // Names mean nothing here; the verifiers look at the certificate's owner.
+    // The name is irrelevant, because the verifiers check the identity in the certificate.
     let name = ServerName::IpAddress(address.ip().into());
     TlsConnector::from(config).connect(name, stream).await
 }
@@ -79,9 +80,9 @@ async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Has the kernel repeat a lost message every 200 ms for a while, instead of doubling the pause
-/// each time: when a switch has restarted, heartbeats come through before the followers lose
-/// patience.
+/// Makes the kernel retransmit lost segments every 200 ms for a while, instead of backing off
+/// exponentially. After a switch restarts, heartbeats then arrive before the followers' election
+/// timeout.
 fn repeat_often(stream: &TcpStream) -> io::Result<()> {
     // With BBR, which may be the default, the kernel would ignore the option.
     let control = |name| setsockopt(stream, sockopt::TcpCongestion, &OsString::from(name));
@@ -89,12 +90,12 @@ fn repeat_often(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_thin_linear_timeouts(true)
 }
 
-/// Speaks HTTP/2 on `stream` for as long as it lives.
+/// Creates an HTTP/2 channel on `stream`. The channel never reconnects.
 pub(super) async fn http2<S>(stream: S) -> Result<Channel, tonic::transport::Error>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    // The connection is there; the name only appears in headers.
+    // The stream is already connected; the name only appears in headers.
     let endpoint = Endpoint::from_static("http://peer")
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
@@ -105,12 +106,12 @@ where
     endpoint.connect_with_connector(Once(Arc::new(stream))).await
 }
 
-/// What calls fail with that were made after the connection had ended: they were not sent.
+/// The error for a call that was made after the connection had closed, and so was never sent.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection has ended")]
 struct Ended;
 
-/// Whether the call certainly never left this process.
+/// Returns whether a failed call certainly never left this process.
 pub(super) fn was_not_sent(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -122,7 +123,7 @@ pub(super) fn was_not_sent(status: &Status) -> bool {
     false
 }
 
-/// What is at the bottom of a failed call, for people.
+/// Returns the root cause of a failed call as a message.
 pub(super) fn reason(status: &Status) -> String {
     let mut deepest: Option<&dyn std::error::Error> = None;
     let mut source = status.source();
@@ -136,7 +137,7 @@ pub(super) fn reason(status: &Status) -> String {
     }
 }
 
-/// Gives the stream it has, once.
+/// A connector that yields its stream once and fails afterwards.
 struct Once<S>(Arc<Mutex<Option<TokioIo<S>>>>);
 
 impl<S> Service<Uri> for Once<S> {
@@ -153,14 +154,15 @@ impl<S> Service<Uri> for Once<S> {
     }
 }
 
-/// Why there is no connection to a place.
+/// The reason why connecting to one address failed.
 #[derive(Debug)]
 pub(super) enum Miss {
-    /// No server answered, or not to the end.
+    /// The connection failed, was interrupted or timed out.
     Failed(String),
-    /// Another server answered: another node of the cluster, perhaps.
+    /// A different server responded. Holds its description, and its id if it belongs to the
+    /// cluster.
     Stranger(String, Option<NodeId>),
-    /// The node answered, and wants nothing to do with this one.
+    /// The expected node responded and rejected this one.
     Refused(Refused),
 }
 
@@ -175,7 +177,8 @@ impl fmt::Display for Miss {
 }
 
 impl Miss {
-    /// A failed handshake names the other end, if it is known.
+    /// Classifies a connection error, and extracts the other server's identity from a certificate
+    /// error.
     fn of(error: &io::Error) -> Self {
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match tls {
@@ -197,37 +200,38 @@ impl Miss {
     }
 }
 
-/// What a node says of itself on every call, and its address in the greeting.
+/// The metadata that this node sends with every call, and the addresses that it announces in
+/// greetings.
 #[derive(Clone, Debug)]
 pub(super) struct Own {
     pub(super) call_metadata: CallMetadata,
     pub(super) headers: MetadataMap,
-    /// A `Member`, encoded.
+    /// This node's encoded `Member` message.
     pub(super) announcement: Bytes,
 }
 
-/// A greeted connection to one node.
+/// A connection to one node on which the greeting has succeeded.
 #[derive(Debug)]
 pub(super) struct Link {
     client: PeersClient<Channel>,
     leash: Mutex<Option<Leash>>,
     pub(super) address: SocketAddr,
-    /// Of the messages on it.
+    /// The negotiated protocol version.
     pub(super) version: u32,
-    /// Which run of the node's process is at the other end.
+    /// The incarnation of the process at the other end.
     pub(super) incarnation: u64,
     pub(super) offers_raw_streams: bool,
     _connected: Connected,
 }
 
 impl Link {
-    /// Whether calls can only fail.
+    /// Returns whether the connection is closed.
     pub(super) fn has_ended(&self) -> bool {
         let leash = self.leash.lock().unwrap_or_else(PoisonError::into_inner);
         leash.as_ref().is_none_or(Leash::has_ended)
     }
 
-    /// Completes when calls can only fail.
+    /// Completes when the connection is closed.
     pub(super) async fn ended(&self) {
         let end =
             self.leash.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Leash::end);
@@ -236,7 +240,7 @@ impl Link {
         }
     }
 
-    /// Ends the connection and everything on it.
+    /// Closes the connection and aborts all calls and streams on it.
     pub(super) fn cut(&self) {
         drop(self.leash.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
@@ -245,18 +249,19 @@ impl Link {
         self.client.clone()
     }
 
-    /// Greets again, to measure and to tell the newest address.
+    /// Repeats the greeting, which announces this node's current addresses. Returns the round-trip
+    /// time.
     pub(super) async fn greet(&self, own: &Own) -> Result<Duration, Miss> {
         greet(&self.client, own).await.map(|greeted| greeted.took)
     }
 }
 
-/// What a greeting tells.
+/// The result of a greeting.
 struct Greeted {
     took: Duration,
-    /// In which the two ends talk.
+    /// The negotiated protocol version.
     version: u32,
-    /// Of the other end.
+    /// The incarnation of the process at the other end.
     incarnation: u64,
     offers_raw_streams: bool,
 }
@@ -280,7 +285,7 @@ async fn greet(client: &PeersClient<Channel>, own: &Own) -> Result<Greeted, Miss
     Ok(Greeted { took, version, incarnation: theirs.incarnation, offers_raw_streams })
 }
 
-/// A request with our headers.
+/// Builds a request that carries this node's metadata headers.
 pub(super) fn request<T>(own: &Own, message: T) -> Request<T> {
     Request::from_parts(own.headers.clone(), Extensions::new(), message)
 }

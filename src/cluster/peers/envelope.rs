@@ -7,25 +7,26 @@ use k3s_server_base::proto::node::{Envelope, Refusal};
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::{CallError, MESSAGE_BYTES_MAX, Refused};
 
-/// [`MESSAGE_BYTES_MAX`] with what the envelope adds.
+/// The maximum size of an envelope: [`MESSAGE_BYTES_MAX`] plus overhead.
 pub(super) const ENVELOPE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 1_024;
 
-/// Opens a call or a stream, in this version of the messages.
+/// Builds the envelope that opens a call or a stream.
 pub(super) fn open(method: u32, wire_version: u32, body: Bytes) -> Envelope {
     Envelope { method, wire_version, body, ..Envelope::default() }
 }
 
-/// A message within a stream, or an answer.
+/// Builds the envelope of a response, or of a message within a stream.
 pub(super) fn message(body: Bytes) -> Envelope {
     Envelope { body, ..Envelope::default() }
 }
 
-/// The proper end of a stream: the caller's, and in a raw stream the callee's too.
+/// Builds the envelope that ends a stream cleanly. The caller always sends one; in a raw stream the
+/// callee does too.
 pub(super) fn last() -> Envelope {
     Envelope { last: true, ..Envelope::default() }
 }
 
-/// An answer as it is sent.
+/// Encodes a response or a refusal.
 pub(super) fn answer(result: Result<Bytes, Refused>) -> Envelope {
     match result {
         Ok(body) => message(body),
@@ -33,7 +34,7 @@ pub(super) fn answer(result: Result<Bytes, Refused>) -> Envelope {
     }
 }
 
-/// An answer as it arrived.
+/// Decodes a response or a refusal.
 pub(super) fn answered(envelope: Envelope) -> Result<Bytes, CallError> {
     match envelope.refusal {
         None => Ok(envelope.body),
@@ -71,7 +72,8 @@ fn refused(refusal: Refusal) -> CallError {
         Ok(Reason::Busy) => Refused::Busy,
         Ok(Reason::NotLeader) => Refused::NotLeader((leader != 0).then_some(NodeId::new(leader))),
         Ok(Reason::Duplicate) => Refused::Duplicate(detail),
-        // A reason of a later release. It did nothing, and why it did not can only be shown.
+        // A newer release sent an unknown reason. The request had no effect, so pass the details
+        // on.
         Ok(Reason::Unknown) | Err(_) => Refused::NotReady(format!(
             "for a reason this release does not know ({reason}) {detail}"
         )),

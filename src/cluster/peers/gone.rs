@@ -1,14 +1,14 @@
 //! Detects that a peer's process has ended or that its host is off, sooner than the election
 //! timeout would.
 //!
-//! A process that ends takes all its connections with it, and its host refuses new ones. A process
-//! that hangs or waits for a busy processor does neither: its host still takes connections in for
-//! it. A host that is switched off answers nothing, and neither does a link that is broken.
+//! When a process ends, its connections close and its host refuses new ones. Neither happens for a
+//! process that hangs or waits for the CPU, because its host still accepts connections for it. A
+//! host that is switched off, or behind a broken link, does not respond at all.
 //!
 //! # Invariants
 //!
-//! - No node is taken for gone that has a connection to us, that never had one, or that answers at
-//!   any place where it was found before.
+//! - A node is never reported as gone if it has a connection to this node, never had one, or
+//!   accepts connections at any of its verified addresses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use tokio::time::{sleep, timeout};
 use super::inbound::Inbound;
 use k3s_server_base::types::NodeId;
 
-/// Pauses before each knock. A process that ends closes one connection after the other, and its
-/// port somewhere between them.
+/// The delays before successive probes. An exiting process closes its connections one by one, and
+/// its listening socket at some point in between.
 const PAUSES: [Duration; 7] = [
     Duration::ZERO,
     Duration::from_millis(5),
@@ -32,25 +32,26 @@ const PAUSES: [Duration; 7] = [
     Duration::from_millis(300),
 ];
 
-/// A host that is there answers or refuses at once.
+/// The timeout of a probe. A running host accepts or refuses at once.
 const ANSWER_MAX: Duration = Duration::from_millis(250);
 
-/// When it is knocked at the door of a host that may be off. Several times, because a link that
-/// comes back in between lets only a new knock through: the kernel repeats one after a second.
+/// The start times of the probes of a host that may be off. There are several, because the kernel
+/// only retransmits a SYN after a second, so only a new probe gets through a link that has just
+/// recovered.
 const KNOCKS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(100), Duration::from_millis(190)];
 
-/// What came of a knock at one place.
+/// The result of a TCP probe of one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Knock {
-    /// The host is there, and no process listens.
+    /// The host is up, but no process listens.
     Refused,
     Opened,
-    /// No answer: it proves nothing.
+    /// The host did not respond, which proves nothing.
     Silence,
 }
 
-/// Where a node was found before; `None` if it is unknown.
+/// A function that returns a node's verified addresses, or `None` for an unknown node.
 type Places<'a> = dyn Fn() -> Option<Vec<SocketAddr>> + Send + Sync + 'a;
 
 /// Completes when the process of `node` has ended.
@@ -88,7 +89,7 @@ async fn has_ended(doors: &Inbound, node: NodeId, places: &Places<'_>) -> bool {
     false
 }
 
-/// Whether the host of a node answers nothing at any place where it was found before.
+/// Returns whether probes of all these addresses of a node go unanswered.
 pub(super) async fn is_off(places: Vec<SocketAddr>) -> bool {
     let knocks = places.iter().flat_map(|place| KNOCKS.map(|when| (*place, when)));
     let knocks = knocks.map(|(place, when)| async move {
@@ -107,7 +108,8 @@ async fn knock(address: SocketAddr, patience: Duration) -> Knock {
     }
 }
 
-/// One place may be an address that the node had before; the host there says nothing, as a rule.
+/// Returns whether the probes prove that the process has ended. Timeouts are ignored, because one
+/// address may be outdated.
 fn is_proof(knocks: &[Knock]) -> bool {
     knocks.contains(&Knock::Refused) && !knocks.contains(&Knock::Opened)
 }

@@ -1,4 +1,4 @@
-//! Connections that other nodes have to this one: to cut them, and to hear of their end.
+//! Tracks inbound peer connections, so that they can be closed and their end can be awaited.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -9,20 +9,19 @@ use super::lane::lock;
 use super::tracked::{End, Leash};
 use k3s_server_base::types::NodeId;
 
-/// All of them, by the node that they come from.
+/// The inbound connections, by the node that opened them.
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
     leashes: Mutex<HashMap<NodeId, Vec<Leash>>>,
-    /// Wakes when another one opens.
+    /// Notifies its receivers when a connection opens.
     arrivals: watch::Sender<()>,
 }
 
 impl Inbound {
-    /// A node has connected.
+    /// Registers a new connection from `node`.
     pub(super) fn opened(&self, node: NodeId, leash: Leash) {
         let mut doors = lock(&self.leashes);
-        // Those that closed are forgotten when a new one is added, so the map is no larger than the
-        // port's caps.
+        // Closed connections are pruned here, so the port's caps bound the map.
         doors.retain(|_, leashes| {
             leashes.retain(|leash| !leash.has_ended());
             !leashes.is_empty()
@@ -32,23 +31,23 @@ impl Inbound {
         self.arrivals.send_replace(());
     }
 
-    /// Cuts what a node has.
+    /// Closes all connections from `node`.
     pub(super) fn cut(&self, node: NodeId) {
         drop(lock(&self.leashes).remove(&node));
     }
 
-    /// Wakes when a node connects.
+    /// Returns a receiver that is notified whenever a node connects.
     pub(super) fn arrivals(&self) -> watch::Receiver<()> {
         self.arrivals.subscribe()
     }
 
-    /// The end of a connection that `node` has.
+    /// Returns a handle for awaiting the end of an open connection from `node`, if there is one.
     pub(super) fn open(&self, node: NodeId) -> Option<End> {
         let doors = lock(&self.leashes);
         doors.get(&node)?.iter().find(|leash| !leash.has_ended()).map(Leash::end)
     }
 
-    /// Whether `node` has or had a connection, as far as is remembered.
+    /// Returns whether `node` has a connection, or had one that is not pruned yet.
     pub(super) fn knows(&self, node: NodeId) -> bool {
         lock(&self.leashes).contains_key(&node)
     }

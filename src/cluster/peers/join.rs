@@ -1,7 +1,7 @@
-//! The connection of a node that has nothing but a token, both ends of it.
+//! Opens the connection of a joining node, which only has a token.
 //!
-//! On port 2380, but asked for by name (ALPN `k3s-join`): no client certificate, one service, tight
-//! bounds.
+//! The connection uses port 2380 with the ALPN protocol `k3s-join`. It needs no client certificate,
+//! offers only the join services and has tight limits.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,21 +13,21 @@ use tonic::transport::Channel;
 use super::dial;
 use crate::pki::{self, ChannelBinding};
 
-/// Largest message of the join service, either way. The service sets it where it decodes.
+/// The maximum size of a join message in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
-/// A server has this long to answer the telephone.
+/// The timeout for the TCP, TLS and HTTP/2 handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection to a server that may or may not be a member of the right cluster.
+/// A connection to a server whose membership in the right cluster is not yet verified.
 #[derive(Debug)]
 pub struct JoinConnection {
-    /// Calls on this connection. It never reconnects: afterwards all calls fail.
+    /// The gRPC channel. It never reconnects, so all calls fail once the connection closes.
     pub channel: Channel,
-    /// The certificates shown, the node's own first. Proven is only that the other end has the
-    /// first one's key: see [`pki::introduced`].
+    /// The server's certificate chain, leaf first. The handshake only proves that the server holds
+    /// the leaf's key; see [`pki::introduced`].
     pub chain: Vec<CertificateDer<'static>>,
-    /// What the other end knows too if no attacker sits in between.
+    /// The TLS channel binding, which is equal at both ends unless the connection is intercepted.
     pub binding: ChannelBinding,
 }
 

@@ -1,11 +1,12 @@
-//! Keeps a connection to one node, made when it is needed and made again when it ends.
+//! Maintains the connections to one node: connects on demand, and reconnects after a failure. A
+//! *lane* is the state of one such connection.
 //!
 //! # Invariants
 //!
-//! - At most one attempt at a time per lane, shared by all callers that wait for it. It goes on
-//!   when they give up.
-//! - Between failed attempts there is a pause, except when there is news of where the node is, or
-//!   when it has called.
+//! - Each lane has at most one connection attempt at a time. All waiting callers share it, and it
+//!   continues if they give up.
+//! - Failed attempts are followed by a backoff, which is skipped when the node's addresses change
+//!   or the node connects to this one.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -27,27 +28,27 @@ use k3s_server_base::events::fields;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::CallError;
 
-/// A place has this long to answer before the next one is tried beside it.
+/// The time that one address gets before the next one is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// An attempt ends after this, whatever is still open.
+/// The timeout of one connection attempt across all addresses.
 const ATTEMPT_MAX: Duration = Duration::from_secs(12);
 
-/// A host name has this long to become an address. mDNS for a name that no host has takes as long
-/// as it is given.
+/// The timeout for resolving a host name. An mDNS lookup of an unknown name never ends sooner.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Addresses taken of one name.
+/// The maximum number of addresses used from one host name.
 const ADDRESSES_PER_NAME_MAX: usize = 4;
 
-/// The first pause after a failure, and the longest.
+/// The initial backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// How often the round trip is measured, and a changed address told.
+/// The interval between greetings, which measure the round-trip time and announce address changes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// What a connection is for. Bulk never delays a heartbeat, because it has a connection of its own.
+/// The purpose of a connection. Bulk transfers have their own, so that they never delay a
+/// heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
     /// Calls, and streams that have no raw stream.
@@ -56,23 +57,24 @@ pub(super) enum Use {
     Bulk,
 }
 
-/// What all lanes share.
+/// The state that the lanes of all peers share.
 pub(super) struct Dialer {
     pub(super) pki: Pki,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) own: Mutex<Arc<Own>>,
-    /// Look-ups under way; a resolver that hangs cannot be cancelled.
+    /// Limits concurrent name lookups, because a hanging lookup cannot be cancelled.
     pub(super) resolving: Arc<Semaphore>,
-    /// Where nodes answered when others were looked for: routers give one node the address that
-    /// another one had.
+    /// The addresses at which nodes responded while a different node was being dialled. DHCP may
+    /// give one node the previous address of another.
     pub(super) sightings: Mutex<BTreeMap<NodeId, SocketAddr>>,
 }
 
-/// Sightings kept. Only certificates of the cluster make one.
+/// The maximum number of entries in [`Dialer::sightings`]. Only certificates of this cluster create
+/// entries.
 const SIGHTINGS_MAX: usize = 256;
 
 impl Dialer {
-    /// What we say of ourselves now.
+    /// Returns this node's current call metadata and announcement.
     pub(super) fn own(&self) -> Arc<Own> {
         Arc::clone(&lock(&self.own))
     }
@@ -85,7 +87,7 @@ impl Dialer {
     }
 }
 
-/// One other node.
+/// Another node, with its addresses, connections and traffic counters.
 pub(super) struct Peer {
     pub(super) node: NodeId,
     pub(super) book: Mutex<AddressBook>,
@@ -93,7 +95,7 @@ pub(super) struct Peer {
     dialer: Arc<Dialer>,
     calls: Mutex<Lane>,
     bulk: Mutex<Lane>,
-    /// There is news of where the node is.
+    /// Notified when the node's addresses change, to end a backoff early.
     news: Notify,
 }
 
@@ -104,7 +106,8 @@ struct Lane {
     state: State,
     /// Attempts that failed since the last connection.
     failures: u32,
-    /// The node has called since the last attempt, so the next one needs no pause.
+    /// Whether the node has connected to this one since the last attempt, which skips the next
+    /// backoff.
     is_there: bool,
 }
 
@@ -114,7 +117,7 @@ enum State {
     Down,
     Dialing(Dialing),
     Up(Arc<Link>),
-    /// No caller wants a connection any more.
+    /// The node was removed, so no further connection is made.
     Forgotten,
 }
 
@@ -139,7 +142,7 @@ impl Peer {
         self.dialer.own()
     }
 
-    /// Accepts no other node.
+    /// Returns a TLS configuration that only accepts this node's certificate.
     pub(super) fn tls(&self) -> Result<Arc<rustls::ClientConfig>, CallError> {
         self.dialer.pki.call_peer(self.node).map_err(|error| self.unreachable(&error.to_string()))
     }
@@ -151,7 +154,7 @@ impl Peer {
         })
     }
 
-    /// A connection that has not ended as far as is known.
+    /// Returns the open connection for `purpose`, connecting first if there is none.
     pub(super) async fn link(self: &Arc<Self>, purpose: Use) -> Result<Arc<Link>, CallError> {
         let dialing = {
             let mut lane = self.lane(purpose);
@@ -170,28 +173,28 @@ impl Peer {
         dialing.await
     }
 
-    /// Whether it was removed.
+    /// Returns whether the node was removed from the cluster.
     pub(super) fn is_forgotten(&self) -> bool {
         matches!(self.lane(Use::Calls).state, State::Forgotten)
     }
 
-    /// Whether calls need not wait for a connection.
+    /// Returns whether the connection for calls is open.
     pub(super) fn is_connected(&self) -> bool {
         matches!(&self.lane(Use::Calls).state, State::Up(link) if !link.has_ended())
     }
 
-    /// Whether the last attempt to connect failed.
+    /// Returns whether the last connection attempt failed.
     pub(super) fn is_lost(&self) -> bool {
         let lane = self.lane(Use::Calls);
         0 < lane.failures && !matches!(lane.state, State::Forgotten)
     }
 
-    /// Where the node may be has changed: what waits tries again now.
+    /// Ends any backoff, so that a pending connection attempt starts now.
     pub(super) fn wake(&self) {
         self.news.notify_waiters();
     }
 
-    /// Greets over the connection there is, if there is one.
+    /// Sends a greeting if the connection for calls is open.
     pub(super) async fn greet(&self) {
         let link = match &self.lane(Use::Calls).state {
             State::Up(link) if !link.has_ended() => Arc::clone(link),
@@ -208,7 +211,7 @@ impl Peer {
         }
     }
 
-    /// The node has called: it is there again, if it was away.
+    /// Records that the node connected to this one, and ends any backoff.
     pub(super) fn has_called(&self) {
         for purpose in [Use::Calls, Use::Bulk] {
             self.lane(purpose).is_there = true;
@@ -216,7 +219,7 @@ impl Peer {
         self.wake();
     }
 
-    /// Ends the connections there are. A call that needs one makes another.
+    /// Closes the open connections. The next call reconnects.
     pub(super) fn hang_up(&self) {
         for purpose in [Use::Calls, Use::Bulk] {
             if let State::Up(link) = &self.lane(purpose).state {
@@ -225,10 +228,10 @@ impl Peer {
         }
     }
 
-    /// Ends everything, for ever.
+    /// Closes the connections and prevents new ones.
     pub(super) fn forget(&self) {
         for purpose in [Use::Calls, Use::Bulk] {
-            // Under one lock: no call may connect again in between.
+            // Hold the lock throughout, so that no call can reconnect in between.
             let mut lane = self.lane(purpose);
             if let State::Up(link) = std::mem::replace(&mut lane.state, State::Forgotten) {
                 link.cut();
@@ -253,7 +256,7 @@ impl Peer {
         async move { task.await.unwrap_or(Err(stopped)) }.boxed().shared()
     }
 
-    /// Takes the outcome of an attempt over into the lane.
+    /// Stores the result of a connection attempt in the lane, and logs it.
     fn finished(
         self: &Arc<Self>,
         purpose: Use,
@@ -277,7 +280,8 @@ impl Peer {
             Err(error) => {
                 lane.failures = lane.failures.saturating_add(1);
                 lane.state = State::Down;
-                // Once per loss: the next attempts fail for the same reason, every two seconds.
+                // Warn once per outage. Further attempts fail for the same reason every two
+                // seconds.
                 if lane.failures == 1 && purpose == Use::Calls {
                     tracing::warn!(
                         { fields::CODE } = "peer-unreachable",
@@ -303,8 +307,8 @@ impl Peer {
         CallError::Unreachable(format!("{}: {why}", self.name()))
     }
 
-    /// Tries one place after the other, each with a head start over the next; the first that proves
-    /// to be the node wins.
+    /// Tries the candidate addresses with staggered starts, and returns the first connection that
+    /// authenticates as the node.
     async fn dial(&self) -> Result<Link, CallError> {
         let config = self.tls()?;
         let own = self.own();
@@ -353,7 +357,7 @@ impl Peer {
         Err(self.unreachable(&misses.join("; ")))
     }
 
-    /// Whether this run of the node's process, and no other, answers at one of these places.
+    /// Returns whether the node's process with this incarnation responds at one of the locations.
     pub(super) async fn runs_at(&self, places: HashSet<Location>, incarnation: u64) -> bool {
         let Ok(config) = self.tls() else { return false };
         let own = self.own();
@@ -413,7 +417,7 @@ impl Peer {
         }
     }
 
-    /// Remembers the node that was there instead, and says so once.
+    /// Records that a different node responded at an address, and logs this once.
     fn note(&self, location: &Location, miss: &Miss) {
         if let (Location::Address(address), Miss::Stranger(who, node)) = (location, miss) {
             self.traffic.stranger();
@@ -428,14 +432,14 @@ impl Peer {
     }
 }
 
-/// What came of trying one place.
+/// The result of trying one location.
 enum Tried {
     Reached(Link),
     Resolved(Vec<SocketAddr>),
     Missed(Location, Miss),
 }
 
-/// Greets now and then for as long as the connection is used.
+/// Sends a greeting every [`PROBE_INTERVAL`] until the connection closes.
 async fn probe(peer: Weak<Peer>, link: Weak<Link>) {
     loop {
         sleep(PROBE_INTERVAL).await;
@@ -447,9 +451,8 @@ async fn probe(peer: Weak<Peer>, link: Weak<Link>) {
     }
 }
 
-/// How long to wait after so many failures: doubling, and between half and the whole of it at
-/// random, so that nodes that lost each other at the same moment do not come back at the same
-/// moment.
+/// Returns the backoff after a number of failures. It doubles with each failure and has 50 %
+/// jitter, so that nodes that lost contact at the same moment do not retry in lockstep.
 fn pause(failures: u32, chance: u64) -> Duration {
     let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };
     let whole = PAUSE_MIN.saturating_mul(1_u32.checked_shl(doublings).unwrap_or(u32::MAX));

@@ -1,34 +1,29 @@
-//! Carries messages between nodes, over mutual TLS on port 2380, and follows their changes of
-//! address.
+//! Carries messages between nodes over mutual TLS on port 2380, and follows their address changes.
 //!
-//! # Shape
+//! [`Peers`] is the client side, a [`Transport`](k3s_server_raft::transport::Transport). It keeps
+//! two gRPC connections to each node, one for calls and one for snapshots, so that no heartbeat
+//! waits behind a bulk transfer. A leader's entries use a third connection, a `raw_stream`. `lane`
+//! maintains the first two, `dial` opens a connection, [`address`] supplies candidate addresses,
+//! and `gone` detects that a peer's process has ended.
 //!
-//! [`Peers`] is the calling side, a [`Transport`](k3s_server_raft::transport::Transport). It keeps two
-//! gRPC connections to each node: one for calls and one for snapshots, so that no heartbeat waits
-//! behind bulk. A leader's entries take a third, a `raw_stream`. `lane` makes and keeps the first
-//! two, `dial` opens one, [`address`] decides where to look, `gone` notices that a process has
-//! ended.
-//!
-//! [`serve`] is the answering side: it knows the caller by its certificate, asks a [`PeerStatuses`]
-//! what the cluster knows of it, and passes messages to a
-//! [`raft::transport::Answer`](k3s_server_raft::transport::Answer). [`join`] is the door for nodes that
+//! [`serve`] is the server side. It identifies the caller by its certificate, looks up its status
+//! in [`PeerStatuses`], and passes messages to a
+//! [`raft::transport::Answer`](k3s_server_raft::transport::Answer). [`join`] connects nodes that
 //! have no certificate yet.
 //!
-//! A connection is used only after a greeting went to and fro. So a certificate that is refused,
-//! another release or another cluster are noticed before any message is sent, and `Unreachable` is
-//! said with certainty.
+//! A connection is only used after both sides have exchanged a greeting. A rejected certificate, an
+//! incompatible release or a different cluster is therefore detected before any message is sent,
+//! and `Unreachable` guarantees that the request was not delivered.
 //!
 //! # Invariants
 //!
-//! - The certificate proves the identity of the other end, never the address.
-//! - Nothing waits for ever: calls have deadlines, connections have pings.
-//! - What is received and not read yet is bounded by HTTP/2's windows, or a raw stream's socket,
-//!   and one message per stream.
+//! - A peer is identified by its certificate, never by its address.
+//! - Nothing waits indefinitely: calls have deadlines, and connections have pings.
+//! - Unread data is bounded by the HTTP/2 windows or a raw stream's socket, plus one message per
+//!   stream.
 //!
-//! # Not here
-//!
-//! What messages say (`raft`, `join`, `server`), the membership (behind [`PeerStatuses`]), sockets
-//! that listen (`listen`).
+//! The messages themselves are defined in `raft`, `join` and `server`. Listening sockets are in
+//! `listen`.
 
 pub mod address;
 pub mod join;

@@ -1,15 +1,15 @@
-//! Finds the addresses of a host by its name.
+//! Resolves host names.
 //!
-//! systemd-resolved answers with what it hears first. For a name that ends in `.local` that may be
-//! the link-local IPv6 address alone, on which no server listens. So IPv4 is asked for by itself
-//! where it is missing.
+//! systemd-resolved returns the first response that it receives. For a `.local` name, that may be
+//! only the link-local IPv6 address, on which no server listens. If a result has no IPv4 address, a
+//! separate IPv4 lookup follows.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use dns_lookup::{AddrFamily, AddrInfoHints, SockType, getaddrinfo};
 
-/// All addresses, those of IPv4 first.
+/// Resolves a host name to all its addresses, with an extra IPv4 lookup if the result has none.
 pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let found: io::Result<Vec<SocketAddr>> =
         tokio::net::lookup_host((host, port)).await.map(Iterator::collect);
@@ -27,7 +27,7 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok(all)
 }
 
-/// None, if there is no answer.
+/// Resolves a host name to its IPv4 addresses. Returns an empty list on failure.
 fn ipv4(host: &str, port: u16) -> Vec<SocketAddr> {
     let hints = AddrInfoHints {
         address: AddrFamily::Inet.into(),

@@ -1,5 +1,5 @@
-//! Serves connections of port 2380 that `listen` has accepted: those of nodes, and those of
-//! newcomers.
+//! Serves the connections that `listen` has accepted on port 2380, from members and from joining
+//! nodes.
 
 use std::future::Future;
 use std::io;
@@ -30,26 +30,26 @@ use crate::pki::Caller;
 use k3s_server_base::proto::node::peers_server::PeersServer;
 use k3s_server_raft::transport::Answer;
 
-/// Calls and streams that one connection may have open.
+/// The maximum number of concurrent calls and streams on one connection.
 const STREAMS_MAX: u32 = 256;
 
-/// Headers of one request: ours are 200 bytes.
+/// The maximum size of a request's headers. Peers send about 200 bytes.
 const HEADER_BYTES_MAX: u32 = 8 << 10;
 
-/// Streams a caller may reset before they are looked at.
+/// The maximum number of streams that a caller may reset before the server has accepted them.
 const PENDING_RESETS_MAX: usize = 64;
 
-/// A newcomer has two or three small questions, one after the other.
+/// The maximum number of concurrent calls of a joining node, which makes two or three in sequence.
 const JOIN_STREAMS_MAX: u32 = 4;
 const JOIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_CONNECTION_MAX: Duration = Duration::from_secs(60);
 const JOIN_GRACE: Duration = Duration::from_secs(5);
 const JOIN_WINDOW_BYTES: u32 = 64 << 10;
 
-/// Answers other nodes until [`Peers::close`], and then until the calls under way are done.
+/// Serves other nodes until [`Peers::close`] is called and the calls in progress have finished.
 ///
-/// `incoming` yields connections that have proved their identity, see [`Caller`]. An answer is
-/// dropped unfinished when its caller hangs up or has waited long enough.
+/// `incoming` yields authenticated connections; see [`Caller`]. A request is cancelled when its
+/// caller disconnects or its deadline passes.
 pub async fn serve<IO>(
     peers: &Peers,
     answer: Arc<dyn Answer>,
@@ -89,8 +89,8 @@ where
         .await
 }
 
-/// Answers nodes that have only a token: `routes` and nothing else, in small bites and not for
-/// long.
+/// Serves `routes` to nodes that only have a token, with tight limits on request size and
+/// connection age.
 pub async fn serve_join<IO>(
     routes: Routes,
     incoming: impl Stream<Item = io::Result<IO>>,
@@ -114,7 +114,7 @@ where
         .await
 }
 
-/// Cuts requests off that are larger than a join needs, before they are gathered in memory.
+/// A middleware that rejects oversized join requests before they are buffered.
 #[derive(Clone)]
 struct Small<S>(S);
 
@@ -137,7 +137,7 @@ where
     }
 }
 
-/// A body that ends in an error when it goes on for too long.
+/// A request body that fails once it exceeds a size limit.
 struct Bounded {
     body: Body,
     left: usize,

@@ -25,43 +25,46 @@ use k3s_server_base::proto::node::peers_server::Peers as PeersService;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
 
-/// The opener of a stream says at once which.
+/// The timeout for a stream's first envelope, which a caller sends immediately.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A stream whose caller is gone has this long to end.
+/// The time that a stream's handler gets to finish after its caller has disconnected.
 const GONE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A caller, as it is asked about.
+/// A peer that is making a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallingPeer {
-    /// Proved by its certificate.
+    /// The node id from the peer's certificate.
     pub node: NodeId,
-    /// Where it calls from.
+    /// The peer's source address.
     pub remote: SocketAddr,
-    /// What it says of itself. Cluster and versions fit.
+    /// The peer's metadata, whose cluster id and versions are already checked.
     pub call_metadata: CallMetadata,
 }
 
-/// What the cluster knows of a caller, as far as this node has heard.
+/// A caller's membership status, as far as this node knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerStatus {
-    /// Heard. Also the answer for a node that is not known yet: entries come from leaders that this
-    /// node will only hear of in those entries.
+    /// The caller may use every method. This includes unknown nodes, because this node may only
+    /// learn about a new leader from the entries that the leader sends.
     Member,
-    /// Certainly not a member. It may say hello and ask for admission.
+    /// The caller is certainly not a member. It may only run the startup check and request
+    /// admission.
     Stranger,
-    /// Removed for ever, and why. It may say hello, which tells it so.
+    /// The caller was permanently removed, for the given reason. The startup check informs it.
     Removed(String),
-    /// Another process with this id is alive, and where. It may say hello, which tells it so.
+    /// Another process with the same id is running at the given location. The startup check informs
+    /// the caller.
     Duplicate(String),
 }
 
-/// Knows the standing of callers.
+/// Looks up the membership status of callers.
 pub trait PeerStatuses: Send + Sync + 'static {
-    /// Asked for every call and stream, so it answers from memory.
+    /// Returns the status of a caller. This runs for every call and stream, so it must not do I/O.
     fn standing(&self, visitor: &CallingPeer) -> PeerStatus;
 
-    /// A caller asked for something that its standing does not allow: it takes itself for a member.
+    /// Reports a request that the caller's status does not allow, which shows that the caller still
+    /// considers itself a member.
     fn turned_away(&self, _visitor: &CallingPeer, _why: &Refused) {}
 }
 
@@ -71,7 +74,7 @@ impl<F: Fn(&CallingPeer) -> PeerStatus + Send + Sync + 'static> PeerStatuses for
     }
 }
 
-/// Whether a caller of this standing may ask for this.
+/// Checks that a caller with this status may use `method`.
 fn admit(standing: PeerStatus, method: Method) -> Result<(), Refused> {
     let is_open_to_all = match method {
         Method::Hello | Method::Admit => true,
@@ -89,7 +92,7 @@ fn admit(standing: PeerStatus, method: Method) -> Result<(), Refused> {
     if is_open_to_all { Ok(()) } else { admit_to_all(standing) }
 }
 
-/// Whether a caller of this standing may ask for anything.
+/// Checks that a caller with this status may use the methods that are reserved for members.
 fn admit_to_all(standing: PeerStatus) -> Result<(), Refused> {
     match standing {
         PeerStatus::Member => Ok(()),
@@ -99,12 +102,12 @@ fn admit_to_all(standing: PeerStatus) -> Result<(), Refused> {
     }
 }
 
-/// What a caller sent in a stream, or why the stream broke.
+/// An envelope from the caller's stream, or the error that broke the stream.
 type Arrived = Result<Envelope, String>;
 
 type Replies = BoxStream<Result<Bytes, Refused>>;
 
-/// Answers gRPC and raw streams.
+/// The handler of peer requests, over gRPC and over raw streams.
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
     pub(super) answer: Arc<dyn Answer>,
@@ -112,7 +115,7 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// The caller of a gRPC method.
+    /// Identifies the caller of a gRPC request.
     fn visitor_of<T>(&self, request: &Request<T>) -> Result<Result<CallingPeer, Refused>, Status> {
         let caller = request.extensions().get::<Caller>().ok_or_else(no_certificate)?;
         let node = self.node_of(caller)?;
@@ -120,7 +123,8 @@ impl Service {
         Ok(call_metadata.and_then(|call_metadata| self.visitor(node, caller.remote, call_metadata)))
     }
 
-    /// Without a certificate no call gets this far; one that does is a defect.
+    /// Returns the node id from the caller's peer certificate. The TLS handshake already requires
+    /// one, so an error indicates a bug.
     pub(super) fn node_of(&self, caller: &Caller) -> Result<NodeId, Status> {
         let identity = caller.identity.filter(|identity| {
             identity.role == CertificateRole::Peer
@@ -129,7 +133,8 @@ impl Service {
         Ok(identity.ok_or_else(no_certificate)?.node)
     }
 
-    /// The caller, if its cluster and versions fit.
+    /// Checks the caller's cluster id and versions, and logs an incompatible release once per
+    /// process.
     pub(super) fn visitor(
         &self,
         node: NodeId,
@@ -151,7 +156,7 @@ impl Service {
         Ok(CallingPeer { node, remote, call_metadata })
     }
 
-    /// Whether a message in this version can be read. A caller that names none speaks the first.
+    /// Checks that this node supports a message's protocol version. Version 0 means version 1.
     fn reads(&self, version: u32) -> Result<(), Refused> {
         self.shared.own().call_metadata.reads(version.max(1))
     }
@@ -159,7 +164,7 @@ impl Service {
     async fn answer(&self, visitor: CallingPeer, envelope: Envelope) -> Result<Bytes, Refused> {
         let standing = self.standings.standing(&visitor);
         if envelope.method == 0 {
-            // A node that is out, or a double, shall not direct us anywhere.
+            // Ignore the addresses that a removed node or a duplicate announces.
             if matches!(standing, PeerStatus::Member | PeerStatus::Stranger) {
                 let from = visitor.remote.ip();
                 self.shared.greeted(visitor.node, from, &envelope.body);
@@ -196,7 +201,8 @@ impl Service {
         let traffic = self.shared.peer(visitor.node).map(|peer| Arc::clone(&peer.traffic));
         let incoming = Incoming { requests: Some(requests), traffic: traffic.clone() };
         let requests: BoxStream<_> = match method {
-            // It would last as long as its leader leads. The others end by themselves.
+            // This stream lasts for the leader's whole term, so shutdown must end it. The others
+            // are finite.
             StreamMethod::Append => Box::pin(incoming.take_until(self.shared.closed())),
             StreamMethod::Snapshot | StreamMethod::Propose => Box::pin(incoming),
         };
@@ -213,7 +219,7 @@ fn no_certificate() -> Status {
     Status::unauthenticated("a peer certificate of this cluster is required")
 }
 
-/// Reads which stream it is to be.
+/// Reads a stream's first envelope, which names the method.
 pub(super) async fn opening(
     requests: &mut (impl Stream<Item = Arrived> + Unpin),
 ) -> Result<Envelope, Refused> {
@@ -225,23 +231,22 @@ pub(super) async fn opening(
         .map_err(Refused::Malformed)
 }
 
-/// What the callee sends: whether it accepts, then its replies.
+/// Returns the envelopes that the callee sends: its acceptance or refusal, followed by the replies.
 pub(super) fn enveloped(started: Result<Replies, Refused>) -> impl Stream<Item = Envelope> {
     let first = started.as_ref().map(|_| Bytes::new()).map_err(Refused::clone);
     let replies = started.unwrap_or_else(|_| Box::pin(stream::empty()));
     stream::iter([first]).chain(replies).map(envelope::answer)
 }
 
-/// Lets a stream that is no longer needed come to its end.
+/// Drains a stream that is no longer needed, for at most [`GONE_TIMEOUT`].
 pub(super) async fn run_out(rest: impl Stream) {
     if tokio::time::timeout(GONE_TIMEOUT, rest.count()).await.is_err() {
         tracing::debug!("a stream was dropped whose caller had gone");
     }
 }
 
-/// Runs an answering stream in a task of its own. gRPC drops what it streams when the caller is
-/// gone; so the answer has the time to hear of that in its requests, and to put in order what it
-/// had begun.
+/// Runs a reply stream in its own task. gRPC drops the response stream when the caller disconnects,
+/// and the separate task gives the handler time to see the error in its requests and clean up.
 fn apart(mut replies: Replies) -> Replies {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -299,9 +304,9 @@ impl PeersService for Service {
     }
 }
 
-/// What a caller sends in a stream, up to its proper end; anything else is the error that ends it.
+/// The messages of a caller's stream. A stream that ends without a `last` envelope yields an error.
 struct Incoming<S> {
-    /// `None` after the end.
+    /// The underlying stream, or `None` once it has ended.
     requests: Option<S>,
     traffic: Option<Arc<Traffic>>,
 }

@@ -1,5 +1,4 @@
-//! A byte stream that knows whether it is still wanted: to cut connections that others hold, and to
-//! hear when they end.
+//! A byte stream that can be closed, and whose end can be awaited, by code that does not own it.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -11,17 +10,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{oneshot, watch};
 use tonic::transport::server::Connected;
 
-/// A stream on a leash.
+/// A byte stream that fails once its [`Leash`] is dropped.
 #[derive(Debug)]
 pub(super) struct Tracked<S> {
     io: S,
     cut: oneshot::Receiver<Infallible>,
     was_cut: bool,
-    /// Closed with the stream.
+    /// Dropped with the stream, which notifies every [`End`].
     _open: watch::Sender<()>,
 }
 
-/// Dropping it cuts the stream, wherever that is held.
+/// A guard that closes its [`Tracked`] stream on drop.
 #[derive(Debug)]
 #[must_use = "the connection is cut when this is dropped"]
 pub(super) struct Leash {
@@ -29,12 +28,12 @@ pub(super) struct Leash {
     end: End,
 }
 
-/// Hears of the end of a stream, and holds nothing.
+/// A handle for awaiting the end of a stream. It does not keep the stream open.
 #[derive(Clone, Debug)]
 pub(super) struct End(watch::Receiver<()>);
 
 impl End {
-    /// Whether the stream was closed.
+    /// Returns whether the stream was closed.
     pub(super) fn has_come(&self) -> bool {
         self.0.has_changed().is_err()
     }
@@ -46,12 +45,12 @@ impl End {
 }
 
 impl Leash {
-    /// Whether the stream was closed.
+    /// Returns whether the stream was closed.
     pub(super) fn has_ended(&self) -> bool {
         self.end.has_come()
     }
 
-    /// To hear when it is.
+    /// Returns a handle for awaiting the end of the stream.
     pub(super) fn end(&self) -> End {
         self.end.clone()
     }
@@ -65,7 +64,7 @@ impl<S> Tracked<S> {
         (Self { io, cut, was_cut: false, _open: open }, leash)
     }
 
-    /// An error from when the leash is dropped; the waker is kept until then.
+    /// Fails if the leash was dropped. Otherwise registers the waker for that event.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.was_cut = self.was_cut || Pin::new(&mut self.cut).poll(cx).is_ready();
         if self.was_cut {

@@ -1,4 +1,4 @@
-//! Counts what goes to and comes from each node, under etcd's names.
+//! Counts the traffic to and from each peer, using etcd's metric names.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use k3s_server_base::types::NodeId;
 /// The lowest bound of etcd's histogram of round trips, in microseconds.
 const ETCD_FIRST_MICROS: u64 = 1_000;
 
-/// Between this node and one other.
+/// The traffic counters for one peer.
 #[derive(Debug)]
 pub(super) struct Traffic {
     sent_bytes: AtomicU64,
@@ -49,17 +49,17 @@ impl Traffic {
         self.received_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// A call or stream to the node did not end well.
+    /// Counts a failed call or stream to the peer.
     pub(super) fn sending_failed(&self) {
         self.sent_failures.fetch_add(1, Relaxed);
     }
 
-    /// A call or stream of the node did not end well.
+    /// Counts a failed call or stream from the peer.
     pub(super) fn receiving_failed(&self) {
         self.received_failures.fetch_add(1, Relaxed);
     }
 
-    /// Another server answered where the node was looked for.
+    /// Counts a connection attempt at which a different server responded.
     pub(super) fn stranger(&self) {
         self.strangers.fetch_add(1, Relaxed);
     }
@@ -76,7 +76,7 @@ impl Traffic {
     }
 }
 
-/// An open connection to the node.
+/// A guard that counts one open connection to the peer.
 #[derive(Debug)]
 pub(super) struct Connected(Arc<Traffic>);
 

@@ -37,24 +37,25 @@ use k3s_server_raft::transport::{
     BoxStream, CallError, MESSAGE_BYTES_MAX, Method, Opening, Refused, StreamMethod, Transport,
 };
 
-/// Names looked up at a time, for all nodes together.
+/// The maximum number of concurrent name lookups for all peers together.
 const LOOKUPS_MAX: usize = 8;
 
-/// Nodes known at a time. Certificates of the cluster are the only way in, and it has never had as
-/// many.
+/// The maximum number of tracked peers. Only holders of a cluster certificate are tracked, so it is
+/// never reached in practice.
 const NODES_MAX: usize = 256;
 
-/// A stream is accepted or refused within this; the answer comes from memory.
+/// The timeout for the callee to accept or refuse a stream, which needs no I/O.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A raw stream that is not open by then is done without. Less than a leader waits for its stream.
+/// The timeout for opening a raw stream, after which gRPC is used instead. It is shorter than the
+/// leader's timeout for opening a stream.
 const RAW_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Greetings that have not been read yet. Of more than these some are forgotten; then openraft
-/// finds out at its own pace who is there.
+/// The capacity of the queue of received greetings. If it overflows, openraft's own retries find
+/// the peers that have returned.
 const GREETINGS: usize = 64;
 
-/// The other nodes, as far as they can be reached. Clones are the same.
+/// The connections to all other nodes. Clones share their state.
 #[derive(Clone)]
 pub struct Peers(pub(super) Arc<Shared>);
 
@@ -63,12 +64,12 @@ pub(super) struct Shared {
     node: NodeId,
     peers: Mutex<HashMap<NodeId, Arc<Peer>>>,
     hints: Mutex<Vec<Location>>,
-    /// Connections of others to us.
+    /// The inbound connections from peers.
     pub(super) doors: Inbound,
     greetings: broadcast::Sender<NodeId>,
-    /// Whether this node has stopped answering.
+    /// Whether this node has stopped serving peers.
     closed: watch::Sender<bool>,
-    /// Processes that were told that their release does not fit, each node's last.
+    /// The last incarnation of each node that was rejected for an incompatible release.
     refused: Mutex<HashMap<NodeId, u64>>,
 }
 
@@ -79,7 +80,8 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Knows no peer yet. `member` is this node as others shall reach it, see [`Peers::announce`].
+    /// Creates a transport that knows no peers yet. `member` holds the addresses at which peers can
+    /// reach this node; see [`Peers::announce`].
     pub fn new(
         pki: Pki,
         call_metadata: CallMetadata,
@@ -104,25 +106,26 @@ impl Peers {
         }))
     }
 
-    /// What this node says of itself.
+    /// Returns the metadata that this node sends with every call.
     pub fn call_metadata(&self) -> CallMetadata {
         self.0.dialer.own().call_metadata.clone()
     }
 
-    /// This node's addresses have changed: others hear it within seconds, before it is committed
-    /// anywhere.
+    /// Updates the addresses that this node announces. Peers learn them from greetings within
+    /// seconds, before the membership change is committed.
     pub fn announce(&self, member: &Member) {
         let mut own = lock(&self.0.dialer.own);
         *own = Arc::new(Own { announcement: announcement(member), ..Own::clone(&own) });
     }
 
-    /// Has [`super::serve`] end. Nothing more is taken from a leader then, so what this node has
-    /// accepted from clients must be done before.
+    /// Makes [`super::serve`] return. The node then receives no more entries from the leader, so
+    /// finish the accepted client requests first.
     pub fn close(&self) {
         self.0.closed.send_replace(true);
     }
 
-    /// Tells all nodes that are connected that this one is there, so that they need not find out.
+    /// Sends a greeting to all connected peers, so that they learn at once that this node is
+    /// available.
     pub fn greet(&self) {
         let peers: Vec<_> = lock(&self.0.peers).values().cloned().collect();
         for peer in peers {
@@ -130,7 +133,8 @@ impl Peers {
         }
     }
 
-    /// Places where some member is or was: the `server` that this node joined through.
+    /// Sets locations at which some member may be found, such as the `server` that this node joined
+    /// through.
     pub fn hint(&self, hints: Vec<Location>) {
         for peer in lock(&self.0.peers).values() {
             lock(&peer.book).hint(&hints);
@@ -139,7 +143,7 @@ impl Peers {
         *lock(&self.0.hints) = hints;
     }
 
-    /// Where `node` says it is, from somewhere else than its own greeting.
+    /// Adds locations of `node` that were learned from a source other than its greeting.
     pub fn learn(&self, node: NodeId, locations: impl IntoIterator<Item = Location>) {
         if let Some(peer) = self.0.peer(node)
             && lock(&peer.book).learn(locations)
@@ -148,8 +152,8 @@ impl Peers {
         }
     }
 
-    /// Ends all connections to and from a node that was removed. Calls to it fail from now on; it
-    /// may still call, and is told why it is refused.
+    /// Closes all connections to and from a removed node, and makes further calls to it fail. The
+    /// node can still connect, and is then told why it is refused.
     pub fn forget(&self, node: NodeId) {
         let peer = lock(&self.0.peers).get(&node).cloned();
         if let Some(peer) = peer {
@@ -159,12 +163,12 @@ impl Peers {
         self.0.doors.cut(node);
     }
 
-    /// Whether `node` was looked for and not found, and still is not.
+    /// Returns whether the last attempt to connect to `node` failed.
     pub fn is_lost(&self, node: NodeId) -> bool {
         lock(&self.0.peers).get(&node).is_some_and(|peer| peer.is_lost())
     }
 
-    /// Whether there is a connection to `node` right now.
+    /// Returns whether a connection to `node` is open.
     pub fn is_connected(&self, node: NodeId) -> bool {
         lock(&self.0.peers).get(&node).is_some_and(|peer| peer.is_connected())
     }
@@ -181,11 +185,13 @@ fn announcement(member: &Member) -> Bytes {
 }
 
 impl Shared {
-    /// The node with this id; `None` for this node itself, and beyond all bounds.
+    /// Returns the peer with this id, creating it if necessary. Returns `None` for the local node,
+    /// and when [`NODES_MAX`] is reached.
     pub(super) fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         let mut peers = lock(&self.peers);
         if let Some(peer) = peers.get(&node) {
-            // A removed node that answers in a member's place is an old image, and has to be told.
+            // A removed node that responds at a member's address runs an old disk image. Allow a
+            // connection, so that it can be told about its removal.
             if !(peer.is_forgotten() && lock(&self.dialer.sightings).contains_key(&node)) {
                 return Some(Arc::clone(peer));
             }
@@ -217,7 +223,7 @@ impl Shared {
         async move { drop(closed.wait_for(|closed| *closed).await) }
     }
 
-    /// A node greeted: it is where it calls from, and where it says that it is.
+    /// Handles a greeting: records the node's source address and its announced addresses.
     pub(super) fn greeted(&self, node: NodeId, from: IpAddr, announcement: &[u8]) {
         let Ok(member) = wire::Member::decode(announcement) else { return };
         let Some(peer) = self.peer(node) else { return };
@@ -235,7 +241,8 @@ impl Shared {
         drop(self.greetings.send(node));
     }
 
-    /// Whether this process is refused for the first time, so that the journal hears it once.
+    /// Returns whether this incarnation of `node` is rejected for the first time, so that it is
+    /// logged only once.
     pub(super) fn is_first_refusal(&self, node: NodeId, incarnation: u64) -> bool {
         let mut refused = lock(&self.refused);
         if NODES_MAX <= refused.len() {
@@ -375,7 +382,7 @@ async fn call(
                 peer.traffic.received(reply.len());
                 return Ok(reply);
             }
-            // It had ended before and that had gone unnoticed.
+            // The connection had already closed unnoticed, so reconnect and retry.
             Ok(Err(status)) if dial::was_not_sent(&status) => link.cut(),
             Ok(Err(status)) => return Err(CallError::Interrupted(dial::reason(&status))),
             Err(_) => return Err(CallError::Interrupted("no answer in time".to_owned())),
@@ -387,7 +394,7 @@ fn too_large(bytes: usize) -> Refused {
     Refused::Malformed(format!("found {bytes} bytes, expected at most {MESSAGE_BYTES_MAX}"))
 }
 
-/// Through a raw stream if one is to be had, else as any stream.
+/// Opens a long-lived stream as a raw stream if possible, and over gRPC otherwise.
 async fn lasting_stream(
     peer: &Arc<Peer>,
     method: StreamMethod,
@@ -448,7 +455,7 @@ async fn stream(
     };
     let late = || Err(unreachable("the stream was not accepted in time".to_owned()));
     let replies = timeout(STREAM_TIMEOUT, opening).await.unwrap_or_else(|_| late())?;
-    // Gone only if the connection went; the replies say so.
+    // The receiver is only gone if the connection closed, which the replies then report.
     accept.send(()).ok();
     Ok(Box::pin(Replies { replies: Some((replies, leash)), peer: Arc::clone(peer), _link: link }))
 }
@@ -460,8 +467,9 @@ enum Stage {
     Ended,
 }
 
-/// What the caller sends: the opening, then, once that is accepted, the messages and the proper
-/// end. When the replies are no longer read it stops without the proper end.
+/// The caller's side of a gRPC stream: the opening envelope and, once that is accepted, the
+/// messages and a `last` envelope. If the replies are dropped, it stops without the `last`
+/// envelope.
 struct Outgoing {
     stage: Stage,
     accepted: oneshot::Receiver<()>,
@@ -510,9 +518,9 @@ impl Stream for Outgoing {
     }
 }
 
-/// What the callee answers. Dropping it ends the stream.
+/// The callee's replies on a gRPC stream. Dropping this value ends the stream.
 struct Replies {
-    /// `None` after the end. The sender's drop stops the requests.
+    /// The replies, and a sender whose drop stops the requests; `None` once the stream has ended.
     replies: Option<(Streaming<Envelope>, oneshot::Sender<()>)>,
     peer: Arc<Peer>,
     /// The connection lives as long as the stream.
@@ -537,7 +545,7 @@ impl Stream for Replies {
         };
         match &item {
             Ok(body) => self.peer.traffic.received(body.len()),
-            // A refusal is the last word, and after an error there is no other.
+            // A refusal or an error ends the stream.
             Err(_) => self.replies = None,
         }
         Poll::Ready(Some(item))

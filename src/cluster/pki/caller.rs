@@ -1,4 +1,4 @@
-//! What a connection has proved about its two ends.
+//! The identity of a connection's caller, and the TLS channel binding.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,27 +7,28 @@ use rustls::{ConnectionCommon, Error};
 
 use super::CertificateIdentity;
 
-/// What both ends of one TLS connection know and no third party can: from RFC 8446's exporter.
+/// The label under which the channel binding is exported from the TLS session (RFC 8446, section
+/// 7.5).
 const BINDING_LABEL: &[u8] = b"EXPORTER-k3s-server-join";
 
-/// Equal at both ends of one TLS connection, different for every other connection. An attacker in
-/// between that speaks TLS to both ends has two different ones.
+/// A value that is equal at both ends of one TLS connection and unique to it. A man in the middle
+/// has two connections, and therefore two different values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ChannelBinding([u8; 32]);
 
 impl ChannelBinding {
-    /// The value of this connection, whose handshake has ended.
+    /// Exports the channel binding of a connection whose handshake has finished.
     pub fn of<Data>(connection: &ConnectionCommon<Data>) -> Result<Self, Error> {
         connection.export_keying_material([0; 32], BINDING_LABEL, None).map(Self)
     }
 
-    /// The bytes to mix into whatever is to be bound.
+    /// Returns the bytes to include in a proof that must be bound to this connection.
     pub const fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
 }
 
-/// Not secret, but of no use to a reader.
+/// Omits the value, which is not secret but means nothing to a reader.
 impl fmt::Debug for ChannelBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ChannelBinding")
@@ -39,12 +40,12 @@ impl fmt::Debug for ChannelBinding {
 pub struct Caller {
     /// The caller's address.
     pub remote: SocketAddr,
-    /// The address it called.
+    /// The local address that the caller connected to.
     pub local: SocketAddr,
-    /// The owner of its certificate; `None` if it showed none, which only some ports allow.
+    /// The identity in the caller's certificate, or `None` on a port that requires no certificate.
     pub identity: Option<CertificateIdentity>,
-    /// On a connection for joining, what binds a proof to this connection.
+    /// The channel binding, which is only set on connections of the join protocol.
     pub binding: Option<ChannelBinding>,
-    /// It has asked for [`super::ALPN_RAW_STREAM`].
+    /// Whether the caller negotiated [`super::ALPN_RAW_STREAM`].
     pub is_raw_stream: bool,
 }

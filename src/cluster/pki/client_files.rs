@@ -1,4 +1,5 @@
-//! How a command calls port 2379: with the files any etcd client uses, read and never written.
+//! Builds TLS client configurations from the same certificate files that any etcd client uses. The
+//! files are only read.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,18 +13,17 @@ use super::store::ClientPaths;
 use super::tls::provider;
 use super::validity::CertificateClock;
 
-/// Why the files cannot be used.
+/// An error loading a client's certificate or key file.
 #[derive(Debug, Error)]
 #[error("{path}: {what}")]
 pub struct ClientFilesError {
-    /// The file.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub what: String,
 }
 
 impl ClientFilesError {
-    /// Whether the file is not there, as before a server's first start.
+    /// Returns whether the file does not exist, as before a server's first start.
     pub fn is_missing(&self) -> bool {
         matches!(self.path.try_exists(), Ok(false))
     }
@@ -33,8 +33,8 @@ fn error(path: &Path, what: impl ToString) -> ClientFilesError {
     ClientFilesError { path: path.to_owned(), what: what.to_string() }
 }
 
-/// The server's certificate is checked as any etcd client does: signed by the CA, and for the name
-/// that is called.
+/// Builds a mutual TLS client configuration from files. The server's certificate must be signed by
+/// the CA and match the dialled name.
 pub fn call_with_files(
     paths: &ClientPaths,
     clock: CertificateClock,
@@ -55,7 +55,8 @@ pub fn call_with_files(
     Ok(Arc::new(config))
 }
 
-/// For a server of K3s, which knows callers by a password: only the CA counts, given in PEM form.
+/// Builds a client configuration that trusts the PEM-encoded `authority` and has no client
+/// certificate. K3s servers authenticate their callers by password instead.
 pub fn call_with_authority(
     authority: &[u8],
     clock: CertificateClock,

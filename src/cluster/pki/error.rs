@@ -1,32 +1,30 @@
-//! What can be wrong with keys and certificates, and what to do about it.
+//! Errors concerning keys and certificates, and their fixes.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::WrongIdentity;
 
-/// Why the certificates cannot be used or made.
+/// An error loading or issuing certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// The disk failed.
+    /// A file system operation failed.
     #[error("{path} cannot be {doing}: {source}")]
     Io {
-        /// The file or directory.
         path: PathBuf,
-        /// `read`, `written`, …
+        /// The failed operation as a past participle, such as `read` or `written`.
         doing: &'static str,
-        /// The kernel's answer.
         #[source]
         source: io::Error,
     },
-    /// Others can read a private key.
+    /// A private key is accessible to other users.
     #[error(
         "{path} holds a private key and is open to others: found mode {mode:04o}, expected 0600"
     )]
     PermissionsTooOpen {
         /// The key file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The file's permission bits.
         mode: u32,
     },
     /// A key file is not a key.
@@ -34,7 +32,7 @@ pub enum PkiError {
     KeyDamaged {
         /// The key file.
         path: PathBuf,
-        /// What is there instead.
+        /// A description of the actual content.
         found: String,
     },
     /// A certificate file is not a certificate.
@@ -42,7 +40,7 @@ pub enum PkiError {
     CertificateDamaged {
         /// The certificate file.
         path: PathBuf,
-        /// What is there instead.
+        /// A description of the actual content.
         found: String,
     },
     /// Certificate and key do not belong together.
@@ -53,7 +51,7 @@ pub enum PkiError {
         /// The key file.
         key: PathBuf,
     },
-    /// Another CA signed it.
+    /// The certificate was signed by a different CA.
     #[error("{certificate} was not signed by {authority}")]
     WrongAuthority {
         /// The certificate file.
@@ -61,43 +59,43 @@ pub enum PkiError {
         /// The CA's certificate file.
         authority: PathBuf,
     },
-    /// It belongs to another cluster, node or role.
+    /// The certificate belongs to another cluster, node or role.
     #[error("{path} names the wrong owner: {wrong}")]
     WrongOwner {
         /// The certificate file.
         path: PathBuf,
-        /// Found and expected.
+        /// The actual and the expected identity.
         #[source]
         wrong: WrongIdentity,
     },
-    /// It has run out and cannot be renewed here.
+    /// The certificate has expired and cannot be renewed on this node.
     #[error("{path} has expired: valid until {not_after} (Unix time), the clock says {now}")]
     Expired {
         /// The certificate file.
         path: PathBuf,
-        /// Its last second.
+        /// The end of the validity period, in Unix time.
         not_after: i64,
-        /// The time it was compared with.
+        /// The current time, in Unix time.
         now: i64,
     },
-    /// There are certificates but not the CA that signed them.
+    /// Certificates exist, but the certificate of their CA is missing.
     #[error("{path} is missing, but certificates signed by it are there")]
     AuthorityMissing {
-        /// Where the CA's certificate belongs.
+        /// The expected path of the CA's certificate.
         path: PathBuf,
     },
     /// A certificate has to be made and the CA's key is not on this node.
     #[error("{path} is missing, and {certificate} cannot be made without it")]
     AuthorityKeyMissing {
-        /// Where the CA's key belongs.
+        /// The expected path of the CA's key.
         path: PathBuf,
         /// The certificate that is needed.
         certificate: PathBuf,
     },
-    /// The certificate library refused.
+    /// rcgen failed to create a certificate.
     #[error("a certificate cannot be made: {0}")]
     Issue(#[from] rcgen::Error),
-    /// The TLS library refused.
+    /// rustls rejected the configuration.
     #[error("TLS cannot be set up: {0}")]
     Tls(#[from] rustls::Error),
 }
@@ -110,7 +108,7 @@ fn authority(path: &Path) -> String {
 }
 
 impl PkiError {
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> String {
         match self {
             Self::Io { path, .. } => {
@@ -120,7 +118,7 @@ impl PkiError {
                 "run `chmod 600 {}`; if others had accounts on this machine, make new certificates",
                 path.display()
             ),
-            // What signs all others is the same on every server, and cannot be made again.
+            // The CA is the same on every server, and cannot be regenerated.
             Self::KeyDamaged { path, .. } | Self::CertificateDamaged { path, .. }
                 if path.file_stem().is_some_and(|name| name == "ca") =>
             {
@@ -156,10 +154,10 @@ impl PkiError {
 /// A name that cannot go into a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NamesError {
-    /// Not a host name and not an address.
+    /// The name is neither a host name nor an IP address.
     #[error("`{0}` is not usable as a certificate name: expected a host name or an IP address")]
     Invalid(String),
-    /// Too many of them.
+    /// The number of names exceeds the given limit.
     #[error("too many certificate names: found more than {0}")]
     TooMany(usize),
 }

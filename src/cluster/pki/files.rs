@@ -12,10 +12,10 @@ use k3s_server_base::env::{Disk, Open};
 use super::PkiError;
 use k3s_server_base::env::small_file;
 
-/// End the name of a file being written, by this release and by older ones.
+/// The extensions of temporary files, as used by this release and by older ones.
 const UNFINISHED: [&str; 2] = ["new", "tmp"];
 
-/// Far more than any certificate; a larger file is not one.
+/// The maximum size of a certificate or key file. Real ones are far smaller.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 fn failed(path: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> PkiError {
@@ -54,7 +54,7 @@ pub(super) fn sync(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
     disk.sync_dir(dir).map_err(failed(dir, "made durable"))
 }
 
-/// The file's bytes; `None` if there is no such file.
+/// Reads a file. Returns `None` if it does not exist.
 pub(super) fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
     let file = match disk.open(path, Open::Read) {
         Ok(file) => file,
@@ -71,7 +71,7 @@ pub(super) fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiE
     Ok(Some(bytes))
 }
 
-/// The same for a private key: refused if any user but the owner may read it.
+/// Reads a private key file, and fails if any user but the owner has access to it.
 pub(super) fn read_secret(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
     let Some(bytes) = read(disk, path)? else { return Ok(None) };
     match disk.mode(path).map_err(failed(path, "looked up"))? {

@@ -1,9 +1,8 @@
-//! The first TLS connection of a node that trusts no CA yet: the other end is checked afterwards.
+//! TLS for a node that trusts no CA yet, and verifies the server after the handshake.
 //!
-//! A node that joins has a token, not the cluster's CA. It takes whatever certificates the other
-//! end shows, makes sure only that the other end has the key of the first one, and then compares
-//! the CA in the chain with the hash in its token ([`introduced`]). Until that, nothing secret may
-//! be said.
+//! A joining node has a token, but not the cluster's CA. It accepts any certificate chain and only
+//! checks that the server holds the leaf's key. It then compares the server's CA with the hash in
+//! its token and verifies the chain ([`introduced`]). Nothing secret may be sent before that.
 
 use std::sync::Arc;
 
@@ -21,8 +20,8 @@ use super::tls::{ALPN_JOIN, provider, refused, roots, signatures_by_algorithms};
 use super::validity::{CertificateClock, unix};
 use super::{CertificateIdentity, CertificateRole, WrongIdentity};
 
-/// How to call port 2380 with nothing but a token: any certificate will do, if the other end has
-/// its key.
+/// Returns the TLS configuration of a joining node, which accepts any certificate whose key the
+/// server holds.
 pub fn call_stranger() -> Result<Arc<ClientConfig>, Error> {
     let provider = Arc::new(provider());
     let algorithms = provider.signature_verification_algorithms;
@@ -36,11 +35,10 @@ pub fn call_stranger() -> Result<Arc<ClientConfig>, Error> {
     Ok(Arc::new(config))
 }
 
-/// The other end's identity, if `authority_pem` is a cluster's CA and has signed the first
-/// certificate of `chain`.
+/// Verifies that `authority_pem` is a cluster's CA and has signed the first certificate of `chain`,
+/// and returns the identity in that certificate.
 ///
-/// Says nothing about whether that CA is the one that was meant: compare its hash with the token
-/// first.
+/// This does not check that the CA is the intended one. Compare its hash with the token first.
 pub fn introduced(
     chain: &[CertificateDer<'_>],
     authority_pem: &[u8],

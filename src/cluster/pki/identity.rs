@@ -1,4 +1,4 @@
-//! Whose certificate it is: cluster, role and node in one URI.
+//! The identity in a certificate: its cluster, role and node, encoded in one URI.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,10 +12,10 @@ use k3s_server_base::types::{ClusterId, NodeId};
 /// Our own URI scheme: foreign certificates do not carry it by accident.
 const SCHEME: &str = "k3s-server://";
 
-/// What a certificate is for. Each role opens one door only.
+/// The purpose of a certificate. Each role is only accepted for its own purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CertificateRole {
-    /// Answers on port 2379.
+    /// Serves the etcd API on port 2379.
     Server,
     /// Talks to other nodes on port 2380, both ways.
     Peer,
@@ -27,7 +27,7 @@ impl CertificateRole {
     /// Every role.
     pub const ALL: [Self; 3] = [Self::Server, Self::Peer, Self::Client];
 
-    /// The word in URIs, file names and messages.
+    /// Returns the role's name as used in URIs, file names and messages.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -46,20 +46,18 @@ impl fmt::Display for CertificateRole {
 /// The owner of a certificate, written as `k3s-server://<cluster>/<role>/<node>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CertificateIdentity {
-    /// The cluster it is valid in.
+    /// The cluster in which the certificate is valid.
     pub cluster: ClusterId,
-    /// What it is for.
+    /// The purpose of the certificate.
     pub role: CertificateRole,
-    /// The node it was issued to.
+    /// The node that the certificate was issued to.
     pub node: NodeId,
 }
 
 /// The node that the certificates are for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateOwner {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
 }
 
@@ -100,7 +98,7 @@ impl FromStr for CertificateIdentity {
 }
 
 impl CertificateIdentity {
-    /// Reads the owner out of a certificate. Says nothing about whether the certificate is genuine.
+    /// Extracts the identity from a certificate, without verifying the certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, WrongIdentity> {
         match uris(certificate)?.as_slice() {
             [one] => one.parse(),
@@ -108,8 +106,7 @@ impl CertificateIdentity {
         }
     }
 
-    /// Refuses anything but this cluster's certificate of this role, and of this node if one is
-    /// named.
+    /// Checks that the identity has this cluster and role, and this node id if one is given.
     pub fn expect(
         self,
         cluster: ClusterId,
@@ -128,12 +125,12 @@ impl CertificateIdentity {
     }
 }
 
-/// The URI in the CA's own certificate.
+/// Returns the URI that the cluster's CA certificate carries.
 pub(super) fn authority_uri(cluster: ClusterId) -> String {
     format!("{SCHEME}{cluster}/authority")
 }
 
-/// All URIs among a certificate's names.
+/// Returns all URIs among a certificate's subject alternative names.
 pub(super) fn uris(certificate: &CertificateDer<'_>) -> Result<Vec<String>, WrongIdentity> {
     let unreadable =
         |error: &dyn fmt::Display| WrongIdentity::Unnamed(format!("not readable: {error}"));
@@ -148,24 +145,24 @@ pub(super) fn uris(certificate: &CertificateDer<'_>) -> Result<Vec<String>, Wron
         .collect())
 }
 
-/// A certificate that is genuine, but not the one expected here.
+/// The error for a certificate that does not carry the expected identity.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WrongIdentity {
-    /// It does not say whose it is.
+    /// The certificate has no valid identity URI.
     #[error("the certificate has no usable `k3s-server://` name: {0}")]
     Unnamed(String),
     /// The certificate names another owner.
     #[error("the certificate is {found}, expected {expected}")]
     Other {
-        /// Whose it is.
+        /// The identity in the certificate.
         found: CertificateIdentity,
-        /// Whose it should be; a `*` stands for any node.
+        /// The expected identity, in which `*` stands for any node.
         expected: String,
     },
 }
 
-/// The sentence. rustls shows the errors of a verifier only in this form, and people read them in
-/// the journal.
+/// Prints the `Display` message, because rustls formats a verifier's errors with `Debug` and they
+/// end up in the journal.
 impl fmt::Debug for WrongIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -1,4 +1,4 @@
-//! Decides what a certificate says, and reads back what one says. No files here.
+//! Creates certificates and parses their contents. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,12 +18,13 @@ use super::identity::authority_uri;
 use super::validity::{AUTHORITY_LIFE, CertificateFacts, LEAF_LIFE, NOT_BEFORE};
 use super::{CertificateIdentity, CertificateRole, Names};
 
-/// A number that no two certificates of a CA share.
+/// The random bytes of a certificate's serial number.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Serial(pub(super) [u8; 16]);
 
 impl Serial {
-    /// Positive and of full length in DER, whatever the random bytes are.
+    /// Returns a serial number that is positive and has its full length in DER, whatever the random
+    /// bytes are.
     fn number(self) -> SerialNumber {
         let mut bytes = self.0;
         bytes[0] = bytes[0] & 0x3f | 0x40;
@@ -31,12 +32,12 @@ impl Serial {
     }
 }
 
-/// A new key. ECDSA on P-256: every client knows it, and it signs fast on a Pi.
+/// Generates an ECDSA P-256 key, which every client supports and which signs fast on a Pi.
 pub(super) fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// The CA's certificate, signed with its own key, in PEM.
+/// Creates the self-signed CA certificate, in PEM form.
 pub(super) fn authority(
     key: &KeyPair,
     cluster: ClusterId,
@@ -51,17 +52,17 @@ pub(super) fn authority(
     Ok(params.self_signed(key)?.pem())
 }
 
-/// What signs a node's certificate.
+/// The CA that signs a node's certificates.
 pub(super) struct Signer<'a> {
     /// The CA's certificate.
     pub(super) certificate: &'a CertificateDer<'a>,
-    /// Its key.
+    /// The CA's private key.
     pub(super) key: KeyPair,
-    /// Its last second; nothing it signs lasts longer.
+    /// The CA's expiry in Unix time. No certificate that it signs is valid for longer.
     pub(super) ends: i64,
 }
 
-/// A node's certificate for a role, in PEM.
+/// Issues a node's certificate for one role, in PEM form.
 pub(super) fn leaf(
     signer: Signer<'_>,
     owner: CertificateIdentity,
@@ -101,13 +102,14 @@ fn params(common_name: &str, serial: Serial, not_after: i64) -> CertificateParam
     params
 }
 
-/// The date, or the last one that X.509 can write.
+/// Converts Unix time to a date, capped at the last date that X.509 can represent.
 fn date(seconds: i64) -> OffsetDateTime {
     let last = rcgen::date_time_ymd(9999, 12, 31);
     OffsetDateTime::from_unix_timestamp(seconds).map_or(last, |date| date.min(last))
 }
 
-/// Reads back what decides about renewal. The error says what is wrong with the certificate.
+/// Extracts the expiry and the names, which decide about renewal. The error describes what is wrong
+/// with the certificate.
 pub(super) fn facts(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| error.to_string())?;
     let extension = parsed.subject_alternative_name().map_err(|error| error.to_string())?;

@@ -1,11 +1,11 @@
-//! Proves identities: one certificate authority per cluster, and three certificates per node.
+//! The cluster's public key infrastructure: one certificate authority per cluster, and three
+//! certificates per node.
 //!
 //! # Shape
 //!
-//! [`Pki::establish`] makes, finishes, checks and loads everything in one directory,
-//! `<db-dir>/tls`:
+//! [`Pki::establish`] creates, verifies and loads the files in one directory, `<db-dir>/tls`:
 //!
-//! | file | what | who reads it |
+//! | file | purpose | used by |
 //! |---|---|---|
 //! | `ca.crt`, `ca.key` | the cluster's CA, ten years; every server has the key | clients trust `ca.crt`; its hash is in the join token |
 //! | `server.crt`, `server.key` | port 2379 | this daemon |
@@ -13,8 +13,8 @@
 //! | `client.crt`, `client.key` | to talk to port 2379 | etcdctl, K3s, our own commands |
 //!
 //! Every certificate names its owner in one URI, `k3s-server://<cluster>/<role>/<node>`, ids in
-//! hexadecimal ([`CertificateIdentity`]). Addresses and host names are there for clients that check them;
-//! peers check the URI only, so that a node may change its address.
+//! hexadecimal ([`CertificateIdentity`]). Addresses and host names are there for clients that check
+//! them; peers check the URI only, so that a node may change its address.
 //!
 //! `issue` and [`validity`] decide what goes into a certificate and when it is due; `files` is the
 //! only part that touches the disk; `tls` turns the result into rustls configurations.
@@ -23,10 +23,9 @@
 //!
 //! - A certificate always matches its key, whenever the power fails: a key is durable before its
 //!   certificate is made, and renewal keeps the key and replaces one file by rename.
-//! - The CA is made once. With any other certificate present and `ca.crt` missing we stop: a second
-//!   CA would invalidate the tokens and certificates that people hold.
-//! - A role opens only its own door: server, peer and client certificates are refused on each
-//!   other's ports, in the handshake.
+//! - The CA is made once. With any other certificate present and `ca.crt` missing the start fails,
+//!   because a second CA would invalidate the existing tokens and certificates.
+//! - Server, peer and client certificates are refused on each other's ports, in the handshake.
 //! - No certificate is refused because this board has no clock: see [`validity`].
 //! - Private keys never leave the directory, are never logged, and are refused when others can read
 //!   them.

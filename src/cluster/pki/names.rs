@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::NamesError;
 
-/// Most names in one certificate. Fixed by configuration, never grown by what clients ask for
-/// (CVE-2023-32187).
+/// The maximum number of names in a certificate. Names only come from the configuration, never from
+/// client requests (CVE-2023-32187).
 const NAMES_MAX: usize = 64;
 
-/// A set of names; loopback is in it from the start.
+/// The subject alternative names of a certificate. The default contains the loopback names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
     hosts: BTreeSet<String>,
@@ -23,7 +23,7 @@ impl Default for Names {
 }
 
 impl Names {
-    /// `localhost` and the loopback addresses.
+    /// Returns a set with `localhost` and the loopback addresses.
     pub fn loopback() -> Self {
         Self {
             hosts: BTreeSet::from(["localhost".to_owned()]),
@@ -31,12 +31,12 @@ impl Names {
         }
     }
 
-    /// No names at all: for certificates that no server presents.
+    /// Returns an empty set, for client certificates.
     pub(super) const fn none() -> Self {
         Self { hosts: BTreeSet::new(), addresses: BTreeSet::new() }
     }
 
-    /// Adds a host name, a wildcard like `*.lan`, or an address: what `tls-san` takes.
+    /// Adds a value of `tls-san`: a host name, a wildcard such as `*.lan`, or an IP address.
     pub fn add(&mut self, name: &str) -> Result<(), NamesError> {
         if let Ok(address) = name.parse::<IpAddr>() {
             return self.add_address(address);
@@ -56,17 +56,17 @@ impl Names {
         Ok(())
     }
 
-    /// Host names in order.
+    /// Returns the host names in sorted order.
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
         self.hosts.iter().map(String::as_str)
     }
 
-    /// Addresses in order.
+    /// Returns the IP addresses in sorted order.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.iter().copied()
     }
 
-    /// Exactly these names, as read from a certificate.
+    /// Creates a set with exactly these names, as read from a certificate.
     pub(super) fn of(hosts: BTreeSet<String>, addresses: BTreeSet<IpAddr>) -> Self {
         Self { hosts, addresses }
     }
@@ -80,8 +80,9 @@ impl Names {
     }
 }
 
-/// Letters, digits, `-` and `_` in labels of 1 to 63, at most 253 in all; the first label may be
-/// `*`. Something made of digits and dots only is a mistyped address, not a host.
+/// Returns whether `name` is a valid host name: at most 253 bytes, in labels of 1 to 63 letters,
+/// digits, `-` and `_`. The first label may be `*`. A name of only digits and dots is rejected as a
+/// mistyped address.
 fn is_host(name: &str) -> bool {
     let rest = name.strip_prefix("*.").unwrap_or(name);
     let label = |label: &str| {

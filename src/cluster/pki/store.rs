@@ -1,4 +1,4 @@
-//! Makes, finishes, checks, loads and renews the files of one node.
+//! Creates, verifies, loads and renews the certificate files of one node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,11 +25,9 @@ use k3s_server_base::task_health;
 /// A certificate that was issued, for the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// What it is for.
     pub role: CertificateRole,
-    /// Why the old one would not do.
+    /// The reason why a new certificate was needed.
     pub reason: Due,
-    /// Where it is.
     pub path: PathBuf,
 }
 
@@ -40,7 +38,7 @@ pub struct ClientPaths {
     pub authority: PathBuf,
     /// The certificate.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
@@ -53,7 +51,7 @@ struct Inner {
     dir: Dir,
     authority: Authority,
     tls: Tls,
-    /// Serial access: two renewals at once would issue twice.
+    /// The certificates in use. The lock prevents concurrent renewals from issuing twice.
     pairs: Mutex<Vec<Pair>>,
 }
 
@@ -66,11 +64,11 @@ struct Pair {
 }
 
 impl Pki {
-    /// Makes what is missing, renews what is due, checks everything and loads it.
+    /// Creates missing files, renews certificates that are due, and verifies and loads all of them.
+    /// Also returns the newly issued certificates, for logging.
     ///
-    /// Called at every start. If a start was interrupted anywhere in here, the next call finishes
-    /// the work: a key is durable before the certificate for it is made, and the CA before anything
-    /// it signs. What was issued is returned for the journal.
+    /// This runs at every start and completes any interrupted earlier run: a key is durable before
+    /// its certificate is issued, and the CA before anything that it signs.
     pub async fn establish(
         env: &Env,
         dir: &Path,
@@ -99,12 +97,12 @@ impl Pki {
         Ok((Self(Arc::new(Inner { dir, authority, tls, pairs })), all_issued))
     }
 
-    /// Keeps the CA that a server of the cluster has given to this one, with its key, so that
-    /// [`Self::establish`] can issue this node's certificates. Replaces a CA that is there: see
-    /// `join::adopt` for when that is right.
+    /// Stores the CA certificate and key received from a member, so that [`Self::establish`] can
+    /// issue this node's certificates. Replaces any existing CA; `join::adopt` ensures that this is
+    /// safe.
     ///
-    /// Checked first, and nothing is written otherwise: one certificate, of this cluster, not
-    /// expired, and the key signs what it verifies.
+    /// Nothing is written unless the PEM holds exactly one unexpired certificate of this cluster,
+    /// and the key can sign certificates that verify against it.
     pub async fn adopt(
         env: &Env,
         dir: &Path,
@@ -156,8 +154,8 @@ impl Pki {
         Ok(all_issued)
     }
 
-    /// Renews for as long as it is polled: every hour, and whenever the names change. `report`
-    /// hears what was issued and what failed; a failure is tried again an hour later.
+    /// Renews certificates every hour and whenever the names change. Never returns. `report`
+    /// receives each issued certificate and each error. A failed renewal is retried an hour later.
     pub async fn keep_fresh(
         &self,
         mut names: watch::Receiver<Names>,
@@ -182,24 +180,24 @@ impl Pki {
         }
     }
 
-    /// This node's identity in a role.
+    /// Returns this node's identity in a role.
     pub fn identity(&self, role: CertificateRole) -> CertificateIdentity {
         self.0.dir.owner.identity(role)
     }
 
-    /// The CA's certificate as it is on disk.
+    /// Returns the contents of `ca.crt`.
     pub fn authority_pem(&self) -> &str {
         &self.0.authority.pem
     }
 
-    /// The CA's key as it is on disk, for a server that has proved that it knows the token; `None`
-    /// on a node without it.
+    /// Reads `ca.key`, for a joining server that has proved that it knows the token. Returns `None`
+    /// if this node does not have the key.
     pub fn authority_key_pem(&self) -> Result<Option<Vec<u8>>, PkiError> {
         let dir = &self.0.dir;
         files::read(&*dir.env.disk, &dir.authority_key())
     }
 
-    /// The files of a role, for example to show how to call etcdctl.
+    /// Returns the paths of the CA certificate and of a role's certificate and key.
     pub fn paths(&self, role: CertificateRole) -> ClientPaths {
         let dir = &self.0.dir;
         ClientPaths {
@@ -209,24 +207,26 @@ impl Pki {
         }
     }
 
-    /// How a port accepts connections.
+    /// Returns the TLS server configuration of a port.
     pub fn accept(&self, port: Port) -> Result<Arc<ServerConfig>, PkiError> {
         Ok(self.0.tls.accept(port)?)
     }
 
-    /// How to call another node's port 2380: whatever its address, it must prove to be `node`.
+    /// Returns the TLS client configuration for a peer, which must authenticate as `node` whatever
+    /// its address.
     pub fn call_peer(&self, node: NodeId) -> Result<Arc<ClientConfig>, PkiError> {
         Ok(self.0.tls.call_peer(node)?)
     }
 
-    /// How our own commands call port 2379, checking the server's name as any etcd client does.
+    /// Returns the TLS client configuration for port 2379, which verifies the server's name as any
+    /// etcd client does.
     pub fn call_server(&self) -> Result<Arc<ClientConfig>, PkiError> {
         Ok(self.0.tls.call_server()?)
     }
 }
 
-/// The names a role's certificate carries. A client's address means nothing, so it is not in there,
-/// and a new lease from the router does not change the file that etcdctl uses.
+/// Returns the names for a role's certificate. A client certificate has none, so a new DHCP lease
+/// does not change the file that etcdctl uses.
 fn wanted(role: CertificateRole, names: &Names) -> Names {
     match role {
         CertificateRole::Server | CertificateRole::Peer => names.clone(),
@@ -234,7 +234,7 @@ fn wanted(role: CertificateRole, names: &Names) -> Names {
     }
 }
 
-/// A role's certificate and key in the form rustls signs with.
+/// Combines a certificate and its key into the form that rustls signs with.
 fn certified(
     certificate: &CertificateDer<'static>,
     key: &KeyPair,
@@ -253,7 +253,7 @@ struct Authority {
     can_sign: bool,
 }
 
-/// The directory and its owner.
+/// The certificate directory of one node.
 #[derive(Debug)]
 struct Dir {
     env: Env,
@@ -302,8 +302,8 @@ impl Dir {
                 return Err(PkiError::AuthorityMissing { path });
             }
         }
-        // Nothing signed by it has been written yet, so no peer or client has seen it: making it
-        // now, perhaps with a key that an interrupted bootstrap left, is safe.
+        // Nothing signed by this CA was written yet, so no peer or client has seen it. It is safe
+        // to create it now, even with a key that an interrupted bootstrap left behind.
         let key = self.load_or_make_key(&self.authority_key()).await?;
         let pem = issue::authority(&key, self.owner.cluster, self.serial(), self.now())?;
         files::write(&*self.env.disk, &path, pem.as_bytes()).await?;
@@ -311,7 +311,7 @@ impl Dir {
         self.check_authority(pem, certificate)
     }
 
-    /// Whether this is the CA of the owner's cluster and its key.
+    /// Checks that the PEM data is the CA certificate of this cluster, and its matching key.
     fn check_offered(&self, certificate_pem: &[u8], key_pem: &[u8]) -> Result<(), PkiError> {
         let (path, key_path) = (self.authority_certificate(), self.authority_key());
         let count = CertificateDer::pem_slice_iter(certificate_pem).count();
@@ -323,7 +323,7 @@ impl Dir {
         let ends = self.check_certificate(&path, &certificate)?;
         let key = parse_key(&key_path, key_pem)?;
         check_match(&path, &certificate, &key_path, &key)?;
-        // What it says of itself may still be wrong: it has to do what a CA does.
+        // The certificate may still be unusable as a CA, so issue and verify a test certificate.
         let probe = issue::new_key()?;
         let signer = Signer { certificate: &certificate, key, ends };
         let owner = self.owner.identity(CertificateRole::Peer);
@@ -350,7 +350,8 @@ impl Dir {
         Ok(Authority { pem, certificate, ends, can_sign: key.is_some() })
     }
 
-    /// Whether a certificate is the CA of the owner's cluster, and valid; its last second.
+    /// Checks that a certificate is this cluster's CA and has not expired. Returns its expiry in
+    /// Unix time.
     fn check_certificate(
         &self,
         path: &Path,
@@ -405,7 +406,8 @@ impl Dir {
         Ok((certified(&certificate, &key)?, facts, issued))
     }
 
-    /// Whether to issue. Without the CA's key a certificate is used to its last day.
+    /// Returns the reason to renew a certificate, if any. Without the CA's key, a certificate is
+    /// used until it expires.
     fn due(
         &self,
         authority: &Authority,
@@ -542,7 +544,8 @@ fn parse_key(path: &Path, bytes: &[u8]) -> Result<KeyPair, PkiError> {
     KeyPair::from_pem(text).map_err(|error| damaged(error.to_string()))
 }
 
-/// Whether these are one certificate and its key, each with the path that it was read from.
+/// Checks that a certificate and a key parse and belong together. The paths are only used in
+/// errors.
 pub fn check_authority_pair(
     (path, pem): (&Path, &[u8]),
     (key_path, key_pem): (&Path, &[u8]),
@@ -551,7 +554,7 @@ pub fn check_authority_pair(
     check_match(path, &certificate, key_path, &parse_key(key_path, key_pem)?)
 }
 
-/// Whether the key is the certificate's.
+/// Checks that the key belongs to the certificate.
 fn check_match(
     certificate_path: &Path,
     certificate: &CertificateDer<'static>,

@@ -1,9 +1,8 @@
-//! Turns certificates into rustls configurations: which callers are let in, which servers we talk
-//! to, by which clock.
+//! Builds the rustls configurations for accepting and opening connections.
 //!
-//! rustls' own verifiers (webpki) check chain, time and purpose; ours run after them and check the
-//! owner in the URI. Nothing here makes a check weaker except one, on purpose: peers are recognised
-//! by that URI and not by their address.
+//! rustls' own verifiers (webpki) check the chain, validity period and purpose. The verifiers here
+//! then check the identity URI. Only one standard check is deliberately omitted: peers are
+//! recognised by that URI instead of by their address.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -34,38 +33,37 @@ use super::CertificateOwner;
 use super::validity::{CertificateClock, NOT_BEFORE, unix};
 use super::{CertificateIdentity, CertificateRole, WrongIdentity};
 
-/// gRPC's protocol name; what is spoken behind TLS.
+/// The ALPN name of HTTP/2, which gRPC uses.
 const ALPN_H2: &[u8] = b"h2";
 
-/// For clients that only look at `/health`, or at metrics.
+/// The ALPN name of HTTP/1.1, for clients that only read `/health` or the metrics.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// Asks port 2380 for the service that nodes without a certificate may use, and for nothing else.
-/// HTTP/2 as well.
+/// The ALPN name of the join protocol on port 2380. It runs over HTTP/2 and needs no client
+/// certificate.
 pub const ALPN_JOIN: &[u8] = b"k3s-join";
 
-/// Asks port 2380 for a connection without HTTP/2: see `peers::raw_stream`.
+/// The ALPN name of a connection without HTTP/2 on port 2380; see `peers::raw_stream`.
 pub const ALPN_RAW_STREAM: &[u8] = b"k3s-duct";
 
-/// Debian's etcdctl and older tools may not speak 1.3.
+/// The TLS versions for clients. Debian's etcdctl and older tools may lack TLS 1.3.
 static CLIENT_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
-/// Both ends are ours.
+/// The TLS versions between nodes, which all support TLS 1.3.
 static PEER_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13];
 
-/// A door into this node.
+/// A TLS endpoint of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
     /// 2379: etcd's API. TLS 1.2 and 1.3, for clients with a client certificate.
     Clients,
     /// 2380: the other nodes. TLS 1.3 only, for peers with a peer certificate.
     Peers,
-    /// 2380 again, for a node that has nothing yet but a token. TLS 1.3 only; the caller shows no
-    /// certificate.
+    /// 2380, for joining nodes. TLS 1.3 only, without a client certificate.
     Join,
 }
 
 impl Port {
-    /// The role a caller must have; `None` if it need not have one.
+    /// Returns the certificate role that callers need, or `None` if they need no certificate.
     pub const fn caller(self) -> Option<CertificateRole> {
         match self {
             Self::Clients => Some(CertificateRole::Client),
@@ -81,7 +79,7 @@ impl Port {
         }
     }
 
-    /// The best first.
+    /// Returns the ALPN protocols in order of preference.
     fn protocols(self) -> &'static [&'static [u8]] {
         match self {
             Self::Clients => &[ALPN_H2, ALPN_HTTP1],
@@ -115,8 +113,8 @@ impl ResolvesServerCert for LiveCertificate {
     }
 }
 
-/// The same certificate with the CA's behind it: a newcomer that does not have that yet compares it
-/// with the token's hash.
+/// A certificate resolver that appends the CA certificate, which a joining node compares with the
+/// hash in its token.
 #[derive(Debug)]
 struct Introduced {
     live: Arc<LiveCertificate>,
@@ -145,18 +143,18 @@ impl ResolvesClientCert for LiveCertificate {
     }
 }
 
-/// ring's algorithms, in the order that is fast on this processor.
+/// Returns ring's crypto provider, with the cipher suites that are fastest on this CPU first.
 pub(super) fn provider() -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
     prefer_fast(&mut provider.cipher_suites, has_aes_instructions());
     provider
 }
 
-/// Without AES instructions (Pi 3 and 4), AES takes several times as long as `ChaCha20` and its
-/// table look-ups leak timing.
+/// Moves `ChaCha20` to the front on CPUs without AES instructions (Pi 3 and 4). There, AES is
+/// several times slower and its table lookups leak timing.
 fn prefer_fast(suites: &mut [SupportedCipherSuite], has_aes: bool) {
     if !has_aes {
-        // Stable: apart from that, rustls' order stays.
+        // The sort is stable, so rustls' order is otherwise kept.
         suites.sort_by_key(|suite| !is_chacha(suite.suite()));
     }
 }
@@ -236,9 +234,8 @@ impl Tls {
         let mut config = builder.with_cert_resolver(self.certificate(port));
         config.alpn_protocols = port.protocols().iter().map(|name| name.to_vec()).collect();
         config.ignore_client_order = !has_aes_instructions();
-        // A resumed session would skip the check of a certificate that has expired or lost its
-        // place since. Clients of a datastore keep their connections, so nothing is gained by
-        // resuming.
+        // A resumed session would skip the check of a certificate that has since expired or been
+        // rejected. Datastore clients keep their connections open, so resumption gains nothing.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
@@ -318,13 +315,13 @@ fn client_verifier(
         .map_err(builder_error)
 }
 
-/// Whether `authority` signed this certificate for this role, leaving its dates aside.
+/// Checks that `authority` signed this certificate for this role, ignoring the validity period.
 pub(super) fn check_signature(
     authority: &CertificateDer<'static>,
     certificate: &CertificateDer<'_>,
     role: CertificateRole,
 ) -> Result<(), Error> {
-    // The one moment at which every certificate of ours is valid.
+    // Every certificate that this project issues is valid at this moment.
     let moment = unix(NOT_BEFORE + 1);
     let (roots, provider) = (roots(authority)?, Arc::new(provider()));
     match role {
@@ -341,7 +338,7 @@ pub(super) fn check_signature(
     }
 }
 
-/// The second check: the owner in the URI.
+/// Checks the identity URI of a certificate that webpki has accepted.
 fn check_owner(
     certificate: &CertificateDer<'_>,
     cluster: ClusterId,
@@ -357,7 +354,7 @@ pub(super) fn refused(wrong: WrongIdentity) -> Error {
     Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(wrong))))
 }
 
-/// What rustls asks of a verifier about signatures, answered by its field `algorithms`.
+/// Implements the signature methods of a rustls verifier by delegating to its `algorithms` field.
 macro_rules! signatures_by_algorithms {
     () => {
         fn verify_tls12_signature(
@@ -385,7 +382,7 @@ macro_rules! signatures_by_algorithms {
 }
 pub(super) use signatures_by_algorithms;
 
-/// Checks callers: genuine by webpki, and of the role that this port is for.
+/// Verifies a client certificate with webpki, and checks its cluster and role.
 #[derive(Debug)]
 struct CallerVerifier {
     webpki: Arc<dyn ClientCertVerifier>,
@@ -413,7 +410,8 @@ impl ClientCertVerifier for CallerVerifier {
     signatures_by_algorithms!();
 }
 
-/// Checks the server our own commands call: genuine, called by this name, and a server.
+/// Verifies a server certificate of port 2379, including the dialled name, and checks its cluster
+/// and role.
 #[derive(Debug)]
 struct CalledServerVerifier {
     webpki: Arc<WebPkiServerVerifier>,
@@ -439,8 +437,8 @@ impl ServerCertVerifier for CalledServerVerifier {
     signatures_by_algorithms!();
 }
 
-/// Checks the peer we call: genuine, and exactly the node we mean. Its address may have changed, so
-/// the name is not looked at.
+/// Verifies that a peer's certificate is valid and belongs to the expected node. The dialled name
+/// is ignored, because addresses change.
 #[derive(Debug)]
 struct CalledPeerVerifier {
     roots: Arc<RootCertStore>,

@@ -1,17 +1,16 @@
-//! When certificates are valid, on boards that do not know the time.
+//! Certificate validity on boards whose clock may be wrong.
 //!
-//! A Raspberry Pi has no battery-backed clock: after a power cut it believes in 1970, or in the
-//! last shutdown, until the network tells it better, and the network may itself need the cluster.
-//! So:
+//! A Raspberry Pi has no battery-backed clock. After a power cut its time is 1970, or that of the
+//! last shutdown, until NTP corrects it, and the network may itself depend on the cluster.
+//! Therefore:
 //!
-//! - Certificates are valid from [`NOT_BEFORE`], long before anything of this project existed: a
-//!   clock that is behind never makes one "not yet valid".
-//! - The time used for every check is never before [`RELEASED`], the date of this release
-//!   ([`CertificateClock`]). While the clock is unset, an expired certificate may pass; its key
-//!   still has to be right and its CA ours. That is the price for a cluster that comes up after a
-//!   power cut, and it ends when the clock is set.
-//! - A certificate issued while the clock is unset counts from the release date. Renewal looks at
-//!   the clock every hour, so it is replaced soon after the clock jumps forward.
+//! - Certificates are valid from [`NOT_BEFORE`], so a clock that is behind never makes one "not yet
+//!   valid".
+//! - Checks never use a time before [`RELEASED`], the date of this release ([`CertificateClock`]).
+//!   While the clock is unset, an expired certificate may be accepted, provided that its key and CA
+//!   are right. This lets a cluster start after a power cut, and ends when the clock is set.
+//! - A certificate that is issued while the clock is unset counts from the release date. Renewal
+//!   runs every hour, so it is replaced soon after the clock jumps forward.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,11 +25,11 @@ use super::Names;
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// 2026-11-01, seconds since 1970. A constant and not the build time, so that a build can be
-/// repeated bit by bit; moved forward with every release.
+/// The release date, 2026-11-01, in Unix time. Advance it with every release. It is not the build
+/// time, so that builds are reproducible.
 pub const RELEASED: i64 = 1_793_491_200;
 
-/// 2020-01-01: the first second of every certificate.
+/// The start of every certificate's validity period, 2020-01-01, in Unix time.
 pub const NOT_BEFORE: i64 = 1_577_836_800;
 
 /// Lifetime of the CA: ten years.
@@ -42,7 +41,7 @@ pub const LEAF_LIFE: i64 = 365 * DAY;
 /// A certificate is renewed when less than this is left.
 pub const RENEWAL_WINDOW: i64 = 120 * DAY;
 
-/// How often renewal is considered. An unset clock may jump at any time.
+/// The interval between renewal checks. An unset clock may jump forward at any time.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 const _: () = {
@@ -50,12 +49,12 @@ const _: () = {
     assert!(RENEWAL_WINDOW < LEAF_LIFE && LEAF_LIFE < AUTHORITY_LIFE);
 };
 
-/// Seconds since 1970 as certificates are checked: the wall clock, but never before this release.
+/// Returns the Unix time for certificate checks: the wall clock, but never before this release.
 pub fn certificate_time(wall: SystemTime) -> i64 {
     seconds(wall).max(RELEASED)
 }
 
-/// Whether the wall clock is certainly wrong.
+/// Returns whether the wall clock is before the release date, and so certainly wrong.
 pub fn clock_is_unset(wall: SystemTime) -> bool {
     seconds(wall) < RELEASED
 }
@@ -70,12 +69,12 @@ fn seconds(wall: SystemTime) -> i64 {
 pub struct CertificateClock(Arc<dyn Clock>);
 
 impl CertificateClock {
-    /// Never earlier than the release, whatever `clock` says.
+    /// Wraps `clock`, clamping its time to the release date or later.
     pub const fn new(clock: Arc<dyn Clock>) -> Self {
         Self(clock)
     }
 
-    /// Seconds since 1970.
+    /// Returns the current Unix time for certificate checks.
     pub fn now(&self) -> i64 {
         certificate_time(self.0.wall())
     }
@@ -97,14 +96,14 @@ pub(super) fn unix(seconds: i64) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
-/// Why a certificate has to be issued.
+/// The reason why a certificate has to be issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// There is none.
+    /// The certificate does not exist.
     Missing,
-    /// It ends soon, or has ended.
+    /// The certificate has expired or expires soon.
     Ends {
-        /// Days left; 0 if it has ended.
+        /// The number of whole days left; 0 if the certificate has expired.
         days_left: i64,
     },
     /// The node's names or addresses have changed.
@@ -122,17 +121,17 @@ impl fmt::Display for Due {
     }
 }
 
-/// What the decision to renew looks at.
+/// The properties of a certificate that decide about renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CertificateFacts {
-    /// Last second of validity.
+    /// The end of the validity period, in Unix time.
     pub(super) not_after: i64,
-    /// Names it is valid for.
+    /// The subject alternative names.
     pub(super) names: Names,
 }
 
-/// Whether a certificate is due. The CA's own end limits what a new one could gain: a certificate
-/// that already lasts as long as its CA is left alone.
+/// Returns the reason to renew a certificate, if any. A valid certificate that already lasts as
+/// long as its CA is not renewed for its age, because a new one could not last longer.
 pub(super) fn due(
     facts: &CertificateFacts,
     wanted: &Names,
@@ -183,7 +182,7 @@ mod tests {
         assert_eq!(due(&facts(LEAF_LIFE), &wanted, FAR, RELEASED), Some(Due::NamesChanged));
     }
 
-    /// Otherwise the last months of a CA would issue a new certificate every hour.
+    /// Without this rule, a new certificate would be issued every hour during a CA's last months.
     #[test]
     fn certificate_that_lasts_as_long_as_its_authority_is_left_alone() {
         let wanted = Names::loopback();

@@ -14,7 +14,7 @@ use crate::peers::envelope;
 use crate::peers::service::{self, Service};
 use crate::pki::Caller;
 
-/// Answers the one stream of a raw stream.
+/// Serves the single stream of a raw stream connection.
 pub(in crate::peers) async fn answer<S>(service: Arc<Service>, caller: Caller, io: S)
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -28,19 +28,19 @@ where
             service.visitor(node, caller.remote, CallMetadata::of_lines(&opening.body)?)?;
         service.start(&visitor, &opening, requests)
     });
-    // It holds the node, whose end must not wait for a caller that is silent.
+    // The service holds the node, whose shutdown must not wait for an idle caller.
     drop(service);
     let mut replies = service::enveloped(started).chain(stream::iter([envelope::last()]));
     if send(&mut writer, &mut replies).await.is_err() {
         return service::run_out(replies).await;
     }
     drop(replies);
-    // A socket that is closed with unread bytes is reset, and the last answer may be lost.
+    // Closing a socket with unread bytes resets it, which could discard the last response.
     let unread = returned.map(stream::iter).flatten_stream().flatten();
     service::run_out(unread).await;
 }
 
-/// A stream whose rest goes back to the lender when it is dropped.
+/// A borrowed stream, whose remainder is sent back to its owner on drop.
 struct Lent<S>(Option<(S, oneshot::Sender<S>)>);
 
 impl<S: Stream + Unpin> Stream for Lent<S> {

@@ -36,7 +36,7 @@ pub(in crate::peers) async fn open(
 }
 
 impl RawStream<TlsStream<TcpStream>> {
-    /// The callee's answers. The task that waits for the next one also sends the requests.
+    /// Returns the stream of the callee's responses. Polling that stream also sends `requests`.
     pub(in crate::peers) fn carry(
         mut self,
         requests: BoxStream<Bytes>,

@@ -1,22 +1,23 @@
-//! A *raw stream*: a connection of its own for one lasting stream, without HTTP/2.
+//! A *raw stream* is a dedicated connection for one long-lived stream, without HTTP/2.
 //!
-//! A leader's entries take one to each follower. So no heartbeat waits behind megabytes of entries.
-//! And the task that has a message writes it to the socket itself: gRPC passes it through two more
-//! tasks at each end, while a client waits.
+//! A leader sends its entries to each follower over one, so that no heartbeat waits behind
+//! megabytes of entries. It also lowers write latency: the task that has a message writes it to the
+//! socket itself, whereas gRPC passes it through two more tasks at each end.
 //!
-//! # Shape
+//! # Protocol
 //!
-//! Mutual TLS on port 2380 with ALPN `k3s-raw_stream`. Each message is its length (u32, big-endian)
-//! and an `Envelope`. The caller's first one names the method and carries its call metadata; the
-//! callee's first one accepts or refuses. Each side ends with an envelope that is `last`.
+//! The connection uses mutual TLS on port 2380 with the ALPN protocol `k3s-duct`. Each message is a
+//! length (u32, big-endian) followed by an `Envelope`. The caller's first envelope names the method
+//! and carries its call metadata. The callee's first envelope accepts or refuses the stream. Each
+//! side ends with an envelope that has `last` set.
 //!
-//! [`caller`] and [`callee`] are the two ends, `wire` has the bytes.
+//! [`caller`] and [`callee`] are the two ends, and `wire` does the framing.
 //!
 //! # Invariants
 //!
-//! - A raw stream leads to the address of a `Link` whose greeting has offered raw streams, and ends
-//!   with that link. It has no pings of its own.
-//! - What is received and not read yet is bounded by the socket and one message.
+//! - A raw stream connects to the address of a `Link` whose greeting offered raw streams, and
+//!   closes with that link. It has no pings of its own.
+//! - Unread data is bounded by the socket buffer plus one message.
 
 pub(super) mod callee;
 pub(super) mod caller;

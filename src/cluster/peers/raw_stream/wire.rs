@@ -13,7 +13,7 @@ use k3s_server_base::proto::node::Envelope;
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// A full record of TLS.
+/// The size at which a batch of envelopes is written: one full TLS record.
 const GATHERED_BYTES: usize = 16 << 10;
 
 fn checked(len: usize) -> io::Result<u32> {
@@ -30,8 +30,8 @@ fn encode(envelope: &Envelope, out: &mut Vec<u8>) -> io::Result<()> {
     Ok(envelope.encode(out)?)
 }
 
-/// Sends each as soon as it is there. Those that are there together leave together: one fsync of a
-/// follower answers many appends.
+/// Writes each envelope as soon as it is ready. Envelopes that are ready together share one write,
+/// as when one fsync of a follower acknowledges many appends.
 pub(super) async fn send(
     writer: &mut (impl AsyncWrite + Unpin),
     envelopes: impl Stream<Item = Envelope> + Unpin,
@@ -51,7 +51,7 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// Finds the envelopes in what arrives.
+/// The decoder for length-prefixed envelopes.
 pub(super) struct Codec;
 
 impl Decoder for Codec {
@@ -70,7 +70,7 @@ impl Decoder for Codec {
     }
 }
 
-/// One end.
+/// One end of a raw stream, split into a framed reader and a writer.
 pub(in crate::peers) struct RawStream<S> {
     pub(super) reader: FramedRead<ReadHalf<S>, Codec>,
     pub(super) writer: WriteHalf<S>,
