@@ -38,7 +38,7 @@ use std::path::{Path, PathBuf};
 /// Held while a server runs.
 pub const LOCK: &str = "lock";
 
-/// What others join with.
+/// The file with the join token.
 pub const TOKEN: &str = "token";
 
 /// The tokens that the cluster had before.
@@ -53,25 +53,25 @@ pub const LOG: &str = "wal";
 /// The state's file. What is written beside it begins with the same name.
 pub const STATE: &str = "state.redb";
 
-/// Given back when the card is full.
+/// A reserve file that is deleted to free space when the card is full.
 pub const BALLAST: &str = "ballast";
 
 /// The directory of backups.
 pub const BACKUPS: &str = "backups";
 
-/// What a restore writes before it is sure to succeed.
+/// The staging directory of a restore that is not yet certain to succeed.
 pub const RESTORING: &str = "restoring";
 
-/// Begins the name of a quarantine.
+/// The name prefix of a quarantine directory.
 pub const QUARANTINE: &str = "quarantine-";
 
 /// The data of a learner that was given up.
 pub const GIVEN_UP: &str = "given-up";
 
-/// Begins the name of what a former cluster left.
+/// The name prefix of a directory with the data of a previous cluster.
 pub const FORMER: &str = "former-";
 
-/// Begins the name of a log that started over.
+/// The name prefix of a damaged log that was replaced by a new one.
 pub const DAMAGED_LOG: &str = "wal.damaged-";
 
 /// The log's directory inside a data directory.

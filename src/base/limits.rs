@@ -6,14 +6,15 @@ use std::time::Duration;
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 
-/// How often a leader says that it is there: as K3s has it for embedded etcd.
+/// The leader's heartbeat interval, the same as K3s uses for embedded etcd.
 pub const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// Shorter than K3s' 5 s, which is there for cards that pause: here no heartbeat waits for a card.
-/// A follower trusts a silent leader for the longest election timeout ([`election_max`]), and then
-/// waits once more, for a random time between the shortest and the longest. So a silence of 3.2 s
-/// starts no election, and one of 3.4 s always does: docs/decisions.md tells why there is so little
-/// between them.
+/// The minimum election timeout. It is shorter than K3s' 5 s, which allows for stalling cards,
+/// because no heartbeat here waits for a card.
+///
+/// A follower trusts a silent leader for the maximum election timeout ([`election_max`]), and then
+/// waits a random time between the minimum and the maximum. A silence of 3.2 s therefore never
+/// starts an election, and one of 3.4 s always does. docs/decisions.md explains the narrow range.
 pub const ELECTION_MIN: Duration = election_min(HEARTBEAT);
 
 /// The shortest election timeout that goes with a heartbeat interval.
@@ -29,9 +30,9 @@ pub const fn election_max(election_min: Duration) -> Duration {
     }
 }
 
-/// After so long without a word from its leader a follower asks whether the leader's host is there
-/// at all. A host that is off then loses its place before the silence has lasted for
-/// [`leader_silent_max`]; a router that restarts its switch within two seconds costs nothing.
+/// Returns the time without leader contact after which a follower probes the leader's host. A host
+/// that is off is then replaced sooner than [`leader_silent_max`], while a switch that restarts
+/// within two seconds causes no election.
 pub const fn host_silent(election_min: Duration) -> Duration {
     match election_min.saturating_mul(23).checked_div(15) {
         Some(silent) => silent,
@@ -39,14 +40,13 @@ pub const fn host_silent(election_min: Duration) -> Duration {
     }
 }
 
-/// After so long without a word from its leader a follower stands for election, at the latest:
-/// until then the leader leads.
+/// Returns the longest time without leader contact before a follower starts an election.
 pub const fn leader_silent_max(election_max: Duration) -> Duration {
     election_max.saturating_mul(2)
 }
 
-/// How long a node waits for the members that have entries that it led to and lost. Longer than a
-/// board takes to start.
+/// The time that a former leader waits for the members that hold entries which it has lost. It
+/// exceeds a board's boot time.
 pub const VOTE_GUARD_MAX: Duration = Duration::from_secs(60);
 
 /// Largest client request: etcd's default, which clients have been built against
@@ -77,13 +77,12 @@ pub const CONCURRENT_STREAMS_MAX: u32 = 4_096;
 /// memory besides (`etcd::budget`).
 pub const ANSWER_BYTES_MAX: u64 = 64 * MIB;
 
-/// Of these, what one connection may hold: a list of 8 MiB while it is encoded, or a dozen of
-/// etcd's largest values. A client that reads gets the next answer as soon as the one before is on
-/// its way.
+/// The share of the response memory that one connection may hold: enough to encode a list of 8 MiB,
+/// or a dozen of etcd's largest values.
 pub const ANSWER_BYTES_PER_CONNECTION_MAX: u64 = 16 * MIB;
 
-/// Of these, what a connection may hold however much the others do: a few ordinary objects. All
-/// connections there can be have 32 MiB of it together.
+/// The response memory guaranteed to each connection, enough for a few ordinary objects. All
+/// possible connections together have 32 MiB of it.
 pub const ANSWER_BYTES_PER_CONNECTION_MIN: u64 = 16 * KIB;
 
 /// Connections that may gather what they write in 64 KiB each, at a time. No other budget counts
@@ -95,41 +94,41 @@ pub const GATHERING_CONNECTIONS_MAX: usize = 64;
 /// at 2 GiB, but a transaction may ask 128 times for everything there is.
 pub const ANSWER_BYTES_LARGEST: u64 = 1024 * MIB;
 
-/// A request of up to so many bytes is taken in whatever else is on its way: renewals, watches,
-/// most reads. The call around it costs more.
+/// The size up to which a request bypasses the request budget. This covers renewals, watches and
+/// most reads, whose call overhead is larger than the request.
 pub const REQUEST_BYTES_FREE: u64 = 4 * KIB;
 
-/// A request of up to so many bytes is ordinary: larger ones wait for room of their own, and delay
-/// no smaller one.
+/// The size up to which a request is ordinary. Larger ones have a separate budget, so they delay no
+/// smaller one.
 pub const REQUEST_BYTES_ORDINARY: u64 = 64 * KIB;
 
-/// Ordinary requests that are on their way in or being carried out, of all connections, and of one.
-/// Each is in memory about three times: as it came, as it is proposed, and in the log's batch.
+/// The budget for ordinary requests that are being received or executed, across all connections.
+/// Each request is in memory about three times: as received, as proposed, and in the log's batch.
 pub const ORDINARY_BYTES_MAX: u64 = 12 * MIB;
-/// See [`ORDINARY_BYTES_MAX`].
+/// One connection's share of [`ORDINARY_BYTES_MAX`].
 pub const ORDINARY_BYTES_PER_CONNECTION_MAX: u64 = 4 * MIB;
 
-/// The same of larger ones.
+/// The budget for requests larger than [`REQUEST_BYTES_ORDINARY`], across all connections.
 pub const BULK_BYTES_MAX: u64 = 24 * MIB;
-/// See [`BULK_BYTES_MAX`].
+/// One connection's share of [`BULK_BYTES_MAX`].
 pub const BULK_BYTES_PER_CONNECTION_MAX: u64 = 8 * MIB;
 
-/// What a client may send of one request before it is wanted, and of all on one connection. Those
-/// that wait for room never take up the connection's: others on it go on, and so do those that have
-/// room and are still arriving.
+/// The HTTP/2 window of one stream, which limits what a client can send before its request is read.
+/// Waiting requests can never fill the connection's window, so other requests still proceed.
 pub const STREAM_WINDOW_BYTES: u32 = 32 << 10;
-/// See [`STREAM_WINDOW_BYTES`].
+/// The HTTP/2 window of one client connection; see [`STREAM_WINDOW_BYTES`].
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Requests that may wait for room: more are refused at once. Of one connection, and of all.
+/// The maximum number of one connection's requests that may wait for budget. Further ones are
+/// rejected.
 pub const REQUESTS_WAITING_PER_CONNECTION_MAX: usize = 96;
-/// See [`REQUESTS_WAITING_PER_CONNECTION_MAX`].
+/// The maximum number of requests that may wait for budget, across all connections.
 pub const REQUESTS_WAITING_MAX: usize = 512;
 
-/// Longest that a request waits for room, if its client has so much time.
+/// The longest time that a request waits for budget, if its deadline allows.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A request that has room arrives within this, or the room is for others.
+/// The time within which a request must arrive once it has budget, or else lose it.
 pub const REQUEST_ARRIVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Largest lease TTL in seconds that etcd accepts.
@@ -172,7 +171,7 @@ pub const WAL_SLOTS_MAX: usize = 16;
 /// Newest entries kept in memory for followers and for applying, beside those not yet durable.
 pub const WAL_CACHE_BYTES: u64 = 8 * MIB;
 
-/// How long entries that only renew leases may wait for company (`wal-linger`).
+/// The time that lease renewals may wait to share an fsync with other entries (`wal-linger`).
 pub const WAL_LINGER: Duration = Duration::from_millis(250);
 
 /// The longest `wal-linger`. With [`WAL_GRACE`] it stays below one second, above which Kubernetes'
@@ -201,14 +200,14 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1800);
 /// than a Pi has.
 pub const STATE_CACHE_BYTES: usize = 16 << 20;
 
-/// The same where memory is ample. 5,000 objects of 2 KiB fit in, each in a page of its own: from
-/// the file a list of them takes twice as long.
+/// The page cache of the state machine on a board with ample memory. It holds 5,000 objects of 2
+/// KiB, one per page. Listing them from the file takes twice as long.
 pub const STATE_CACHE_BYTES_MAX: usize = 24 << 20;
 
 /// Memory that is ample for K3s and for us: a board sold with 4 GB keeps some for its graphics.
 pub const MEMORY_AMPLE_BYTES: u64 = 3 << 30;
 
-/// How much of it the state machine's pages get on a board with so many bytes of memory.
+/// Returns the page cache size for a board with `memory` bytes of RAM.
 pub const fn state_cache_bytes(memory: u64) -> usize {
     if MEMORY_AMPLE_BYTES <= memory { STATE_CACHE_BYTES_MAX } else { STATE_CACHE_BYTES }
 }
@@ -224,58 +223,57 @@ pub const BALLAST_BYTES: u64 = 32 * MIB;
 /// compaction.
 pub const SPACE_LOW_BYTES: u64 = 32 * MIB;
 
-/// With this much free space, beside the ballast, they may again.
+/// The free space, not counting the ballast, at which puts are allowed again.
 pub const SPACE_ENOUGH_BYTES: u64 = 96 * MIB;
 
-/// How often the card is read and checked as a whole.
+/// The interval between scrubs, which read and verify all stored data.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// For so long after a start the card is left to requests that wait for it.
+/// The delay between a start and the first scrub, which leaves the card to client requests.
 pub const SCRUB_SETTLE: Duration = Duration::from_secs(600);
 
-/// For so long after a start no scheduled backup is made, nor after one that failed: the card is
-/// left to requests that wait for it, and the clock has time to be set.
+/// The delay before a scheduled backup after a start or a failed backup. It leaves the card to
+/// client requests and gives the clock time to be set.
 pub const BACKUP_SETTLE: Duration = Duration::from_secs(600);
 
-/// A card that was found damaged, and whose server was resynchronised, gets no second resync within
-/// this time: it is failing.
+/// The minimum time between two resyncs for card damage. A card that is damaged again sooner is
+/// failing.
 pub const REFILL_REST: Duration = Duration::from_secs(21 * 24 * 3600);
 
-/// How often it is tried to have a server with a damaged card resynchronised, while the others
-/// cannot spare the server.
+/// The retry interval for resyncing a server with a damaged card while the cluster cannot spare it.
 pub const REFILL_RETRY: Duration = Duration::from_secs(600);
 
-/// How fast the card is read to check it. A card reads twenty times as fast.
+/// The read rate of a scrub, about a twentieth of a card's speed.
 pub const SCRUB_BYTES_PER_SECOND: u64 = MIB;
 
 /// Writes to the state machine's file that may be held in memory while the card is slow, or full.
 /// Half as much again does not improve the p99 of writes.
 pub const STATE_HELD_BYTES_MAX: usize = 2 * STATE_CACHE_BYTES;
 
-/// Nodes that may be on their way in at a time. Each gets its data from the leader's card.
+/// The maximum number of learners. Each receives its data from the leader's card.
 pub const LEARNERS_MAX: usize = 4;
 
-/// A learner that has not answered for so long is given up; its place is for others.
+/// The time after which an unresponsive learner is removed.
 pub const LEARNER_SILENT_MAX: Duration = Duration::from_secs(300);
 
-/// A learner that answers and has no more of the log than before is given up after this: longer
-/// than any snapshot takes.
+/// The time after which a learner that responds but makes no progress is removed. It exceeds any
+/// snapshot transfer.
 pub const LEARNER_STUCK_MAX: Duration = Duration::from_secs(1_800);
 
-/// A card that keeps an fsync waiting for so long is no card to lead with.
+/// The fsync latency at which a card is considered too slow for a leader.
 pub const CARD_SLOW: Duration = Duration::from_secs(1);
 
-/// A leader whose card keeps it waiting for so long hands over: not sooner, because the others
-/// bridge a pause with no gap at all, and in time before [`CARD_HUNG_EXIT`].
+/// The fsync stall after which a leader transfers leadership. The followers' cards bridge shorter
+/// stalls, and the transfer must finish before [`CARD_HUNG_EXIT`].
 pub const HAND_OVER_STALL: Duration = Duration::from_secs(15);
 
-/// It hands over sooner, after this, if so much of the log waits in memory.
+/// The shorter stall after which a leader transfers leadership if [`HAND_OVER_BYTES`] are unsynced.
 pub const HAND_OVER_STALL_MIN: Duration = Duration::from_secs(3);
 
-/// See [`HAND_OVER_STALL_MIN`].
+/// The amount of unsynced log at which [`HAND_OVER_STALL_MIN`] applies.
 pub const HAND_OVER_BYTES: u64 = 32 * MIB;
 
-/// Rest between two attempts to hand over.
+/// The minimum interval between attempts to transfer leadership.
 pub const HAND_OVER_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// The longest pause of cards that only delays writes: none fails, and no server or K3s ends.
@@ -297,7 +295,7 @@ const _: () = {
     // No follower votes while it trusts the leader.
     assert!(election_max(ELECTION_MIN).as_millis() < host_silent(ELECTION_MIN).as_millis());
     assert!(HAND_OVER_STALL_MIN.as_secs() < HAND_OVER_STALL.as_secs());
-    // A look a second, a hand-over within two elections' pre-vote and vote.
+    // Allow for one check a second, and for the pre-vote and vote of two elections.
     assert!(HAND_OVER_STALL.as_secs() + 3 <= CARD_HUNG_EXIT.as_secs());
     assert!(CARD_PAUSE_MAX.as_secs() + 5 <= CARD_HUNG_EXIT.as_secs());
     assert!(CARD_PAUSE_MAX.as_secs() + 5 <= WRITE_WAIT_MAX.as_secs());

@@ -17,7 +17,7 @@ macro_rules! mutants {
             /// All of them.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)+];
 
-            /// What it is called on the command line.
+            /// Returns the mutant's name on the command line.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)+ }
             }
@@ -100,7 +100,7 @@ mod planted {
         PLANTED.store(position.map_or(0, |position| position + 1), Relaxed);
     }
 
-    /// Whether it is.
+    /// Returns whether this mutant is active.
     pub fn is_planted(mutant: Mutant) -> bool {
         let planted = PLANTED.load(Relaxed).checked_sub(1);
         planted.and_then(|position| Mutant::ALL.get(position)) == Some(&mutant)

@@ -7,7 +7,8 @@ thread_local! {
     static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// As [`std::panic::catch_unwind`], and such a panic does not stop the server.
+/// Runs `work` under [`std::panic::catch_unwind`], and keeps a panic in it from stopping the
+/// server.
 pub fn catch<T>(work: impl FnOnce() -> T + UnwindSafe) -> std::thread::Result<T> {
     let before = IS_CAUGHT.replace(true);
     let done = std::panic::catch_unwind(work);

@@ -28,7 +28,7 @@ pub mod v3lockpb {
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
-/// What our own nodes write into the log and say to each other.
+/// The messages that k3s-server nodes write to the log and send to each other.
 pub mod node {
     tonic::include_proto!("node");
 }

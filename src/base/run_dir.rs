@@ -25,13 +25,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// Where systemd puts the daemon's runtime directory.
+/// The daemon's runtime directory, created by systemd.
 pub const DAEMON: &str = "/run/k3s-server";
 
-/// That of `k3s-server-handover.service`.
+/// The runtime directory of `k3s-server-handover.service`.
 pub const HANDOVER: &str = "/run/k3s-server-handover";
 
-/// Where root shows the state of this board's turn.
+/// The directory in which root publishes the state of this node's rollout step.
 pub const TURN: &str = "/run/k3s-server-turn";
 
 static OWN: LazyLock<Option<PathBuf>> = LazyLock::new(|| {

@@ -1,8 +1,8 @@
-//! Knows whether each task that works in rounds still does, so that none fails or hangs in silence.
+//! Monitors periodic background tasks, so that none fails or hangs unnoticed.
 //!
-//! A *duty* is such a task. It waits for its next round in [`rest`] or [`idle`], and all other time
-//! is work, which has a limit. It calls [`failed`] in a round that has not done its job. Outside of
-//! a duty these only wait, or do nothing.
+//! A monitored task waits for its next iteration in [`rest`] or [`idle`]. All other time counts as
+//! work, which has a timeout. The task calls [`failed`] when an iteration fails. Outside a
+//! monitored task, these functions only wait or do nothing.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -13,28 +13,28 @@ use serde::{Deserialize, Serialize};
 use crate::env::Clock;
 use crate::timings::Timings;
 
-/// Duties that rest for this long or longer wake at whole multiples of it, so that one wake-up of
-/// the process serves all.
+/// The common tick. Tasks that sleep at least this long wake on a tick, so that they share one
+/// wakeup.
 const BEAT: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     static OWN: Arc<Pulse>;
 }
 
-/// A duty that does not do its job.
+/// A background task that is stuck or keeps failing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskFailure {
-    /// What it is for, in a few words.
+    /// The task's name.
     pub duty: String,
-    /// Why its last round has failed. `None`: a round does not end.
+    /// The error of the last iteration, or `None` if the task is stuck.
     pub why: Option<String>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// By when this round has to end; `None` between two.
+    /// The deadline of the current iteration, or `None` between iterations.
     due: Option<Instant>,
-    /// Since when every round has failed, and why the last one has.
+    /// The start of the current run of failures, and the last error.
     failing: Option<(Instant, String)>,
     has_failed: bool,
 }
@@ -43,7 +43,7 @@ struct Pulse {
     name: &'static str,
     clock: Arc<dyn Clock>,
     patience: Duration,
-    /// The first beat, the same for all duties.
+    /// The time of the first tick, which all tasks share.
     origin: Instant,
     state: Mutex<State>,
 }
@@ -62,7 +62,7 @@ impl Pulse {
     }
 }
 
-/// The wait between two rounds. However it ends, work begins.
+/// A guard for the wait between iterations. Dropping it starts the next iteration's timeout.
 struct Rest(Arc<Pulse>);
 
 impl Rest {
@@ -82,12 +82,12 @@ impl Drop for Rest {
     }
 }
 
-/// The duties of a process. Clones share everything.
+/// The monitored tasks of a process. Clones share their state.
 #[derive(Clone, Default)]
 pub struct TaskHealth(Arc<Mutex<Vec<Weak<Pulse>>>>);
 
 impl TaskHealth {
-    /// Makes a duty of this work, for as long as it lasts.
+    /// Wraps `work` so that it is monitored under `name` until it ends.
     pub fn watch<F: Future>(
         &self,
         name: &'static str,
@@ -102,7 +102,7 @@ impl TaskHealth {
         OWN.scope(pulse, work)
     }
 
-    /// Those that hang, or have been failing for a while.
+    /// Returns the tasks that are stuck or have been failing for a while.
     pub fn ailing(&self) -> Vec<TaskFailure> {
         let mut all = self.all();
         all.retain(|pulse| 0 < pulse.strong_count());
@@ -114,8 +114,8 @@ impl TaskHealth {
     }
 }
 
-/// Ends a round, and waits for what begins the next, however long that takes. The round ends with
-/// the call, so that it counts as an arm of a `select!` that is never polled.
+/// Ends an iteration and waits for `event` without a timeout. The call itself ends the iteration,
+/// so this also works in a `select!` arm that is never polled.
 pub fn idle<F: Future>(event: F) -> impl Future<Output = F::Output> {
     let rest = OWN.try_with(Rest::begin).ok();
     async move {
@@ -124,12 +124,12 @@ pub fn idle<F: Future>(event: F) -> impl Future<Output = F::Output> {
     }
 }
 
-/// Ends a round, and waits for [`on_the_beat`] of this pause.
+/// Ends an iteration and sleeps for `pause`, aligned by [`on_the_beat`].
 pub fn rest(clock: &dyn Clock, pause: Duration) -> impl Future<Output = ()> {
     idle(clock.sleep(on_the_beat(pause)))
 }
 
-/// A pause of a duty, cut to end on the last beat within it. One below a second stays as it is.
+/// Shortens a pause so that it ends on a tick. A pause below one second is unchanged.
 pub fn on_the_beat(pause: Duration) -> Duration {
     let cut = |pulse: &Arc<Pulse>| {
         let end = pulse.clock.now().saturating_duration_since(pulse.origin).saturating_add(pause);
@@ -138,12 +138,13 @@ pub fn on_the_beat(pause: Duration) -> Duration {
     if pause < BEAT { pause } else { OWN.try_with(cut).unwrap_or(pause) }
 }
 
-/// That of the duty which calls this.
+/// Returns the name of the calling task, if it is monitored.
 pub fn name() -> Option<&'static str> {
     OWN.try_with(|pulse| pulse.name).ok()
 }
 
-/// This round has not done its job. The text is shown to the owner, so it holds no secret.
+/// Reports that the current iteration failed. The text is shown to the operator, so it must hold no
+/// secret.
 pub fn failed(why: impl Display) {
     tracing::debug!("a round has failed: {why}");
     OWN.try_with(|pulse| {
@@ -154,7 +155,7 @@ pub fn failed(why: impl Display) {
     .unwrap_or_default();
 }
 
-/// This round may take so long from now on, as one that reads a whole card does.
+/// Sets the current iteration's deadline to `time` from now, for long work such as a scrub.
 pub fn allow(time: Duration) {
     OWN.try_with(|pulse| pulse.state().due = Some(pulse.clock.now() + time)).unwrap_or_default();
 }

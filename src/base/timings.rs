@@ -15,21 +15,21 @@ pub const SMALL: &str = "K3S_SERVER_TEST_SMALL";
 /// The waits and sizes that a test of whole processes may reduce.
 #[derive(Clone, Copy, Debug)]
 pub struct Timings {
-    /// Before a learner that does not answer is given up.
+    /// The time after which an unresponsive learner is removed.
     pub learner_silent: Duration,
-    /// Between two checks of the card.
+    /// The interval between scrubs of the card.
     pub scrub_interval: Duration,
-    /// Between a start and the first check.
+    /// The delay between a start and the first scrub.
     pub scrub_settle: Duration,
-    /// Between two attempts to resync a damaged card, while the cluster cannot spare the server.
+    /// The retry interval for resyncing a damaged card while the cluster cannot spare the server.
     pub refill_retry: Duration,
-    /// Between a start and the first scheduled backup, and between attempts to make one.
+    /// The delay before the first scheduled backup, and between attempts.
     pub backup_settle: Duration,
-    /// Before a board that does not come back in its turn stops the rollout.
+    /// The time after which a node that has not returned from its rollout step stops the rollout.
     pub turn_patience: Duration,
-    /// Between a start and an automatic upgrade by a clock that follows no time server.
+    /// The delay between a start and an automatic upgrade if the clock is not synchronised.
     pub clock_settle: Duration,
-    /// Before a duty whose round does not end, or whose rounds fail, is a condition.
+    /// The time after which a stuck or failing background task is reported as a condition.
     pub duty_patience: Duration,
     /// Time that is added to every fence. Zero in a release; a test uses it to keep a fence from
     /// expiring on a slow machine.
@@ -43,7 +43,7 @@ pub struct Timings {
 }
 
 impl Timings {
-    /// What a release has.
+    /// Returns the timings of a release build.
     pub const fn usual() -> Self {
         Self {
             learner_silent: limits::LEARNER_SILENT_MAX,
@@ -73,14 +73,14 @@ impl Timings {
         usual / self.pause_divisor
     }
 
-    /// What this process has.
+    /// Returns the timings of this process.
     #[cfg(not(feature = "testkit"))]
     pub const fn of_process() -> Self {
         Self::usual()
     }
 
-    /// What this process has. A wait of minutes or weeks has a variable of its own, in seconds,
-    /// because a short one starts work that most tests do not expect.
+    /// Returns the timings of this process. Each long wait has its own variable, in seconds,
+    /// because shortening it starts work that most tests do not expect.
     #[cfg(feature = "testkit")]
     pub fn of_process() -> Self {
         let seconds = |name: &str, usual: Duration| {

@@ -181,7 +181,7 @@ pub fn unix_seconds(wall: SystemTime) -> u64 {
     wall.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// The same in milliseconds.
+/// Returns the milliseconds since 1970, or 0 for an earlier time.
 pub fn unix_millis(wall: SystemTime) -> u64 {
     wall.duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_millis().try_into().unwrap_or(u64::MAX))

@@ -32,10 +32,10 @@ pub const FORMAT_FIRST: u32 = 1;
 /// ended well, so every member must still be able to go back.
 pub const FORMAT_HOLD_KEY: &str = "/k3s-server/format-hold";
 
-/// What a release works with.
+/// The protocol and data versions that a release supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Release {
-    /// Its name.
+    /// The release's version number.
     pub name: &'static str,
     /// Versions of the messages between nodes that it reads. Raised when an older node would
     /// misunderstand, not for every new field.
@@ -76,7 +76,7 @@ pub fn common(ours: &RangeInclusive<u32>, theirs: &RangeInclusive<u32>) -> Optio
     (*ours.start() <= newest && *theirs.start() <= newest).then_some(newest)
 }
 
-/// Versions, for people.
+/// Formats a range of versions for messages.
 pub fn in_words(range: &RangeInclusive<u32>) -> String {
     if range.start() == range.end() {
         format!("version {}", range.start())
@@ -85,7 +85,7 @@ pub fn in_words(range: &RangeInclusive<u32>) -> String {
     }
 }
 
-/// A format as it is announced: nodes that announce none read the first.
+/// Normalises an announced format. Nodes that announce none support the first.
 pub const fn announced(format: u32) -> u32 {
     if format < FORMAT_FIRST { FORMAT_FIRST } else { format }
 }

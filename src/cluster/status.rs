@@ -1,16 +1,10 @@
-//! One description of a running server, for every place that shows one: `status` (over gRPC),
-//! D-Bus, the metrics page, systemd's status line.
+//! The status of a running server, shared by `status` (over gRPC), D-Bus, the metrics page and
+//! systemd's status line.
 //!
-//! # Shape
-//!
-//! [`NodeStatus`] costs little and reads no store, so it can be looked at whenever something
-//! changes. [`StoreStatus`] is what the store adds. Both are facts; each of the places that show them
-//! has its own units and sentences. That writes wait is said in one sentence everywhere:
-//! [`Outage`], also of a server that does not take part yet.
-//!
-//! # Invariants
-//!
-//! - What two of them show is read here, so that they cannot disagree.
+//! [`NodeStatus`] is cheap and does not read the store, so it can be collected on every change.
+//! [`StoreStatus`] adds the store's figures. Each consumer chooses its own units and wording,
+//! except that [`Outage`] provides one common sentence for blocked writes. Any value that two
+//! consumers show is read here, so that they cannot disagree.
 
 use std::collections::BTreeSet;
 use std::time::{Instant, SystemTime};
@@ -31,66 +25,66 @@ use k3s_server_store::wal;
 /// The description of a running server.
 #[derive(Clone, Debug, Default)]
 pub struct NodeStatus {
-    /// Its place in the cluster, and how far it is in the log.
+    /// The node's role, the membership and its log positions.
     pub status: raft::Status,
-    /// What it has done since its start.
+    /// The Raft counters since the start.
     pub raft: raft::NodeStats,
-    /// What its log has done, and the pace of its card.
+    /// The log's counters and fsync latencies.
     pub log: wal::WalStats,
-    /// What was handed to the card today.
+    /// The bytes written to the card today.
     pub written: BytesWritten,
-    /// The last error in the journal that is not over.
+    /// The last logged error that is still unresolved.
     pub last_error: Option<Trouble>,
-    /// What the owner should know for as long as this server runs.
+    /// A notice for the operator that applies for as long as this server runs.
     pub notice: Option<String>,
-    /// What is known of the cluster's backups.
+    /// The known state of the cluster's backups.
     pub backups: backups::BackupsSeen,
-    /// Why writes wait, if they have for a while.
+    /// The current loss of quorum, if writes have been blocked for a while.
     pub outage: Option<Outage>,
     /// Broken links to and from this server.
     pub broken_links: Vec<raft::BrokenLink>,
 }
 
-/// Writes wait: since when, and for which servers.
+/// A period in which writes are blocked because there is no leader with a quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
-    /// Since when.
+    /// The start of the outage.
     pub since: Instant,
-    /// Servers with a vote.
+    /// The number of voters.
     pub voters: usize,
-    /// Those of them that do not answer, each with the place where it was looked for.
+    /// The name and address of each voter that does not respond.
     pub silent: Vec<(String, String)>,
 }
 
 /// The store at one moment.
 #[derive(Clone, Debug)]
 pub struct StoreStatus {
-    /// Of its file.
+    /// The size of the state file.
     pub size: StoreSize,
-    /// How much is in it.
+    /// The counts of stored items.
     pub counts: Counts,
     /// The newest revision.
     pub revision: Revision,
-    /// That of the last compaction.
+    /// The revision of the last compaction.
     pub compacted: Revision,
-    /// The last entry that it has.
+    /// The index of the last applied entry.
     pub applied: LogIndex,
     /// Alarms anywhere in the cluster.
     pub alarms: Vec<(NodeId, AlarmType)>,
-    /// Whether writes to its file wait for room on a full card.
+    /// Whether writes to the state file are blocked by a full card.
     pub starved: bool,
 }
 
 /// Whether clients can write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteStatus {
-    /// There is a leader, which takes them.
+    /// A leader accepts writes.
     Served,
-    /// No node leads: they wait, until their deadlines.
+    /// There is no leader, so writes wait until their deadlines.
     Wait,
 }
 
-/// What a running node is, as others see it: a leader without a quorum is shown as no leader.
+/// Returns the node's Raft status for display. A leader without a quorum is shown as a candidate.
 pub fn status(node: &Node) -> raft::Status {
     let mut status = node.status();
     if node.silence().borrow().is_some() {
@@ -103,13 +97,13 @@ pub fn status(node: &Node) -> raft::Status {
 }
 
 impl Outage {
-    /// Of a running node.
+    /// Returns the current outage of a running node, if there is one.
     pub fn of(node: &Node) -> Option<Self> {
         let silence = node.silence().borrow().clone()?;
         Some(Self::among(&node.status().members, silence.since, &silence.silent))
     }
 
-    /// Among these members.
+    /// Describes an outage in which the `silent` ones among `members` do not respond.
     pub fn among(members: &[Member], since: Instant, silent: &BTreeSet<NodeId>) -> Self {
         let voters = || members.iter().filter(|member| !member.learner);
         let place = |member: &Member| {
@@ -122,15 +116,15 @@ impl Outage {
         Self { since, voters: voters().count(), silent }
     }
 
-    /// In one line: that writes wait, for which servers, and since when.
+    /// Returns one line that says which servers writes are waiting for, and since when.
     pub fn sentence(&self, clock: &dyn Clock) -> String {
-        // By the clock of now: it may have been set since.
+        // Derive the date from the current wall clock, which may have been set in the meantime.
         let ago = clock.now().saturating_duration_since(self.since);
         let since = date(clock.wall().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
         format!("writes wait for {}, since {since}", self.awaited())
     }
 
-    /// What writes wait for.
+    /// Describes the servers that writes are waiting for.
     pub fn awaited(&self) -> String {
         let names: Vec<String> =
             self.silent.iter().map(|(name, place)| format!("{name} ({place})")).collect();
@@ -142,12 +136,12 @@ impl Outage {
         }
     }
 
-    /// How many more have to answer for a quorum.
+    /// Returns how many more voters must respond to form a quorum.
     fn missing(&self) -> usize {
         (self.silent.len() + majority(self.voters)).saturating_sub(self.voters)
     }
 
-    /// What helps.
+    /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> &'static str {
         if self.missing() == 0 {
             "wait; if it lasts, look whether each server reaches port 2380 of the others"
@@ -158,7 +152,7 @@ impl Outage {
 }
 
 impl NodeStatus {
-    /// Of this server now.
+    /// Collects the current status of a node, without reading its store.
     pub fn of(node: &Node) -> Self {
         Self {
             outage: Outage::of(node),
@@ -173,7 +167,7 @@ impl NodeStatus {
         }
     }
 
-    /// With what is in the store.
+    /// Collects the current status of a node and of its store.
     pub fn with_store(node: &Node) -> (Self, Result<StoreStatus, StoreError>) {
         let stored = StoreStatus::read(node.store());
         let mut node_status = Self::of(node);
@@ -186,18 +180,20 @@ impl NodeStatus {
         (node_status, stored)
     }
 
-    /// Whether clients can write.
+    /// Returns whether clients can write.
     pub const fn writes(&self) -> WriteStatus {
         if self.status.leader.is_some() { WriteStatus::Served } else { WriteStatus::Wait }
     }
 
-    /// This share of the log's fsyncs was as fast as that, in microseconds; 0 before the first one.
+    /// Returns the quantile `share` of the log's fsync latency in microseconds, or 0 before the
+    /// first fsync.
     pub fn barrier_micros(&self, share: f64) -> u64 {
         let barriers = &self.log.barrier_micros;
         if barriers.count == 0 { 0 } else { barriers.quantile(share) }
     }
 
-    /// The same in seconds, and finite: what is above all buckets counts as their end.
+    /// Returns the quantile `share` of the log's fsync latency in seconds, capped at the largest
+    /// bucket.
     pub fn barrier_seconds(&self, share: f64) -> f64 {
         let last = MICROS[MICROS.len() - 1];
         #[allow(clippy::cast_precision_loss, reason = "far below 2^52 microseconds")]
@@ -223,7 +219,8 @@ impl StoreStatus {
     }
 }
 
-/// What was handed to the card today. It has to be called now and then for midnight to be noticed.
+/// Returns the bytes written to the card today. Call this periodically, so that midnight is
+/// detected.
 pub fn written_today(wall: SystemTime) -> BytesWritten {
     TODAY.look(wall, host::written_bytes())
 }

@@ -1,33 +1,32 @@
-//! What this process knows of the cluster's backups, for every part that shows it.
+//! The state of the cluster's backups as known to this process, for status and metrics.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// What this process knows of the cluster's backups.
+/// The state of the cluster's backups as known to this process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupsSeen {
     /// Backups that this server has made since its start.
     pub made: u64,
-    /// Backups that it could not make, or not bring to another place.
+    /// The number of backups that this server failed to create or to copy elsewhere.
     pub failed: u64,
     /// The newest scheduled or other backup of the cluster, and the server that has it.
     pub newest: Option<Newest>,
     /// The newest one that is in S3, as far as this server has looked.
     pub in_s3: Option<String>,
-    /// For how long the schedule has been waiting for one.
+    /// The time by which the scheduled backup is overdue.
     pub overdue: Duration,
-    /// Why the last attempt failed; `None` once one succeeds.
+    /// The error of the last attempt, or `None` if it succeeded.
     pub trouble: Option<String>,
 }
 
 /// The newest backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newest {
-    /// Its name.
     pub name: String,
-    /// When it was made.
+    /// The creation time.
     pub made: SystemTime,
-    /// Its length.
+    /// The file size.
     pub bytes: u64,
     /// Names of the servers that have it.
     pub servers: Vec<String>,
@@ -42,12 +41,12 @@ static SEEN: Mutex<BackupsSeen> = Mutex::new(BackupsSeen {
     trouble: None,
 });
 
-/// As it is known now.
+/// Returns a copy of the current backup state.
 pub fn seen() -> BackupsSeen {
     SEEN.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Something has changed.
+/// Updates the backup state.
 pub fn note(change: impl FnOnce(&mut BackupsSeen)) {
     change(&mut SEEN.lock().unwrap_or_else(PoisonError::into_inner));
 }

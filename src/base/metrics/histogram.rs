@@ -65,7 +65,7 @@ impl Histogram {
         self.observe(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// What was counted so far.
+    /// Returns the observations counted so far.
     pub fn snapshot(&self) -> Observations {
         let buckets: Vec<u64> = self.buckets.iter().map(|bucket| bucket.load(Relaxed)).collect();
         Observations {
@@ -85,7 +85,7 @@ pub struct Observations {
     pub buckets: Vec<u64>,
     /// Number of observations.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all observed values.
     pub sum: u64,
 }
 
@@ -102,8 +102,7 @@ impl Observations {
         u64::MAX
     }
 
-    /// The same observations with one bucket for everything up to `first`, which is one of the
-    /// bounds.
+    /// Returns a copy in which all buckets up to the bound `first` are merged.
     #[must_use]
     pub fn from_bound(&self, first: u64) -> Self {
         let merged = self.bounds.partition_point(|bound| *bound < first);
@@ -139,7 +138,7 @@ impl Durations {
         Self(Arc::new(Histogram::new(bounds)))
     }
 
-    /// Counts one.
+    /// Records one duration.
     pub fn observe(&self, duration: Duration) {
         self.0.observe_micros(duration);
     }

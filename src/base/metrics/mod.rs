@@ -98,7 +98,7 @@ impl Metrics {
         }
     }
 
-    /// Adds what is read whenever the page is asked for. It may block.
+    /// Registers a collector that runs on every scrape. The collector may block.
     pub fn collect(&mut self, collector: impl Collector) {
         self.registry.register_collector(Box::new(collector));
     }

@@ -19,7 +19,7 @@ pub struct Process {
     started: SystemTime,
 }
 
-/// What one look at the kernel's tables gave.
+/// The resource usage of this process at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ProcessUsage {
     /// Memory in RAM.
@@ -58,7 +58,7 @@ pub fn read() -> ProcessUsage {
     }
 }
 
-/// What stands behind a name at the start of a line.
+/// Returns the rest of the line that starts with `name`.
 fn field<'t>(text: &'t str, name: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }

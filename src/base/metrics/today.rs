@@ -11,7 +11,7 @@ use crate::types::unix_seconds;
 
 const DAY: u64 = 24 * 60 * 60;
 
-/// This process.
+/// The daily write counter of this process.
 pub static TODAY: Today = Today::new();
 
 /// The bytes that this process has handed to the card since midnight (UTC).
@@ -23,16 +23,15 @@ struct Mark {
     day: u64,
     /// The count when the day began, or zero for the day of the start.
     before: u64,
-    /// When counting for this day began.
+    /// The time at which counting began for this day.
     since: SystemTime,
 }
 
-/// What was written.
+/// The number of bytes written since a point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BytesWritten {
-    /// Bytes.
     pub bytes: u64,
-    /// Since when: midnight, or the start.
+    /// The start of the count: midnight, or the start of the process.
     pub since: SystemTime,
 }
 
@@ -47,7 +46,7 @@ impl Today {
         Self(Mutex::new(None))
     }
 
-    /// How much it is by now. `total` is the count since the start, which only grows.
+    /// Returns today's count. `total` is the number of bytes written since the process started.
     pub fn look(&self, wall: SystemTime, total: u64) -> BytesWritten {
         let seconds = unix_seconds(wall);
         let day = seconds / DAY;

@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::codec::BufferSettings;
 use tonic_prost::ProstCodec;
 
-/// What a buffer begins with, and grows by.
+/// The initial size of a buffer, and the step by which it grows.
 const BUFFER_BYTES: usize = 1 << 10;
 
 /// A stream gives away what it has encoded when it is this much: tonic's own value.

@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
-/// How a command ended: the contract with systemd and with scripts.
+/// The exit status of a command, which systemd and scripts rely on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// It did what was asked.
+    /// The command succeeded.
     Done,
-    /// It failed; trying again may help.
+    /// The command failed, and a retry may help.
     Failed,
     /// The command line makes no sense (`EX_USAGE`). The unit is not restarted.
     Usage,

@@ -20,25 +20,26 @@ use crate::env::Clock;
 
 use super::phase::{PhaseReport, StartupPhase};
 
-/// For so long a server must have gone on waiting: one that cannot get along with the others'
-/// release ends sooner.
+/// The time that a server must have been waiting for its peers to count as healthy. An incompatible
+/// release exits sooner.
 pub const STEADY: Duration = Duration::from_secs(10);
 
-/// How long a decision may take by default.
+/// The default timeout of the health decision.
 pub const PATIENCE: Duration = Duration::from_secs(300);
 
 const POLL: Duration = Duration::from_millis(500);
 
-/// The decision.
+/// The decision whether a new release may stay installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReleaseHealth {
-    /// The release may stay; why.
+    /// The release may stay, for the given reason.
     Well(String),
-    /// It may not; why.
+    /// The release should be rolled back, for the given reason.
     Broken(String),
 }
 
-/// One look; `None`: look again. `steady` is how long the same process has been in the same phase.
+/// Evaluates one phase report. Returns `None` if it is too early to decide. `steady` is how long
+/// the same process has been in the same phase.
 fn judge(
     seen: Option<&PhaseReport>,
     alive: bool,
@@ -70,7 +71,7 @@ fn judge(
     }
 }
 
-/// Looks until it is clear, at most for `patience`.
+/// Polls the phase file until the release's health is clear, with `patience` as the timeout.
 pub async fn watch(directory: &Path, clock: &dyn Clock, patience: Duration) -> ReleaseHealth {
     let begun = clock.now();
     let mut since = (None, begun);

@@ -23,7 +23,7 @@ use sd_notify::NotifyState;
 /// Longest status line, so that a message always fits one datagram.
 const STATUS_BYTES_MAX: usize = 1024;
 
-/// What it calls the sockets that it keeps.
+/// The name of the sockets in systemd's file descriptor store.
 const SOCKETS: NotifyState<'static> = NotifyState::FdName("clients");
 
 /// The service manager, if there is one.
@@ -48,7 +48,7 @@ impl Notifier {
         self.heard
     }
 
-    /// The service is up.
+    /// Reports that the service is ready (`READY=1`).
     pub fn ready(self) {
         self.send(NotifyState::Ready);
     }
@@ -75,7 +75,7 @@ impl Notifier {
         self.send(NotifyState::ExtendTimeoutUsec(micros));
     }
 
-    /// Has these sockets kept for the next process, if one follows at once.
+    /// Passes these sockets to systemd, which keeps them for the next process.
     pub fn keep(self, sockets: &[OwnedFd]) {
         let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(OwnedFd::as_fd).collect();
         if self.heard
@@ -86,8 +86,8 @@ impl Notifier {
         }
     }
 
-    /// This process has taken them over. Kept any longer they would take connections in for a
-    /// process that has crashed.
+    /// Removes the inherited sockets from systemd's store. Otherwise they would keep accepting
+    /// connections after a crash.
     pub fn has_taken_over(self) {
         if self.heard
             && let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, SOCKETS])
@@ -106,7 +106,7 @@ impl Notifier {
     }
 }
 
-/// A message ends at the first newline, so what follows it would be read as another assignment.
+/// Removes control characters and truncates the text. A newline would start another assignment.
 fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len().min(STATUS_BYTES_MAX));
     for character in text.chars() {

@@ -24,24 +24,24 @@ use crate::run_dir;
 
 const FILE: &str = "phase.json";
 
-/// How far a server is.
+/// The phase of a server's startup or shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StartupPhase {
-    /// Looks at its own: configuration, ports, log, state, certificates.
+    /// The server checks its configuration and opens its ports, log, state and certificates.
     #[default]
     Opening,
-    /// Asks to be let into a cluster.
+    /// The server requests admission to a cluster.
     Joining,
-    /// Its own is in order; asks the other servers whether it has forgotten anything.
+    /// The local data is open, and the server runs the startup check with its peers.
     Meeting,
-    /// Takes part; not admitted, filled or up to date yet.
+    /// Raft runs, but the server is not yet admitted or up to date.
     Settling,
-    /// Serves.
+    /// The server serves clients.
     Ready,
-    /// Is on its way out.
+    /// The server is shutting down.
     Stopping,
-    /// Has ended badly.
+    /// The server has exited with an error.
     Failed,
 }
 
@@ -60,14 +60,13 @@ impl StartupPhase {
     }
 }
 
-/// What the file says.
+/// The contents of the phase file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PhaseReport {
-    /// How far.
     pub phase: StartupPhase,
-    /// In words.
+    /// A description of the current activity or of the failure.
     pub detail: String,
-    /// Whose report this is.
+    /// The id of the process that wrote the report.
     pub pid: u32,
     /// With [`StartupPhase::Failed`]: the exit status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -106,18 +105,18 @@ pub struct Phases {
 }
 
 impl Phases {
-    /// Told in the directory that systemd made, if it did.
+    /// Creates a publisher that writes to systemd's runtime directory, if there is one.
     pub fn from_environment() -> Self {
         Self::new(run_dir::own().map(PathBuf::from))
     }
 
-    /// Told in this directory.
+    /// Creates a publisher that writes to `directory`, if one is given.
     pub fn new(directory: Option<PathBuf>) -> Self {
         let first = PhaseReport { pid: std::process::id(), ..PhaseReport::default() };
         Self { directory: directory.map(Arc::new), now: Arc::new(watch::Sender::new(first)) }
     }
 
-    /// The server is this far now.
+    /// Publishes a new phase.
     pub fn set(&self, phase: StartupPhase, detail: impl Into<String>) {
         self.tell(PhaseReport {
             phase,

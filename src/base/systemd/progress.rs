@@ -10,13 +10,13 @@ use std::time::Duration;
 use super::Notifier;
 use crate::env::Clock;
 
-/// How often to look. Well below [`EXTENSION`].
+/// The interval between progress checks, well below [`EXTENSION`].
 const TICK: Duration = Duration::from_secs(5);
 
-/// How much more time is asked for.
+/// The time by which each request extends the timeout.
 const EXTENSION: Duration = Duration::from_secs(60);
 
-/// Asks for as long as it is polled. `amount` is anything that grows while there is progress.
+/// Extends systemd's timeout whenever `amount` has grown. Never returns.
 pub async fn extend_while_moving(notifier: Notifier, clock: &dyn Clock, amount: impl Fn() -> u64) {
     let mut before = amount();
     loop {

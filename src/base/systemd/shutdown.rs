@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Why the process stops.
+/// The reason why the process stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
     /// systemd or an operator sent this signal.
@@ -70,7 +70,7 @@ impl Shutdown {
         })
     }
 
-    /// Why we stop, once something has asked.
+    /// Returns the reason for the shutdown, if one has begun.
     pub fn reason(&self) -> Option<StopReason> {
         self.0.borrow().clone()
     }

@@ -45,7 +45,7 @@ impl LoopHeartbeat {
         self.last.store(self.elapsed_millis(), Ordering::Relaxed);
     }
 
-    /// How long the loop has been silent.
+    /// Returns the time since the last tick.
     pub fn silence(&self) -> Duration {
         let last = self.last.load(Ordering::Relaxed);
         Duration::from_millis(self.elapsed_millis().saturating_sub(last))
@@ -57,7 +57,7 @@ impl LoopHeartbeat {
     }
 }
 
-/// What to tell systemd after one look at the pulse.
+/// The result of checking the loop's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// Feed.
@@ -88,13 +88,13 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// A watchdog that bites after `interval` without food.
+    /// Creates a watchdog that expires after `interval` without a notification.
     pub const fn new(interval: Duration) -> Self {
         Self { interval }
     }
 
-    /// What `$WATCHDOG_USEC` says, unless `$WATCHDOG_PID` says that it is meant for another
-    /// process: children inherit both.
+    /// Reads `$WATCHDOG_USEC`, unless `$WATCHDOG_PID` names another process. Child processes
+    /// inherit both.
     pub fn from_environment() -> Option<Self> {
         sd_notify::watchdog_enabled().filter(|interval| !interval.is_zero()).map(Self::new)
     }

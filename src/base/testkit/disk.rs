@@ -71,7 +71,7 @@ pub enum DiskOperation {
     Sync,
 }
 
-/// How an operation fails.
+/// The way in which an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureMode {
     /// Input/output error. An fsync that fails so drops what it should have written.
@@ -87,11 +87,11 @@ pub enum FailureMode {
 /// An operation that will fail.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// Which one, counted from 1 among those that `only` accepts, from when the fault was set.
+    /// The number of the failing operation, counted from 1 among those that `only` accepts.
     pub nth: u64,
     /// Operations that count.
     pub only: fn(DiskOperation) -> bool,
-    /// What happens.
+    /// The kind of failure.
     pub failure: FailureMode,
     /// Whether all later ones fail too.
     pub for_good: bool,
@@ -130,27 +130,27 @@ pub const fn changes(operation: DiskOperation) -> bool {
 pub struct Unsynced<'a> {
     /// The file.
     pub path: &'a Path,
-    /// Where the piece starts. 0 for a name.
+    /// The offset of the piece; 0 for a directory change.
     pub offset: u64,
-    /// Its length, at most [`SECTOR`]. 0 for a name or a change of length.
+    /// The length of the piece, at most [`SECTOR`]; 0 for a directory change or a change of length.
     pub len: usize,
-    /// Its position among all pieces of this power cut.
+    /// The index among all pieces of this power cut.
     pub ordinal: usize,
 }
 
-/// What becomes of an unsynced piece.
+/// The effect of a power cut on an unsynced piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fate {
     /// Bytes of it that reached the card. A name needs at least one.
     pub kept: usize,
-    /// What is found in the rest of it.
+    /// The contents of the remainder of the piece.
     pub rest: Rest,
 }
 
-/// What is found where a write did not arrive.
+/// The contents of the bytes that a torn write did not reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// What was there before.
+    /// The previous contents.
     Old,
     /// Zeros.
     Zeros,
@@ -161,9 +161,9 @@ pub enum Rest {
 }
 
 impl Fate {
-    /// It arrived.
+    /// The whole piece reached the card.
     pub const KEPT: Self = Self { kept: usize::MAX, rest: Rest::Old };
-    /// It did not.
+    /// None of the piece reached the card.
     pub const LOST: Self = Self { kept: 0, rest: Rest::Old };
 }
 
@@ -198,12 +198,12 @@ pub fn random(mut random: Random) -> impl FnMut(&Unsynced<'_>) -> Fate {
     }
 }
 
-/// What was done to one file.
+/// The counts of operations on one file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileCounters {
     /// Writes.
     pub writes: u64,
-    /// Their bytes.
+    /// The number of bytes written.
     pub bytes_written: u64,
     /// fsyncs that returned success.
     pub syncs: u64,
@@ -255,8 +255,8 @@ impl FaultDisk {
         disk
     }
 
-    /// The same with so much room, which is taken as ext4 takes it: block by block as they are
-    /// written, and none for a length alone.
+    /// Creates a file system with `dir` and a capacity of `bytes`. As in ext4, only written blocks
+    /// use space.
     pub fn sparse(dir: &Path, bytes: u64) -> Self {
         let disk = Self::with_dir(dir);
         disk.lock().sparse = true;
@@ -349,17 +349,17 @@ impl FaultDisk {
         world.capacity = (world.used_bytes() + bytes).max(1);
     }
 
-    /// What was done to a file since the disk was made.
+    /// Returns the counts of operations on a file.
     pub fn counters(&self, path: &Path) -> FileCounters {
         self.lock().counters.get(path).copied().unwrap_or_default()
     }
 
-    /// What a reader sees in a file; `None` if it does not exist.
+    /// Returns a file's contents as a reader sees them, or `None` if it does not exist.
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         self.lock().file(path).map(|inode| inode.current.to_vec())
     }
 
-    /// What is on the card of a file whose name is durable.
+    /// Returns the durable contents of a file whose name is durable.
     pub fn durable(&self, path: &Path) -> Option<Vec<u8>> {
         self.lock().durable_file(path).map(|inode| inode.durable.to_vec())
     }
@@ -408,7 +408,7 @@ impl FaultDisk {
         inode.durable = Arc::clone(&inode.current);
     }
 
-    /// What a reader sees in all files.
+    /// Returns the contents of all files as a reader sees them.
     pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         self.files()
             .into_iter()

@@ -1,9 +1,9 @@
-//! Remembers the cluster's former passwords: to tell an outdated token from a wrong one, and to
-//! call a first server whose new card still has an old token in its file.
+//! Stores the cluster's previous passwords. They distinguish an outdated token from a wrong one,
+//! and allow contacting a reinstalled first server that is still configured with an old token.
 //!
-//! In the data directory, mode 0600: for each a line with its hash, which is all that earlier
-//! builds read, and one with itself. It opens nothing any more but backups of its time, and a
-//! process that can read it can read the CA's key.
+//! The file is in the data directory and has mode 0600. Each password has one line with its hash,
+//! which is all that older builds read, and one in plain text. A previous password only decrypts
+//! old backups, and a process that can read the file can also read the CA's key.
 
 use std::io;
 use std::path::Path;
@@ -14,10 +14,10 @@ use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::FORMER_TOKENS;
 
-/// Begins the line of a password; hashes have no such letter.
+/// The prefix of a line that holds a password. It cannot occur in a hexadecimal hash.
 const ITSELF: &str = "password ";
 
-/// Durable when it returns.
+/// Durably adds a password to the file, unless it is already there.
 pub async fn add(env: &Env, dir: &Path, password: &str) -> io::Result<()> {
     if has(env, dir, password) {
         return Ok(());
@@ -27,14 +27,14 @@ pub async fn add(env: &Env, dir: &Path, password: &str) -> io::Result<()> {
     small_file::replace(env, &dir.join(FORMER_TOKENS), lines.as_bytes()).await
 }
 
-/// Whether the cluster had it.
+/// Returns whether the cluster previously used this password.
 pub fn has(env: &Env, dir: &Path, password: &str) -> bool {
     let hash = hash(password);
-    // What cannot be read is not known.
+    // An unreadable file is treated as empty.
     read(env, dir).unwrap_or_default().lines().any(|line| line == hash)
 }
 
-/// Those that the cluster had, the newest first.
+/// Returns the cluster's previous passwords, newest first.
 pub fn all(env: &Env, dir: &Path) -> Vec<String> {
     let lines = read(env, dir).unwrap_or_default();
     lines.lines().rev().filter_map(|line| Some(line.strip_prefix(ITSELF)?.to_owned())).collect()

@@ -1,16 +1,16 @@
-//! Reads, makes and keeps the token: the secret that lets a server into the cluster.
+//! Parses, generates and stores the token, the secret that lets a server join the cluster.
 //!
-//! K3s' formats, because people copy tokens from one to the other: `K10<hash>::server:<password>`,
-//! where the hash names the cluster's CA, or the password alone. K3s sends the password to whatever
-//! CA it was shown when there is no hash, and takes passwords of any length. Here the password
-//! never travels ([`crate::join::pake`]), and a short one is refused: what is worth a cluster must
-//! not be guessed.
+//! Tokens use K3s' formats, because operators copy them between the two:
+//! `K10<hash>::server:<password>`, where the hash identifies the cluster's CA, or the password
+//! alone. Without a hash, K3s sends the password to any server, and it accepts passwords of any
+//! length. Here the password is never sent ([`crate::join::pake`]), and a short one is rejected
+//! because it could be guessed.
 //!
 //! # Invariants
 //!
-//! - No error, no `Debug` and no log line holds a password or a part of one.
+//! - No error, `Debug` output or log line contains any part of a password.
 //! - A [`Password`] has at least [`PASSWORD_CHARACTERS_MIN`] characters.
-//! - Agents' tokens do not make servers.
+//! - An agent's token cannot join a server.
 
 pub(crate) mod former_tokens;
 pub mod rotation;
@@ -31,9 +31,8 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::layout::TOKEN;
 use k3s_server_settings::config::{Secret, TokenSource, decode_text};
 
-/// Shortest password. Eleven random letters and digits would already take centuries at the rate at
-/// which a cluster answers guesses; people's passwords are less random than that, hence one more,
-/// and no less.
+/// The minimum length of a password. Guessing eleven random letters and digits would take centuries
+/// at the cluster's rate limit. Chosen passwords are less random, so one more is required.
 pub const PASSWORD_CHARACTERS_MIN: usize = 12;
 
 /// Longest token; K3s' own are 101 characters.
@@ -44,10 +43,10 @@ const HASH_CHARACTERS: usize = 64;
 const SERVER: &str = "server";
 const AGENT: &str = "node";
 
-/// How long a token file is waited for, and how often it is looked for: as K3s.
+/// The time to wait for a token file to appear, as in K3s.
 pub const FILE_WAIT: Duration = Duration::from_secs(240);
 const FILE_POLL: Duration = Duration::from_secs(2);
-/// How often the wait is mentioned.
+/// The interval between log lines while waiting for the token file.
 const FILE_MENTION: Duration = Duration::from_secs(30);
 
 /// SHA-256 of the bytes of `ca.crt`, as it stands in a token. Not secret.
@@ -93,7 +92,7 @@ impl fmt::Debug for AuthorityHash {
 pub struct Password(Secret);
 
 impl Password {
-    /// 256 random bits, in hexadecimal.
+    /// Generates a password of 256 random bits, in hexadecimal.
     pub fn random(env: &Env) -> Self {
         let mut bytes = [0; 32];
         env.entropy.fill(&mut bytes);
@@ -117,14 +116,14 @@ impl Password {
         self.0.expose()
     }
 
-    /// The text, for K3s, which has the same password. Not to be logged.
+    /// Returns the password in plain text, for K3s, which uses the same one. Never log it.
     pub fn text(&self) -> String {
         self.0.expose().to_owned()
     }
 
-    /// Whether both are the same, in a time that does not depend on where they differ.
+    /// Compares two passwords in constant time.
     pub fn equals(&self, other: &Self) -> bool {
-        // Of hashes, so that the time does not depend on the lengths either.
+        // Compare hashes, so that the time does not depend on the lengths either.
         let digest = |password: &Self| Sha256::digest(password.expose().as_bytes());
         let pairs = digest(self).into_iter().zip(digest(other));
         pairs.fold(0, |differences, (one, other)| differences | (one ^ other)) == 0
@@ -140,30 +139,29 @@ impl fmt::Debug for Password {
 /// A server's token.
 #[derive(Clone, Debug)]
 pub struct Token {
-    /// The CA that the cluster must have; `None` if the token does not say.
+    /// The hash of the cluster's CA, or `None` if the token is only a password.
     pub authority: Option<AuthorityHash>,
-    /// The secret.
     pub password: Password,
 }
 
-/// Why a text is not a token that makes a server. Says what was found, never the secret.
+/// The reason why a text is not a valid server token. Messages never include the secret.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TokenError {
-    /// Nothing there.
+    /// The token is empty.
     #[error("token is empty")]
     Empty,
-    /// Far too long.
+    /// The token exceeds the maximum length.
     #[error("token is too long: found {found} bytes, expected at most {TOKEN_BYTES_MAX}")]
     Long {
-        /// Its length.
+        /// The length in bytes.
         found: usize,
     },
-    /// The hash has another length, as K3s words it.
+    /// The CA hash has the wrong length. The message starts as in K3s.
     #[error(
         "invalid token CA hash length: found {found} characters between `K10` and `::`, expected {HASH_CHARACTERS}"
     )]
     HashLength {
-        /// Its length.
+        /// The length in characters.
         found: usize,
     },
     /// The hash is not hexadecimal.
@@ -171,18 +169,18 @@ pub enum TokenError {
         "invalid token CA hash: found other characters than hexadecimal digits between `K10` and `::`"
     )]
     HashDigits,
-    /// Begins like a full token and does not go on like one.
+    /// The token starts with `K10` but lacks a separator.
     #[error(
         "invalid token format: begins with K10, but `{missing}` is missing, expected K10<ca-hash>::server:<password>"
     )]
     Format {
-        /// What is missing.
+        /// The missing part.
         missing: &'static str,
     },
-    /// Another user's.
+    /// The user name is neither `server` nor `node`.
     #[error("invalid token format: the user before the password is not `server`")]
     User,
-    /// Nothing after `server:`.
+    /// The password after `server:` is empty.
     #[error("invalid token format: the password is empty")]
     NoPassword,
     /// An agent's token.
@@ -191,23 +189,24 @@ pub enum TokenError {
     /// A bootstrap token.
     #[error("this is a bootstrap token (<id>.<secret>): it lets agents in, not servers")]
     Bootstrap,
-    /// Spaces, line breaks, or letters that keyboards and files encode differently.
+    /// The password has characters other than printable ASCII, whose encoding could differ between
+    /// hosts.
     #[error(
         "the token's password has characters that are not printable ASCII, such as spaces or curly quotation marks"
     )]
     Characters,
-    /// Could be guessed.
+    /// The password is short enough to be guessed.
     #[error(
         "the token's password is too short: found {found} characters, expected at least {PASSWORD_CHARACTERS_MIN}"
     )]
     Short {
-        /// Its length.
+        /// The length in characters.
         found: usize,
     },
 }
 
 impl TokenError {
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         match self {
             Self::Empty
@@ -269,12 +268,12 @@ impl Token {
         }
     }
 
-    /// The token of a cluster with this CA.
+    /// Creates a token that includes the CA hash.
     pub const fn full(authority: AuthorityHash, password: Password) -> Self {
         Self { authority: Some(authority), password }
     }
 
-    /// The text that people copy. Not to be logged.
+    /// Formats the token as operators copy it. Never log the result.
     fn text(&self) -> Secret {
         let password = self.password.expose();
         Secret::new(match self.authority {
@@ -283,9 +282,8 @@ impl Token {
         })
     }
 
-    /// Whether a new cluster may have this token. Its CA cannot be known before it is made: a token
-    /// with a hash belongs to a cluster that exists, unless an interrupted bootstrap made `made`
-    /// already.
+    /// Checks that a new cluster may use this token. A token with a CA hash belongs to an existing
+    /// cluster, unless the hash is `made`, the CA of an interrupted bootstrap.
     pub fn check_founding(&self, made: Option<AuthorityHash>) -> Result<(), FoundingToken> {
         match self.authority {
             Some(found) if Some(found) != made => Err(FoundingToken { found }),
@@ -305,13 +303,13 @@ pub struct FoundingToken {
 }
 
 impl FoundingToken {
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         "to join that cluster, set `server` and remove `cluster-init`; to bootstrap a new one with the same password, give only what follows `server:`"
     }
 }
 
-/// Six and sixteen small letters and digits: what kubeadm and K3s call a bootstrap token.
+/// Returns whether `text` is a kubeadm or K3s bootstrap token: `[a-z0-9]{6}.[a-z0-9]{16}`.
 fn is_bootstrap(text: &str) -> bool {
     let small =
         |part: &str| part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
@@ -320,36 +318,32 @@ fn is_bootstrap(text: &str) -> bool {
     })
 }
 
-/// Why there is no token.
+/// An error reading or storing the token.
 #[derive(Debug, Error)]
 pub enum ObtainError {
-    /// It is none.
+    /// The text is not a valid server token.
     #[error("{origin}: {error}")]
     Token {
-        /// The key or the file.
+        /// The configuration key or file that held the text.
         origin: String,
-        /// What is wrong.
         #[source]
         error: TokenError,
     },
     /// The file did not appear.
     #[error("{path}: no such file, after waiting for {} s", FILE_WAIT.as_secs())]
     Missing {
-        /// The file.
         path: PathBuf,
     },
     /// The file cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
         path: PathBuf,
-        /// The kernel's answer.
         source: io::Error,
     },
 }
 
 impl ObtainError {
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> String {
         match self {
             Self::Token { error, .. } => error.remedy().to_owned(),
@@ -364,7 +358,7 @@ impl ObtainError {
     }
 }
 
-/// The token that the configuration names. A file that is not there yet is waited for.
+/// Returns the configured token, waiting for its file to appear if necessary.
 pub async fn obtain(env: &Env, source: &TokenSource) -> Result<Token, ObtainError> {
     match source {
         TokenSource::Inline(secret) => Token::parse(secret.expose())
@@ -374,8 +368,8 @@ pub async fn obtain(env: &Env, source: &TokenSource) -> Result<Token, ObtainErro
     }
 }
 
-/// systemd has put it there before the start, for this service alone: there is nothing to wait for,
-/// and its mode shows the access list by which it lets us read it.
+/// Reads the token from a systemd credential. The file exists before the start, so there is no
+/// wait. Its mode is not checked, because it reflects the ACL that grants this service access.
 fn obtain_credential(env: &Env, path: &Path) -> Result<Token, ObtainError> {
     let io = |source| ObtainError::Io { path: path.to_owned(), source };
     let bytes = small_file::read(&*env.disk, path).map_err(io)?;
@@ -402,7 +396,7 @@ async fn obtain_file(env: &Env, path: &Path) -> Result<Token, ObtainError> {
     }
 }
 
-/// The token in a file; `None` if there is no such file.
+/// Reads a token file. Returns `None` if it does not exist.
 fn read(env: &Env, path: &Path) -> Result<Option<Token>, ObtainError> {
     let io = |source| ObtainError::Io { path: path.to_owned(), source };
     let Some(bytes) = small_file::read(&*env.disk, path).map_err(io)? else { return Ok(None) };
@@ -427,7 +421,7 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Token, ObtainError> {
     Token::parse(&text).map_err(wrong)
 }
 
-/// The token that this node keeps in its data directory.
+/// Reads the token from the data directory, if there is one.
 pub fn load(env: &Env, dir: &Path) -> Result<Option<Token>, ObtainError> {
     read(env, &dir.join(TOKEN))
 }
@@ -441,11 +435,11 @@ pub async fn store(env: &Env, dir: &Path, token: &Token) -> Result<(), ObtainErr
         .map_err(|source| ObtainError::Io { path, source })
 }
 
-/// The token of the first server: the one kept, else the one configured, else a new one; kept when
-/// this returns. Repeating it after a crash gives the same token.
+/// Stores and returns the first server's token: the one already stored, else the configured one,
+/// else a new one. Repeating the call after a crash returns the same token.
 ///
-/// A configured password that differs from the kept one is refused, as in K3s: others have joined
-/// with the kept one.
+/// As in K3s, a configured password that differs from the stored one is rejected, because other
+/// servers have joined with the stored one.
 pub async fn establish(
     env: &Env,
     dir: &Path,
@@ -474,18 +468,19 @@ pub async fn establish(
     Ok(token)
 }
 
-/// Notes that the cluster had this one, because configurations may still have it.
+/// Records a previous password of the cluster, which configurations may still contain.
 pub async fn remember(env: &Env, dir: &Path, password: &Password) -> io::Result<()> {
     former_tokens::add(env, dir, password.expose()).await
 }
 
-/// What the cluster had before, the newest first.
+/// Returns the cluster's previous passwords, newest first.
 pub fn former(env: &Env, dir: &Path) -> Vec<Password> {
     let former = former_tokens::all(env, dir).into_iter();
     former.filter_map(|text| Password::check(&text).ok()).collect()
 }
 
-/// Whether the configured token is the cluster's, or was before a rotation.
+/// Returns whether the configured token is the cluster's current or a previous one. Logs a warning
+/// for a previous one.
 pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, kept: &Token) -> bool {
     if configured.password.equals(&kept.password) {
         return true;
@@ -500,27 +495,27 @@ pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, kept: &Token) -> boo
     was
 }
 
-/// Why a node has no token to keep.
+/// An error establishing the first server's token.
 #[derive(Debug, Error)]
 pub enum EstablishTokenError {
-    /// It cannot be read or written.
+    /// The token cannot be read or written.
     #[error(transparent)]
     Obtain(#[from] ObtainError),
-    /// It is another cluster's.
+    /// The token belongs to another cluster.
     #[error(transparent)]
     Founding(#[from] FoundingToken),
-    /// The configuration has another one.
+    /// The configured token differs from the stored one.
     #[error(
         "the configured token is not the cluster's: its password differs from the one in {path}"
     )]
     Differs {
-        /// Where the cluster's is.
+        /// The path of the stored token.
         path: PathBuf,
     },
 }
 
 impl EstablishTokenError {
-    /// What the operator can do.
+    /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> String {
         match self {
             Self::Obtain(error) => error.remedy(),

@@ -1,14 +1,13 @@
-//! Gives the cluster another token while it runs.
+//! Rotates the token of a running cluster.
 //!
-//! The new password is written into the datastore, sealed with a key that only the cluster's
-//! servers have. Every server reads it there and replaces its own token file, at once or when it
-//! comes back. The key of the value is an ordinary one, beside those under which K3s keeps its own,
-//! so a rotation needs nothing of the cluster but a write.
+//! The new password is written to the datastore, encrypted with a key that only the cluster's
+//! servers have. Each server reads it from there and replaces its token file, immediately or when
+//! it returns. The value is stored under an ordinary key, so a rotation only needs one write.
 //!
 //! # Invariants
 //!
-//! - A reader of the datastore, or a backup of it, does not learn the password.
-//! - A configuration with a token that was once the cluster's is not refused.
+//! - Neither the datastore nor a backup of it reveals the password.
+//! - A configuration with a previous token of the cluster is still accepted.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -33,34 +32,34 @@ use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError};
 use k3s_server_store::wal::Wal;
 
-/// Where the datastore has it.
+/// The datastore key of the encrypted password.
 pub const KEY: &[u8] = b"/k3s-server/token";
 
-/// Where one is kept that K3s is about to get.
+/// The datastore key of a new password that K3s is about to receive.
 pub const NEXT: &[u8] = b"/k3s-server/token.next";
 
-/// Of the value: this byte, the salt, and what was sealed.
+/// The format version of the value, which consists of this byte, the salt and the ciphertext.
 const VERSION: u8 = 1;
 const SALT_BYTES: usize = 32;
 const PURPOSE: &[u8] = b"k3s-server token";
 
-/// A rotation happens once in a while; this is how soon the other servers know.
+/// The interval at which servers check for a rotation.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Log read at a time.
+/// The number of log bytes read at a time.
 const LOG_BYTES: u64 = 1 << 20;
 
-/// The password that lets others in now. Clones share it.
+/// The password that joining nodes currently need. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Current(Arc<RwLock<Password>>);
 
 impl Current {
-    /// Until the first rotation.
+    /// Creates the shared value with the password that applies until the next rotation.
     pub fn new(password: Password) -> Self {
         Self(Arc::new(RwLock::new(password)))
     }
 
-    /// As it is now.
+    /// Returns the current password.
     pub fn password(&self) -> Password {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -70,7 +69,7 @@ impl Current {
     }
 }
 
-/// One key seals one message: its salt is new each time.
+/// Derives an encryption key. The salt is new each time, so each key encrypts only one message.
 fn key(authority_key: &[u8], salt: &[u8]) -> aead::LessSafeKey {
     let root = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(authority_key);
     let derived = root.expand(&[PURPOSE], &aead::CHACHA20_POLY1305).map(aead::UnboundKey::from);
@@ -84,7 +83,7 @@ fn nonce() -> aead::Nonce {
     aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN])
 }
 
-/// The value for [`KEY`]. `authority_key` is the cluster's `ca.key` as it is on every server.
+/// Encrypts a password into the value for [`KEY`]. `authority_key` is the contents of `ca.key`.
 pub fn seal(
     entropy: &dyn Entropy,
     authority_key: &[u8],
@@ -100,7 +99,7 @@ pub fn seal(
     [&[VERSION][..], &salt, &sealed].concat()
 }
 
-/// The password in a value; `None` if it is not one that this cluster's servers have sealed.
+/// Decrypts a password. Returns `None` unless a server of this cluster encrypted the value.
 pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Option<Password> {
     let (&[VERSION], rest) = value.split_first_chunk::<1>()? else { return None };
     let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
@@ -109,14 +108,14 @@ pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Opt
     Some(Token::parse(std::str::from_utf8(plain).ok()?).ok()?.password)
 }
 
-/// The password of the last rotation or restore in this state, which a [`Follower`] may not have
-/// taken yet.
+/// Returns the password of the last rotation or restore, which a [`Follower`] may not have applied
+/// yet.
 pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreError> {
     Ok(first_that_opens(&values(view)?, pki))
 }
 
-/// What may hold the password, the newest first. A backup may have no rotation, or one of another
-/// cluster; the record of its restore has the password then.
+/// Returns the values that may hold the password, newest first. If a restored backup has no
+/// rotation, or one of another cluster, the record of the restore holds the password.
 fn values(view: &ReadTxn) -> Result<Vec<Bytes>, StoreError> {
     let rotated = view.get(KEY, None)?.map(|found| found.value);
     let restored = apply::resets(view)?.into_iter().rfind(|reset| !reset.token.is_empty());
@@ -129,7 +128,7 @@ fn first_that_opens(values: &[Bytes], pki: &Pki) -> Option<Password> {
     values.iter().find_map(|value| open(&key, authority, value))
 }
 
-/// The value of the last rotation that stands in the log and is not applied yet.
+/// Returns the value of the last rotation that is in the log but not applied yet.
 fn in_log(view: &ReadTxn, wal: &Wal) -> Option<Bytes> {
     let mut next = view.applied().map_or(LogIndex::new(0), |applied| applied.index.next());
     let (end, mut newest) = (wal.hard_state().last?.index.next(), None);
@@ -153,8 +152,8 @@ fn in_log(view: &ReadTxn, wal: &Wal) -> Option<Bytes> {
     newest
 }
 
-/// Before a start compares the configured token with the kept one: takes it, if the server has
-/// stopped between the rotation to this token and its own look at it.
+/// Stores the configured token if the cluster was rotated to it and this server stopped before
+/// applying the rotation. Call this before comparing the configured token with the stored one.
 pub async fn catch_up(
     env: &Env,
     dir: &Path,
@@ -174,18 +173,18 @@ pub async fn catch_up(
     }
 }
 
-/// What a server needs to follow a rotation.
+/// The task that applies token rotations on this server.
 pub struct Follower {
-    /// Where its token is kept.
+    /// The data directory, which holds the token file.
     pub dir: PathBuf,
     /// The cluster's CA.
     pub pki: Pki,
-    /// What the join door compares with.
+    /// The password that the Join service checks against.
     pub current: Current,
 }
 
 impl Follower {
-    /// Looks whenever something was written, for as long as the node runs.
+    /// Checks for a rotation after new entries are applied, until the node stops.
     pub async fn follow(self, node: Node) {
         let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
         // The last checkpoint may have the token before the one in the log.
@@ -238,7 +237,8 @@ impl Follower {
     }
 }
 
-/// The former one first: a power cut in between leaves a token that is both.
+/// Replaces the token file. The old password is recorded first, so a power cut in between loses
+/// nothing.
 async fn replace(
     env: &Env,
     dir: &Path,

@@ -1,8 +1,8 @@
-//! Seals a secret with the token's password, for files that leave the card: a backup carries the
+//! Encrypts a secret with the token's password, for files that leave the server. Backups carry the
 //! cluster's CA in this way.
 //!
-//! An attacker with the file can try passwords without limit, so each try is made to cost a Pi
-//! about a second. A token that the cluster has made itself is beyond guessing anyhow.
+//! An attacker who has the file can guess offline, so key derivation takes about a second on a Pi.
+//! A generated token cannot be guessed in any case.
 
 use std::num::NonZeroU32;
 
@@ -17,17 +17,17 @@ use k3s_server_base::proto::node::Sealed;
 
 /// Rounds of PBKDF2 with SHA-256, as recommended for passwords.
 const ROUNDS: u32 = 600_000;
-/// A file that asks for more was not written by us, and would keep a board busy for minutes.
+/// The maximum number of rounds accepted from a file. More would keep a board busy for minutes.
 const ROUNDS_MAX: u32 = 10_000_000;
 const SALT_BYTES: usize = 16;
 
-/// Why a seal stays closed.
+/// An error decrypting a sealed secret.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum NotOpened {
-    /// Another password, or a file that was changed.
+    /// The password is wrong, or the data was modified.
     #[error("the token does not open it")]
     Password,
-    /// Nothing that this release has written.
+    /// The data is not in a format that this release knows.
     #[error("it is damaged, or sealed by a later release")]
     Unknown,
 }
@@ -39,7 +39,8 @@ fn key(password: &Password, salt: &[u8], rounds: NonZeroU32) -> Option<LessSafeK
     UnboundKey::new(&CHACHA20_POLY1305, &key).ok().map(LessSafeKey::new)
 }
 
-/// Seals `secret`. `about` is not secret, and the seal opens only beside it. Takes a second.
+/// Encrypts `secret`, which takes about a second. `about` is public associated data that [`open`]
+/// must be given too.
 pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<u8> {
     let (mut salt, mut nonce) = ([0; SALT_BYTES], [0; NONCE_LEN]);
     env.entropy.fill(&mut salt);
@@ -55,7 +56,7 @@ pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<
     Sealed { rounds: ROUNDS, salt, nonce, sealed: sealed.into() }.encode_to_vec()
 }
 
-/// Opens what [`seal`] has sealed.
+/// Decrypts the output of [`seal`].
 pub fn open(password: &Password, about: &[u8], sealed: &[u8]) -> Result<Vec<u8>, NotOpened> {
     let Sealed { rounds, salt, nonce, sealed } =
         Sealed::decode(sealed).map_err(|_| NotOpened::Unknown)?;

@@ -1,4 +1,4 @@
-//! What is a token, what is refused, and that nothing ever shows one.
+//! Tests of token parsing and storage, and that no output reveals a password.
 
 use super::*;
 use k3s_server_base::env::Disk;

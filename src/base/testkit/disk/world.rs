@@ -16,7 +16,7 @@ use crate::testkit::Random;
 const EIO: i32 = 5;
 const ENOSPC: i32 = 28;
 
-/// What [`World::broken`] counts in.
+/// The block size used by [`World::broken`].
 const BLOCK: u64 = 4096;
 
 pub(super) type InodeId = u64;
@@ -41,7 +41,7 @@ pub(super) struct Inode {
 pub(super) struct Pending {
     id: u64,
     change: Change,
-    /// It made the file longer, so whatever of it arrives brings the length along.
+    /// Whether the change extended the file, so that any surviving part also extends it.
     grows: bool,
 }
 
@@ -103,8 +103,7 @@ impl Inode {
         self.pending.retain(|pending| upto < pending.id);
     }
 
-    /// What a read past the page cache finds: the kernel writes back first what it has not given up
-    /// on.
+    /// Returns the contents seen by a read that bypasses the page cache, after pending writeback.
     pub(super) fn uncached(&self) -> Arc<Vec<u8>> {
         let mut content = Arc::clone(&self.durable);
         for pending in &self.pending {
@@ -127,7 +126,7 @@ impl Inode {
         }
     }
 
-    /// What the power cut leaves.
+    /// Applies a power cut to the pending changes.
     fn cut(
         &mut self,
         path: &Path,
