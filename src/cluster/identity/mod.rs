@@ -119,10 +119,7 @@ pub struct Identity {
 pub enum IdentityError {
     /// A file system operation failed.
     #[error("{path}: {source}")]
-    Io {
-        path: String,
-        source: io::Error,
-    },
+    Io { path: String, source: io::Error },
     /// The file is malformed or fails its checksum.
     #[error("{path} is not a node identity: {found}")]
     Damaged {

@@ -45,10 +45,7 @@ const CONTACTS_VERSION: u8 = 1;
 pub enum AdoptError {
     /// A file system operation failed.
     #[error("{path}: {source}")]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// The CA could not be installed.
     #[error(transparent)]
     Pki(#[from] PkiError),

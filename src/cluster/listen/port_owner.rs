@@ -17,10 +17,7 @@ const LISTEN: &str = "0A";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
     /// A process of our own user, or of any user if we are root.
-    Process {
-        pid: u32,
-        command: String,
-    },
+    Process { pid: u32, command: String },
     /// An unidentified process of the user with this id.
     User(u32),
     /// No matching socket is visible.

@@ -331,15 +331,10 @@ pub enum ObtainError {
     },
     /// The file did not appear.
     #[error("{path}: no such file, after waiting for {} s", FILE_WAIT.as_secs())]
-    Missing {
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
     /// The file cannot be read or written.
     #[error("{path}: {source}")]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 impl ObtainError {
