@@ -59,8 +59,8 @@ pub use stats::{NodeStats, SnapshotProgress};
 pub use storage::reconcile::reconcile;
 pub use types::{member_from_wire, wire_member};
 
-/// Why a proposal has no outcome. Only `NoLeader` and `TooManyRequests` say that the command was
-/// not applied: they are answered before it enters the log.
+/// The reason why a proposal has no outcome. Only `NoLeader` and `TooManyRequests` guarantee that
+/// the command was not applied, because they occur before it enters the log.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
     /// The client's deadline passed; the command may or may not be applied later.
@@ -80,7 +80,7 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// Why a linearizable read cannot be served.
+/// The reason why a linearizable read cannot be served.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ReadError {
     /// No quorum confirmed in time.
@@ -102,13 +102,12 @@ pub struct ReadBarrier(());
 /// One member as the cluster knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
     pub id: NodeId,
-    /// Its name; for people.
+    /// The member's name, as shown to operators.
     pub name: String,
-    /// Where peers reach it.
+    /// The URLs at which peers reach the member.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it.
+    /// The URLs at which clients reach the member.
     pub client_urls: Vec<String>,
     /// No vote yet.
     pub learner: bool,
@@ -117,7 +116,7 @@ pub struct Member {
     pub replaces: Option<NodeId>,
 }
 
-/// What a node is at the moment.
+/// A node's current Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// Answers proposals.
@@ -146,11 +145,9 @@ impl Role {
 /// A node's state at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Its cluster.
     pub cluster: ClusterId,
     /// Itself.
     pub node: NodeId,
-    /// Its role.
     pub role: Role,
     /// The newest term it knows.
     pub term: Term,
@@ -160,7 +157,7 @@ pub struct Status {
     pub last_index: LogIndex,
     /// Known to be on a quorum.
     pub committed: LogIndex,
-    /// In the store.
+    /// The index of the last entry that was applied to the store.
     pub applied: LogIndex,
     /// All members. Shared, because a status is copied for many a request.
     pub members: Arc<[Member]>,
@@ -194,7 +191,7 @@ impl Status {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// What people call a member: its name, or its id if it has none here.
+    /// Returns a member's name, or its id if no name is known.
     pub fn name_of(&self, id: NodeId) -> String {
         self.member(id).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
@@ -204,7 +201,7 @@ impl Status {
         self.leader.map(|leader| self.name_of(leader))
     }
 
-    /// How many members vote.
+    /// Returns the number of voters.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| !member.learner).count()
     }
@@ -217,7 +214,7 @@ impl Status {
     }
 }
 
-/// What a batch of applied entries did, for the followers of the store.
+/// The effects of a batch of applied entries, as passed to the store's observers.
 #[derive(Clone, Debug, Default)]
 pub struct AppliedBatch {
     /// The last entry of the batch.
@@ -234,7 +231,7 @@ pub struct AppliedBatch {
 
 /// Follows the store: the watch hub and the lessor. Called on the apply path, so it must not block.
 pub trait Follow: Send + Sync + 'static {
-    /// These entries are applied and readable.
+    /// Reports a batch of entries that are applied and readable.
     fn applied(&self, batch: &AppliedBatch);
     /// The store was replaced by a snapshot: read it again.
     fn restored(&self, revision: Revision);

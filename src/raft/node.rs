@@ -48,26 +48,26 @@ use k3s_server_store::wal::Wal;
 /// Timing of the consensus. The defaults tolerate a card that stalls for seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeOptions {
-    /// How often the leader says that it is there.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
     /// A follower stands for election after a silence of `election_max` and a random time between
     /// both: openraft gives a leader a lease of `election_max` first.
     pub election_min: Duration,
-    /// See above. So a leader that died is replaced within twice this, and the time a vote takes.
+    /// The maximum election timeout. A dead leader is replaced within twice this time, plus one
+    /// vote.
     pub election_max: Duration,
     /// A learner that has not answered for so long is given up: [`limits::LEARNER_SILENT_MAX`],
     /// unless a test cannot wait.
     pub learner_silent_max: Duration,
-    /// When the store is made durable.
+    /// The policy for making the store durable.
     pub checkpoint: checkpoint::CheckpointPolicy,
 }
 
-/// What a node is made of.
+/// The components from which a node is started.
 #[allow(missing_debug_implementations, reason = "holds trait objects")]
 pub struct NodeParts {
     /// The world.
     pub env: Env,
-    /// Its cluster.
     pub cluster: ClusterId,
     /// Itself, as its peers shall know it.
     pub member: Member,
@@ -84,7 +84,7 @@ pub struct NodeParts {
     pub led_to: Option<LogId>,
 }
 
-/// Why a node did not start.
+/// An error starting a Raft node.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// Timing that contradicts itself.
@@ -118,7 +118,7 @@ pub(crate) struct Shared {
     counters: Arc<Counters>,
     mark: Arc<CheckpointMark>,
     transport: Arc<dyn Transport>,
-    /// Its clients' writes on their way to the leader.
+    /// Forwards the writes of this node's clients to the leader.
     relay: Relay,
     askers: Askers,
     deliveries: Deliveries,
@@ -133,7 +133,7 @@ pub(crate) struct Shared {
     /// A reader for each write under way here as the leader; the writer hands over. What is under
     /// way when another one is elected has an unknown outcome.
     offers: Arc<RwLock<()>>,
-    /// It is about to stop.
+    /// Whether the node is about to stop.
     stopping: AtomicBool,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -191,7 +191,7 @@ fn raft_config(
     .map_err(|error| StartError::Timing(error.to_string()))
 }
 
-/// As they are before the log is replayed.
+/// Creates the node's counters from the state before the log is replayed.
 fn counters(
     env: &Env,
     options: &NodeOptions,
@@ -472,7 +472,7 @@ impl Node {
         self.shared.status.borrow().clone()
     }
 
-    /// What the node did since it started.
+    /// Returns the node's counters since its start.
     pub fn stats(&self) -> NodeStats {
         let checkpoint = self.shared.mark.durable().map_or(LogIndex::new(0), |id| id.index);
         self.shared.counters.snapshot(checkpoint)
@@ -565,7 +565,8 @@ async fn welcome(node: Weak<Shared>, mut greetings: BoxStream<NodeId>) {
     }
 }
 
-/// Why a node did not stop cleanly. Nothing acknowledged is lost; the next start replays more.
+/// An error stopping a node. No acknowledged write is lost, but the next start replays more of the
+/// log.
 #[derive(Debug, Error)]
 pub enum StopError {
     /// The last checkpoint failed.
@@ -579,7 +580,7 @@ pub enum StopError {
     Log(String),
 }
 
-/// What [`follow_metrics`] keeps up to date.
+/// The values that [`follow_metrics`] keeps up to date.
 struct Followed {
     status: watch::Receiver<Status>,
     /// A part of `status`, for tasks that wait for nothing else.

@@ -11,12 +11,12 @@ use std::fmt;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::NodeId;
 
-/// How many of `voters` are a quorum.
+/// Returns the size of a quorum of `voters`.
 pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Where a question to all voters stands.
+/// The state of a poll of all voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The members that have not answered yet decide.
@@ -55,7 +55,7 @@ impl Tally {
         }
     }
 
-    /// What the answers so far come to.
+    /// Returns the result of the responses so far.
     pub(crate) fn verdict(&self) -> Verdict {
         let won =
             |set: &BTreeSet<NodeId>| majority(set.len()) <= set.intersection(&self.yes).count();
@@ -73,23 +73,23 @@ impl Tally {
     }
 }
 
-/// Why a change of members is refused: what it would leave.
+/// The voter counts before and after a membership change, which explain why it is refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuorumNumbers {
     /// The change, in words: `removing pi-2`.
     pub change: String,
     /// Voters now.
     pub voters: usize,
-    /// Those of them that answer.
+    /// The number of current voters that respond.
     pub alive: usize,
     /// Voters after the change.
     pub voters_left: usize,
-    /// Those of them that answer.
+    /// The number of remaining voters that respond.
     pub alive_left: usize,
 }
 
 impl QuorumNumbers {
-    /// What changing `before` into `after` comes to, when `alive` answer.
+    /// Computes the counts for changing the voters from `before` to `after` while `alive` respond.
     pub(crate) fn of(
         change: String,
         before: &BTreeSet<NodeId>,
@@ -105,7 +105,7 @@ impl QuorumNumbers {
         }
     }
 
-    /// How many must answer after the change.
+    /// Returns the size of a quorum after the change.
     pub const fn needed(&self) -> usize {
         majority(self.voters_left)
     }

@@ -30,13 +30,13 @@ use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::{AppendRefused, Failed, LogRecord, Urgency, Wal};
 
-/// Why a node cannot become the only member.
+/// The reason why a node cannot become the only member.
 #[derive(Debug, Error)]
 pub enum ResetError {
     /// There is nothing to keep.
     #[error("there is no cluster in this data directory to reset")]
     Empty,
-    /// Its data may be incomplete.
+    /// The node is not a voter, so its data may be incomplete.
     #[error(
         "this server is not a voting member ({found}): its data may be incomplete, and a reset would make it the cluster's"
     )]

@@ -19,7 +19,7 @@ thread_local! {
     static SEEDED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// From now on, what openraft decides at random on this thread follows from `seed`.
+/// Seeds openraft's random decisions on this thread.
 #[cfg(any(test, feature = "testkit"))]
 pub fn seed_this_thread(seed: u64) {
     SEEDED.set(Some(seed));

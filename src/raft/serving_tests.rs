@@ -252,7 +252,7 @@ async fn write(node: &Node, key: &str, value: &str) {
     node.propose(put(key, value), deadline(secs(20))).await.unwrap();
 }
 
-/// What the node's own store has, whether or not that is the newest.
+/// Reads a key from the node's local store, which may be stale.
 fn stored(node: &Node, key: &str) -> Option<(Bytes, i64)> {
     let view = node.store().read().unwrap();
     view.get(key.as_bytes(), None).unwrap().map(|kv| (kv.value, kv.version))
@@ -279,7 +279,7 @@ async fn longest_gap(cluster: &Cluster, through: NodeId, during: Duration) -> Du
     longest
 }
 
-/// As an API server writes.
+/// Returns a write like those of a Kubernetes API server.
 fn of_kubernetes() -> Command {
     let compare = vec![pb::Compare { key: "/registry/a".into(), ..Default::default() }];
     Command::Txn(pb::TxnRequest { compare, ..Default::default() })

@@ -19,7 +19,7 @@ use k3s_server_store::apply::Operations;
 /// etcd calls an apply slow from here on.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 
-/// What the node did.
+/// The counters of a Raft node since its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStats {
     /// Proposals not yet answered.
@@ -58,7 +58,7 @@ pub struct NodeStats {
     pub receiving: Option<SnapshotProgress>,
 }
 
-/// How far a snapshot is.
+/// The progress of a snapshot transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotProgress {
     /// Records carried.
@@ -67,12 +67,13 @@ pub struct SnapshotProgress {
     pub records_estimate: u64,
     /// Bytes carried, compressed.
     pub bytes: u64,
-    /// Since it began.
+    /// The time since the transfer began.
     pub elapsed: Duration,
 }
 
 impl SnapshotProgress {
-    /// How much is done, in percent. Below 100 until the end, because the total is an estimate.
+    /// Returns the progress in percent. It stays below 100 until the end, because the total is an
+    /// estimate.
     pub fn percent(&self) -> u64 {
         let percent = self.records.saturating_mul(100).checked_div(self.records_estimate);
         percent.unwrap_or(0).min(99)
@@ -140,7 +141,7 @@ impl Moving {
         }
     }
 
-    /// It is installed.
+    /// Records that the snapshot is installed.
     pub(crate) fn done(&self) {
         let counters = &self.0.counters;
         let counter = match self.0.direction {
@@ -254,7 +255,7 @@ impl Counters {
         Some(SnapshotProgress { elapsed: self.since(start), ..progress })
     }
 
-    /// When something that is measured begins.
+    /// Returns the current time, to start a measurement.
     pub(crate) fn now(&self) -> Instant {
         self.clock.now()
     }

@@ -34,11 +34,11 @@ use k3s_server_base::types::NodeId;
 pub struct TestLink {
     /// Messages arrive.
     pub open: bool,
-    /// How long a message takes at least.
+    /// The minimum latency of a message.
     pub delay: Duration,
-    /// How much longer it may take.
+    /// The maximum additional latency.
     pub jitter: Duration,
-    /// How many calls in a hundred are lost.
+    /// The percentage of calls that are lost.
     pub lost_percent: u64,
 }
 
@@ -67,7 +67,7 @@ struct Wires {
     tap: Option<Tap>,
     answers: BTreeMap<NodeId, Arc<dyn Answer>>,
     links: BTreeMap<(NodeId, NodeId), TestLink>,
-    /// What carries messages between two nodes.
+    /// The carriers of messages between pairs of nodes.
     carriers: Vec<Carrier>,
 }
 
@@ -102,7 +102,7 @@ impl TestNetwork {
         Arc::new(Way { network: self.clone(), from })
     }
 
-    /// From now on, this answers what others ask of a node.
+    /// Registers the handler for requests to a node.
     pub fn join(&self, node: NodeId, answer: Arc<dyn Answer>) {
         self.lock().answers.insert(node, answer);
     }
@@ -124,7 +124,7 @@ impl TestNetwork {
         }
     }
 
-    /// How messages go in one direction.
+    /// Returns the properties of the link in one direction.
     pub fn link(&self, from: NodeId, to: NodeId) -> TestLink {
         self.lock().link(from, to)
     }
@@ -146,7 +146,7 @@ impl TestNetwork {
         self.cut(other, one);
     }
 
-    /// From now on, `tap` is told of every message that a node sends: from, to, its size.
+    /// Registers `tap`, which is called with the sender, receiver and size of every message.
     pub fn tap(&self, tap: impl Fn(NodeId, NodeId, usize) + Send + Sync + 'static) {
         self.lock().tap = Some(Arc::new(tap));
     }
@@ -318,7 +318,7 @@ struct Pipe {
     to: NodeId,
 }
 
-/// What is in a pipe: a message and when it arrives, or the orderly end.
+/// An item in a pipe: a message with its arrival time, or `None` for a clean end.
 type InPipe<T> = Option<(Instant, T)>;
 
 impl Pipe {

@@ -58,7 +58,7 @@ macro_rules! numbered {
 }
 
 numbered! {
-    /// What is asked of another node, one question and one answer.
+    /// A method with one request and one response.
     Method {
         /// Entries or a heartbeat, outside a stream: `AppendRequest`.
         Append = 1,
@@ -88,7 +88,7 @@ numbered! {
 }
 
 numbered! {
-    /// What is sent as a stream.
+    /// A streaming method.
     StreamMethod {
         /// `AppendRequest`s in, `AppendReply`s out in the same order.
         Append = 100,
@@ -99,10 +99,10 @@ numbered! {
     }
 }
 
-/// Why a node did not do what it was asked.
+/// The reason why a peer refused a request.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Refused {
-    /// It is starting or stopping.
+    /// The peer is starting or stopping.
     #[error("not ready: {0}")]
     NotReady(String),
     /// The caller is not a member, as far as the callee knows.
@@ -131,7 +131,7 @@ pub enum Refused {
     Duplicate(String),
 }
 
-/// Why a call has no answer.
+/// An error calling a peer.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CallError {
     /// The callee did not get the message.
@@ -161,8 +161,8 @@ pub trait Transport: Send + Sync + 'static {
     /// caller's business.
     fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening;
 
-    /// The same for a stream that will carry much, for long. It may take a second more to open, and
-    /// may send requests only while the caller waits for a reply.
+    /// Opens a long-lived, high-volume stream. It may take a second longer to open than other
+    /// streams, and may only send requests while the caller polls for a reply.
     fn lasting_stream(
         &self,
         to: &Member,

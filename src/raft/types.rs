@@ -54,22 +54,22 @@ pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershi
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Payload = openraft::EntryPayload<Encoded, u64, Contact>;
 
-/// What openraft says of a command.
+/// openraft's result for a proposed command.
 pub(crate) type Written = openraft::raft::ClientWriteResult<TypeConfig>;
 
-/// What became of the one with this number; nothing if openraft stopped before it knew.
+/// The number of a proposal and its result, which is `None` if openraft stopped first.
 pub(crate) type Told<T> = (u64, Option<T>);
 
 /// The caller that waits for an entry. It may have gone away: then the outcome is dropped.
 #[derive(Debug)]
 pub enum Waiter<T> {
-    /// For this one only.
+    /// A channel for one proposal.
     Alone(oneshot::Sender<T>),
-    /// For many, by number.
+    /// A channel shared by many proposals, which are identified by number.
     Numbered(Numbered<T>),
 }
 
-/// See [`Waiter`]. Dropped without an outcome it tells that.
+/// The shared variant of [`Waiter`]. If it is dropped without a result, it sends `None`.
 #[derive(Debug)]
 pub struct Numbered<T> {
     number: u64,
@@ -105,7 +105,7 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiter<T> {
     }
 }
 
-/// What applying an entry answered. Blank and membership entries answer nothing.
+/// The result of applying an entry. Blank and membership entries have none.
 #[derive(Clone, Debug)]
 pub struct EntryReply(pub(super) Option<Outcome>);
 
@@ -118,13 +118,13 @@ impl fmt::Display for EntryReply {
     }
 }
 
-/// How a member is reached: what openraft replicates beside its id.
+/// A member's addresses and attributes, which openraft replicates with its id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contact {
     pub(crate) name: String,
     pub(crate) peer_urls: Vec<String>,
     pub(crate) client_urls: Vec<String>,
-    /// As in [`Member`]; 0 for none.
+    /// The id of the member that this one replaces, or 0; see [`Member`].
     pub(crate) replaces: u64,
 }
 

@@ -76,7 +76,7 @@ impl AdminService {
         status.name_of(status.node)
     }
 
-    /// For people: the server whose certificate was used, by name.
+    /// Returns the name of the server whose certificate the caller used, for messages.
     fn name_of(&self, caller: Option<&Caller>) -> String {
         let Some(caller) = caller else { return self.own_name() };
         let Some(identity) = caller.identity else {
@@ -145,7 +145,7 @@ fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<Chan
     }
 }
 
-/// Since 1970.
+/// Converts a time to Unix seconds.
 fn seconds(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)

@@ -34,7 +34,7 @@ use super::budget::Permit;
 use k3s_server_base::limits;
 use k3s_server_store::apply::ResponseBudget;
 
-/// In front of each gRPC message: a flag and a length.
+/// The size of the prefix of each gRPC message: a flag and a length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Growing takes a lock, so it is done by at least this much.
@@ -56,7 +56,7 @@ impl Meter {
         Self { permit: Mutex::new(permit), granted, used }
     }
 
-    /// How much was asked for, whether or not it was there.
+    /// Returns the number of bytes requested, whether or not they were granted.
     pub(super) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }
@@ -136,7 +136,7 @@ pub(super) fn frame<T: Message>(messages: Vec<T>, mut permit: Permit) -> Bytes {
     charged(bytes, Arc::new(permit))
 }
 
-/// What stands in front of a message of this length.
+/// Returns the gRPC prefix for a message of this length.
 pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     // The meter stops far below 4 GiB, and so does the log.
     let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
@@ -176,7 +176,8 @@ pub(super) fn stream<T>(
 
 type Frames = BoxStream<'static, Result<Bytes, Status>>;
 
-/// What takes the place of a response's body. Extensions must be `Clone`; it is taken out once.
+/// Pre-encoded frames that replace a response's body. They are taken once; the `Arc` is needed
+/// because extensions must be `Clone`.
 #[derive(Clone)]
 struct StandIn(Arc<Mutex<Option<Frames>>>);
 

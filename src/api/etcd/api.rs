@@ -36,7 +36,7 @@ const LOOKUPS_MAX: usize = 48;
 /// reuse its pages.
 const BACKUPS_MAX: usize = 4;
 
-/// What is reserved for an answer before anything is known of it.
+/// The initial memory reservation for the response to a single-key read.
 const FIRST_BYTES_ONE_KEY: u64 = 4 << 10;
 const FIRST_BYTES_MANY_KEYS: u64 = limits::ANSWER_BYTES_PER_CONNECTION_MIN;
 
@@ -58,7 +58,7 @@ pub struct Api {
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) deadline: Instant,
-    /// Until when a write may wait for the cards of a quorum.
+    /// The deadline of a write that is only waiting for a quorum's cards.
     pub(super) latest: Instant,
     pub(super) account: Account,
 }
@@ -75,7 +75,7 @@ fn applied(outcome: Result<Outcome, raft::ProposeError>) -> Result<Applied, Stat
     Ok((outcome.reply.map_err(EtcdError::from)?, outcome.revision))
 }
 
-/// How much of the store a read may touch.
+/// The size class of a read, by how much of the store it may touch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Extent {
     /// So little that it is read at once.
@@ -84,7 +84,7 @@ pub(super) enum Extent {
     ManyKeys,
 }
 
-/// What was read, the revision it shows, and its room.
+/// The result of a read, its revision, and the permit for its memory.
 pub(super) type Read<T> = (T, Revision, Permit);
 
 /// Whether a read may show old data.
@@ -139,7 +139,7 @@ impl Api {
         &self.intake
     }
 
-    /// How many keys ranges have.
+    /// Returns the cache of key counts per range.
     pub(super) fn counts(&self) -> &Counts {
         &self.counts
     }
@@ -189,12 +189,12 @@ impl Api {
         self.parts.env.clock.now()
     }
 
-    /// When a request of ours, not a client's, must be done.
+    /// Returns the deadline for a request that the server makes itself.
     pub(super) fn own_deadline(&self) -> Instant {
         self.now() + self.settings().request_timeout()
     }
 
-    /// When a request must be done: etcd's limit, or the client's if that is sooner.
+    /// Returns a request's deadline: etcd's limit, or the client's if that is sooner.
     pub(super) fn deadline(&self, metadata: &MetadataMap) -> Instant {
         let limit = self.settings().request_timeout();
         self.now() + asked_timeout(metadata.as_ref()).unwrap_or(limit).min(limit)
@@ -249,7 +249,7 @@ impl Api {
         Ok(Freshness::Linearizable(barrier))
     }
 
-    /// What a read with this wish needs.
+    /// Establishes the freshness that a serializable or linearizable read requires.
     pub(super) async fn freshness(
         &self,
         serializable: bool,
@@ -394,7 +394,7 @@ pub(super) struct ScanSlot {
     _of_all: OwnedSemaphorePermit,
 }
 
-/// What grpc-go says of a message above its limit.
+/// Returns grpc-go's error for a message above its size limit.
 fn answer_too_large() -> Status {
     let max = limits::ANSWER_BYTES_LARGEST / 2;
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({max})"))

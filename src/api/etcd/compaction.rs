@@ -22,10 +22,10 @@ use k3s_server_base::types::Revision;
 use k3s_server_store::apply::{Refusal, Reply};
 use k3s_server_store::command::{Class, Command};
 
-/// How long a server reads ahead for one step.
+/// The time that a server reads ahead for one compaction step.
 pub const COMPACTION_STEP: Duration = Duration::from_millis(1);
 
-/// The same while no other client writes.
+/// The read-ahead time for one step while no other client writes.
 const STEP_ALONE: Duration = Duration::from_millis(10);
 
 /// A client that does not ask for the end waits no longer, if there is a beginning. etcd's tool

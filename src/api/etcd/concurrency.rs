@@ -28,7 +28,7 @@ const SESSION_TTL_SECS: i64 = 60;
 /// Pause before a failed clean-up is tried again.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often a clean-up is tried. The lease ends the entry in any case.
+/// The number of cleanup attempts. The lease removes the entry in any case.
 const CLEAN_UP_TRIES: usize = 5;
 
 /// All keys below `name/`.

@@ -41,7 +41,7 @@ struct Known {
 pub(super) struct Counts(Mutex<VecDeque<Known>>);
 
 impl Counts {
-    /// How to find out how many keys are in the range of this request.
+    /// Chooses how to count the keys in this request's range.
     pub(super) fn counting(&self, request: &pb::RangeRequest) -> Counting {
         let pb::RangeRequest { key, range_end, revision, .. } = request;
         if range_end.is_empty() {

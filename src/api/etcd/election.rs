@@ -177,7 +177,7 @@ impl Observer {
         }
     }
 
-    /// What is to be told of these events: up to the end of this leader's time.
+    /// Converts events to responses, up to the end of the current leader's tenure.
     fn take(&mut self, events: Vec<Event>) -> Vec<LeaderResponse> {
         let mut told = Vec::new();
         for event in events {

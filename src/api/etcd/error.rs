@@ -240,8 +240,8 @@ pub(super) fn store_failed(error: &StoreError) -> Status {
     Status::internal(format!("etcdserver: the store failed: {error}"))
 }
 
-/// What etcd's Lock and Election services make of an error: they are clients of their own server,
-/// and gRPC turns what a client returns into UNKNOWN with the same text.
+/// Converts an error as etcd's Lock and Election services do. They are clients of their own server,
+/// so gRPC turns their errors into UNKNOWN with the same text.
 pub(super) fn through_own_client(status: &Status) -> Status {
     Status::unknown(status.message())
 }

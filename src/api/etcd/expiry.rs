@@ -59,7 +59,7 @@ const CHECKPOINTS_MAX: usize = 1_000;
 /// Sleep when nothing is scheduled. Every change wakes the task, so this is only a net under it.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// What the clocks need of the node. [`Node`] is one; tests have another.
+/// The node operations that lease expiry needs. [`Node`] implements this, and so does a test fake.
 pub(super) trait Leadership: Clone + Send + Sync + 'static {
     /// The node's state, which may lag behind.
     fn watch_status(&self) -> watch::Receiver<Status>;
@@ -173,7 +173,7 @@ impl Leases {
         Ok(leases)
     }
 
-    /// These changes were applied.
+    /// Updates the lease timers with applied changes.
     pub fn applied(&self, changes: &[LeaseChange]) {
         if changes.is_empty() {
             return;
@@ -212,7 +212,7 @@ impl Leases {
         Ok(())
     }
 
-    /// How many leases there are, and what happened to them.
+    /// Returns the number of leases and their event counters.
     pub fn statistics(&self) -> LeaseStatistics {
         let Counters { granted, revoked, renewed, expired } = &self.counters;
         LeaseStatistics {
@@ -399,7 +399,7 @@ impl<L: Leadership> ExpiryTask<L> {
     }
 }
 
-/// What the leader of a term decided, on its way into the log.
+/// A lease decision that the leader of a term has yet to write to the log.
 struct Decided<L> {
     node: L,
     leases: Arc<Leases>,

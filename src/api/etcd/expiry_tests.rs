@@ -15,11 +15,11 @@ use k3s_server_store::mvcc::{DrainOn, StoreOptions};
 
 const LEASE: LeaseId = LeaseId::new(7);
 
-/// What the members agree on. A command is applied by both when it is written.
+/// A fake replicated log. Both members apply a command as soon as it is written.
 struct Log {
     leader: Option<(usize, Term)>,
     leases: BTreeMap<LeaseId, i64>,
-    /// Who wrote what in which term.
+    /// The member, term and kind of each write.
     written: Vec<(usize, Term, &'static str)>,
 }
 
@@ -207,8 +207,7 @@ async fn new_leader_gives_every_lease_its_time_again_and_an_election_more() {
     assert_eq!(cluster.written(), [(1, 2, "lease_revoke")]);
 }
 
-/// It was the leader, and is again: another leader may have renewed in between, even if it never
-/// heard of that.
+/// Another leader may have renewed the lease in between, without this node's knowledge.
 #[tokio::test]
 async fn leader_of_a_later_term_starts_anew_even_if_it_led_before() {
     let cluster = Cluster::start().await;

@@ -39,9 +39,8 @@ const NEEDS_LEADER: &str = "hasleader";
 /// refused. Reconnecting is dear, so not at the first.
 const ELECTIONS_WITHOUT_LEADER: u32 = 3;
 
-/// How long a call that needs a leader waits for the first one after a start. etcd opens its port
-/// only then. A refusal would be answered by the next attempt within a millisecond, of every watch
-/// of a Kubernetes API server.
+/// The time that a call waits for the first leader after a start. etcd only opens its port once it
+/// has one. If calls were rejected, every watch of an API server would retry within a millisecond.
 const FIRST_LEADER: Duration = Duration::from_secs(60);
 
 /// Services that are etcd's own; health and reflection answer always.
@@ -52,7 +51,7 @@ const SERVICES: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 const REFLECTION: &str = "/grpc.reflection.";
 const REFLECTION_BYTES: u64 = 256 << 10;
 
-/// What a learner answers. A range only if it is serializable, which is checked where it is read.
+/// The methods that a learner serves. A range must also be serializable, which its handler checks.
 const LEARNER_METHODS: [&str; 3] = [
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -140,8 +139,8 @@ async fn pass(behind: &Behind, request: Request) -> Response {
     }
 }
 
-/// Why a node was removed for ever, if it was, as far as this node knows. A member's own record is
-/// not looked up.
+/// Returns the reason for a node's permanent removal, if this node knows of one. Current members
+/// are not looked up.
 fn removed(api: &Api, node: NodeId) -> Option<String> {
     if api.status().members.iter().any(|member| member.id == node) {
         return None;
@@ -223,8 +222,8 @@ async fn no_leader(api: &Api) {
     }
 }
 
-/// What our library says of a call before a service sees it, in the words of grpc-go, and so of
-/// etcd.
+/// Rewrites the errors that tonic produces before a service sees a call into the wording of
+/// grpc-go, and so of etcd.
 fn word_as_etcd(headers: &mut HeaderMap, path: &str) {
     let Some(status) = Status::from_header_map(headers) else { return };
     let worded =

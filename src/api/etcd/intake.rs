@@ -88,8 +88,8 @@ pub(super) struct Lane {
     waiting_in_all: Arc<AtomicUsize>,
 }
 
-/// What is said to a call above the limit. The call was not even read, so trying again is safe, and
-/// the code says so.
+/// Returns the error for a call above the limit. The call was not read, so the status code marks it
+/// as safe to retry.
 fn too_many() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
@@ -128,7 +128,7 @@ impl Drop for Place {
     }
 }
 
-/// What a call holds, shared by its body and by the task that waits for its answer.
+/// A call's memory permit, shared by its body and by the task that awaits its response.
 #[derive(Clone, Default)]
 pub(super) struct TakenIn(Arc<Mutex<Option<Permit>>>);
 
@@ -174,7 +174,7 @@ struct Metered {
     lane: Lane,
     taken_in: TakenIn,
     clock: Arc<dyn Clock>,
-    /// When the client gives up, if it says so; else it is given the usual time.
+    /// The client's deadline, if it sent one. Otherwise the default timeout applies.
     until: Option<Instant>,
     patience: Duration,
     /// Longer messages are refused by their service as soon as it sees their length.

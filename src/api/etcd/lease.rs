@@ -26,7 +26,7 @@ use k3s_server_store::command::{Command, lease_id_from};
 use k3s_server_store::lease::RenewError;
 use k3s_server_store::mvcc::ReadTxn;
 
-/// What etcd answers for the remaining time of a lease that is not there.
+/// The TTL that etcd reports for a lease that does not exist.
 const NO_SUCH_LEASE: i64 = -1;
 
 /// Rest before it is asked again which node answers for leases, unless that changes sooner.
@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct LeaseService(pub(super) Api);
 
-/// Which node answers for leases now.
+/// The node that currently serves lease requests.
 enum LeaseHost {
     Here,
     There(NodeId),

@@ -22,7 +22,7 @@ const FRAME_BYTES_MIN: usize = 64 << 10;
 /// `range_response` in a `RangeStreamResponse`: field 1, with a length.
 const RANGE_RESPONSE_TAG: u8 = 1 << 3 | 2;
 
-/// Which message holds the list.
+/// The type of response that contains the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Within {
     /// A `RangeResponse`.

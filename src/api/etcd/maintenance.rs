@@ -141,7 +141,7 @@ impl Api {
     }
 }
 
-/// How etcd prints an alarm: protobuf's text form, with its space at the end.
+/// Formats an alarm as etcd does: in protobuf's text form, with a trailing space.
 fn alarm_text(member: NodeId, alarm: i32) -> String {
     let id = member.get();
     match pb::AlarmType::try_from(alarm) {
@@ -155,9 +155,8 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// What a downgrade would be allowed to. Asking whether the previous release is a target answers as
-/// etcd does; really going there is refused, because there is no older release that could read our
-/// files.
+/// Checks a downgrade request. Validating the previous release as a target responds as etcd does.
+/// An actual downgrade is refused, because no older etcd can read these files.
 fn downgrade(request: &pb::DowngradeRequest) -> Result<(), EtcdError> {
     match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Validate | DowngradeAction::Enable)

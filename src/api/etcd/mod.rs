@@ -79,7 +79,7 @@ pub const VERSION: &str = "3.6.14";
 /// The cluster version that belongs to it.
 pub const CLUSTER_VERSION: &str = "3.6.0";
 
-/// What an operator may set, under etcd's names (`etcd-arg`) where etcd has one.
+/// The API's settings, under etcd's names (`etcd-arg`) where etcd has one.
 #[derive(Clone, Copy, Debug)]
 pub struct ApiSettings {
     /// `max-request-bytes`.
@@ -110,9 +110,8 @@ impl Default for ApiSettings {
 }
 
 impl ApiSettings {
-    /// How long a request may take, as in etcd: 5 s and two elections, of which K3s lets each take
-    /// 5 s. Ours are shorter, so that a dead leader is missed sooner; but cards pause as long as
-    /// ever.
+    /// Returns the request timeout of K3s' etcd: 5 s plus two elections of 5 s. Elections here are
+    /// shorter, but cards stall just as long.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout.max(Duration::from_secs(5))
     }
@@ -150,16 +149,16 @@ pub trait Membership: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(), MembershipError>>;
 }
 
-/// Why the members stay as they are.
+/// The reason why a membership change was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipError {
     /// There is no such member, or it was removed.
     NotFound,
-    /// It has a vote already.
+    /// The member is already a voter.
     NotLearner,
-    /// It is too far behind for a vote.
+    /// The learner is too far behind to be promoted.
     LearnerNotReady,
-    /// As many learners as are allowed.
+    /// The cluster already has the maximum number of learners.
     TooManyLearners,
     /// Another member has one of the URLs.
     PeerUrlExists,
@@ -225,17 +224,17 @@ pub type TestMessages = Arc<
         + Sync,
 >;
 
-/// What this server has heard from every member.
+/// A function that returns the latest report from every member.
 pub type BoardReports = Arc<dyn Fn() -> k3s_server_base::proto::node::BoardsReply + Send + Sync>;
 
-/// What the services are made of.
+/// The components from which the etcd services are built.
 #[derive(Clone)]
 pub struct ApiParts {
     /// The node.
     pub node: Node,
-    /// Its watchers.
+    /// The hub that serves watchers.
     pub hub: Hub,
-    /// Its leases.
+    /// The lease timers.
     pub leases: Arc<Leases>,
     /// Time and randomness.
     pub env: Env,
@@ -253,7 +252,6 @@ pub struct ApiParts {
     pub test_messages: TestMessages,
     /// `etcdctl defrag`.
     pub defragment: Defragment,
-    /// What an operator may set.
     pub settings: ApiSettings,
     /// This server's critical flags.
     pub flags: Arc<CriticalFlags>,

@@ -35,7 +35,7 @@ const FIRST_KEYS: i64 = 10;
 /// of its connection may be in the way; it hangs up when it has waited enough.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Where a stream stands.
+/// The position of a range stream.
 struct Cursor {
     api: Api,
     call: Call,
@@ -48,7 +48,7 @@ struct Cursor {
     begun: Option<Begun>,
 }
 
-/// What the first piece tells and the last one answers.
+/// The values that the first chunk determines and the last chunk reports.
 #[derive(Clone, Copy, Debug)]
 struct Begun {
     /// The store's revision, also where the client asks for an older one.
@@ -144,9 +144,9 @@ fn after(key: &Bytes) -> Bytes {
     next.freeze()
 }
 
-/// How many keys the next piece gets: as many as filled a message last time, growing at most
-/// twofold. Where larger values follow the store ends the piece earlier, so that it does not become
-/// a message that no client accepts.
+/// Sizes the chunks of a stream. The next chunk gets as many keys as filled the last message, and
+/// at most twice as many. The store ends a chunk early at larger values, so that clients can accept
+/// the message.
 #[derive(Debug)]
 struct Pieces {
     keys: i64,

@@ -13,31 +13,31 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::task_health;
 use k3s_server_raft::Role;
 
-/// How much history is kept.
+/// The amount of history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// What was written in this time.
+    /// Keep the revisions written within this period.
     Time(Duration),
     /// So many revisions.
     Revisions(i64),
 }
 
-/// Between two compactions by time, at most.
+/// The maximum interval between time-based compactions.
 const TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// In that time the revision is noted so often.
+/// The number of times that the revision is sampled per compaction interval.
 const NOTES: u32 = 10;
 
-/// Between two compactions by revisions.
+/// The interval between revision-based compactions.
 const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
 
-/// When to compact, and to which revision.
+/// Decides when to compact, and to which revision.
 #[derive(Debug)]
 struct Schedule {
     retention: Retention,
     /// The newest revisions of the time that is kept, the oldest first.
     notes: VecDeque<(Instant, i64)>,
-    /// When it compacted, or began to count.
+    /// The time of the last compaction, or of the schedule's creation.
     last: Instant,
 }
 
@@ -46,7 +46,7 @@ impl Schedule {
         Self { retention, notes: VecDeque::new(), last: now }
     }
 
-    /// Until it is asked again.
+    /// Returns the time until the schedule should be polled again.
     fn pause(&self) -> Duration {
         match self.retention {
             Retention::Time(time) => time.min(TIME_MAX) / NOTES,
@@ -104,8 +104,7 @@ pub async fn keep(api: Api, retention: Retention) {
 mod tests {
     use super::*;
 
-    /// What is compacted while a revision is written every second and the schedule is asked as it
-    /// wants.
+    /// Returns the compactions that the schedule makes while one revision is written per second.
     fn compactions(retention: Retention, seconds: u64) -> Vec<(u64, i64)> {
         let start = Instant::now();
         let mut schedule = Schedule::new(retention, start);

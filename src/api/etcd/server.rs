@@ -61,15 +61,14 @@ const PENDING_RESETS_MAX: usize = CONCURRENT_STREAMS_MAX as usize;
 /// Streams a client may make us reset before the connection is closed.
 const LOCAL_RESETS_MAX: usize = 1_024;
 
-/// How long a connection may be silent before it is pinged, and how long it may leave the ping
-/// unanswered: etcd's defaults.
+/// The idle time before a connection is pinged. This and the ping timeout are etcd's defaults.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_hours(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long calls under way, and clients that do not read, may hold up the end.
+/// The longest time that calls in progress and stalled clients may delay a shutdown.
 const LINGER: Duration = Duration::from_millis(1_500);
 
-/// Why serving ended before it was asked to.
+/// An error that ended serving before a shutdown was requested.
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The reflection service could not be made of our own descriptors.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How long the client waits, as it says itself.
+/// Returns the timeout that the client sent in its request headers.
 pub(super) fn asked_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }

@@ -19,8 +19,8 @@ use k3s_server_base::limits::{LEASE_TTL_SECS_MAX, TXN_DEPTH_MAX};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 
-/// What etcd wraps around a request before it measures it: a header with an id of 9 or 10 bytes,
-/// and the field's own tag and length. Measured on a server with the shorter id.
+/// The overhead that etcd adds to a request before it checks the size: a header with an id of 9 or
+/// 10 bytes, and the field's tag and length. Measured on a server with the shorter id.
 const ENVELOPE_BYTES: usize = 17;
 
 /// Checks a range.
@@ -81,7 +81,7 @@ fn txn_shape(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Result<(
     Ok(())
 }
 
-/// What a list of operations writes, for the rule that no key is written twice.
+/// The keys that a list of operations writes, used to check that no key is written twice.
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -218,9 +218,8 @@ fn put_cost(request: &pb::PutRequest) -> u64 {
     KEY_VALUE_OVERHEAD + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// What a write answers beside its header, as ranges of the state before it: what it asks to get,
-/// and what it asks to be told of what was there. Of a transaction both branches, because which is
-/// taken is not known before.
+/// The ranges of the previous state that a write's response can contain, from reads and `prev_kv`.
+/// A transaction includes both branches, because the branch is not known in advance.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Previous {
     /// The ranges.
@@ -228,21 +227,21 @@ pub struct Previous {
 }
 
 impl Previous {
-    /// Of a put.
+    /// Returns the ranges that a put's response can contain.
     pub fn of_put(request: &pb::PutRequest) -> Self {
         let mut all = Self::default();
         all.add_put(request);
         all
     }
 
-    /// Of a delete.
+    /// Returns the ranges that a delete's response can contain.
     pub fn of_delete(request: &pb::DeleteRangeRequest) -> Self {
         let mut all = Self::default();
         all.add_delete(request);
         all
     }
 
-    /// Of a transaction.
+    /// Returns the ranges that a transaction's response can contain.
     pub fn of_txn(request: &pb::TxnRequest) -> Self {
         let mut all = Self::default();
         all.add_txn(request);
@@ -263,7 +262,7 @@ impl Previous {
         }
     }
 
-    /// As deep as the request, whose nesting was checked.
+    /// Adds a transaction's ranges recursively. The nesting depth was already validated.
     fn add_txn(&mut self, request: &pb::TxnRequest) {
         for op in request.success.iter().chain(&request.failure) {
             match &op.request {

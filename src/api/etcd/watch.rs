@@ -112,7 +112,7 @@ impl Session {
         }
     }
 
-    /// Until the client goes away, or something fails.
+    /// Serves a watch stream until the client disconnects or an error occurs.
     async fn serve(
         &self,
         requests: &mut Streaming<pb::WatchRequest>,
@@ -149,7 +149,8 @@ impl Session {
         }
     }
 
-    /// With up to a tenth more at random, so that watchers made together are not told together.
+    /// Returns the progress interval with up to 10 % jitter, so that watchers created together are
+    /// not notified together.
     fn progress_interval(&self) -> Duration {
         let base = self.api.settings().progress_interval.max(PROGRESS_INTERVAL_MIN);
         let permille = self.api.parts().env.entropy.next_u64() % 100;
@@ -213,7 +214,7 @@ impl Session {
     }
 }
 
-/// How many previous versions a message needs at most.
+/// Returns the maximum number of previous versions that a message needs.
 fn lookups(message: &WatchMessage) -> usize {
     match &message.body {
         Body::Events { parts, options } if options.prev_kv => {

@@ -30,7 +30,7 @@ fn is_visible(change: &Change, status: &Status) -> bool {
     }
 }
 
-/// How long one other member may take to set a node aside.
+/// The timeout for another member to remove this node so that it can quarantine its data.
 const ANSWER_MILLIS: u64 = 5_000;
 
 /// Rest before the next one is asked.
@@ -56,8 +56,8 @@ impl Node {
         }
     }
 
-    /// The same for a node whose state is lost: its own Raft may have ended, so it asks the other
-    /// members, one after the other. None of them takes it out if they are no quorum without it.
+    /// Asks the other members in turn to remove this node, whose state is lost and whose own Raft
+    /// may have stopped. They refuse if they would have no quorum without it.
     pub async fn set_aside_by_others(&self, deadline: Instant) -> Result<(), ChangeError> {
         let members = self.status().members;
         let others: Vec<&Member> = members.iter().filter(|one| one.id != self.id()).collect();

@@ -27,17 +27,17 @@ use k3s_server_base::proto::node::cluster_change;
 use k3s_server_base::types::{LogIndex, NodeId};
 use k3s_server_store::command::Command;
 
-/// How many entries a learner may lack and still get its vote: they arrive while the vote is being
-/// granted.
+/// The number of entries by which a learner may lag and still be promoted. They arrive during the
+/// promotion.
 pub(crate) const LAG_MAX: u64 = 256;
 
-/// How long a member may take to show that it is alive.
+/// The timeout of a member's liveness probe.
 pub(crate) const PROBE: Duration = Duration::from_secs(1);
 
 /// Rest before a change that met another one, or no leader, is tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How long writing down that a node has left may take; the leader's duties repeat it.
+/// The timeout for recording that a node has left. The leader's periodic tasks retry it.
 const RETIRE: Duration = Duration::from_secs(10);
 
 type Changed<T> = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
@@ -217,7 +217,8 @@ impl Node {
         look.await.map_err(|_fatal| ChangeError::Stopped)?.ok_or(ChangeError::NoLeader)
     }
 
-    /// What each other member is known to have durably; as leader.
+    /// Returns the last index that each other member is known to have durably. Only a leader knows
+    /// this.
     pub(crate) fn matched(&self) -> BTreeMap<NodeId, LogIndex> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();

@@ -11,19 +11,19 @@ use crate::types::{Contact, RaftLogId};
 use k3s_server_base::limits;
 use k3s_server_base::types::{LogIndex, NodeId, Vote};
 
-/// Why the members stay as they are, or may do so.
+/// The reason why a membership change was not made, or may not have been.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ChangeError {
     /// There is no such member.
     #[error("no such member")]
     NotFound,
-    /// It has a vote already.
+    /// The node is already a voter.
     #[error("not a learner")]
     NotLearner,
-    /// It does not have the leader's log yet, or does not answer.
+    /// The learner has not caught up with the leader's log, or does not respond.
     #[error("the learner has not caught up")]
     NotReady,
-    /// As many learners as may be at a time.
+    /// The cluster already has the maximum number of learners.
     #[error("as many nodes are being added as may be at a time: {}", limits::LEARNERS_MAX)]
     TooManyLearners,
     /// Too few voters would remain.
@@ -43,20 +43,20 @@ pub enum ChangeError {
     Stopped,
 }
 
-/// Why a node was retired. The words stand in its record, on every server, and are what tells it
-/// later whether it may come back by itself, under a new id; they never change.
+/// The reason why a node was retired. Its text is stored in the node's record on every server and
+/// decides whether the node may rejoin by itself under a new id, so it must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaving {
     /// An operator removed it. It stays out.
     Removed,
     /// A learner that made no progress. It comes back.
     GivenUp,
-    /// Its card is damaged, and it asked for it. It comes back, empty.
+    /// The node requested its removal because its card is damaged. It rejoins without data.
     SetAside,
 }
 
 impl Leaving {
-    /// As it stands in the record.
+    /// Returns the text that is stored in the node's record.
     pub const fn words(self) -> &'static str {
         match self {
             Self::Removed => "removed from the cluster",
@@ -91,7 +91,7 @@ impl Leaving {
 const RESET_TO: &str = "the cluster was reset to ";
 const REPLACED_BY: &str = "replaced by ";
 
-/// What is wanted.
+/// A requested membership change.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Change {
     AddLearner(Member),
@@ -112,11 +112,11 @@ pub(crate) enum Change {
 #[derive(Clone, Debug)]
 pub(crate) struct Roster {
     pub(crate) vote: Vote,
-    /// It has committed in its term.
+    /// Whether the leader has committed an entry in its term.
     pub(crate) settled: bool,
     /// A change is half done.
     pub(crate) joint: bool,
-    /// Whose vote ends with its second step.
+    /// The voters that the second step of a joint membership removes.
     pub(super) leaving: BTreeSet<NodeId>,
     pub(crate) members: Vec<Member>,
     pub(crate) last_index: LogIndex,
@@ -132,7 +132,7 @@ impl Roster {
         self.members.iter().find(|member| member.id == id).ok_or(ChangeError::NotFound)
     }
 
-    /// Why a node has left, for a leader that finishes a change which another one began.
+    /// Returns the reason why a node has left, for a leader that finishes its predecessor's change.
     pub(crate) fn why_left(&self, id: NodeId) -> String {
         match self.members.iter().find(|member| member.replaces == Some(id) && !member.learner) {
             Some(successor) => format!("{REPLACED_BY}{}", successor.id),
@@ -140,7 +140,7 @@ impl Roster {
         }
     }
 
-    /// What people call it.
+    /// Returns a node's name for messages.
     pub(crate) fn name(&self, id: NodeId) -> String {
         match self.find(id) {
             Ok(member) if !member.name.is_empty() => member.name.clone(),
@@ -156,11 +156,11 @@ pub(super) fn leaving(sets: &[BTreeSet<u64>]) -> BTreeSet<NodeId> {
     leaving.copied().map(NodeId::new).collect()
 }
 
-/// What to propose.
+/// The proposal that carries out a membership change.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Plan {
     pub(super) change: ChangeMembers<u64, Contact>,
-    /// In words, for people.
+    /// A description of the change, for messages.
     pub(super) words: String,
     /// The voters it leaves, if they become others.
     pub(super) voters: Option<BTreeSet<NodeId>>,
@@ -168,7 +168,7 @@ pub(super) struct Plan {
     pub(super) ready: Option<NodeId>,
     /// Nodes that leave, and why.
     pub(super) retires: Option<(NodeId, String)>,
-    /// Before the change, not after it.
+    /// Whether the node is recorded as retired before the change instead of after it.
     pub(super) retires_first: bool,
 }
 
@@ -182,7 +182,7 @@ fn one(id: NodeId) -> BTreeSet<u64> {
     BTreeSet::from([id.get()])
 }
 
-/// What has to be proposed for a change, `None` if there is nothing left to do.
+/// Returns the proposal for a change, or `None` if there is nothing left to do.
 pub(super) fn plan(change: &Change, roster: &Roster) -> Result<Option<Plan>, ChangeError> {
     match change {
         Change::AddLearner(member) => plan_learner(member, roster),

@@ -18,11 +18,11 @@ use crate::types::TypeConfig;
 
 type Now = InstantOf<TypeConfig>;
 
-/// When a quorum answered this node last. Clones share it.
+/// Tracks when a quorum last responded to this node. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct CheckQuorum {
     raft: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>>>,
-    /// How long followers trust a silent leader.
+    /// The time for which followers trust a silent leader.
     silent_max: Duration,
 }
 
@@ -31,7 +31,7 @@ impl CheckQuorum {
         Self { raft: Arc::default(), silent_max }
     }
 
-    /// From now on, `raft` tells.
+    /// Connects the check to a running Raft instance.
     pub(crate) fn follow(&self, raft: &Raft) {
         let _first = self.raft.set(raft.data_metrics());
     }

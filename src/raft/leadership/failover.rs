@@ -52,13 +52,13 @@ const PAUSES: [Duration; 8] = [
 /// Longest round. Answers come from memory.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// How long an election may take before the others are asked again.
+/// The time allowed for an election before the peers are asked again.
 const ELECTION: Duration = Duration::from_secs(1);
 
-/// How long after a silent leader's host has answered it is asked again.
+/// The delay before probing a silent leader's host again after it has responded.
 const HOST_ANSWERED: Duration = Duration::from_millis(250);
 
-/// How long the peers are not asked again after nothing came of it.
+/// The backoff after asking the peers has led to no election.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// The leader that this node has lost, as far as it knows.
@@ -88,15 +88,15 @@ impl Failover {
     }
 }
 
-/// What one node knows when it asks or is asked.
+/// A node's election state, as used to request or grant an early election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Voter {
     id: NodeId,
-    /// Its last promise.
+    /// The node's last vote.
     vote: Vote,
     /// The end of its log.
     last: Option<LogId>,
-    /// It may lead.
+    /// Whether the node may become the leader.
     stands: bool,
 }
 
@@ -119,12 +119,12 @@ fn followed(status: &Status) -> Option<Vote> {
     (status.role == Role::Follower).then_some(Vote { term: status.term, node, committed: true })
 }
 
-/// What of the leader is gone.
+/// The way in which a leader was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Process,
     Host,
-    /// Its links: it has resigned (`link_check`).
+    /// The leader has resigned because its links are broken (`link_check`).
     Links,
 }
 
@@ -138,12 +138,13 @@ impl fmt::Display for Loss {
     }
 }
 
-/// What a node needs to notice that its leader is lost.
+/// The state with which a node detects that its leader is lost.
 pub(crate) struct LeaderMonitor {
     pub(crate) node: Weak<Shared>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) transport: Arc<dyn Transport>,
-    /// After so long without a word from the leader its host is asked: [`limits::host_silent`].
+    /// The time without leader contact after which the leader's host is probed:
+    /// [`limits::host_silent`].
     ///
     /// [`limits::host_silent`]: k3s_server_base::limits::host_silent
     pub(crate) host_silent: Duration,
@@ -226,7 +227,7 @@ impl LeaderMonitor {
         }
     }
 
-    /// How long ago the leader was heard; `None` if this node is stopping.
+    /// Returns the time since the last contact with the leader, or `None` if this node is stopping.
     async fn silence(&self) -> Option<Duration> {
         Node::of(self.node.upgrade()?).leader_silent_for().await
     }
@@ -301,7 +302,8 @@ impl Node {
         Ok(wire::encode_vote_reply(&Voted::new(vote, end, granted)))
     }
 
-    /// What this node knows now, the voting members, and the sets in which they vote.
+    /// Returns this node's election state, the voting members, and the voter sets of the
+    /// membership.
     async fn voter(&self) -> Result<(Voter, Vec<Member>, Vec<BTreeSet<NodeId>>), Refused> {
         let (id, stands) = (self.id(), self.vote_guard().is_over());
         let look = self.raft().with_raft_state(move |state| {

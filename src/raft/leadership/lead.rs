@@ -29,19 +29,19 @@ use k3s_server_base::types::{NodeId, Term};
 use k3s_server_base::{announce, versions};
 use k3s_server_store::command::Command;
 
-/// How often the leader looks.
+/// The interval at which the leader checks for pending tasks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How long one duty may take before the next look.
+/// The timeout of one leader task.
 const DUTY: Duration = Duration::from_secs(10);
 
-/// How long a leader that stops waits for its successor.
+/// The time that a stopping leader waits for its successor.
 const STEP_ASIDE: Duration = Duration::from_secs(2);
 
-/// How long a named successor may take.
+/// The timeout for transferring leadership to a named successor.
 const HAND_OVER: Duration = Duration::from_secs(5);
 
-/// How long what a leader has taken in may take before it hands over.
+/// The time that accepted proposals get to finish before a leadership transfer.
 const LAST_OFFERS: Duration = Duration::from_millis(500);
 
 /// Looks and acts until the node is gone.
@@ -158,7 +158,7 @@ impl Node {
         self.hear(&roster.voters(), &there, true);
     }
 
-    /// What the duties are decided on.
+    /// Collects the cluster view from which the leader's tasks are decided.
     async fn view(&self, roster: &Roster) -> Result<View, k3s_server_store::mvcc::StoreError> {
         self.view_of(roster, &self.probe(roster).await)
     }
@@ -317,7 +317,7 @@ impl Node {
         self.stopping().load(Relaxed)
     }
 
-    /// Before this node stops: if it leads and another voter can, that one does, so that the
+    /// Transfers leadership to another voter before this node stops, if possible, so that the
     /// followers need not wait for an election timeout.
     pub async fn leave_leadership(&self) {
         let leave = async {
@@ -340,7 +340,7 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::sync::RwLock;
 
-    /// What `hand_over` needs of the lock that counts the offers.
+    /// `hand_over` relies on this behaviour of the lock that counts the proposals in progress.
     #[test]
     fn door_is_closed_from_the_first_look_until_the_one_who_closed_it_goes() {
         let offers = RwLock::new(());

@@ -33,15 +33,15 @@ use k3s_server_base::types::{LogIndex, NodeId};
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
     pub(crate) learner: bool,
-    /// Whose vote it takes over.
+    /// The member that this peer replaces.
     pub(crate) replaces: Option<NodeId>,
     /// The last entry that it surely has.
     pub(crate) matched: Option<LogIndex>,
     /// `None` if it does not answer, else for how long its card has kept an fsync waiting.
     pub(crate) stalled: Option<Duration>,
-    /// Its card has no room.
+    /// Whether the peer's card is full.
     pub(crate) full: bool,
-    /// It is about to stop.
+    /// Whether the peer is about to stop.
     pub(crate) stopping: bool,
 }
 
@@ -62,12 +62,12 @@ impl Peer {
     }
 }
 
-/// What a leader sees.
+/// The leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
     /// End of the leader's log.
     pub(crate) last_index: LogIndex,
-    /// For how long the leader's own card has kept an fsync waiting.
+    /// The time for which an fsync has been pending on the leader's own card.
     pub(crate) stalled: Duration,
     /// Bytes of the log that wait for the leader's card.
     pub(crate) waiting_bytes: u64,
@@ -84,7 +84,7 @@ pub(crate) struct View {
     pub(crate) format_due: Option<u32>,
 }
 
-/// What to do.
+/// A maintenance task for the leader to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duty {
     /// Take the second step of a change of members.
@@ -110,7 +110,7 @@ pub(crate) enum Duty {
     RaiseFormat(u32),
 }
 
-/// What is remembered between two looks. Starts over with every term.
+/// The state that the leader keeps between checks. It is reset in every term.
 #[derive(Clone, Debug)]
 pub(crate) struct Duties {
     /// A learner that has not answered for so long is given up.
@@ -122,7 +122,7 @@ pub(crate) struct Duties {
     progress: BTreeMap<NodeId, Progress>,
 }
 
-/// How far a learner was, and since when it has been there.
+/// A learner's log position, and the time at which it was reached.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     matched: Option<LogIndex>,
@@ -149,7 +149,7 @@ impl Duties {
         }
     }
 
-    /// What to do now.
+    /// Returns the tasks that are due now.
     pub(crate) fn decide(&mut self, now: Instant, view: &View) -> Vec<Duty> {
         let mut duties = Vec::new();
         duties.extend(self.hand_over(now, view));

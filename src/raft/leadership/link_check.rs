@@ -38,17 +38,17 @@ const PROBED: Duration = Duration::from_secs(2);
 /// A server that hears no leader asks the others at least this often (`quorum_loss`).
 const LOOKS_FOR_A_LEADER: Duration = Duration::from_secs(4);
 
-/// How long writes under way may take before a leader resigns.
+/// The time that writes in progress get to finish before a leader resigns.
 const LAST_WRITES: Duration = Duration::from_millis(500);
 
-/// How long the followers may take for their election.
+/// The time allowed for the followers to elect a new leader.
 const ELECTION: Duration = Duration::from_secs(2);
 
-/// What a node remembers between two looks.
+/// The state that a node keeps between link checks.
 #[derive(Debug)]
 pub(crate) struct LinkCheck {
     decisions: Mutex<(Links, Resignation)>,
-    /// When a leader's probe last came in.
+    /// The time at which the last probe from a leader arrived.
     probed: Mutex<Option<Instant>>,
 }
 

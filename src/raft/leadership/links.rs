@@ -25,8 +25,8 @@ use k3s_server_base::types::NodeId;
 use crate::Status;
 use crate::quorum::majority;
 
-/// How long a broken link is still shown when it cannot be observed any more: a leader that has
-/// resigned sends no entries.
+/// The time for which a broken link is still reported after it can no longer be observed. A leader
+/// that has resigned sends no entries.
 const SHOWN_FOR: Duration = Duration::from_secs(600);
 
 /// Shortest and longest pause between two resignations that led to no election. Each holds the
@@ -34,7 +34,7 @@ const SHOWN_FOR: Duration = Duration::from_secs(600);
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// How a link fails.
+/// The way in which a link between two servers fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkFault {
     /// Calls get no answer, while calls in the other direction do.
@@ -50,7 +50,6 @@ pub struct Link {
     pub from: NodeId,
     /// The callee.
     pub to: NodeId,
-    /// How it fails.
     pub fault: LinkFault,
 }
 
@@ -63,7 +62,7 @@ impl Link {
         Self { from, to, fault: LinkFault::LosesEntries }
     }
 
-    /// What is wrong, with the names and addresses in `status`.
+    /// Describes the fault, using the names and addresses in `status`.
     pub fn sentence(&self, status: &Status) -> String {
         let (from, to) = (status.name_of(self.from), status.name_of(self.to));
         let url = status.member(self.to).and_then(|member| member.peer_urls.first());
@@ -79,7 +78,7 @@ impl Link {
         }
     }
 
-    /// What helps.
+    /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         match self.fault {
             LinkFault::OneWay => "let TCP port 2380 through the firewall of each server",
@@ -93,13 +92,12 @@ impl Link {
 /// A link that is broken, or was when it could last be observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokenLink {
-    /// Which.
     pub link: Link,
-    /// When it was last observed; `None`: at the latest look.
+    /// The time of the last observation, or `None` if the latest check observed the fault.
     pub last_seen: Option<Instant>,
 }
 
-/// What one look says of a link.
+/// The result of one check of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Observed {
     Works,
@@ -110,21 +108,21 @@ pub(super) enum Observed {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Record {
-    /// It has failed at every look since.
+    /// The start of the current run of failed checks.
     failing_since: Option<Instant>,
     /// The last look at which it counted as broken.
     broken_at: Option<Instant>,
     is_broken: bool,
 }
 
-/// What a look has changed, for the journal.
+/// The changes that a check found, for logging.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct News {
     pub(super) broken: Vec<Link>,
     pub(super) mended: Vec<Link>,
 }
 
-/// What a server knows of its links.
+/// The known state of a server's links to its peers.
 #[derive(Debug)]
 pub(super) struct Links {
     patience: Duration,
@@ -175,7 +173,7 @@ impl Links {
         self.records.get(&link).is_some_and(|record| record.is_broken)
     }
 
-    /// What to show.
+    /// Returns the broken links to report.
     pub(super) fn broken(&self) -> Vec<BrokenLink> {
         let shown = |(link, record): (&Link, &Record)| {
             let at = record.broken_at?;
@@ -190,11 +188,12 @@ impl Links {
 pub(super) struct Followers {
     /// All voters, the leader included.
     pub(super) voters: usize,
-    /// Those that answer.
+    /// The followers that respond.
     pub(super) answering: BTreeSet<NodeId>,
-    /// Those that answer, and have a broken link to or from the leader.
+    /// The followers that respond but have a broken link to or from the leader.
     pub(super) cut_off: BTreeSet<NodeId>,
-    /// Those that wait for a snapshot, which a link may lose as it loses entries.
+    /// The followers that are waiting for a snapshot, which a broken link can lose just like
+    /// entries.
     pub(super) needing_snapshot: BTreeSet<NodeId>,
 }
 
@@ -208,7 +207,7 @@ impl Followers {
     }
 }
 
-/// When a leader resigns.
+/// Decides when a leader resigns because of broken links.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Resignation {
     /// The last attempt, and the pause after it.

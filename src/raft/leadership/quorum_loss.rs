@@ -31,7 +31,7 @@ const PATIENCE_MIN: Duration = Duration::from_secs(4);
 /// Writes wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumLoss {
-    /// Since when.
+    /// The start of the quorum loss.
     pub since: Instant,
     /// Voters that do not answer. Empty: they are there, and have not agreed on a leader yet.
     pub silent: BTreeSet<NodeId>,
@@ -64,12 +64,12 @@ impl Ear {
     }
 }
 
-/// What a node has heard.
+/// Tracks which voters have stopped responding.
 #[derive(Debug)]
 pub(crate) struct Silences {
     ear: Mutex<Ear>,
     now: watch::Sender<Option<QuorumLoss>>,
-    /// After so long without a word from its leader a follower stands for election.
+    /// The time without leader contact after which a follower starts an election.
     leader_silent_max: Duration,
 }
 
@@ -86,7 +86,7 @@ impl Node {
         self.silences().now.subscribe()
     }
 
-    /// These voters were asked, and those have answered.
+    /// Records that `voters` were probed, and that those in `there` responded.
     pub(crate) fn hear(&self, voters: &BTreeSet<NodeId>, there: &BTreeSet<NodeId>, led: bool) {
         let silences = self.silences();
         let mut ear = silences.ear.lock().unwrap_or_else(PoisonError::into_inner);
@@ -98,7 +98,7 @@ impl Node {
         });
     }
 
-    /// How long ago a leader has spoken to this node; `None` if this node is stopping.
+    /// Returns the time since the last contact with a leader, or `None` if this node is stopping.
     pub(crate) async fn leader_silent_for(&self) -> Option<Duration> {
         let look = self.raft().with_raft_state(|state| state.vote_last_modified());
         let heard = look.await.ok()?;

@@ -27,7 +27,7 @@ use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::LogId;
 
-/// How often a cautious node looks at what it has.
+/// The interval at which a guarded node checks whether it has recovered its lost entries.
 const LOOK: Duration = Duration::from_millis(200);
 
 /// Blocks votes for candidates that lack the tail which this node has lost.
@@ -38,8 +38,8 @@ pub(crate) struct VoteGuard {
 }
 
 impl VoteGuard {
-    /// For a node whose log or state ends at `end`, while others have entries up to `led_to` of
-    /// which it was the leader.
+    /// Creates the guard for a node whose log or state ends at `end`, while peers hold entries up
+    /// to `led_to` that it wrote as the leader.
     pub(crate) fn new(led_to: Option<LogId>, end: Option<LogId>) -> Self {
         let upto = led_to
             .filter(|led_to| end < Some(*led_to))

@@ -33,7 +33,7 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::NodeId;
 
-/// How long the answer to a heartbeat may wait for the card.
+/// The longest time that the response to a heartbeat waits for the card.
 const CARD_PATIENCE: Duration = Duration::from_millis(100);
 
 impl Answer for Node {
@@ -117,7 +117,8 @@ impl Node {
         }
     }
 
-    /// What an append promises: to follow its leader, and to have everything up to there.
+    /// Builds the response to an append, which promises to follow the leader and to have its
+    /// entries up to that point.
     fn append_reply(&self, vote: RaftVote, appended: Appended) -> Result<Bytes, Refused> {
         match appended {
             Ok(upto) => self.keep(Promise { vote: Some(vote), upto })?,
@@ -202,7 +203,7 @@ impl Node {
     }
 }
 
-/// What the callee owes on an append stream.
+/// The pending responses of an append stream.
 #[derive(Clone, Debug, Default)]
 struct Owed(Arc<Mutex<Answers>>);
 
@@ -210,7 +211,7 @@ struct Owed(Arc<Mutex<Answers>>);
 struct Answers {
     /// The votes of the requests that have no answer, oldest first.
     votes: VecDeque<RaftVote>,
-    /// What was wrong with the request after them: the last answer.
+    /// The refusal of the request that follows the pending ones. It is the stream's last response.
     refused: Option<Refused>,
 }
 

@@ -13,17 +13,18 @@ use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UnderWay {
-    /// Since the last sign that some have arrived. It outlasts the stream that carried them.
+    /// Entries are in flight, with the time of the last sign of progress. This outlasts their
+    /// stream.
     Entries(Instant),
     Snapshot,
 }
 
-/// What is under way to each follower. Clones are the same.
+/// Tracks the entries or snapshot in flight to each follower. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Deliveries(Arc<Mutex<BTreeMap<NodeId, UnderWay>>>);
 
 impl Deliveries {
-    /// For how long entries to this follower have been unanswered; `None` if none are.
+    /// Returns how long entries to this follower have been unacknowledged, or `None` if none are.
     pub(crate) fn unanswered_for(&self, to: NodeId) -> Option<Duration> {
         match self.lock().get(&to)? {
             UnderWay::Entries(since) => Some(since.elapsed()),
@@ -44,7 +45,7 @@ impl Deliveries {
         self.lock().remove(&to);
     }
 
-    /// For one stream of appends.
+    /// Returns the tracker for one append stream to this follower.
     pub(super) fn stream(&self, to: NodeId) -> Delivery {
         Delivery { all: self.clone(), to, unanswered: VecDeque::new() }
     }

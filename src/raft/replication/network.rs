@@ -69,7 +69,7 @@ impl Peers {
         Self { transport, id, counters, check_quorum, askers, deliveries }
     }
 
-    /// What is under way on these connections.
+    /// Returns the tracker of the data in flight on these connections.
     pub(crate) fn deliveries(&self) -> Deliveries {
         self.deliveries.clone()
     }
@@ -85,7 +85,7 @@ impl Peers {
     }
 }
 
-/// What openraft wants a connection for.
+/// The purpose for which openraft requests a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Replication,
@@ -97,7 +97,7 @@ enum Purpose {
 pub(crate) struct Peer {
     to: Member,
     purpose: Purpose,
-    /// When this node began to lead, or the members changed.
+    /// The time at which this node became the leader, or the membership changed.
     since: InstantOf<TypeConfig>,
     peers: Peers,
 }

@@ -24,10 +24,10 @@ use k3s_server_base::types::NodeId;
 /// So much later the watchers of a follower may hear of the last write of a series.
 const WAIT_MAX: Duration = Duration::from_millis(2);
 
-/// How long a follower that has asked for a client is expected to ask again.
+/// The time within which a follower that made a request for a client is expected to make another.
 const ASKING: Duration = Duration::from_millis(100);
 
-/// When followers have last asked the leader for a client. Clones are the same.
+/// The time of each follower's last request on behalf of a client. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Askers(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
@@ -68,7 +68,7 @@ struct Thinned {
     requests: Fuse<BoxStream<Append>>,
     to: NodeId,
     askers: Askers,
-    /// When the first notice came that no entries have followed yet.
+    /// The time of the first commit notice that no entries have followed yet.
     noticed: Option<Instant>,
     /// Entries have followed the notice before that one in time.
     is_series: bool,

@@ -30,12 +30,11 @@ use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
 const UNANSWERED_MAX: usize = 48;
 const UNANSWERED_BYTES_MAX: usize = 2 << 20;
 
-/// How long a peer may be silent that owes an answer, if openraft's own time is shorter: a full
-/// request takes that long on a slow wireless link, and sending it once more would not make that
-/// better.
+/// The minimum timeout for a peer's response. A full request takes this long on a slow wireless
+/// link, and resending it would not help.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How often a follower that owes an answer says that it is alive.
+/// The interval at which a follower with a pending response sends a keepalive.
 pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
 /// Requests that were sent and not answered.
@@ -43,7 +42,7 @@ pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 struct Unanswered {
     sizes: VecDeque<usize>,
     bytes: usize,
-    /// When the peer last said something, or began to owe an answer.
+    /// The time of the peer's last message, or of the first request that it has not answered.
     heard: Option<Instant>,
 }
 
@@ -110,7 +109,7 @@ pub(crate) async fn open(
 
 /// Requests on their way to the carrier.
 struct Outgoing {
-    /// Where they come from and go to, until they end.
+    /// The stream of append requests and the channel to the peer, until the requests end.
     source: Option<(BoxStream<Append>, mpsc::Sender<Bytes>)>,
     unanswered: Unanswered,
     delivery: Delivery,

@@ -9,7 +9,8 @@ use crate::types::TypeConfig;
 
 pub(crate) type RpcError = RPCError<TypeConfig>;
 
-/// What openraft does about it: after `Unreachable` it waits, after `Network` it tries again.
+/// Converts a transport error for openraft, which backs off after `Unreachable` and retries after
+/// `Network`.
 pub(crate) fn rpc_error(error: CallError) -> RpcError {
     match error {
         CallError::Interrupted(what) => network_error(what),

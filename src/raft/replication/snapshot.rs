@@ -44,12 +44,12 @@ use k3s_server_store::mvcc::{DumpStream, ReadTxn, Received, Receiving, Store, St
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// How long either side waits for the other to say anything.
+/// The idle timeout of a snapshot transfer, on both sides.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How often the receiver says that it is alive.
+/// The interval at which the receiver sends a keepalive.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
-/// What openraft hands around as a snapshot.
+/// The snapshot handle that openraft passes around.
 #[derive(Debug)]
 pub enum SnapshotData {
     /// The store at some moment: what a sender reads from.
@@ -58,11 +58,11 @@ pub enum SnapshotData {
     Received(Received),
 }
 
-/// Why a snapshot did not arrive.
+/// An error sending a snapshot.
 pub(crate) enum SendError {
     /// The receiver said nothing for so long.
     Silent(Duration),
-    /// As openraft puts it.
+    /// An error in openraft's terms.
     Streaming(StreamingError<TypeConfig>),
 }
 
@@ -143,7 +143,7 @@ async fn deliver(
 struct Sending {
     header: Option<Bytes>,
     units: DumpStream,
-    /// When the next unit may go.
+    /// The time at which the rate limit allows the next chunk.
     free_at: Instant,
     failed: Option<oneshot::Sender<StoreError>>,
     moving: Moving,
@@ -181,7 +181,7 @@ impl Sending {
     }
 }
 
-/// How long so many bytes may take at least.
+/// Returns the minimum time that the rate limit allows for this many bytes.
 fn time_of(bytes: u64) -> Duration {
     let micros = bytes.saturating_mul(1_000_000) / limits::SNAPSHOT_BYTES_PER_SECOND;
     Duration::from_micros(micros)

@@ -149,7 +149,7 @@ fn read_entry(entry: wire::Entry, before: Option<&RaftLogId>) -> Result<Entry, M
     Ok(Entry { log_id, payload })
 }
 
-/// What comes back on an append stream.
+/// A follower's message on an append stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AppendReply {
     /// The callee is alive; the answer follows.
@@ -271,7 +271,7 @@ pub(crate) fn decode_transfer_reply(
     })
 }
 
-/// What a leader tells with its question.
+/// The information that a leader includes in its probe of a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaderNews {
     /// A quorum has room on its cards.
@@ -360,7 +360,7 @@ fn membership_from_wire(wire: wire::StoredMembership) -> Result<StoredMembership
     Ok(StoredMembership::new(read_log_id(wire.log_id.as_ref()), membership))
 }
 
-/// What comes back on a snapshot stream.
+/// The receiver's message on a snapshot stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotReply {
     /// The callee is alive, and has stored this many chunks.

@@ -50,19 +50,19 @@ pub(crate) struct Accepted {
     pub(crate) index: LogIndex,
 }
 
-/// How one try ended.
+/// The result of one attempt to propose a command.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Attempt {
-    /// It is applied at the leader.
+    /// The leader has applied the command.
     Done(Accepted),
-    /// It entered no log; another node may lead.
+    /// The command entered no log. Holds the node that may be the leader.
     NotEntered(Option<NodeId>),
-    /// It ends here.
+    /// The proposal failed and must not be retried.
     Failed(ProposeError),
 }
 
 impl Attempt {
-    /// What openraft says of a command that it was given.
+    /// Converts openraft's result for a proposed command.
     pub(crate) fn of(written: Written) -> Self {
         match written {
             Ok(written) => {
@@ -138,8 +138,7 @@ pub(crate) fn millis_until(now: Instant, deadline: Instant) -> u64 {
     u64::try_from(deadline.saturating_duration_since(now).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// How long this node's own card may keep its clients waiting, and how often they look whether it
-/// does.
+/// The longest time that this node's own card may delay a response to a client.
 const OWN_CARD: Duration = Duration::from_millis(50);
 const OWN_CARD_LOOK: Duration = Duration::from_millis(10);
 
@@ -195,8 +194,8 @@ impl Trail {
         target(&self.status.borrow_and_update(), self.named)
     }
 
-    /// That one did not do it, and named a leader, or not. Returns when it makes sense to try
-    /// again; false if the node stops.
+    /// Handles a node that did not take the request and may have named a leader. Waits until a
+    /// retry makes sense, and returns false if this node is stopping.
     pub(crate) async fn missed(&mut self, named: Option<NodeId>) -> bool {
         let rumour = self.named.is_some() || named.is_none();
         self.named = if rumour { None } else { named };
@@ -222,7 +221,7 @@ impl Node {
         self.propose_as(command, class, deadline).await
     }
 
-    /// The same with an urgency that the caller has chosen.
+    /// Proposes a command with an urgency that the caller chooses.
     pub async fn propose_as(
         &self,
         command: Command,
@@ -232,7 +231,8 @@ impl Node {
         self.propose_until(command, class, deadline, deadline).await
     }
 
-    /// The same, but a command that only waits for the cards of a quorum may wait until `latest`.
+    /// Proposes a command, and extends the deadline to `latest` if it is only waiting for a
+    /// quorum's cards.
     pub async fn propose_until(
         &self,
         command: Command,

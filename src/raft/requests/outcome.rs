@@ -43,7 +43,7 @@ fn refusal_of(wanted: u32) -> Option<Refusal> {
     REFUSALS.into_iter().find(|refusal| number(refusal) == wanted)
 }
 
-/// As it travels.
+/// Converts an outcome to its wire form.
 pub(crate) fn to_wire(outcome: Outcome) -> wire::Outcome {
     let reply = match outcome.reply {
         Err(refusal) => Wire::Refusal(number(&refusal)),
@@ -60,7 +60,7 @@ pub(crate) fn to_wire(outcome: Outcome) -> wire::Outcome {
     wire::Outcome { revision: outcome.revision.get(), reply: Some(reply) }
 }
 
-/// As it was; `None` if a later release sent what this one does not know.
+/// Converts an outcome from its wire form. Returns `None` for a variant of a newer release.
 pub(crate) fn from_wire(outcome: wire::Outcome) -> Option<Outcome> {
     let reply = match outcome.reply? {
         Wire::Refusal(number) => Err(refusal_of(number)?),

@@ -69,7 +69,8 @@ const ROUND: Duration = Duration::from_millis(500);
 /// Rest between a round that confirmed nothing and the next.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a leader tries for a follower, before that asks again or elsewhere.
+/// The time that a leader spends on a follower's read index request before the follower has to
+/// retry.
 const FOR_FOLLOWER: Duration = Duration::from_millis(1_000);
 
 /// Readers that may wait for the task; more wait for a place.
@@ -86,7 +87,7 @@ pub(crate) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct NotLeading(Option<NodeId>);
 
-/// What a round came to.
+/// The result of one round of confirming leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Round {
     Confirmed(LogIndex),
@@ -95,18 +96,18 @@ enum Round {
     Over,
 }
 
-/// Where this node stands when a round begins.
+/// This node's role at the start of a round.
 #[derive(Clone, Debug)]
 enum Standing {
-    /// It leads, and has committed in its term.
+    /// The node is the leader and has committed an entry in its term.
     Leads(Position),
-    /// It leads, but does not know yet what is committed.
+    /// The node is the leader, but does not know the commit index yet.
     Unsettled,
-    /// It follows, or looks for a leader.
+    /// The node is a follower, with its leader if it knows one.
     Follows(Option<Member>),
 }
 
-/// What a leader knows when a round begins.
+/// The leader's state at the start of a round.
 #[derive(Clone, Debug)]
 struct Position {
     vote: Vote,

@@ -42,9 +42,9 @@ pub(crate) const MESSAGE_BYTES: usize = 512 << 10;
 /// Commands that may wait for a lane; more wait for a place.
 const WAITING_MAX: usize = 512;
 
-/// How long the answer of a leader that was replaced is waited for: one that lost its place in good
-/// order still answers, one that is gone or cut off does not, and its clients need not wait until
-/// their deadlines to hear that the outcome is unknown.
+/// The time to wait for responses from a replaced leader. One that stepped down cleanly still
+/// responds. If it is gone or partitioned, clients learn after this time that the outcome is
+/// unknown, instead of at their deadlines.
 const DEPOSED: Duration = Duration::from_millis(500);
 
 /// A command on its way, and the caller that waits for its outcome.
@@ -126,7 +126,7 @@ struct Lane {
     to: NodeId,
     leader: watch::Receiver<Option<NodeId>>,
     errands: mpsc::Receiver<Errand>,
-    /// For the next message.
+    /// The commands collected for the next message.
     loading: Vec<Errand>,
     queue: mpsc::Sender<Bytes>,
     sent: Sent,
@@ -229,7 +229,7 @@ fn stopping() -> CallError {
     CallError::Interrupted("this process is stopping".to_owned())
 }
 
-/// What is known of a command that has not left.
+/// Returns the error for a command that was not sent before the stream failed.
 fn not_sent(over: &CallError) -> CallError {
     match over {
         CallError::Interrupted(why) => CallError::Unreachable(why.clone()),
@@ -237,7 +237,7 @@ fn not_sent(over: &CallError) -> CallError {
     }
 }
 
-/// What is known of a command that has left and was not answered.
+/// Returns the error for a command that was sent but not answered before the stream failed.
 fn not_answered(over: &CallError) -> CallError {
     match over {
         CallError::Unreachable(why) => CallError::Interrupted(why.clone()),

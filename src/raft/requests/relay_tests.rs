@@ -10,7 +10,7 @@ use k3s_server_base::env::BoxFuture;
 const LEADER: NodeId = NodeId::new(1);
 const OTHER: NodeId = NodeId::new(2);
 
-/// What the test sees of a stream that was opened: what is sent, and where answers go.
+/// The test's end of an opened stream: the requests, and the sender for responses.
 struct Opened {
     requests: BoxStream<Bytes>,
     replies: mpsc::UnboundedSender<Result<Bytes, CallError>>,

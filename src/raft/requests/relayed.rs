@@ -55,7 +55,7 @@ pub(crate) fn answer(
 struct Relayed {
     node: Node,
     from: NodeId,
-    /// Until the caller has ended.
+    /// The follower's requests, or `None` once they have ended.
     requests: Option<BoxStream<Result<Bytes, CallError>>>,
     /// One for each command without an answer.
     owed: Vec<OwnedRwLockReadGuard<()>>,
@@ -118,8 +118,8 @@ impl Relayed {
         turned_away
     }
 
-    /// What cannot be read here would stop every member once it stood in the log: its caller may
-    /// look for another leader.
+    /// Checks that a forwarded command may enter the log. One that this release cannot decode would
+    /// stop every member, so it is rejected and the sender may try another leader.
     fn admit(&self, encoded: &Encoded) -> Result<OwnedRwLockReadGuard<()>, ProposeError> {
         self.node.check_backlog()?;
         let inside = Arc::clone(self.node.offers()).try_read_owned();
@@ -153,7 +153,7 @@ fn within_a_message(answer: wire::Proposed) -> wire::Proposed {
     proposed(answer.number, Attempt::Failed(ProposeError::LeaderChanged))
 }
 
-/// How a try ended, on its way back.
+/// Converts the result of an attempt to its wire form.
 fn proposed(number: u64, attempt: Attempt) -> wire::Proposed {
     let failed = |failure: ProposeFailure, leader: Option<NodeId>| wire::Proposed {
         number,

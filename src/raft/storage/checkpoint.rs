@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use k3s_server_base::types::unix_seconds;
 use k3s_server_base::types::{ByteCount, LogId, LogIndex};
 
-/// When a checkpoint is due.
+/// The thresholds at which a checkpoint is due.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointPolicy {
     /// Longest time between checkpoints while entries are applied.
@@ -25,7 +25,7 @@ pub struct CheckpointPolicy {
     pub log_bytes: ByteCount,
 }
 
-/// What a crash now would have to replay.
+/// The changes that would have to be replayed after a crash now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pending {
     /// Nothing was applied since the last checkpoint.
@@ -36,7 +36,7 @@ pub(crate) enum Pending {
     Compaction,
 }
 
-/// How long a member's turn is.
+/// The length of each member's time slot for starting a checkpoint.
 const TURN: Duration = Duration::from_secs(2);
 
 /// Whether the member at `place` among `members` may begin now. All write the same log, so that
@@ -141,7 +141,7 @@ impl CheckpointMark {
         self.marks().compaction = Some(index);
     }
 
-    /// What the last checkpoint lacks of a state that has applied everything up to `applied`.
+    /// Returns the changes up to `applied` that the last checkpoint lacks.
     pub(crate) fn pending(&self, applied: LogIndex) -> Pending {
         let marks = self.marks();
         let durable = marks.durable.map_or(LogIndex::new(0), |durable| durable.index);

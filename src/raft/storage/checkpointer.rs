@@ -43,7 +43,7 @@ pub(crate) fn bytes_written(wal: &Wal) -> ByteCount {
     ByteCount::new(wal.bytes_written())
 }
 
-/// How often is looked whether a checkpoint is due.
+/// The interval at which to check whether a checkpoint is due.
 const TICK: Duration = Duration::from_secs(1);
 
 impl Checkpointer {

@@ -16,28 +16,28 @@ use std::time::{Duration, Instant};
 
 use crate::Node;
 
-/// How long the word of a leader counts. It is said every second.
+/// The time for which a leader's report on free space is valid. It is sent every second.
 const FRESH: Duration = Duration::from_secs(5);
 
-/// How a member does.
+/// A member's health, as reported to the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Health {
-    /// How long its card has kept an fsync waiting.
+    /// The time for which an fsync has been pending on the member's card.
     pub(crate) stalled: Duration,
-    /// Its card has room for deletes and compaction only.
+    /// Whether the member's card only has space left for deletes and compaction.
     pub(crate) full: bool,
-    /// It is about to stop.
+    /// Whether the member is about to stop.
     pub(crate) stopping: bool,
-    /// Its last ping to the leader that asks had no answer.
+    /// Whether the member's last ping to the requesting leader went unanswered.
     pub(crate) misses_leader: bool,
 }
 
-/// What was heard last of the others' room.
+/// The latest reports on the other members' free space.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
-    /// When a quorum had room, whichever of them.
+    /// The last time that any quorum had free space.
     majority: Mutex<Option<Instant>>,
-    /// When one had that this node is not needed for.
+    /// The last time that a quorum without this node had free space.
     others: Mutex<Option<Instant>>,
 }
 
@@ -58,7 +58,7 @@ impl Room {
         }
     }
 
-    /// What the leader tells the others.
+    /// Returns whether a quorum has free space, which the leader reports to its followers.
     pub(crate) fn has_majority(&self, now: Instant) -> bool {
         is_fresh(&self.majority, now)
     }

@@ -9,16 +9,17 @@ use crate::types::{self, RaftLogId, RaftVote};
 use k3s_server_base::types::LogId;
 use k3s_server_store::wal::HardState;
 
-/// What an answer promises.
+/// The durability promise that a Raft response makes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Promise {
-    /// To follow no older leader.
+    /// The vote: the node will follow no older leader.
     pub(crate) vote: Option<RaftVote>,
-    /// To have everything up to here.
+    /// The last entry that the node claims to have.
     pub(crate) upto: Option<RaftLogId>,
 }
 
-/// What of the promise a power cut now would break. `log` and `state` are what is durable.
+/// Describes the part of the promise that a power cut now would break, if any. `log` and `state`
+/// are the durable ones.
 pub(crate) fn breach(promise: Promise, log: &HardState, state: Option<LogId>) -> Option<String> {
     if let Some(vote) = promise.vote {
         let durable = log.vote.map(types::raft_vote);

@@ -73,7 +73,7 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// One committed entry, and the caller that waits for it.
 type Committed = EntryResponder<TypeConfig>;
 
-/// What an entry says.
+/// The decoded content of a log entry.
 enum Decoded {
     Blank,
     Membership(types::Membership),
@@ -96,11 +96,11 @@ impl Decoded {
     }
 }
 
-/// What applying a batch came to.
+/// The result of applying a batch.
 #[derive(Default)]
 struct Done {
     summary: AppliedBatch,
-    /// What the cluster knows of itself may have changed.
+    /// Whether the cluster's own records may have changed.
     cluster: bool,
     operations: Operations,
     replies: Vec<(ApplyResponder<TypeConfig>, EntryReply)>,

@@ -82,7 +82,7 @@ fn stored(id: LogId, membership: &types::Membership) -> wire::StoredMembership {
     }
 }
 
-/// What a log holds beyond what its store has applied, for a node that is not running yet.
+/// The part of the log that the store has not applied, read before the node starts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tail {
     /// The newest membership, as Raft goes by it: the store's if the log has no later one.

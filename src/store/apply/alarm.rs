@@ -48,7 +48,7 @@ fn needs_space(command: &Command) -> bool {
     }
 }
 
-/// In either branch: etcd counts the dearer one, taken or not.
+/// Returns whether either branch has a put. etcd counts the more expensive branch, taken or not.
 fn has_put(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Request::RequestPut(_)) => true,

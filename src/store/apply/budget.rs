@@ -1,7 +1,7 @@
 //! Asks for room before an answer grows, so that a read of the whole store need not be in memory to
 //! be refused.
 
-/// Where an answer is put together.
+/// The memory budget within which a response is built.
 pub trait ResponseBudget {
     /// Whether there is room for so many bytes more. After a "no" the answer is dropped.
     fn keep(&self, bytes: usize) -> bool;

@@ -122,7 +122,7 @@ pub fn resets(view: &ReadTxn) -> Result<Vec<Reset>, StoreError> {
     decode_resets(view.record(RESETS)?.as_deref())
 }
 
-/// The same, of the records that a backup carries.
+/// Returns the resets among the records of a backup.
 pub fn resets_in(records: &[(String, Bytes)]) -> Result<Vec<Reset>, StoreError> {
     decode_resets(records.iter().find(|(name, _)| name == RESETS).map(|(_, bytes)| &bytes[..]))
 }
@@ -172,7 +172,7 @@ pub fn flags(view: &ReadTxn) -> Result<Option<Bytes>, StoreError> {
     view.record(FLAGS)
 }
 
-/// What is known of a node.
+/// Returns the cluster's record of a node.
 pub fn node(view: &ReadTxn, id: NodeId) -> Result<Option<NodeRecord>, StoreError> {
     view.record(&node_name(id.get()))?.map(|bytes| decode(Some(&bytes))).transpose()
 }
@@ -182,7 +182,7 @@ pub fn nodes(view: &ReadTxn) -> Result<Vec<(NodeId, NodeRecord)>, StoreError> {
     nodes_in(&view.records(NODES)?)
 }
 
-/// The same, of the records that a backup carries.
+/// Returns the node records among the records of a backup.
 pub fn nodes_in(records: &[(String, Bytes)]) -> Result<Vec<(NodeId, NodeRecord)>, StoreError> {
     let mut nodes = Vec::new();
     for (name, bytes) in records.iter().filter(|(name, _)| name.starts_with(NODES)) {

@@ -15,7 +15,7 @@ type Records = Arc<[(NodeId, NodeRecord)]>;
 #[derive(Debug)]
 pub struct KnownNodes {
     store: Store,
-    /// With the version of the store's records from before they were read.
+    /// The cached records, with the store's records version from before they were read.
     read: Mutex<Option<(u64, Records)>>,
 }
 
@@ -25,7 +25,7 @@ impl KnownNodes {
         Self { store, read: Mutex::new(None) }
     }
 
-    /// What the store has of a node now.
+    /// Returns the store's current record of a node.
     pub fn node(&self, id: NodeId) -> Result<Option<NodeRecord>, StoreError> {
         Ok(self.all()?.iter().find(|(known, _)| *known == id).map(|(_, record)| record.clone()))
     }

@@ -65,7 +65,7 @@ pub(super) fn delete_inner(
     })
 }
 
-/// What a put inside a transaction needs, checked against the state before the transaction.
+/// Checks the preconditions of a put inside a transaction against the state before the transaction.
 pub(super) fn check_put(view: &impl StoreView, request: &pb::PutRequest) -> Step<()> {
     if request.ignore_value || request.ignore_lease {
         require_key(view, request)?;

@@ -16,7 +16,8 @@ use super::{Counting, ResponseBudget, Step, Stop};
 /// sent.
 const PIECE_BYTES: usize = 96 << 10;
 
-/// For fewer keys a second thread takes longer to start than it saves.
+/// The maximum number of keys handled by one thread. Below this, a second thread costs more than it
+/// saves.
 const KEYS_ALONE_MAX: usize = 200;
 
 /// `kvs` in a `RangeResponse`: field 2, with a length.
@@ -27,7 +28,7 @@ const KVS_TAG: u8 = 2 << 3 | 2;
 pub struct List {
     /// The encoding of `kvs`, cut between two keys.
     pub pieces: Vec<Vec<u8>>,
-    /// How many keys these are.
+    /// The number of keys.
     pub keys: usize,
     /// The last one.
     pub last: Bytes,

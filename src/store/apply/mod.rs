@@ -92,7 +92,7 @@ pub enum Reply {
     Cluster(ClusterReply),
 }
 
-/// What applying a command answered, and the store's revision after it.
+/// The response to an applied command, and the store's revision after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
     /// Newest revision after the command.
@@ -113,7 +113,7 @@ pub enum LeaseChange {
     },
     /// A lease is gone.
     Revoked(LeaseId),
-    /// How long it still has.
+    /// The remaining time of a lease was recorded.
     Checkpointed {
         /// The lease.
         id: LeaseId,
@@ -122,19 +122,19 @@ pub enum LeaseChange {
     },
 }
 
-/// What one applied command did.
+/// The effects of one applied command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// For the proposer.
+    /// The outcome for the proposer.
     pub outcome: Outcome,
-    /// For watchers.
+    /// The events for watchers.
     pub events: Option<RevisionEvents>,
-    /// For the lessor.
+    /// The lease changes for the lessor.
     pub leases: Vec<LeaseChange>,
 }
 
-/// Why a command stops half-way: because the answer is "no", because the store failed, or because
-/// the answer has no room (never for a command: commands are given all they want).
+/// The reason why an operation stops early: a refusal, a store failure, or an exhausted response
+/// budget. The last never applies to commands, whose budget is unlimited.
 enum Stop {
     Refused(Refusal),
     Failed(StoreError),
@@ -188,7 +188,7 @@ fn settle_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> 
     })
 }
 
-/// Why there is no answer to a read.
+/// The reason why a read failed.
 #[derive(Debug, Error)]
 pub enum QueryError {
     /// The store failed.

@@ -32,7 +32,7 @@ impl Operations {
     /// One range.
     pub const RANGE: Self = Self { puts: 0, deletes: 0, ranges: 1, txns: 0 };
 
-    /// What a command did. Commands that are not about keys did nothing here.
+    /// Counts the key operations in a command's reply. Other commands count as none.
     pub fn of(reply: &Reply) -> Self {
         let mut done = Self::default();
         match reply {
@@ -49,7 +49,7 @@ impl Operations {
         done
     }
 
-    /// What a transaction did: the branch that was taken.
+    /// Counts the operations in the branch that a transaction took.
     pub fn of_txn(response: &pb::TxnResponse) -> Self {
         let mut done = Self::default();
         done.add_txn(response);

@@ -16,7 +16,7 @@ use k3s_server_base::types::Revision;
 
 use super::{ResponseBudget, Step, Stop, inner_header};
 
-/// What a key costs beside its own bytes, as [`Found`] and in the answer.
+/// The memory overhead per key, as a [`Found`] and in the response.
 const KEY_BYTES: usize = size_of::<Found>() + size_of::<KeyValue>() + 64;
 
 /// Whether an answer's `count` is wanted, which takes a walk through the whole range.
@@ -24,18 +24,16 @@ const KEY_BYTES: usize = size_of::<Found>() + size_of::<KeyValue>() + 64;
 pub enum Counting {
     /// `count` is the number of all keys in the range.
     Whole,
-    /// The same, and so many there were once.
+    /// Derive the count from an earlier count of the same range.
     Since(Counted),
     /// The walk ends with the last key that is answered; `count` is then of no use.
     Skipped,
 }
 
-/// How many keys a range had.
+/// The number of keys that a range had at one revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counted {
-    /// When.
     pub revision: Revision,
-    /// How many.
     pub count: i64,
 }
 
@@ -50,7 +48,7 @@ pub(super) struct Found {
     value: Bytes,
 }
 
-/// How many keys the range has, if that takes no walk through all of it.
+/// Returns the number of keys in the range, if it can be found without a full scan.
 pub(super) fn known(
     view: &ReadTxn,
     request: &pb::RangeRequest,
@@ -68,7 +66,7 @@ pub(super) fn known(
     Ok(growth.map(|growth| counted.count + growth))
 }
 
-/// What an answer consists of, without the values.
+/// The keys selected for a response, without their values.
 pub(super) struct Chosen {
     pub(super) found: Vec<Found>,
     pub(super) more: bool,
@@ -174,8 +172,8 @@ const fn within(revision: i64, min: i64, max: i64) -> bool {
     (min == 0 || min <= revision) && (max == 0 || revision <= max)
 }
 
-/// What to sort by, if keys are not in the order asked for already. Unknown enum values sort
-/// nothing.
+/// Returns the field to sort by, unless the keys are already in the requested order. Unknown enum
+/// values cause no sorting.
 fn sort_target(request: &pb::RangeRequest) -> Option<SortTarget> {
     let target = SortTarget::try_from(request.sort_target).ok()?;
     match SortOrder::try_from(request.sort_order).ok()? {

@@ -63,7 +63,7 @@ impl Machine {
         self.apply(command).outcome.reply.unwrap()
     }
 
-    /// Why a command was refused; nothing may have changed.
+    /// Applies a command that must be refused without changes, and returns the refusal.
     pub(super) fn refusal(&mut self, command: Command) -> Refusal {
         let before = self.store.read().unwrap().revision();
         let applied = self.apply(command);

@@ -29,7 +29,7 @@ trait Target {
     type Room: ResponseBudget;
 
     fn view(&self) -> &Self::View;
-    /// Where the answer is put together.
+    /// Returns the memory budget for the response.
     fn room(&self) -> &Self::Room;
     fn put(&mut self, request: &pb::PutRequest) -> Step<pb::PutResponse>;
     fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Step<pb::DeleteRangeResponse>;
@@ -185,8 +185,8 @@ fn holds(view: &impl StoreView, compare: &pb::Compare) -> Result<bool, StoreErro
     Ok(!by_value && verdict(compare, ordering(compare, &nothing)))
 }
 
-/// How the key stands to the operand. A missing or ill-matched operand is zero; an unknown target
-/// is equal.
+/// Compares the key with the operand. A missing or mismatched operand counts as zero, and an
+/// unknown target as equal.
 fn ordering(compare: &pb::Compare, entry: &KeyEntry) -> Ordering {
     let (found, operand) = match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(operand))) => {

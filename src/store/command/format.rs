@@ -16,7 +16,7 @@ const KIND_AT: usize = 1;
 const CLASS_AT: usize = 2;
 const CLASS_LEASE: u8 = 1;
 
-/// Why log bytes are not a command this build understands.
+/// An error decoding a command from the log.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum DecodeError {
     /// Fewer bytes than the header.

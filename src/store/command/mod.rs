@@ -46,7 +46,7 @@ pub enum Command {
     Cluster(ClusterChange),
 }
 
-/// How long an entry may wait for company before its fsync starts.
+/// The urgency of an entry: how long it may wait to share an fsync with others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// A client is waiting: the fsync starts at once.
@@ -110,7 +110,7 @@ impl Command {
         self.encode_as(self.class(), format)
     }
 
-    /// The same with an urgency that the caller has chosen.
+    /// Encodes the command with an urgency that the caller chooses.
     pub fn encode_as(&self, class: Class, format: u32) -> Encoded {
         let format = format.clamp(versions::FORMAT_FIRST, versions::own().format);
         Encoded(format::encode(self, class, u8::try_from(format).unwrap_or(u8::MAX)))
@@ -145,14 +145,13 @@ impl Command {
         }
     }
 
-    /// How long this command may wait for company.
+    /// Returns the command's urgency: how long it may wait to share an fsync.
     ///
-    /// Lease renewals of Kubernetes (`/registry/leases/`, `/registry/masterleases/`) are most of an
-    /// idle cluster's writes, and their clients wait 5 seconds and more. An API server renews its
-    /// masterlease with a key under a new lease each time, so the grant of that one is part of the
-    /// renewal; it is known by its length. Other grants are not delayed: the first event of a
-    /// minute waits for one, or a client that wants a lock. Nothing else is ever delayed that a
-    /// client waits for.
+    /// Kubernetes lease renewals (`/registry/leases/`, `/registry/masterleases/`) are most of an
+    /// idle cluster's writes, and their clients wait 5 seconds or more. An API server renews its
+    /// masterlease with a new lease each time, so that grant, recognised by its TTL, counts as a
+    /// renewal. Other grants are not delayed, because an event or a lock waits for them. No other
+    /// client request is delayed.
     pub fn class(&self) -> Class {
         let renews = match self {
             Self::Put(put) => is_lease_key(&put.key),
@@ -171,7 +170,7 @@ impl Command {
 
 const LEASE_PREFIXES: [&[u8]; 2] = [b"/registry/leases/", b"/registry/masterleases/"];
 
-/// What Kubernetes' API servers ask for, every ten seconds: `DefaultEndpointReconcilerTTL`.
+/// The TTL that API servers request every ten seconds: Kubernetes' `DefaultEndpointReconcilerTTL`.
 const MASTERLEASE_TTL_SECS: i64 = 15;
 
 fn is_lease_key(key: &[u8]) -> bool {

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use k3s_server_base::types::LeaseId;
 
-/// How the lessor behaves.
+/// The lessor's intervals.
 #[derive(Clone, Copy, Debug)]
 pub struct LessorSettings {
-    /// How often the remaining time of a long lease is written to the log.
+    /// The interval at which the remaining time of a long lease is written to the log.
     pub checkpoint_interval: Duration,
-    /// How long an unanswered revocation may take before it is tried again.
+    /// The time after which an unanswered revocation is retried.
     pub revoke_retry: Duration,
 }
 
@@ -20,14 +20,14 @@ impl Default for LessorSettings {
     }
 }
 
-/// Why a lease was not renewed.
+/// The reason why a lease was not renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewError {
     /// Another node leads, or none.
     NotLeader,
     /// There is no such lease.
     NotFound,
-    /// It ran out and is being revoked: wait for the end of that.
+    /// The lease has expired and is being revoked. The caller should wait for the revocation.
     Expired,
     /// Write a checkpoint of zero first, then ask again.
     ClearCheckpoint,
@@ -55,13 +55,12 @@ pub struct Lease {
     pub remaining_secs: i64,
 }
 
-/// What the log may come to hold of a checkpoint that this leader wrote and the store does not show
-/// yet.
+/// The state of a lease checkpoint that this leader proposed and the store does not show yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Written {
     /// Nothing.
     No,
-    /// It is on its way.
+    /// The checkpoint's proposal is in progress.
     UnderWay,
     /// The outcome is unknown: it may be applied later, or never.
     Unknown,
@@ -70,14 +69,14 @@ enum Written {
 #[derive(Clone, Copy, Debug)]
 struct State {
     ttl_secs: i64,
-    /// Of the last checkpoint applied; 0 if there is none.
+    /// The remaining seconds in the last applied checkpoint; 0 if there is none.
     checkpoint_secs: i64,
     written: Written,
     /// Known to the leader only.
     expires: Option<Instant>,
-    /// When the remaining time should next be written.
+    /// The time at which the next checkpoint is due.
     checkpoint_due: Option<Instant>,
-    /// When the revocation under way may be tried again.
+    /// The time at which the revocation in progress may be retried.
     revoking_until: Option<Instant>,
 }
 
@@ -227,7 +226,7 @@ impl Lessor {
         self.leases.contains_key(&id)
     }
 
-    /// How many leases exist.
+    /// Returns the number of leases.
     pub fn count(&self) -> usize {
         self.leases.len()
     }
@@ -290,7 +289,7 @@ impl Lessor {
         out
     }
 
-    /// When there is something to do next.
+    /// Returns the time of the next expiry, checkpoint or retry.
     pub fn wake_at(&self) -> Option<Instant> {
         let mut expiry: Option<Instant> = None;
         for (expires, id) in &self.expiries {

@@ -47,8 +47,8 @@ use k3s_server_base::types::LogId;
 
 use super::{Store, backend};
 
-/// How often free space is looked at. A system call without I/O; and what clients can put meanwhile
-/// has to fit the room that is left when puts end.
+/// The interval between checks of free space. A check needs no I/O, and whatever clients write in
+/// between must fit in the space that remains when puts are stopped.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Largest single write.
@@ -60,14 +60,14 @@ const CHUNKS_IDLE: usize = 32;
 /// Pause after each chunk and its fsync: the log's turn.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How much room there is to be.
+/// The size of the ballast and the free space thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// Bytes of the ballast.
     pub ballast: u64,
-    /// With less free space than this, puts end.
+    /// The free space below which puts are rejected.
     pub low: u64,
-    /// With this much free space beside the ballast, puts begin again.
+    /// The free space, not counting the ballast, at which puts are accepted again.
     pub enough: u64,
 }
 
@@ -81,7 +81,7 @@ impl Default for Sizes {
     }
 }
 
-/// What the card has room for.
+/// The writes that the card's free space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SpaceState {
     /// Anything.
@@ -91,7 +91,7 @@ pub enum SpaceState {
     Low,
 }
 
-/// What is known at one moment.
+/// The free space and the state of the ballast at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceObservation {
     /// Bytes that may be allocated.
@@ -102,7 +102,7 @@ pub struct SpaceObservation {
     pub starved: bool,
 }
 
-/// What to do.
+/// The next action on the ballast file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BallastStep {
     /// Nothing.
@@ -126,7 +126,7 @@ impl BallastRule {
         Self { sizes, space: SpaceState::Enough }
     }
 
-    /// What the card has room for, as of the last step.
+    /// Returns the free space state as of the last step.
     pub const fn space(&self) -> SpaceState {
         self.space
     }
@@ -260,7 +260,7 @@ impl SpaceGuard {
         Ok(guard)
     }
 
-    /// What the card has room for, and every change of that.
+    /// Returns a receiver for the free space state.
     pub fn space(&self) -> watch::Receiver<SpaceState> {
         self.space.subscribe()
     }

@@ -34,7 +34,7 @@ const AHEAD_RECORDS: usize = 4;
 /// Records that are removed at a time: 8 MB of positions. Few in tests, so that they get there.
 const REMOVED_MAX: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
-/// What one record of the window makes obsolete.
+/// The records that one record in the compaction window makes obsolete.
 struct Obsolete {
     at: RevisionPosition,
     previous: Option<RevisionPosition>,
@@ -42,7 +42,7 @@ struct Obsolete {
     buried: Option<Vec<u8>>,
 }
 
-/// What the next records make obsolete, if the store is compacted to `to`.
+/// Returns what the next records make obsolete if the store is compacted to `to`.
 fn obsolete(
     rev: &impl ReadableTable<RevKey, Slice>,
     from: RevisionPosition,

@@ -56,7 +56,7 @@ fn read_everything(store: &Store) -> Result<Everything, StoreError> {
     })
 }
 
-/// Where on the card some bytes are. A page that was used before may have them too.
+/// Returns every offset of `pattern` in the file. Stale pages may contain it too.
 fn find(file: &[u8], pattern: &[u8]) -> Vec<usize> {
     let windows = file.windows(pattern.len()).enumerate();
     windows.filter(|(_, window)| *window == pattern).map(|(at, _)| at).collect()
@@ -236,7 +236,7 @@ async fn small_state() -> FaultDisk {
     disk
 }
 
-/// Which bits of a file to flip: some of every block that holds something, and one of every other.
+/// Selects the bits to flip: several in each used block, and one in each other block.
 fn bits(bytes: &[u8]) -> Vec<usize> {
     let zeros = |block: &[u8]| block.iter().all(|byte| *byte == 0);
     let mut bits = Vec::new();

@@ -42,7 +42,8 @@ const STREAM_VERSION: u32 = 1;
 const CHUNK_BYTES: usize = 32 << 10;
 /// Largest chunk believed: a full one and the largest record there can be, with room to spare.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
-/// What a receiver gathers between commits. Little, so that none keeps a core for long.
+/// The bytes that a receiver collects between commits. It is small, so that no commit occupies a
+/// core for long.
 const COMMIT_BYTES: usize = 128 << 10;
 
 const KIND_RECORDS: u8 = 1;
@@ -53,10 +54,10 @@ const END_BYTES: usize = 8 + 32;
 
 /// Sees every record: its table, key and stored bytes.
 type VisitRecord<'a> = dyn FnMut(Table, &[u8], &[u8]) -> Result<(), StoreError> + 'a;
-/// The same, and may stop the walk after a record.
+/// A record visitor that can stop the walk.
 type VisitSome<'a> = dyn FnMut(Table, &[u8], &[u8]) -> Result<ControlFlow<()>, StoreError> + 'a;
 
-/// What a stream carried.
+/// The summary of a dump stream's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DumpSummary {
     /// Records of all tables.
@@ -68,7 +69,7 @@ pub struct DumpSummary {
 /// The order in which a stream carries the tables.
 const TABLES: [Table; 5] = [Table::Rev, Table::Cur, Table::Lease, Table::LeaseKey, Table::Meta];
 
-/// How far a walk over all records is: in which table, and after which key.
+/// The position of a walk over all records: a table and the last key visited.
 #[derive(Debug, Default)]
 struct Place {
     table: usize,
@@ -144,7 +145,7 @@ impl ReadTxn {
         }
     }
 
-    /// The same, unit by unit, for a caller that cannot wait in the middle of it.
+    /// Returns the dump as a stream of units, for a caller that cannot block in the middle of it.
     pub fn into_stream(self) -> DumpStream {
         DumpStream { view: self, packer: Packer::default(), ended: false }
     }
@@ -255,7 +256,7 @@ pub(super) struct StreamReader {
 }
 
 impl StreamReader {
-    /// What the stream carried, once it has ended.
+    /// Returns the stream's summary once it has ended.
     pub(super) const fn ended(&self) -> Option<DumpSummary> {
         self.ended
     }

@@ -25,7 +25,7 @@ use k3s_server_base::panics;
 const WRITES_MAX: u32 = 64;
 const BYTES_MAX: u64 = 64 << 10;
 
-/// What carries writes to the card.
+/// The executor that writes buffered data to the card.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DrainOn {
     /// A thread of its own: the card may block it.
@@ -34,12 +34,12 @@ pub enum DrainOn {
     Task,
 }
 
-/// How to open the store.
+/// The options for opening the store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
     /// Page cache.
     pub cache_bytes: usize,
-    /// What carries writes to the card.
+    /// The executor that writes buffered data to the card.
     pub drain: DrainOn,
 }
 

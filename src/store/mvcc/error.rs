@@ -16,7 +16,7 @@ pub enum StoreError {
     Damaged {
         /// The table.
         table: &'static str,
-        /// What was found, and where.
+        /// A description of the damage and its location.
         what: String,
     },
     /// Written by a newer release: nothing is wrong with it.
@@ -47,7 +47,7 @@ pub enum StoreError {
     Entry {
         /// The entry.
         id: LogId,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
     /// The node is stopping.
@@ -63,7 +63,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// What it means for the node; `None` if the store is as good as before.
+    /// Returns the consequence for the node, or `None` if the store remains usable.
     pub fn fault(&self) -> Option<FailureKind> {
         match self {
             Self::Damaged { .. } => Some(FailureKind::Damaged),
@@ -94,7 +94,7 @@ impl StoreError {
         self.fault() == Some(FailureKind::Damaged)
     }
 
-    /// What has made the file useless, if this is about the file.
+    /// Returns the failure that made the state file unusable, if this error is one.
     pub(super) fn failure(&self) -> Option<BackendFailure> {
         match self {
             Self::Damaged { table, what } => {

@@ -9,7 +9,7 @@ use super::*;
 use k3s_server_base::testkit::FaultDisk;
 use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fault};
 
-/// What may need room on the card.
+/// Returns whether an operation may allocate space on the card.
 fn allocates(operation: DiskOperation) -> bool {
     use DiskOperation::{Open, Rename, SetLen, Sync, Write};
     matches!(operation, Open | Rename | Write | SetLen | Sync)
@@ -25,11 +25,11 @@ fn write(store: &Store, keys: std::ops::Range<u32>) -> Result<(), StoreError> {
     })
 }
 
-/// What one run on a dying card left behind.
+/// The result of one run on a failing card.
 struct Run {
     before: StateHash,
     result: Result<(), StoreError>,
-    /// By a start on a healthy card.
+    /// The state that a later start on a healthy card finds.
     found: StateHash,
     survived: bool,
 }

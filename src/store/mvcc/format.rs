@@ -72,12 +72,12 @@ impl Table {
     }
 }
 
-/// Where one change stands in history: the transaction, and its place in the transaction.
+/// The position of one change in history: its revision and its index within the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RevisionPosition {
     /// The revision.
     pub main: i64,
-    /// Which change of that revision, from 0.
+    /// The zero-based index of the change within its revision.
     pub sub: u32,
 }
 
@@ -245,7 +245,7 @@ pub(super) fn attachment_key(lease: i64, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// What every commit writes: how far the state machine has come.
+/// The record that every commit writes, with the state machine's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) applied: Option<LogId>,

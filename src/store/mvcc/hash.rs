@@ -16,8 +16,8 @@ use super::format::{RevRecord, RevisionPosition, Table};
 use super::view;
 use super::{KeyRange, ReadTxn, RevisionError, StoreError, StoreView};
 
-/// What [`ReadTxn::hash_kv`] answers: the hash, the compacted revision (-1 before the first
-/// compaction, as etcd says), and the revision hashed.
+/// The result of [`ReadTxn::hash_kv`]: the hash, the compacted revision (-1 before the first
+/// compaction, as in etcd), and the hashed revision.
 pub type KvHash = (u32, Revision, Revision);
 
 /// A sum over everything that is replicated.
@@ -52,7 +52,7 @@ impl StateHasher {
     }
 }
 
-/// Between the halves of a revision in etcd's own keys.
+/// The separator between the two halves of a revision in etcd's own keys.
 const ETCD_SEPARATOR: u8 = b'_';
 /// The name of etcd's bucket, with which its hash begins.
 const ETCD_BUCKET: &[u8] = b"key";

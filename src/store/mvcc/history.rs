@@ -21,17 +21,16 @@ use super::{StoreError, WriteTxn};
 /// One change of one key, as another datastore remembers it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Its revision.
     pub revision: i64,
-    /// Which change of that revision, from 0.
+    /// The zero-based index of the change within its revision.
     pub sub: u32,
     /// The key.
     pub key: Bytes,
-    /// What it was written with; `None` if it was deleted.
+    /// The written value, or `None` for a deletion.
     pub written: Option<WrittenValue>,
 }
 
-/// What a key was written with.
+/// The value and metadata that a key was written with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WrittenValue {
     /// Revision in which the key was created.
@@ -67,7 +66,7 @@ pub struct Takeover {
 /// Held at most, about. Little in tests, so that they get there.
 const HELD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 
-/// What a key costs in memory beside its own length.
+/// The memory overhead per key.
 const HELD_BESIDE: usize = 128;
 
 impl Takeover {

@@ -31,7 +31,7 @@ const ROW_ENTRIES: u64 = 64;
 /// Rows that are kept.
 const ROWS: u64 = 4096;
 
-/// What is known of the entries `64 * number` to `64 * number + 63`.
+/// The marks of the entries `64 * number` to `64 * number + 63`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     number: u64,
@@ -50,7 +50,7 @@ impl Row {
         (index.get() / ROW_ENTRIES, 1 << (index.get() % ROW_ENTRIES))
     }
 
-    /// Where it is kept.
+    /// Returns the key under which a row is stored.
     fn key(number: u64) -> Vec<u8> {
         [b"mark".as_slice(), &(number % ROWS).to_be_bytes()].concat()
     }

@@ -78,7 +78,7 @@ pub use stored::StoredValue;
 pub use view::{KeyEntry, KeyVisitor, StoreView};
 pub use write::WriteTxn;
 
-/// Why a revision cannot be read.
+/// The reason why a revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RevisionError {
     /// Below the compacted revision.
@@ -92,25 +92,25 @@ pub enum RevisionError {
 pub enum KeyRange {
     /// Exactly this key.
     One(Bytes),
-    /// From `start` to `end`, which is excluded. Empty if `end` is not above `start`.
+    /// The keys from `start` up to but excluding `end`. Empty unless `end` is greater than `start`.
     Span(Bytes, Bytes),
-    /// From this key on.
+    /// All keys from this one on.
     From(Bytes),
 }
 
-/// What a scan found.
+/// The result of a range scan.
 #[derive(Clone, Debug, Default)]
 pub struct Scan {
     /// The key-values, in key order.
     pub kvs: Vec<KeyValue>,
-    /// How many keys are in the range, whatever the limit.
+    /// The number of keys in the range, regardless of the limit.
     pub count: u64,
 }
 
 /// All events of one revision, in order. What watchers see as one unit.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RevisionEvents {
-    /// Their revision.
+    /// The revision that produced the events.
     pub revision: Revision,
     /// The events, `prev_kv` empty.
     pub events: Vec<Event>,
@@ -137,7 +137,7 @@ pub struct StoreSize {
     pub in_use: u64,
 }
 
-/// How many records the store holds; for metrics.
+/// The numbers of records in the store, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Keys, those deleted since the last compaction included.

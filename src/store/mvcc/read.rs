@@ -85,8 +85,8 @@ impl ReadTxn {
         self.checked(|| self.keys().look(key, entry, show))
     }
 
-    /// How many more keys of the range there are at `until` than at `since`. `None` if history does
-    /// not tell, or not within so many changes.
+    /// Returns the change in the range's key count between `since` and `until`. Returns `None` if
+    /// the history is unavailable or has more than `changes_max` changes.
     pub fn growth(
         &self,
         range: &KeyRange,
@@ -190,12 +190,12 @@ impl ReadTxn {
         self.checked(|| alarms(&self.meta))
     }
 
-    /// What [`super::WriteTxn::set_membership`] stored.
+    /// Returns the membership stored by [`super::WriteTxn::set_membership`].
     pub fn membership(&self) -> Result<Option<Bytes>, StoreError> {
         self.checked(|| membership(&self.meta))
     }
 
-    /// What [`super::WriteTxn::set_record`] stored under a name.
+    /// Returns the record stored under `name` by [`super::WriteTxn::set_record`].
     pub fn record(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
         self.checked(|| record(&self.meta, name))
     }
@@ -221,7 +221,7 @@ impl ReadTxn {
         self.head.applied
     }
 
-    /// How much there is. Read from the tables' roots, so it costs nothing to speak of.
+    /// Returns the record counts. This is cheap, because they are read from the tables' roots.
     pub fn counts(&self) -> Result<Counts, StoreError> {
         self.checked(|| Ok(Counts { keys: self.cur.len()?, changes: self.rev.len()? }))
     }

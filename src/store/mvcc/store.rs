@@ -51,7 +51,7 @@ struct Inner {
     env: Env,
     path: PathBuf,
     options: StoreOptions,
-    /// Before `engine`, which is not to be closed under a batch.
+    /// Declared before `engine`, so that an open batch is dropped before the engine closes.
     writer: Mutex<Writer>,
     /// `None` once closed.
     engine: RwLock<Option<Arc<Engine>>>,
@@ -63,11 +63,11 @@ struct Inner {
     replacing: tokio::sync::Mutex<()>,
     /// Held while a snapshot is received, and until it is adopted or dropped.
     receiving: Arc<tokio::sync::Mutex<()>>,
-    /// What whichever file is open tells of itself.
+    /// The failure reports of whichever file is open.
     reports: FailureReports,
     /// [`Head::bytes`] after the last commit.
     bytes: AtomicU64,
-    /// See [`Store::records_version`].
+    /// The counter behind [`Store::records_version`].
     records_version: AtomicU64,
     /// The card is nearly full, as [`Store::set_room_low`] said last.
     room_low: AtomicBool,
@@ -87,7 +87,7 @@ enum Open {
     #[default]
     None,
     Batch(Batch),
-    /// They are gone, and a client may have been told of them: only the log has them now.
+    /// The changes were lost, although a client may have seen them. Only the log still has them.
     Lost,
 }
 
@@ -172,7 +172,7 @@ impl Store {
         })
     }
 
-    /// Where the file is.
+    /// Returns the path of the state file.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
@@ -306,8 +306,8 @@ impl Store {
         Ok(Checkpoint { applied, epoch, engine })
     }
 
-    /// Until then the log gets more of the card, and clients notice less of what becomes durable
-    /// here.
+    /// Slows the write-behind until `until`, so that the log gets more of the card and clients are
+    /// delayed less.
     pub fn take_time(&self, until: Instant) {
         if let Ok(engine) = self.engine() {
             engine.backend.take_time(until);
@@ -456,7 +456,7 @@ impl Store {
         self.inner.room_low.load(Ordering::Relaxed) || self.inner.reports.is_starved()
     }
 
-    /// What the watch over the card's free space has found: see [`super::ballast`].
+    /// Records whether free space is low; see [`super::ballast`].
     pub fn set_room_low(&self, low: bool) {
         self.inner.room_low.store(low, Ordering::Relaxed);
     }
@@ -569,7 +569,7 @@ impl Drop for OwnFile {
 /// A snapshot that arrives, unit by unit: see [`super::DumpStream`].
 #[derive(Debug)]
 pub struct Receiving {
-    /// Before `file`: closed before it is removed.
+    /// Declared before `file`, so that it is closed before the file is removed.
     engine: Unfinished,
     reader: StreamReader,
     pending: Pending,
@@ -665,7 +665,7 @@ impl Received {
         self.head.cluster
     }
 
-    /// What the stream carried.
+    /// Returns the summary of the received stream.
     pub const fn summary(&self) -> DumpSummary {
         self.summary
     }

@@ -5,19 +5,20 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::view::KeyEntry;
 
-/// What [`super::StoreView::load`] would copy. The encoding is that of `mvccpb.KeyValue`.
+/// A borrowed view of the data that [`super::StoreView::load`] would copy. It encodes as
+/// `mvccpb.KeyValue`.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredValue<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its value, or nothing where only keys are wanted.
+    /// The value, which is empty if only keys were requested.
     pub value: &'a [u8],
     /// The rest.
     pub entry: &'a KeyEntry,
 }
 
 impl StoredValue<'_> {
-    /// How long the encoding is.
+    /// Returns the length of the encoding.
     pub fn encoded_len(&self) -> usize {
         let KeyEntry { at, create, version, lease } = *self.entry;
         let numbers = [create, at.main, version, lease].map(number_len);

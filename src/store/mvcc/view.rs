@@ -28,7 +28,7 @@ pub(super) type Slice = &'static [u8];
 /// A key as it was at some revision, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
-    /// Its last change.
+    /// The position of the key's last change.
     pub at: RevisionPosition,
     /// Revision in which it was created.
     pub create: i64,
@@ -41,7 +41,7 @@ pub struct KeyEntry {
 /// Sees one key after the other, until it breaks.
 pub type KeyVisitor<'a> = dyn FnMut(&[u8], &KeyEntry) -> Result<ControlFlow<()>, StoreError> + 'a;
 
-/// What a reader and the writer can both answer.
+/// The queries that read and write transactions both support.
 pub trait StoreView {
     /// The newest revision this view shows.
     fn revision(&self) -> Revision;
@@ -282,7 +282,7 @@ where
         Ok((!record.tombstone).then(|| key_value(at.main, &record)))
     }
 
-    /// What a walk back needs of one record.
+    /// Reads the part of one record that is needed to walk back through a key's history.
     fn link(&self, key: &[u8], at: RevisionPosition) -> Result<Option<Link>, StoreError> {
         let Some(bytes) = self.rev.get(&at.to_key())? else {
             return Ok(None);

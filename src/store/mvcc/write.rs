@@ -39,7 +39,7 @@ pub struct WriteTxn<'txn> {
     marks: Marks,
     /// A record of the cluster was set since the store has asked.
     pub(super) has_set_record: bool,
-    /// Of the revision that is being made.
+    /// The events of the revision in progress.
     changes: Vec<Event>,
 }
 
@@ -230,7 +230,7 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// What [`Self::set_membership`] stored.
+    /// Returns the membership stored by [`Self::set_membership`].
     pub fn membership(&self) -> Result<Option<Bytes>, StoreError> {
         tables::membership(&self.meta)
     }
@@ -244,7 +244,7 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// What [`Self::set_record`] stored under a name.
+    /// Returns the record stored under `name` by [`Self::set_record`].
     pub fn record(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
         tables::record(&self.meta, name)
     }

@@ -59,12 +59,12 @@ use k3s_server_base::types::WriteSeq;
 /// Longest time that an urgent record waits for company, however long the fsync before it took.
 const COMPANY_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// When a batch that is not urgent is ready. Whichever is hit first starts it.
+/// The limits on a batch that is not urgent. It is written when the first limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchPolicy {
     /// Longest time the oldest lease-class record may wait for company.
     pub linger: Duration,
-    /// How much longer it may wait for word that a majority of other cards has it.
+    /// The extra time that a batch may wait to learn that a majority of other nodes has it.
     pub grace: Duration,
     /// Longest time it may wait for company after that word.
     pub spared: Duration,
@@ -72,10 +72,10 @@ pub struct BatchPolicy {
     pub bytes_max: u64,
 }
 
-/// How soon a record must be written.
+/// The urgency with which a record must be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// With whatever is written next: knowledge that may be lost, or whose loss only repeats work.
+    /// Written with the next batch. Losing such a record is harmless or only repeats work.
     RideAlong,
     /// A client waits, but patiently: a lease renewal.
     Lease,
@@ -83,7 +83,7 @@ pub enum Urgency {
     Urgent,
 }
 
-/// What the writer should do next.
+/// The writer's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriterStep {
     /// Nothing must be written: wait until something is appended.
@@ -126,9 +126,9 @@ pub struct Batcher {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Pending {
-    /// When the first record arrived that a client waits for.
+    /// The arrival time of the first record that a client waits for.
     waiting_since: Option<Instant>,
-    /// When the first word came that others have what had arrived.
+    /// The time of the first report that other nodes have the pending records.
     spared_since: Option<Instant>,
     bytes: u64,
     /// Urgent records.
@@ -144,7 +144,7 @@ struct InFlight {
     urgent: u32,
 }
 
-/// What a batch may wait for after an fsync.
+/// The further records that a batch may wait for after an fsync.
 #[derive(Clone, Copy, Debug)]
 struct Company {
     /// So many urgent records.
@@ -202,7 +202,7 @@ impl Batcher {
         }
     }
 
-    /// What to do at `now`.
+    /// Returns the writer's next action at `now`.
     pub fn step(&self, now: Instant) -> WriterStep {
         if self.in_flight.is_some() {
             return WriterStep::InFlight;
@@ -282,7 +282,8 @@ impl Batcher {
         self.pending.as_ref().map_or(0, |pending| pending.bytes)
     }
 
-    /// Since when the running fsync, segment switch included, keeps all writes waiting.
+    /// Returns the start of the running fsync, including any segment switch, which blocks all
+    /// writes.
     pub fn stalled_since(&self) -> Option<Instant> {
         self.in_flight.map(|in_flight| in_flight.since)
     }
@@ -301,7 +302,7 @@ mod tests {
         Batcher::new(BatchPolicy { linger: LINGER, grace: GRACE, spared: SPARED, bytes_max: 100 })
     }
 
-    /// Of a leader with followers that answer.
+    /// Returns the batcher of a leader whose followers respond.
     fn backed() -> Batcher {
         let mut batcher = batcher();
         batcher.set_backed(true);

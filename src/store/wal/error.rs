@@ -22,11 +22,10 @@ pub struct Damage {
     pub path: PathBuf,
     /// The segment in it, where its header can be read.
     pub segment: Option<SegmentNo>,
-    /// Where the damaged structure starts.
+    /// The offset at which the damaged structure starts.
     pub offset: u64,
     /// The last entry that can be read before the damage.
     pub last_good: Option<LogId>,
-    /// What is wrong.
     pub defect: Defect,
 }
 
@@ -37,7 +36,7 @@ impl Damage {
     }
 }
 
-/// Why the log does not open.
+/// An error opening the log.
 #[derive(Debug, Error)]
 pub enum WalOpenError {
     /// Something acknowledged may be lost: this node must not vote or acknowledge with this log.
@@ -51,7 +50,7 @@ pub enum WalOpenError {
     Identity {
         /// The slot.
         path: PathBuf,
-        /// Whose it is.
+        /// The identity found in the log.
         found: LogIdentity,
         /// The node that asks.
         expected: LogIdentity,
@@ -61,13 +60,13 @@ pub enum WalOpenError {
     Version {
         /// The slot.
         path: PathBuf,
-        /// Its version.
+        /// The format version found in the log.
         found: u32,
     },
     /// The file system refused something.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// On what.
         path: PathBuf,
@@ -83,20 +82,20 @@ impl From<Damage> for WalOpenError {
 }
 
 impl WalOpenError {
-    /// For `map_err`: what was tried, on what.
+    /// Returns a `map_err` adapter that adds the operation and the path.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
     }
 }
 
-/// Why the log takes and acknowledges nothing any more. Final.
+/// A permanent failure, after which the log accepts and acknowledges nothing.
 #[derive(Clone, Debug, Error)]
 pub enum Failed {
     /// A write or an fsync failed. What it covered may or may not be on the card.
     #[error("cannot {action} {}: {source}; stopping so that nothing unsafe is acknowledged", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// On what.
         path: PathBuf,
@@ -119,14 +118,14 @@ impl Failed {
         }
     }
 
-    /// For `map_err`: what was tried, on what.
+    /// Returns a `map_err` adapter that adds the operation and the path.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source: Arc::new(source) }
     }
 }
 
-/// Why an append was not taken. Nothing was changed.
+/// The reason why an append was rejected. The log is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AppendRefused {
     /// The entry does not continue the log.
@@ -140,7 +139,7 @@ pub enum AppendRefused {
     /// No frame can hold it.
     #[error("record of {found} bytes, expected at most {expected}")]
     TooLarge {
-        /// Its size.
+        /// The actual size in bytes.
         found: usize,
         /// The limit.
         expected: usize,

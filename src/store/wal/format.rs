@@ -63,7 +63,7 @@ const FRAME_MAGIC: [u8; 4] = *b"K3WF";
 const SLOT_CRC_AT: usize = 176;
 const FRAME_CRC_AT: usize = 60;
 
-/// What is wrong with bytes that should be a header, a frame or a record.
+/// A defect in the bytes of a header, frame or record.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Defect {
     /// Fewer bytes than the fixed part, or than the length field promises.
@@ -89,7 +89,7 @@ pub enum Defect {
     /// The header's own checksum differs.
     #[error("header checksum {found:08x}, expected {expected:08x}")]
     HeaderChecksum {
-        /// In the header.
+        /// The value in the header.
         found: u32,
         /// Computed.
         expected: u32,
@@ -99,7 +99,7 @@ pub enum Defect {
     PayloadChecksum {
         /// Computed.
         found: u32,
-        /// In the header.
+        /// The value stored in the header.
         expected: u32,
     },
     /// A length that no frame may have.
@@ -113,9 +113,9 @@ pub enum Defect {
     /// A frame of another generation of this slot.
     #[error("generation {found:x}, expected {expected:x}")]
     Generation {
-        /// In the frame.
+        /// The value in the frame.
         found: u64,
-        /// In the slot's header.
+        /// The value in the slot's header.
         expected: u64,
     },
     /// A frame that belongs elsewhere.
@@ -135,17 +135,17 @@ pub enum Defect {
     /// Frames were lost before this one.
     #[error("frame {found}, expected frame {expected}")]
     Sequence {
-        /// In the frame or header.
+        /// The value in the frame or header.
         found: u64,
         /// The one that should follow.
         expected: u64,
     },
-    /// It was written after another frame than the one before it.
+    /// The frame was written after a different frame than the one that precedes it.
     #[error("follows a frame with checksum {found:08x}, expected {expected:08x}")]
     Chain {
-        /// In the frame or header.
+        /// The value in the frame or header.
         found: u32,
-        /// Of the frame before it.
+        /// The checksum of the preceding frame.
         expected: u32,
     },
     /// The payload does not decompress to the length promised.
@@ -177,7 +177,7 @@ pub enum Defect {
     /// A counter that no log ever reaches.
     #[error("number {found}, expected less than {NUMBER_END}")]
     Number {
-        /// As it stands there.
+        /// The stored value.
         found: u64,
     },
     /// An entry that does not continue the log.
@@ -191,19 +191,19 @@ pub enum Defect {
     /// A segment between two others, or the first one needed, is not there.
     #[error("segment {expected} is missing")]
     Missing {
-        /// Its number.
+        /// The expected segment number.
         expected: SegmentNo,
     },
     /// A frame does not hold the entry that it held when it was written.
     #[error("no entry {expected}")]
     NoEntry {
-        /// Its index.
+        /// The expected log index.
         expected: LogIndex,
     },
     /// Two slots claim the same segment.
     #[error("segment {found} is in two slots")]
     Duplicate {
-        /// Its number.
+        /// The segment number that was found.
         found: SegmentNo,
     },
     /// The card does not give it back, not even at the second attempt.
@@ -222,12 +222,12 @@ pub enum Defect {
     },
 }
 
-/// What block 0 of a slot says.
+/// The contents of block 0 of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotHeader {
     /// Zero-filled and durable, ready to become a segment.
     Spare {
-        /// Whose log this is.
+        /// The cluster and node that own the log.
         identity: LogIdentity,
         /// Length of the file.
         slot_bytes: u64,
@@ -239,7 +239,7 @@ pub enum SlotHeader {
 /// Start of a segment: enough to begin replaying here, so any prefix of the log can be dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Whose log this is.
+    /// The cluster and node that own the log.
     pub identity: LogIdentity,
     /// Position among segments.
     pub segment: SegmentNo,
@@ -258,7 +258,7 @@ pub struct SegmentHeader {
     pub state: HardState,
 }
 
-/// What a frame says about itself.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
     /// Properties.
@@ -271,7 +271,7 @@ pub struct FrameHeader {
     pub records: u32,
     /// Checksum of the frame before it.
     pub chain: u32,
-    /// Its number; one more than the frame before it.
+    /// The sequence number, one more than that of the preceding frame.
     pub seq: u64,
     /// The slot's generation it belongs to.
     pub generation: u64,
@@ -281,10 +281,9 @@ pub struct FrameHeader {
     pub block: u32,
     /// Checksum of the payload as it stands in the file.
     pub payload_crc: u32,
-    /// How many frames right before it this one can stand in for, because it repeats their records;
-    /// mostly 0.
+    /// The number of immediately preceding frames whose records this frame repeats; usually 0.
     pub replaces: u16,
-    /// What `chain` is in the first of those frames.
+    /// The value of `chain` in the first replaced frame.
     pub replaced_chain: u32,
     /// Checksum of all of the above.
     pub crc: u32,
@@ -312,12 +311,12 @@ impl FrameFlags {
     }
 }
 
-/// Where a frame stands, known when it is sealed.
+/// The position of a frame in the log, which is known when the frame is sealed.
 #[derive(Clone, Copy, Debug)]
 pub struct FramePosition {
     /// The segment.
     pub segment: SegmentNo,
-    /// Its generation.
+    /// The generation of the frame's slot.
     pub generation: u64,
     /// Block within the slot.
     pub block: u32,
@@ -325,9 +324,9 @@ pub struct FramePosition {
     pub seq: u64,
     /// Checksum of the frame before it.
     pub chain: u32,
-    /// See [`FrameHeader::replaces`].
+    /// The value for [`FrameHeader::replaces`].
     pub replaces: u16,
-    /// See [`FrameHeader::replaced_chain`].
+    /// The value for [`FrameHeader::replaced_chain`].
     pub replaced_chain: u32,
 }
 
@@ -392,7 +391,7 @@ impl SlotHeader {
         }
     }
 
-    /// Whose log it belongs to.
+    /// Returns the cluster and node that own the slot.
     pub const fn identity(&self) -> LogIdentity {
         match self {
             Self::Spare { identity, .. } => *identity,
@@ -543,25 +542,20 @@ pub fn blocks_for(payload_bytes: usize) -> u32 {
 /// A record that borrows its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordRef<'a> {
-    /// See [`LogRecord::Entry`].
-    Entry {
-        /// Its name.
-        id: LogId,
-        /// Its content.
-        payload: &'a [u8],
-    },
-    /// See [`LogRecord::Vote`].
+    /// The borrowed form of [`LogRecord::Entry`].
+    Entry { id: LogId, payload: &'a [u8] },
+    /// The equivalent of [`LogRecord::Vote`].
     Vote(Vote),
-    /// See [`LogRecord::Committed`].
+    /// The equivalent of [`LogRecord::Committed`].
     Committed(LogId),
-    /// See [`LogRecord::TruncateAfter`].
+    /// The equivalent of [`LogRecord::TruncateAfter`].
     TruncateAfter(Option<LogId>),
-    /// See [`LogRecord::Purge`].
+    /// The equivalent of [`LogRecord::Purge`].
     Purge(LogId),
 }
 
 impl RecordRef<'_> {
-    /// The same with a payload of its own.
+    /// Converts to a record that owns its payload.
     pub fn to_owned(self) -> LogRecord {
         match self {
             Self::Entry { id, payload } => {
@@ -646,7 +640,7 @@ pub fn records(raw: &[u8], expected: u32) -> Records<'_> {
     Records { rest: raw, found: 0, expected, failed: false }
 }
 
-/// See [`records`].
+/// The iterator returned by [`records`].
 #[derive(Debug)]
 pub struct Records<'a> {
     rest: &'a [u8],

@@ -206,17 +206,17 @@ impl Wal {
         }
     }
 
-    /// Where it is.
+    /// Returns the log's directory.
     pub fn dir(&self) -> &Path {
         &self.shared.dir
     }
 
-    /// What Raft must remember, as accepted.
+    /// Returns Raft's hard state, including accepted changes that are not durable yet.
     pub fn hard_state(&self) -> HardState {
         self.shared.lock().view.state()
     }
 
-    /// The same as of the last fsync that returned: what a power cut now would leave.
+    /// Returns Raft's hard state as of the last completed fsync, which would survive a power cut.
     pub fn durable(&self) -> HardState {
         self.shared.lock().durable
     }
@@ -239,7 +239,7 @@ impl Wal {
         receiver.await.unwrap_or(Err(Failed::Closed))
     }
 
-    /// Why the log stopped, if it has.
+    /// Returns the failure that stopped the log, if any.
     pub fn failed(&self) -> Option<Failed> {
         self.shared.lock().failed.clone()
     }
@@ -255,7 +255,7 @@ impl Wal {
         self.shared.counters.bytes_written.load(Ordering::Relaxed)
     }
 
-    /// How long the running fsync has kept all writes waiting: [`WalStats::stalled_for`] alone.
+    /// Returns how long the running fsync has blocked all writes, as in [`WalStats::stalled_for`].
     pub fn stalled_for(&self) -> Option<Duration> {
         let now = self.shared.env.clock.now();
         self.shared.lock().batcher.stalled_since().map(|since| now.duration_since(since))
@@ -266,7 +266,7 @@ impl Wal {
         self.shared.lock().batcher.waiting_bytes()
     }
 
-    /// What the log has done to the card so far.
+    /// Returns the log's I/O statistics.
     pub fn stats(&self) -> WalStats {
         let now = self.shared.env.clock.now();
         let state = self.shared.lock();
@@ -277,7 +277,7 @@ impl Wal {
     }
 }
 
-/// What the handles, the writer and the filler share.
+/// The state shared by the handles, the writer and the slot filler.
 pub(super) struct Shared {
     pub(super) env: Env,
     pub(super) dir: PathBuf,
@@ -298,7 +298,7 @@ impl fmt::Debug for Shared {
 }
 
 pub(super) struct State {
-    /// What a power cut now would leave.
+    /// The hard state that would survive a power cut now.
     durable: HardState,
     pub(super) view: View,
     pub(super) runs: Runs,
@@ -339,7 +339,7 @@ enum FillerState {
 /// One frame's records on their way to the card.
 pub(super) struct Batch {
     pub(super) frame: FrameBuffer,
-    /// What Raft must remember after it.
+    /// Raft's hard state after this batch.
     pub(super) state: HardState,
     started: Instant,
     last: WriteSeq,
@@ -347,7 +347,7 @@ pub(super) struct Batch {
     done: Vec<Done>,
 }
 
-/// What the writer does next.
+/// The writer's next action.
 #[expect(
     clippy::large_enum_variant,
     reason = "moved once per fsync, and a box would be allocated per fsync"
@@ -632,8 +632,8 @@ impl Shared {
         matches!(self.lock().filler, FillerState::Awaited)
     }
 
-    /// What the writer can write before it needs the slot that is being filled; `None` while
-    /// another one is spare.
+    /// Returns the bytes that can be written before the slot being filled is needed, or `None` if
+    /// another slot is spare.
     pub(super) fn bytes_until_needed(&self) -> Option<u64> {
         let state = self.lock();
         if matches!(state.filler, FillerState::Awaited) {
@@ -652,7 +652,7 @@ impl Shared {
 }
 
 impl State {
-    /// Why nothing is taken.
+    /// Returns the reason why the log accepts no records, if there is one.
     fn refusal(&self) -> Option<Failed> {
         match &self.failed {
             Some(failed) => Some(failed.clone()),
@@ -660,7 +660,7 @@ impl State {
         }
     }
 
-    /// If everything appended is durable already.
+    /// Returns proof of durability if everything appended is already durable.
     fn idle(&self) -> Option<Durable> {
         let idle = self.batcher.is_empty() && !self.batcher.is_in_flight();
         idle.then(|| self.batcher.durable())

@@ -14,10 +14,10 @@ use super::{Cut, Damage, HardState, LogEntry, LogIdentity, WalOpenError};
 use k3s_server_base::env::{Disk, Open};
 use k3s_server_base::types::{LogIndex, SegmentNo};
 
-/// How often a log that changes while it is read is read again.
+/// The number of attempts to read a log that changes while it is being read.
 const ATTEMPTS: usize = 5;
 
-/// What a log directory holds.
+/// A report on the contents of a log directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogReport {
     /// Live segments, oldest first.
@@ -26,9 +26,9 @@ pub struct LogReport {
     pub spare_slots: usize,
     /// Frames that were checked.
     pub frames: u64,
-    /// Whose log it is.
+    /// The cluster and node that own the log.
     pub identity: Option<LogIdentity>,
-    /// What Raft must remember.
+    /// Raft's hard state.
     pub state: HardState,
     /// First index that is there.
     pub first: Option<LogIndex>,
@@ -44,7 +44,6 @@ pub struct LogReport {
 /// One live segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Its number.
     pub number: SegmentNo,
     /// The slot's file name.
     pub path: std::path::PathBuf,
@@ -124,12 +123,12 @@ pub struct Dump {
 }
 
 impl Dump {
-    /// From an index that the log has, or that comes after its end.
+    /// Starts reading at `next`, which must be in the log or after its end.
     pub(super) fn new(found: Found, next: LogIndex) -> Self {
         Self { found, next, ready: Vec::new().into_iter(), failed: false }
     }
 
-    /// What Raft must remember; `committed` tells which entries are certain.
+    /// Returns Raft's hard state. Its `committed` shows which entries are final.
     pub const fn state(&self) -> HardState {
         self.found.state
     }
@@ -193,7 +192,7 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Found, WalOpenError> {
     }
 }
 
-/// What the slots' first blocks say; changes whenever a slot starts another generation.
+/// Reads the slots' headers, which change whenever a slot starts a new generation.
 fn headers(disk: &dyn Disk, dir: &Path) -> Vec<Option<SlotHeader>> {
     segment::list(disk, dir)
         .unwrap_or_default()

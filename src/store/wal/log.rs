@@ -31,8 +31,8 @@ pub(super) struct Gap {
 }
 
 impl HardState {
-    /// What a record changes. An entry must follow `last`; the first entry of all may have any
-    /// index.
+    /// Applies a record to the state. An entry must follow `last`, except that the very first may
+    /// have any index.
     pub(super) fn apply(&mut self, record: &RecordRef<'_>) -> Result<(), Gap> {
         match *record {
             RecordRef::Entry { id, .. } => {
@@ -96,7 +96,7 @@ pub(super) struct View {
 struct Cached {
     entry: LogEntry,
     seq: WriteSeq,
-    /// When it was accepted.
+    /// The time at which the entry was accepted.
     at: Instant,
 }
 
@@ -179,8 +179,8 @@ impl View {
         self.cache.get(offset).map(|c| &c.entry)
     }
 
-    /// When the first entry after an index was accepted that may not be durable; what is, may have
-    /// left the cache.
+    /// Returns when the first entry after `index` was accepted, among those that may not be
+    /// durable. Durable entries may have left the cache.
     pub(super) fn accepted_after(&self, index: LogIndex) -> Option<Instant> {
         let first = self.cached_from()?;
         let offset = usize::try_from(index.next().get().saturating_sub(first.get())).ok()?;
@@ -200,7 +200,7 @@ impl View {
     }
 }
 
-/// Where a frame stands.
+/// The location of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameAt {
     pub(super) segment: SegmentNo,
@@ -208,7 +208,7 @@ pub(super) struct FrameAt {
     pub(super) blocks: u32,
 }
 
-/// What a frame does to the entries in files, in order. Much less than its records.
+/// A frame's effect on the entries in the files, which is much smaller than its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Entries from this index on.
@@ -242,7 +242,7 @@ pub(super) struct Run {
     home: SegmentNo,
 }
 
-/// Which frame holds which entry: one item per frame, not per entry.
+/// The index from entries to frames, with one item per frame.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Runs(VecDeque<Run>);
 

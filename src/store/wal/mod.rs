@@ -100,9 +100,9 @@ pub use writer::Writer;
 pub enum LogRecord {
     /// The next entry.
     Entry {
-        /// Its name; its index continues the log.
+        /// The entry's id, whose index must continue the log.
         id: LogId,
-        /// Its content; opaque here.
+        /// The entry's content, which the log does not interpret.
         payload: Bytes,
     },
     /// The promise this node made last.
@@ -119,13 +119,11 @@ pub enum LogRecord {
 /// An entry as it was appended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its name.
     pub id: LogId,
-    /// Its content.
     pub payload: Bytes,
 }
 
-/// What Raft must not forget besides the entries themselves.
+/// The state that Raft must persist besides the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The promise made last.
@@ -138,7 +136,7 @@ pub struct HardState {
     pub last: Option<LogId>,
 }
 
-/// Whose log it is. A card that was cloned, or put into another node, is noticed by it.
+/// The cluster and node that own a log. It reveals a log that belongs to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogIdentity {
     /// The cluster.
@@ -147,7 +145,7 @@ pub struct LogIdentity {
     pub node: NodeId,
 }
 
-/// How to keep the log. The default is what production uses.
+/// The options of the log. Production uses the default.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
     /// Longest time a lease-class entry waits for company.

@@ -123,7 +123,7 @@ async fn finish(
     Slot::open(env.disk.as_ref(), dir, number, Open::Write)
 }
 
-/// What to do next, decided under the log's lock.
+/// The slot filler's next job, decided under the log's lock.
 #[derive(Debug)]
 pub(super) enum Job {
     /// Nothing to do.

@@ -16,11 +16,11 @@ use super::segment::{ReadError, Segment};
 use super::{LogEntry, Wal};
 use k3s_server_base::types::{LogId, LogIndex};
 
-/// What the lock gave us.
+/// The result of a lookup under the log's lock.
 enum Lookup {
     /// Nothing more in the range.
     End,
-    /// From memory.
+    /// The entries were in the cache.
     Cached,
     /// Read this frame for entries before an index.
     InFrame(Segment, FrameAt, LogIndex),
@@ -204,7 +204,7 @@ pub(super) fn read_frame(
     Ok(next)
 }
 
-/// Where entries stand, for walks over all of them.
+/// Locates the frame that holds an entry, for walks over the whole log.
 pub(super) fn locate(runs: &Runs, index: LogIndex, last: LogIndex) -> Option<(FrameAt, LogIndex)> {
     let (run, before) = runs.find(index)?;
     Some((run.at, before.unwrap_or_else(|| last.next())))

@@ -57,7 +57,7 @@ use k3s_server_base::env::{Disk, Env, Open};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::{LogIndex, SegmentNo};
 
-/// What opening found.
+/// A report on the recovery that was performed when the log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
     /// There was no log; one was made.
@@ -82,13 +82,12 @@ pub struct Cut {
     pub path: PathBuf,
     /// The segment in it.
     pub segment: SegmentNo,
-    /// Where the write started.
+    /// The offset at which the torn write started.
     pub offset: u64,
-    /// What is wrong with it.
     pub defect: Defect,
 }
 
-/// What a directory holds.
+/// The contents of a log directory.
 #[derive(Debug)]
 pub(super) struct Found {
     /// Segments from the oldest that is needed.
@@ -104,7 +103,7 @@ pub(super) struct Found {
     pub(super) recovery: Recovery,
 }
 
-/// Where the log ends.
+/// The position of the log's end.
 #[derive(Debug)]
 pub(super) struct Tail {
     pub(super) header: SegmentHeader,
@@ -138,7 +137,7 @@ impl Content {
 pub(super) struct Survey {
     pub(super) segments: BTreeMap<SegmentNo, (Slot, SegmentHeader)>,
     pub(super) spares: Vec<Slot>,
-    /// With a bad first block, and why it is bad.
+    /// The slots whose first block is invalid, each with its defect.
     pub(super) blanks: Vec<(Slot, Defect)>,
 }
 
@@ -240,7 +239,7 @@ fn header_at(
     }
 }
 
-/// What the header of a segment says, where there must be one.
+/// Returns the header of a slot that must hold a segment.
 pub(super) fn segment_header(slot: &Slot) -> Result<SegmentHeader, Defect> {
     let header = |block| slot.header(block).map_err(ReadError::into_defect);
     match best_header(header(0), header(slot.copy_block()))? {
@@ -310,8 +309,8 @@ fn damage(
     }
 }
 
-/// How far into a free slot is looked for frames that should not be there: they are written from
-/// its start on.
+/// The number of blocks at the start of a free slot that are searched for unexpected frames. Frames
+/// are always written from the start.
 const FREE_BLOCKS_SEARCHED: u32 = 64;
 
 /// A frame beyond the log's end, of a generation that the slot's header knows nothing of. The first
@@ -348,7 +347,7 @@ pub(super) struct Replay {
     from_start: bool,
     pub(super) position: Position,
     next_block: u32,
-    /// Why there was no frame at `next_block`.
+    /// The reason why there was no frame at `next_block`.
     stopped: Option<Defect>,
     content: Option<Content>,
     pub(super) runs: Runs,
@@ -358,7 +357,7 @@ pub(super) struct Replay {
     pub(super) end_unknown: Option<EndUnknown>,
 }
 
-/// Where the log ended is not known; it does not matter if that was not after this index.
+/// A marker that the log's end is unknown. That is harmless if the end was not after this index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EndUnknown {
     pub(super) covered: LogIndex,
@@ -663,7 +662,7 @@ impl Replay {
         Ok(())
     }
 
-    /// What a record tells of the log's end, where that is not known.
+    /// Applies a record that follows damage, to learn where the log ends.
     fn apply_behind_damage(&mut self, state: &mut HardState, record: &RecordRef<'_>) {
         let Some(EndUnknown { covered }) = self.end_unknown else { return };
         match record {

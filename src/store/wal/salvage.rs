@@ -36,14 +36,14 @@ use k3s_server_base::types::{LogId, LogIndex, SegmentNo, Term};
 /// A log with more damage than this is given up.
 const ATTEMPTS_MAX: usize = 64;
 
-/// What is left of a damaged log.
+/// The recoverable contents of a damaged log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salvage {
-    /// What is wrong, in the order of the log.
+    /// The damage, in log order.
     pub damage: Vec<Damage>,
     /// Entries that follow the covered one, in order and without a gap.
     pub entries: Vec<LogEntry>,
-    /// What is, or may be, missing after them.
+    /// The entries that are or may be missing after the recovered ones.
     pub lost: Option<Lost>,
     /// The highest term that was seen anywhere.
     pub term: Term,
@@ -59,7 +59,7 @@ pub struct Lost {
     pub last_seen: Option<LogIndex>,
 }
 
-/// Where replaying begins.
+/// The position at which replay begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Start {
     segment: SegmentNo,
@@ -140,7 +140,7 @@ fn run(
     replay.check_others(survey)
 }
 
-/// Where to go on behind damage: with the next frame of the segment, or with the next segment.
+/// Finds where to continue after damage: at the segment's next frame, or at the next segment.
 fn next_start(
     disk: &dyn Disk,
     dir: &Path,

@@ -38,12 +38,12 @@ struct Walk {
     replay: Replay,
     segment: Segment,
     next: SegmentNo,
-    /// Where its frames end, once that is known.
+    /// The end of the segment's frames, once it is known.
     end: Option<u64>,
 }
 
 impl Walk {
-    /// How much of the segment has been checked.
+    /// Returns the offset up to which the segment has been checked.
     fn offset(&self) -> u64 {
         let entered = self.replay.entered().map_or(0, |(_, offset)| offset);
         self.end.unwrap_or(entered)

@@ -35,7 +35,7 @@ pub(super) struct Slot {
     pub(super) blocks: u32,
 }
 
-/// Why a frame could not be read.
+/// An error reading a frame.
 #[derive(Debug)]
 pub(super) enum ReadError {
     /// The kernel's answer.
@@ -45,7 +45,7 @@ pub(super) enum ReadError {
 }
 
 impl ReadError {
-    /// What cannot be read is as good as wrong.
+    /// Converts to a defect. Unreadable data counts as damaged.
     pub(super) fn into_defect(self) -> Defect {
         match self {
             Self::Io(error) => Defect::Unreadable { code: error.raw_os_error().unwrap_or(0) },
@@ -66,7 +66,7 @@ impl From<Defect> for ReadError {
     }
 }
 
-/// Where bytes are read from.
+/// The source from which bytes are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     /// The page cache, where it has them.
@@ -257,7 +257,7 @@ impl Slot {
     }
 }
 
-/// Where a block starts.
+/// Returns the byte offset of a block.
 pub(super) fn offset_of(block: u32) -> u64 {
     u64::from(block) * BLOCK as u64
 }

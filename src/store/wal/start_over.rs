@@ -35,19 +35,19 @@ const INCOMING: &str = "incoming";
 /// Bytes of zeros written at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// What the new log holds.
+/// The initial contents of a new log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Beginning {
     /// Everything up to here is safe elsewhere; the log begins after it.
     pub after: Option<LogId>,
-    /// What Raft has promised.
+    /// Raft's last vote.
     pub vote: Option<Vote>,
     /// Entries that follow, without a gap.
     pub entries: Vec<LogEntry>,
 }
 
 impl Beginning {
-    /// What Raft must remember before the entries.
+    /// Returns Raft's hard state before the entries.
     fn state(&self) -> HardState {
         let Self { after, vote, .. } = *self;
         HardState { vote, committed: after, purged: after, last: after }
@@ -58,12 +58,12 @@ impl Beginning {
     }
 }
 
-/// What becomes of the old log's slots.
+/// The treatment of the old log's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Old<'a> {
-    /// They are removed.
+    /// Delete the old slots.
     Remove,
-    /// They are moved to this directory, which is made.
+    /// Create this directory and move the old slots into it.
     MoveTo(&'a Path),
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use k3s_server_base::metrics::{COUNTS, Histogram, MICROS, Observations};
 
-/// What the log has done since it was opened.
+/// The log's statistics since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
     /// Records appended.
@@ -30,7 +30,7 @@ pub struct WalStats {
     pub batch_records: Observations,
     /// Microseconds from the start of a write to the return of its fsync.
     pub barrier_micros: Observations,
-    /// How long the running fsync has kept all writes waiting.
+    /// The time for which the running fsync has blocked all writes.
     pub stalled_for: Option<Duration>,
     /// Segments that hold live records.
     pub live_segments: usize,

@@ -29,14 +29,14 @@ use k3s_server_base::env::io_priority;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::SegmentNo;
 
-/// What a frame follows.
+/// The position in the log after which a frame is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
     /// Number of the frame that comes next.
     pub(super) seq: u64,
     /// Checksum of the frame before it.
     pub(super) chain: u32,
-    /// What Raft must remember as of the frame before it.
+    /// Raft's hard state as of the preceding frame.
     pub(super) state: HardState,
 }
 
@@ -50,9 +50,9 @@ impl Position {
 /// The next frame holds the records of an earlier one once more.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Repeat {
-    /// Before the frame that is repeated.
+    /// The position before the repeated frame.
     pub(super) before: Position,
-    /// Where it stands.
+    /// The location of the repeated frame.
     pub(super) at: FrameAt,
     /// Frames from it up to the next one.
     pub(super) replaces: u16,
@@ -183,7 +183,7 @@ impl Appender {
         self.oldest_live
     }
 
-    /// What Raft must remember as of the last frame.
+    /// Returns Raft's hard state as of the last frame.
     pub(super) const fn state(&self) -> HardState {
         self.position.state
     }
@@ -208,7 +208,7 @@ impl Writer {
         futures_util::future::join(self.core.run(), self.filler.run()).await;
     }
 
-    /// The same on two threads of its own, one for frames and one for filling slots ahead.
+    /// Runs the writer on two new threads: one writes frames, and one fills slots ahead.
     pub fn spawn_thread(self) -> io::Result<thread::JoinHandle<()>> {
         let Self { core, filler } = self;
         let core_runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;

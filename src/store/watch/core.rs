@@ -41,7 +41,7 @@ const BATCH_BYTES: u64 = 128 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct StreamKey(u64);
 
-/// What a stream should do now.
+/// A watch stream's next action.
 #[derive(Debug)]
 pub(super) enum Step {
     /// Give these to the client.
@@ -335,7 +335,7 @@ impl Core {
         self.ring.reset(revision);
     }
 
-    /// What was applied together goes to each watcher as one message.
+    /// Delivers revisions that were applied together, as one message per watcher.
     fn deliver(&mut self, run: &[Arc<RevisionEvents>]) {
         let mut found: Vec<Found> = Vec::new();
         for (revision, events) in (0_u32..).zip(run) {
@@ -442,7 +442,7 @@ impl Core {
         first.map(together).or_else(history)
     }
 
-    /// What is queued, as much as fits into so many bytes, but one message in any case.
+    /// Takes the queued messages that fit into `bytes_max`, and at least one.
     fn pop(&mut self, key: StreamKey, bytes_max: u64) -> Vec<WatchMessage> {
         let Some(stream) = self.streams.get_mut(&key) else { return Vec::new() };
         let (mut messages, mut sum) = (Vec::new(), 0);
@@ -458,8 +458,8 @@ impl Core {
         messages
     }
 
-    /// What the stream should do now: first what is queued, about so many bytes of it, then what
-    /// its watchers missed.
+    /// Returns the stream's next action: send about `bytes_max` of queued messages, or else replay
+    /// what its watchers missed.
     pub(super) fn step(&mut self, key: StreamKey, bytes_max: u64) -> Step {
         loop {
             let messages = self.pop(key, bytes_max);

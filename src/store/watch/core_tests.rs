@@ -428,7 +428,7 @@ impl Dice {
     }
 }
 
-/// What a store would answer.
+/// Serves a replay as the store would.
 fn read(history: &[Arc<RevisionEvents>], dice: &mut Dice, replay: &Replay) -> Replayed {
     let count = 1 + dice.below(5);
     let events: Vec<_> = history

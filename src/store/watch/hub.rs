@@ -19,7 +19,7 @@ use k3s_server_base::types::Revision;
 /// Pieces of history that are read at a time: each holds a thread and some megabytes.
 const REPLAYS_MAX: usize = 8;
 
-/// Where watchers read what they missed.
+/// The source from which watchers read the revisions that they missed.
 pub trait History: Clone + Send + 'static {
     /// Events in `range` from `from` on, whole revisions, about `bytes_max` of them. May block.
     fn replay(
@@ -47,7 +47,7 @@ impl History for Store {
     }
 }
 
-/// Why a stream cannot go on.
+/// An error that ends a watch stream.
 #[derive(Debug, Error)]
 pub enum WatchError {
     /// The store failed.
@@ -111,8 +111,8 @@ impl Hub {
         }
     }
 
-    /// These revisions are applied and readable; `revision` is the newest. Never blocks on a
-    /// client.
+    /// Publishes revisions that are applied and readable; `revision` is the newest. Never blocks on
+    /// a client.
     pub fn publish(&self, batch: &[Arc<RevisionEvents>], revision: Revision) {
         self.change(|core| core.publish(batch, revision));
     }

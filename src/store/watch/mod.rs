@@ -75,7 +75,7 @@ impl Default for Limits {
     }
 }
 
-/// What a watcher wants besides its keys.
+/// A watcher's options, apart from its key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatcherOptions {
     /// No puts.
@@ -141,13 +141,12 @@ impl Create {
 pub struct WatchMessage {
     /// The watcher, or [`NO_WATCHER`].
     pub id: i64,
-    /// For the header. 0 when a watcher is canceled because of compaction, as in etcd.
+    /// The revision for the response header. As in etcd, it is 0 when compaction cancels a watcher.
     pub revision: Revision,
-    /// What it says.
     pub body: Body,
 }
 
-/// What a message says.
+/// The content of a watch message.
 #[derive(Clone, Debug)]
 pub enum Body {
     /// The watcher exists.
@@ -164,7 +163,7 @@ pub enum Body {
     Events {
         /// Whole revisions, ascending.
         parts: Vec<Part>,
-        /// How the watcher wants them.
+        /// The watcher's options, which determine how the events are sent.
         options: WatcherOptions,
     },
 }
@@ -189,7 +188,7 @@ pub struct Part {
     picks: Picks,
 }
 
-/// Which events of a revision.
+/// A selection of the events of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Picks {
     All,
@@ -207,7 +206,7 @@ impl Part {
         whole.iter().chain(some.iter().filter_map(move |index| all.get(*index as usize)))
     }
 
-    /// How many events that is.
+    /// Returns the number of events.
     fn count(&self) -> u64 {
         let count = match &self.picks {
             Picks::All => self.events.events.len(),
@@ -221,7 +220,7 @@ impl Part {
     }
 }
 
-/// What an event costs in memory, about.
+/// Estimates the memory that an event uses.
 fn event_bytes(event: &k3s_server_base::proto::mvccpb::Event) -> u64 {
     const OVERHEAD: u64 = 64;
     let payload = event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());

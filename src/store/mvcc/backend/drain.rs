@@ -35,10 +35,10 @@ pub struct WriteBehind {
     pub(super) space: FreeSpace,
     /// The newest one.
     pub(super) root: Root,
-    /// Which copy of it is on the card for certain. The other one is written first.
+    /// The copy of the root that is known to be durable. The other one is written first.
     pub(super) root_copy: usize,
-    /// Where the next record goes in each copy of the map. `None` until the map was written by this
-    /// process.
+    /// The offset of the next record in each copy of the map, or `None` until this process has
+    /// written the map.
     pub(super) map_end: Option<usize>,
     /// The epoch whose end `open` found.
     pub(super) found: Epoch,

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("state file damaged at offset {offset}: checksum {found:08x}, expected {expected:08x}")]
 pub struct DamagedBlock {
-    /// Where it begins in the file, in bytes.
+    /// The byte offset of the damage in the file.
     pub offset: u64,
     /// Checksum of what was read.
     pub found: u32,
@@ -29,7 +29,7 @@ impl DamagedBlock {
         Self::inside(error)
     }
 
-    /// The same for a bare I/O error.
+    /// Extracts the value from a plain I/O error, if it wraps one.
     pub fn inside(error: &io::Error) -> Option<Self> {
         match BackendFailure::inside(error)? {
             BackendFailure::Damaged(damage) => Some(*damage),
@@ -40,7 +40,7 @@ impl DamagedBlock {
     }
 }
 
-/// What the backend was doing when it failed.
+/// The operation during which the backend failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackendOperation {
     /// Reading the database file.
@@ -67,24 +67,24 @@ impl fmt::Display for BackendOperation {
     }
 }
 
-/// What a failure means for the node.
+/// The consequence of a failure for the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
     /// The card has no room. Nothing is wrong with what is on it: make room, open the file again.
     Full,
-    /// What is on the card is not what was written: rebuild the node from the log or its peers.
+    /// The card returned different data than was written. The node must be rebuilt from the log or
+    /// its peers.
     Damaged,
     /// The card, or the way to it, does not work: nothing written from now on can be trusted.
     Card,
 }
 
-/// Why the state file cannot be used any more by this process.
+/// A failure that makes the state file unusable for this process.
 #[derive(Clone, Debug, Error)]
 pub enum BackendFailure {
     /// The kernel said no.
     #[error("{operation} failed: {error}")]
     Io {
-        /// What failed.
         operation: BackendOperation,
         /// The kernel's answer.
         #[source]
@@ -98,7 +98,7 @@ pub enum BackendFailure {
     Record {
         /// The table.
         table: &'static str,
-        /// What was found, and where.
+        /// A description of the damage and its location.
         what: String,
     },
     /// The drain was dropped, or panicked, with writes left.
@@ -112,7 +112,7 @@ impl BackendFailure {
         Self::Io { operation, error: Arc::new(error) }
     }
 
-    /// What it means for the node.
+    /// Returns the consequence of this failure for the node.
     pub fn fault(&self) -> FailureKind {
         match self {
             Self::Io { error, .. } if is_full(error) => FailureKind::Full,
@@ -146,7 +146,8 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Where a backend tells its owner what happened to it. Clones tell the same owner.
+/// The channel through which a backend reports failures to its owner. Clones report to the same
+/// owner.
 #[derive(Clone, Debug)]
 pub struct FailureReports {
     failure: watch::Sender<Option<BackendFailure>>,

@@ -45,7 +45,7 @@ const CHECKED_FROM: usize = 12;
 /// Copies of the root and of the map.
 pub const COPIES: usize = 2;
 
-/// Where the map is.
+/// The root record, which locates the block map in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root {
     /// The file's id.
@@ -57,13 +57,13 @@ pub struct Root {
 }
 
 impl Root {
-    /// Where its copies are.
+    /// The file offsets of the root's copies.
     pub const OFFSETS: [u64; COPIES] = [0, BLOCK_BYTES as u64];
 
     /// The zones that a copy of the map may have: enough for a database of 60 GiB.
     pub const ZONES_MAX: usize = (BLOCK_BYTES - FIXED_BYTES) / 4 / COPIES;
 
-    /// Where the last zone of the map ends.
+    /// Returns the end of the map's last zone.
     pub fn end(&self) -> u64 {
         let last = self.zones.iter().flatten().max();
         last.map_or(0, |zone| sector_offset(sectors_of(*zone).end))
@@ -89,10 +89,9 @@ impl Root {
     }
 }
 
-/// What one epoch changes.
+/// The changes that one epoch makes to the block map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapRecord {
-    /// Its number.
     pub epoch: Epoch,
     /// Shortest length during the epoch, in blocks.
     pub floor: u32,
@@ -107,7 +106,7 @@ pub struct MapRecord {
 pub struct Map {
     /// The newest epoch in it.
     pub epoch: Epoch,
-    /// Where each block is.
+    /// The location of each block.
     pub places: Vec<BlockLocation>,
     /// Places that only the epoch before needs.
     pub before: Vec<BlockLocation>,

@@ -140,7 +140,7 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// How much is held back, and how fast it is given to the card.
+/// The limits on buffered writes, and the pace at which they are written to the card.
 #[derive(Clone, Copy, Debug)]
 pub struct BackendOptions {
     /// Most bytes of writes held in memory. Beyond it a write waits for the drain, with all of
@@ -165,9 +165,9 @@ pub struct BackendOptions {
     /// Zones of 256 KiB that the file may have beside twice those it needs: a small database is
     /// never tidied up.
     pub spare_zones: usize,
-    /// Between two attempts to write to a full card.
+    /// The interval between attempts to write to a full card.
     pub starved_retry: Duration,
-    /// How many such attempts a write beyond `held_bytes_max` waits for.
+    /// The number of attempts on a full card that a write beyond `held_bytes_max` waits for.
     pub starved_max: u32,
 }
 
@@ -190,12 +190,12 @@ impl Default for BackendOptions {
     }
 }
 
-/// What a piece of a scrub found.
+/// The result of one step of a scrub.
 #[derive(Clone, Debug, Default)]
 pub struct Scrubbed {
     /// Blocks looked at.
     pub checked: u32,
-    /// Those that cannot be read, or hold something else than was written.
+    /// The blocks that are unreadable or differ from what was written.
     pub damaged: Vec<BackendFailure>,
     /// The block to go on with; `None` at the end of the file.
     pub next: Option<u32>,
@@ -218,7 +218,7 @@ pub struct BackendStats {
     pub barriers: u64,
     /// Epochs that redb closed, and that were closed for their size.
     pub epochs: u64,
-    /// Of these, closed for their size.
+    /// The number of epochs that were closed because of their size.
     pub spills: u64,
     /// Writes that had to wait for the drain.
     pub waits: u64,
@@ -226,7 +226,7 @@ pub struct BackendStats {
     pub blocks_read: u64,
 }
 
-/// How far the drain is.
+/// The progress of writing buffered data to the card.
 #[derive(Clone, Debug, Default)]
 struct Progress {
     durable: Epoch,
@@ -245,13 +245,13 @@ struct State {
     threaded: bool,
     /// A write waits for the drain to make room.
     waiting: bool,
-    /// Until then the log has more of the card.
+    /// The time until which the log gets a larger share of the card.
     unhurried_until: Option<Instant>,
     /// A task waits for all of it.
     is_hurried: bool,
     /// redb has written nothing since its last fsync: its own buffer takes the next batches.
     is_flushed: bool,
-    /// What is on the card of the oldest sealed epoch.
+    /// The bytes of the oldest sealed epoch that are already written.
     written_bytes: usize,
     /// Another file has taken this one's place: nothing is written any more.
     retired: bool,
@@ -259,7 +259,7 @@ struct State {
 }
 
 impl State {
-    /// What is held and not on the card yet.
+    /// Returns the number of buffered bytes that are not on the card yet.
     fn waiting_bytes(&self) -> usize {
         self.overlay.held_bytes().saturating_sub(self.written_bytes)
     }
@@ -357,7 +357,8 @@ impl Backend {
         Self::open_reporting(env, path, options, FailureReports::default())
     }
 
-    /// The same, for an owner that has several files one after the other and one place to be told.
+    /// Opens the file and sends failures to `reports`, which successive files of one owner can
+    /// share.
     pub fn open_reporting(
         env: &Env,
         path: &Path,
@@ -373,7 +374,7 @@ impl Backend {
         self.shared.lock().overlay.last_sealed()
     }
 
-    /// Until then the log gets more of the card, and what is held less.
+    /// Slows the write-behind until `until`, giving the log a larger share of the card.
     pub fn take_time(&self, until: Instant) {
         self.shared.lock().unhurried_until = Some(until);
     }
@@ -476,8 +477,8 @@ impl Backend {
         self.shared.reports.failure()
     }
 
-    /// What redb has written to the file and not cut off since, before compression: pages in use
-    /// and free ones, without those that it made room for and has not needed yet.
+    /// Returns the uncompressed bytes that redb has written and not truncated. This includes free
+    /// pages, but not preallocated ones that were never used.
     pub fn filled_bytes(&self) -> u64 {
         space::offset_of(self.shared.lock().overlay.filled_blocks())
     }

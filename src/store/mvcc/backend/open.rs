@@ -32,10 +32,10 @@ use super::{
     parent,
 };
 
-/// How a redb file begins. redb writes this last when it makes one.
+/// The magic number of a redb file. redb writes it last when it creates a file.
 const REDB_MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-/// Why the state file cannot be opened.
+/// An error opening the state file.
 #[derive(Debug, Error)]
 pub enum StateOpenError {
     /// The kernel said no.
@@ -46,7 +46,7 @@ pub enum StateOpenError {
     Length {
         /// Bytes found.
         found: u64,
-        /// Where the last thing ends that is needed.
+        /// The minimum length that the file must have.
         expected: u64,
     },
     /// Neither copy of the root is whole.
@@ -57,17 +57,17 @@ pub enum StateOpenError {
     Map,
 }
 
-/// What `open` worked out.
+/// The root and block map that `open` found.
 struct Found {
     root: Root,
-    /// Which copy of the root says so.
+    /// The copy of the root that was used.
     root_copy: usize,
     map: Map,
     /// Sectors that are not free before the drain has written the map again.
     doubtful: Vec<Range<u32>>,
 }
 
-/// See [`Backend::open`].
+/// Implements [`Backend::open`].
 pub(super) fn open(
     env: &Env,
     path: &Path,

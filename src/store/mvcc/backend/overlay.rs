@@ -37,7 +37,6 @@ pub fn index(bytes: u64) -> usize {
 /// Everything one epoch changes.
 #[derive(Debug)]
 pub struct EpochWrites {
-    /// Its number.
     pub epoch: Epoch,
     /// The shortest the file was during the epoch, in blocks. What was beyond is gone.
     pub floor: u32,
@@ -53,18 +52,18 @@ impl EpochWrites {
     }
 }
 
-/// Where to read a block.
+/// The source from which a block is read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BlockSource {
     /// Here.
     Held(Block),
     /// The database was extended over it and it was not written since.
     Zero,
-    /// In the file.
+    /// The block is in the file at this location.
     File(BlockLocation),
 }
 
-/// Where the newest bytes of every block are.
+/// Tracks whether the newest version of each block is in memory or in the file.
 #[derive(Debug)]
 pub struct Overlay {
     places: Vec<BlockLocation>,
@@ -105,7 +104,7 @@ impl Overlay {
         self.len() == 0
     }
 
-    /// Where the file has each block, without the queued epochs.
+    /// Returns each block's location in the file, ignoring the queued epochs.
     pub fn places(&self) -> &[BlockLocation] {
         &self.places
     }
@@ -121,7 +120,7 @@ impl Overlay {
         self.held_blocks * BLOCK_BYTES
     }
 
-    /// Of these, in the open epoch.
+    /// Returns the number of buffered bytes in the open epoch.
     pub fn open_bytes(&self) -> usize {
         self.open.blocks.len() * BLOCK_BYTES
     }
@@ -131,7 +130,7 @@ impl Overlay {
         Epoch::new(self.open.epoch.get() - 1)
     }
 
-    /// Where the newest bytes of a block are. Beyond the end: zeros.
+    /// Returns the source of a block's newest version. Blocks beyond the end read as zeros.
     pub fn source(&self, block: u32) -> BlockSource {
         let newest_first =
             std::iter::once(&self.open).chain(self.sealed.iter().rev().map(Arc::as_ref));

@@ -13,7 +13,7 @@ use super::overlay::{BlockSource, index};
 use super::pack;
 use super::space::{BLOCK_BYTES, BlockLocation, SECTOR_BYTES, sector_offset};
 
-/// Where blocks that are not held are read from.
+/// The source of blocks that are not buffered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
     /// The page cache, where it has them; what is wrong there, once more from the card.
@@ -35,11 +35,10 @@ impl From {
 /// A block that could not be read as planned.
 #[derive(Debug)]
 pub struct Miss {
-    /// Which of those that were asked for.
+    /// The index of the block among those requested.
     pub index: usize,
-    /// Where it should have been.
+    /// The block's location in the file.
     pub place: BlockLocation,
-    /// What went wrong.
     pub failure: BackendFailure,
 }
 
@@ -94,7 +93,7 @@ pub fn read_place(
     unpack(&read_packed(file, from, place)?, place, block)
 }
 
-/// Of bytes whose checksum is right, so that only a mistake of this program makes it fail.
+/// Unpacks a block. Its checksum is already verified, so a failure indicates a bug.
 fn unpack(packed: &[u8], place: BlockLocation, block: &mut [u8]) -> Result<(), BackendFailure> {
     let crc = place.crc;
     let damaged = DamagedBlock { offset: place.offset(), found: crc, expected: crc };

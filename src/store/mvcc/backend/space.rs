@@ -30,34 +30,34 @@ pub const SECTOR_BYTES: usize = 512;
 const BLOCK_SECTORS: u32 = 8;
 const _: () = assert!(BLOCK_SECTORS as usize * SECTOR_BYTES == BLOCK_BYTES);
 
-/// What a card writes in the time of ten single blocks.
+/// The size of a zone. A card writes this much in the time of ten single blocks.
 pub const ZONE_BYTES: usize = 256 << 10;
 
 const ZONE_SECTORS: u32 = 512;
 const _: () = assert!(ZONE_SECTORS as usize * SECTOR_BYTES == ZONE_BYTES);
 
-/// Where in the file a block is, and what is there.
+/// The location of a block in the file, and a description of the stored bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockLocation {
-    /// Its first sector, counted from the beginning of the file.
+    /// The first sector, counted from the start of the file.
     pub at: u32,
-    /// Its length in sectors.
+    /// The length in sectors.
     pub len: u32,
     /// Checksum of what is there.
     pub crc: u32,
 }
 
 impl BlockLocation {
-    /// Of a block that was never written and reads as zeros. What begins the file is no block of
-    /// redb's.
+    /// The location of a block that was never written and reads as zeros. No redb block is stored
+    /// at the start of the file.
     pub const NONE: Self = Self { at: 0, len: 0, crc: 0 };
 
-    /// In bytes.
+    /// Returns the offset in bytes.
     pub fn offset(self) -> u64 {
         sector_offset(self.at)
     }
 
-    /// What it takes.
+    /// Returns the sectors that the block occupies.
     pub fn sectors(self) -> Range<u32> {
         self.at..self.at + self.len
     }
@@ -68,12 +68,12 @@ impl BlockLocation {
     }
 }
 
-/// Where a block begins in what redb sees.
+/// Returns a block's offset in the logical file that redb sees.
 pub fn offset_of(block: u32) -> u64 {
     u64::from(block) * BLOCK_BYTES as u64
 }
 
-/// Where a sector begins in the file.
+/// Returns a sector's offset in the physical file.
 pub fn sector_offset(sector: u32) -> u64 {
     u64::from(sector) * SECTOR_BYTES as u64
 }
@@ -93,7 +93,7 @@ pub fn sectors_for(bytes: usize) -> u32 {
 pub struct FreeSpace {
     /// Sectors in use of each zone.
     used: Vec<u32>,
-    /// Where the next block goes; at the beginning of a zone: into another one.
+    /// The sector for the next block. At a zone boundary, a new zone is chosen.
     next: u32,
     /// Zones with a block that cannot be read, and so cannot be moved.
     stuck: BTreeSet<u32>,
@@ -122,8 +122,8 @@ impl FreeSpace {
         self.used[zone] += sectors.end - sectors.start;
     }
 
-    /// Where the next block goes, which takes so many sectors: behind the last one, or at the
-    /// beginning of another zone.
+    /// Allocates `len` sectors after the last block, or at the start of another zone. Returns the
+    /// first sector.
     pub fn take(&mut self, len: u32) -> u32 {
         if self.next.next_multiple_of(ZONE_SECTORS) - self.next < len {
             self.next = self.free_zone() * ZONE_SECTORS;
@@ -134,7 +134,8 @@ impl FreeSpace {
         at
     }
 
-    /// What was taken so far is about to become durable: what comes next shares no 4 KiB with it.
+    /// Aligns the next allocation, so that it shares no 4 KiB block with data that is about to
+    /// become durable.
     pub const fn settle(&mut self) {
         self.next = self.next.next_multiple_of(BLOCK_SECTORS);
     }
@@ -162,7 +163,7 @@ impl FreeSpace {
         (!self.next.is_multiple_of(ZONE_SECTORS)).then_some(self.next / ZONE_SECTORS)
     }
 
-    /// What is there is no longer needed.
+    /// Frees these sectors.
     pub fn release(&mut self, sectors: &Range<u32>) {
         self.used[(sectors.start / ZONE_SECTORS) as usize] -= sectors.end - sectors.start;
     }

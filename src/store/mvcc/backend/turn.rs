@@ -21,14 +21,14 @@ const BURSTS_MAX: usize = 32;
 /// One turn of the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Turn {
-    /// How long the log has the card for itself between the last turn and this one.
+    /// The time before this turn during which the log has the card to itself.
     pub(super) pause: Duration,
-    /// What may still be written in it.
+    /// The number of bytes that may still be written in this turn.
     bytes: usize,
 }
 
 impl Turn {
-    /// For what is written in one go.
+    /// An unlimited turn, for data that is written in one go.
     pub(super) const ENDLESS: Self = Self { pause: Duration::ZERO, bytes: usize::MAX };
 
     /// The turn while so many bytes wait for the card.

@@ -50,7 +50,7 @@ fn snapshot_stream_carries_everything_and_replaces_everything() {
     assert_eq!(leftovers(&dir), Vec::<PathBuf>::new());
 }
 
-/// What a replacement must not leave behind.
+/// Returns the temporary files that a replacement has left behind.
 fn leftovers(dir: &TempDir) -> Vec<PathBuf> {
     let names = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
     let beside = |name: &PathBuf| {
