@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-robustness test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared bench-bulk build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-robustness test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -129,6 +129,13 @@ bench-k3s: setup
 	cargo build --release --package bench-sd --example bench-sd
 	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
 		columns=$(STORES) ours=target/$${PROFILE:-dist}/k3s-server
+
+# The goals of volume backups on emulated cards; see bench/volumes.py. Needs root, and about three hours. APP=postgres (needs
+# Debian's postgresql), SCALE=0.1 and TRIALS=20 change the app, the size of its data and the number of copies.
+bench-volumes: setup
+	cargo build --workspace --release --bins --examples
+	target/release/examples/bench-sd on-cards typical-a1 target/release/k3s-server \
+		bench/volumes.py ours=target/release/k3s-server app=$(APP) scale=$(SCALE) trials=$(TRIALS)
 
 # An fsync on an emulated card beside an image pull, a database and a reader, with each setting of the board's package
 # and without it. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.

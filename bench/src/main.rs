@@ -12,6 +12,7 @@ mod load;
 mod machine;
 mod measures;
 mod neighbour;
+mod on_cards;
 mod plan;
 mod plot;
 mod pod;
@@ -41,6 +42,7 @@ bench-sd [only=WORD,WORD] [quick=1] [rounds=N] [seconds=N] [idle=SECONDS] [dir=D
 bench-sd k3s k3s=PROGRAM [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N] [idle=SECONDS] [results=DIRECTORY]
 bench-sd shared [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [seconds=N]
 bench-sd bulk [ours=PROGRAM] [other=PROGRAM] [cards=CARD,CARD] [rounds=N] [seconds=N] [megabytes=N]
+bench-sd on-cards CARD K3S-SERVER COMMAND...
 bench-sd list
 bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
 
@@ -52,6 +54,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let ended = match arguments.split_first() {
         Some((first, rest)) if first == "card" => card::run(rest),
+        Some((first, rest)) if first == "on-cards" => on_cards::run(rest),
         Some((first, rest)) if first == "plug" => card::hold_plugs(rest),
         Some((first, _)) if first == "list" => {
             list();

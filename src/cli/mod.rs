@@ -39,6 +39,7 @@ mod status;
 mod table;
 mod token;
 mod upgrade;
+mod volume;
 mod wal;
 
 use std::io::{self, Write};
@@ -94,6 +95,8 @@ enum Command {
     #[command(subcommand)]
     EtcdSnapshot(snapshot::EtcdSnapshotCommand),
     Restore(restore::RestoreArgs),
+    #[command(subcommand)]
+    Volume(volume::VolumeSubcommand),
     #[command(subcommand, alias = "aside")]
     Quarantine(quarantine::QuarantineCommand),
     #[command(alias = "yield")]
@@ -157,6 +160,7 @@ impl Command {
             Self::Flags(command) => flags::run(command, call),
             Self::Member(command) => member::run(command, call),
             Self::EtcdSnapshot(command) => snapshot::run(command, call),
+            Self::Volume(command) => volume::run(command, call),
             Self::Restore(args) => restore::run(&args, call),
             Self::Quarantine(command) => quarantine::run(command, call),
             Self::ResolveSplit(args) => resolve_split::run(args, call),

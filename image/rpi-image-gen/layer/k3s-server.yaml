@@ -20,8 +20,10 @@ mmdebstrap:
   architectures:
     - arm64
   packages:
+    - bubblewrap
     - ca-certificates
     - init-system-helpers
+    - restic
     - systemd-timesyncd
   customize-hooks:
     # The package that `make deb` has built, copied to pkgs/ of this source directory.

@@ -18,6 +18,7 @@ mod k3s_probe;
 pub mod record;
 mod reports;
 pub mod silence;
+pub mod volume_jobs;
 
 pub use exchange::{answer, ask, exchange, reply};
 pub use k3s_health::{K3sHealth, K3sState, K3sWatch, api_address};

@@ -95,6 +95,12 @@ kinds! {
     BackupFailed = "backup-failed",
     /// The newest backup is on one card only.
     BackupWithoutCopy = "backup-without-copy",
+    /// The last backup of a volume failed.
+    VolumeBackupFailed = "volume-backup-failed",
+    /// The last backup of a volume was discarded, because it is not the state of one instant.
+    VolumeBackupInconsistent = "volume-backup-inconsistent",
+    /// A volume has no copy, or its newest copy is older than the schedule allows.
+    VolumeBackupOverdue = "volume-backup-overdue",
     /// K3s' certificates on a node expire soon or have expired.
     CertificateEnding = "certificate-ending",
     /// A rollout has stopped because a step failed.

@@ -40,6 +40,7 @@ mod task;
 mod task_checks;
 mod tracker;
 mod unreadable_objects;
+mod volumes;
 
 #[cfg(test)]
 pub(crate) mod examples;
@@ -55,6 +56,7 @@ pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
 pub use task::run;
 pub use task_checks::watch_duties;
+pub use volumes::{VolumeCopy, VolumeOverview, VolumeReport};
 
 use crate::boards::ReportedBoard;
 

@@ -10,6 +10,7 @@ use super::sections::{BackupSummary, ConditionsSection};
 use super::servers::{self, BoardOverview};
 use super::task_checks::TaskConditions;
 use super::tracker::Finding;
+use super::volumes::{VolumeOverview, VolumeReport};
 use crate::boards::ReportedBoard;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
@@ -42,6 +43,8 @@ pub struct Overview {
     pub shared: ClusterOverview,
     /// The servers that have not rejoined since a reset and are still reported as missing.
     pub left_behind: Vec<MissingServers>,
+    /// The volumes and their copies; empty if volume backups were never turned on.
+    pub volumes: Vec<VolumeOverview>,
 }
 
 impl Overview {
@@ -75,6 +78,9 @@ impl Overview {
                     .then(|| not_reported(&board.name).at(wall)),
             );
         }
+        let volumes = reports.iter().find(|board| board.is_own).and_then(ReportedBoard::section);
+        let VolumeReport { volumes, conditions: of_volumes } = volumes.unwrap_or_default();
+        found.extend(of_volumes);
         let conditions = merged(found, &reachable, shared.current_node(), wall);
 
         let vitals = || boards.iter().filter_map(|board| board.vitals.as_ref());
@@ -91,6 +97,7 @@ impl Overview {
             is_backup_in_s3,
             shared,
             left_behind: own.left_behind,
+            volumes,
         }
     }
 

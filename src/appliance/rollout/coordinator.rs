@@ -35,7 +35,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct Coordinator {
     pub(super) node: Node,
-    boards: Boards,
+    pub(super) boards: Boards,
     step_timeout: Duration,
     worker_reports: Arc<Mutex<BTreeMap<String, (Instant, BoardState)>>>,
 }

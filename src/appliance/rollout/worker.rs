@@ -16,6 +16,7 @@ use super::job::BoardState;
 use super::worker_endpoint::{Answer, Question};
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
+use crate::boards::volume_jobs::AgentRequest;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::{VisitError, WorkerSession};
@@ -95,6 +96,9 @@ pub async fn run(config: &Config, env: &Env) {
         match &answer.order {
             Some(order) => local.order(order),
             None => local.renew_if_urgent(&config.node_name, &state),
+        }
+        if answer.has_volume_jobs {
+            worker.start_volume_agent();
         }
         let pause = if answer.is_busy { BUSY_INTERVAL } else { INTERVAL };
         env.clock.sleep(Timings::of_process().pause(pause)).await;
@@ -229,6 +233,14 @@ impl<'a> Worker<'a> {
             None => String::new(),
         };
         Token::parse(line.trim()).map_err(text)
+    }
+
+    fn start_volume_agent(&self) {
+        let Membership { authority, key, servers, .. } = self.known.clone();
+        let board = self.config.node_name.clone();
+        if let Err(error) = (AgentRequest { board, key, authority, servers }).submit() {
+            tracing::info!("cannot start the volume agent: {error}");
+        }
     }
 
     fn file(&self) -> PathBuf {

@@ -14,6 +14,7 @@ use super::job::{BoardState, JobOrder, JobTask};
 use super::plan::Workers;
 use super::sequencing;
 use crate::boards::record::{self, RecordError, RevisedRecord};
+use crate::boards::volume_jobs::VolumeJobs;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::Password;
@@ -46,6 +47,8 @@ pub(super) struct Answer {
     /// Whether a rollout is in progress, in which case the worker should report more often.
     pub(super) is_busy: bool,
     pub(super) order: Option<JobOrder>,
+    /// Whether the worker has a volume to back up or to restore.
+    pub(super) has_volume_jobs: bool,
 }
 
 /// The handler of workers' registrations and reports.
@@ -119,7 +122,9 @@ impl WorkerEndpoint {
             let token = needs_token.then(|| self.password.password().text());
             JobOrder { token, ..job }
         });
-        Ok(Answer { order, is_busy: view.rollout.is_some(), ..Answer::default() })
+        let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
+        let has_volume_jobs = volume_jobs.boards.contains(&name);
+        Ok(Answer { order, has_volume_jobs, is_busy: view.rollout.is_some(), ..Answer::default() })
     }
 }
 

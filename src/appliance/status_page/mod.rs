@@ -16,6 +16,7 @@
 mod board;
 mod graph;
 mod view;
+mod volumes;
 
 #[cfg(test)]
 mod tests;

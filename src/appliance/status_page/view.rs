@@ -155,6 +155,7 @@ fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
                     section { h2 { "Workers" } div.panel { (workers(&overview.shared)) } }
                 }
                 section { h2 { "Backups" } div.panel { (backups(overview, snapshot.wall)) } }
+                (super::volumes::section(&overview.volumes, snapshot.wall))
             }
             (events(snapshot))
         }

@@ -187,6 +187,15 @@ events! {
     /// A scheduled backup is several hours overdue.
     BackupMissing = 0x490fde00a7aee170679be50906400234, WARN,
         "look for the reason in the journal of the leader (`k3s-server member list` shows it); `k3s-server etcd-snapshot save` creates a backup now";
+    /// A consistent copy of a volume was stored.
+    VolumeBackedUp = 0x3d1f7be0a5c94e6b8a42d97c15e0f368, INFO;
+    /// A volume's directory was restored, or renamed after the volume was moved.
+    VolumeDirectoryChanged = 0xb84a09e6d27f41c59d3e60a1f8c7254b, INFO;
+    /// The expired or superseded copies of a volume were deleted.
+    VolumeCopiesDeleted = 0x57c2e91b04ad4f83b6f1a8d3902e7c45, INFO;
+    /// A backup or a restore of a volume failed.
+    VolumeJobFailed = 0xe09b6a4c81f3472da75c3b1e64d8f092, WARN,
+        "remove the cause that the message names; a scheduled backup is retried automatically, and `k3s-server volume list` shows the existing copies";
     /// The server cannot listen on one of its addresses.
     ListenFailed = 0xf9e81f43f2ff479191ceff00eb790381, ERROR,
         "the message names the address and, if known, the process that uses it; stop that process or change the address";

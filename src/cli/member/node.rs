@@ -45,7 +45,7 @@ impl NodeOfMember {
                 if !lost.is_empty() {
                     writeln!(
                         out,
-                        "these volumes exist only on that board, and their pods cannot move:"
+                        "these volumes exist only on that board; `k3s-server volume restore --to` moves those that have a copy:"
                     )?;
                 }
                 for volume in lost {

@@ -29,8 +29,15 @@ pub(super) fn print(
     for (name, text) in shared(&overview.shared) {
         writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
     }
-    for (node, list) in volumes::by_node(volumes) {
-        let text = format!("only on {}, not replicated: {list}", one_line(&node));
+    let has_copy = |volume: &LocalVolume| {
+        overview.volumes.iter().any(|known| known.name == volume.name && known.has_copy)
+    };
+    let (copied, uncopied): (Vec<_>, Vec<_>) = volumes.iter().cloned().partition(has_copy);
+    if !copied.is_empty() {
+        writeln!(out, "volumes: {} with a copy; see `k3s-server volume list`", copied.len())?;
+    }
+    for (node, list) in volumes::by_node(&uncopied) {
+        let text = format!("on {}, without a copy: {list}", one_line(&node));
         writeln!(out, "{}", hanging("volumes: ", &text))?;
     }
     writeln!(out, "{}", overview.headline())?;
@@ -124,6 +131,7 @@ pub(super) fn as_json(overview: &Overview, volumes: &[LocalVolume]) -> Json {
             "steps": rollout.steps.len(),
         })),
         "volumes": volumes,
+        "volume_backups": overview.volumes,
     })
 }
 

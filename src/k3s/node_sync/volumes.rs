@@ -48,7 +48,8 @@ pub fn by_node(volumes: &[LocalVolume]) -> Vec<(String, String)> {
     volumes.chunk_by(|one, other| one.node == other.node).map(line).collect()
 }
 
-fn volume(value: &[u8]) -> Option<LocalVolume> {
+/// Reads a stored PersistentVolume. Returns `None` unless it is a directory of one node.
+pub fn volume(value: &[u8]) -> Option<LocalVolume> {
     let schema::PersistentVolume { metadata, mut spec } = schema::PersistentVolume::read(value)?;
     let path = spec.source.local.or(spec.source.host_path)?.name;
     let term = spec.affinity.required?.terms.into_iter().next()?;

@@ -21,6 +21,7 @@ pub mod schema;
 pub mod secret;
 #[cfg(any(test, feature = "testkit"))]
 pub mod stored;
+pub mod volume;
 mod wire;
 
 use std::ops::ControlFlow;

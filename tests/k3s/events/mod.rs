@@ -6,6 +6,7 @@ mod false_alarms;
 mod house;
 mod jobs;
 mod rollouts;
+mod volumes;
 
 use crate::scene::Scene;
 
@@ -73,5 +74,11 @@ pub const EVENTS: &[Event] = &[
     ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
+    ours("volume-dead-card", "a card dies; `volume restore`", volumes::dead_card),
+    ours(
+        "volume-move",
+        "the worker dies; `volume restore --to`; it returns",
+        volumes::move_and_return,
+    ),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
 ];

@@ -9,6 +9,8 @@
 //! - A request that fails with a transient error is retried. Any other error is reported with the
 //!   service's own message.
 
+pub mod objects;
+
 use std::io::{self, Read};
 use std::thread;
 use std::time::{Duration, SystemTime};

@@ -1,0 +1,303 @@
+#!/usr/bin/env python3
+"""Measures the backups of volumes on three real servers, whose data is in three directories.
+
+    bench/volumes.py [app=sqlite|postgres] [scale=1] [trials=200] [day=4] [ours=PROGRAM] DIR DIR DIR
+
+`make bench-volumes` runs it on emulated cards. The volume is on pi-1. At scale 1 it holds a SQLite database of 300 MB
+in WAL mode and 5,000 small files, and an app commits five times a second. Above scale 1, the database is padded with
+random data. The first `day` backups each follow six hours' worth of changes, and `trials` more follow back to back. Each
+of them is restored with plain restic, as docs/volumes.md describes, and checked by the database. It needs root.
+"""
+import asyncio, glob, os, random, shutil, sqlite3, ssl, struct, subprocess, sys, tempfile, threading, time
+
+OPTIONS = dict(app="sqlite", scale="1", trials="200", day="4", ours="target/debug/k3s-server")
+OPTIONS.update(argument.split("=", 1) for argument in sys.argv[1:-3] if not argument.endswith("="))
+CARDS, SCALE, PROGRAM = sys.argv[-3:], float(OPTIONS["scale"]), os.path.abspath(OPTIONS["ours"])
+WORK = tempfile.mkdtemp(prefix="bench-volumes-", dir="/var/tmp")
+VOLUME = f"{CARDS[0]}/storage/pvc-1"
+BACKGROUND = ["nice", "-n10", "ionice", "-c3"]  # as in the units
+children = []
+
+
+def start(*command, **options):
+    log = open(f"{WORK}/log", "a")
+    children.append(subprocess.Popen(["setpriv", "--pdeathsig", "KILL", *command], stdout=log, stderr=log, **options))
+    return children[-1]
+
+
+def wait_for(holds):
+    deadline = time.monotonic() + 600
+    while not holds():
+        assert time.monotonic() < deadline, open(f"{WORK}/log").read()[-3000:]
+        time.sleep(0.2)
+
+
+def command(*arguments):
+    return [PROGRAM, *arguments, "--config", f"{WORK}/1.yaml"]
+
+
+def field(number, *content):
+    """Encodes a length-delimited protobuf field."""
+    data = b"".join(part.encode() if isinstance(part, str) else part for part in content)
+    head, length = bytearray(), len(data)
+    for value in (number << 3 | 2, length):
+        while value > 127:
+            head.append(value & 127 | 128)
+            value >>= 7
+        head.append(value)
+    return bytes(head) + data
+
+
+async def put(pairs, rate):
+    """Sends etcd's Put to pi-3 at a fixed rate over one HTTP/2 connection, and returns the latencies."""
+    tls = f"{CARDS[2]}/db/tls"
+    context = ssl.create_default_context(cafile=f"{tls}/ca.crt")
+    context.load_cert_chain(f"{tls}/client.crt", f"{tls}/client.key")
+    context.set_alpn_protocols(["h2"])
+    reader, writer = await asyncio.open_connection("127.0.0.3", 2379, ssl=context)
+    frame = lambda kind, flags, stream, data: struct.pack(">I", len(data))[1:] + struct.pack(">BBI", kind, flags, stream) + data
+    writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, b"") + frame(8, 0, 0, struct.pack(">I", 1 << 30)))
+    headers = {":method": "POST", ":scheme": "https", ":path": "/etcdserverpb.KV/Put", ":authority": "pi-3",
+               "content-type": "application/grpc", "te": "trailers"}
+    headers = b"".join(bytes([0, len(name)]) + name.encode() + bytes([len(text)]) + text.encode() for name, text in headers.items())
+    sent, latencies = {}, []
+
+    async def receive():
+        while True:
+            head = await reader.readexactly(9)
+            data, (kind, flags, stream) = await reader.readexactly(int.from_bytes(head[:3], "big")), struct.unpack(">BBI", head[3:])
+            if kind in (4, 6) and not flags & 1:
+                writer.write(frame(kind, 1, 0, data if kind == 6 else b""))
+            elif kind == 0 and stream in sent:  # Only a successful call has a message.
+                latencies.append(time.monotonic() - sent.pop(stream))
+
+    receiver = asyncio.create_task(receive())
+    for number, (key, value) in enumerate(pairs):
+        message, stream = field(1, key) + field(2, value), 2 * number + 1
+        sent[stream] = time.monotonic()
+        writer.write(frame(1, 4, stream, headers) + frame(0, 1, stream, struct.pack(">BI", 0, len(message)) + message))
+        await asyncio.sleep(1 / rate)
+    for _ in range(600):
+        await asyncio.sleep(0.05 if sent else 0)
+    assert not sent, f"{len(sent)} writes failed"
+    receiver.cancel()
+    return latencies
+
+
+def start_cluster():
+    for number, card in enumerate(CARDS, 1):
+        address, run = f"127.0.0.{number}", f"{WORK}/run-{number}"
+        role = "cluster-init: true" if number == 1 else "server: https://127.0.0.1:6443"
+        with open(f"{WORK}/{number}.yaml", "w", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+            file.write(f"{role}\ntoken: a-long-random-text\nnode-name: pi-{number}\nnode-ip: {address}\ndb-dir: {card}/db\n"
+                       f"client-listen: {address}:2379\npeer-listen: {address}:2380\nmetrics-listen: {address}:2381\n"
+                       "etcd-disable-snapshots: true\nstorage-medium: sd\n")
+        os.makedirs(run), os.makedirs(f"{card}/store")
+        start("ionice", "-c1", PROGRAM, "server", "--config", f"{WORK}/{number}.yaml", env={"RUNTIME_DIRECTORY": run, "PATH": os.environ["PATH"]})
+        wait_for(lambda: subprocess.run([PROGRAM, "member", "list", "--config", f"{WORK}/{number}.yaml"], capture_output=True).returncode == 0)
+    subprocess.run(command("volume", "enable", "--keep=2"), check=True, capture_output=True)
+    stores = []
+    for number, card in enumerate(CARDS, 1):
+        wait_for(lambda: os.path.exists(f"{WORK}/run-{number}/volume-store"))
+        stores.append(start(*BACKGROUND, PROGRAM, "volume", "store", f"{WORK}/run-{number}/volume-store", f"{card}/store",
+                            env={"MALLOC_MMAP_THRESHOLD_": "131072", "PATH": os.environ["PATH"]}))
+    annotation = field(12, field(1, "pv.kubernetes.io/provisioned-by"), field(2, "rancher.io/local-path"))
+    affinity = field(9, field(1, field(1, field(1, field(1, "kubernetes.io/hostname"), field(2, "In"), field(3, "pi-1")))))
+    spec = field(1, field(1, "storage"), field(2, field(1, "1Gi"))) + field(2, field(20, field(1, VOLUME))) + affinity
+    volume = b"k8s\0" + field(2, field(1, field(1, "pvc-1"), annotation), field(2, spec))
+    asyncio.run(put([("/registry/persistentvolumes/pvc-1", volume)], 30))
+    return stores
+
+
+class Sqlite:
+    """A history of 300 sensors with four indexes, as Home Assistant keeps it."""
+    ADD = """with recursive new(id) as (select coalesce(max(id), 0) + 1 from states union all select id + 1 from new limit ?)
+        insert into states select id, abs(random() % 300) * abs(random() % 300) / 300, id * 0.2, abs(random() % 4000) / 100.0,
+        id - abs(random() % 300), printf('%06x', id) || randomblob(10),
+        printf('{"unit":"C","class":"measurement","n":%d}', abs(random() % 999)) from new"""
+
+    def __init__(self):
+        self.db = sqlite3.connect(f"{VOLUME}/app.db", isolation_level=None, check_same_thread=False)
+        self.db.executescript("""pragma cache_size=-400000; pragma journal_mode=off; pragma synchronous=off;
+            create table states(id integer primary key, sensor, at, state, former, context, attributes); create table padding(a);""")
+        self.db.execute(self.ADD, [int(1_800_000 * min(SCALE, 1))])
+        for _ in range(int(300 * max(SCALE - 1, 0))):
+            self.db.execute("insert into padding values (randomblob(1000000))")
+        self.db.executescript("""create index a on states(sensor, at); create index b on states(at); create index c on states(former);
+            create index d on states(context); pragma journal_mode=wal; pragma synchronous=normal;""")
+        self.write_files(range(int(5000 * SCALE)))
+
+    def write_files(self, numbers):
+        for number in numbers:
+            os.makedirs(f"{VOLUME}/files/{number % 50}", exist_ok=True)
+            with open(f"{VOLUME}/files/{number % 50}/{number}", "w") as file:
+                file.write(random.randbytes(random.randrange(200, 4000)).hex())
+
+    def commit(self):
+        self.db.execute(self.ADD, [1])
+        return self.db.execute("select max(id) from states").fetchone()[0]
+
+    def six_hours(self):
+        """Adds the rows of six hours, and purges as many of the oldest."""
+        for _ in range(6):
+            self.db.execute(self.ADD, [int(18_000 * min(SCALE, 1))])
+            self.db.execute("delete from states where id < (select min(id) from states) + ?", [int(18_000 * min(SCALE, 1))])
+        self.write_files(random.sample(range(int(5000 * SCALE)), int(420 * min(SCALE, 1))))
+
+    def newest_if_sound(self, directory):
+        db = sqlite3.connect(f"{directory}/app.db")
+        db.execute("pragma cache_size=-400000")
+        return db.execute("pragma integrity_check(1)").fetchone()[0] == "ok" and db.execute("select max(id) from states").fetchone()[0]
+
+
+class Postgres:
+    """Transfers between accounts, whose sum must stay 0, with a checkpoint about every ten seconds."""
+    BIN = max(glob.glob("/usr/lib/postgresql/*/bin"), default="")
+
+    def tool(self, name, *arguments, **options):
+        return subprocess.Popen(["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig", "KILL",
+                                 f"{self.BIN}/{name}", *arguments], cwd="/", text=True, **options)
+
+    def serve(self, directory, port):
+        server = self.tool("postgres", "-D", directory, "-p", port, "-k", "", "-h", "127.0.0.1", stderr=open(f"{WORK}/log", "a"))
+        children.append(server)
+        wait_for(lambda: server.poll() is not None or self.tool("pg_isready", "-qh", "127.0.0.1", "-p", port).wait() == 0)
+        return server, self.tool("psql", "-qAt", "-h", "127.0.0.1", "-p", port, "postgres", stdin=-1, stdout=-1, bufsize=1)
+
+    def __init__(self):
+        os.chown(VOLUME, 65534, 65534), os.chmod(WORK, 0o755)
+        assert self.tool("initdb", "--no-sync", "-D", VOLUME, stdout=subprocess.DEVNULL).wait() == 0
+        _, self.session = self.serve(VOLUME, "5432")
+        print("""create extension amcheck; create table accounts as select generate_series(0, 99999) id, 0 balance;
+            create unique index on accounts(id); create table history(id serial primary key);""", file=self.session.stdin)
+
+    def commit(self):
+        one, other = random.sample(range(100_000), 2)
+        print(f"""{'checkpoint;' if random.random() < 0.02 else ''} begin; update accounts set balance = balance + 1 where id = {one};
+            update accounts set balance = balance - 1 where id = {other}; insert into history default values; commit;
+            select max(id) from history;""", file=self.session.stdin)
+        return int(self.session.stdout.readline())
+
+    def six_hours(self):
+        pass
+
+    def newest_if_sound(self, directory):
+        # The file names a process that still runs on this machine. In a new container it names none.
+        os.remove(f"{directory}/postmaster.pid")
+        server, session = self.serve(directory, "5433")
+        answer, _ = session.communicate("""select count(bt_index_parent_check(indexrelid, true)) > 0 from pg_index;
+            select count(*) from verify_heapam('accounts'); select count(*), sum(balance) from accounts; select max(id) from history;""")
+        server.terminate(), server.wait()
+        return answer.split()[:3] == ["t", "0", "100000|0"] and int(answer.split()[3])
+
+
+def resident(pid):
+    """Returns the resident bytes of a process and its descendants, and those in restic's /tmp."""
+    try:
+        own = int(open(f"/proc/{pid}/statm").read().split()[1]) * os.sysconf("SC_PAGESIZE")
+        own += shutil.disk_usage(f"/proc/{pid}/root/tmp").used if open(f"/proc/{pid}/comm").read() == "restic\n" else 0
+        return own + sum(resident(child) for tasks in glob.glob(f"/proc/{pid}/task/*/children") for child in open(tasks).read().split())
+    except OSError:
+        return 0
+
+
+def run(*arguments):
+    """Runs a command, and the agent whenever the daemon asks for it. Returns the success, the output and the peak memory."""
+    operator, agent, peak = subprocess.Popen(command("volume", *arguments), stdout=-1, stderr=subprocess.STDOUT, text=True), None, 0
+    while operator.poll() is None or (agent and agent.poll() is None):
+        if agent and agent.poll() is None:
+            peak = max(peak, resident(agent.pid) + shutil.disk_usage(f"{WORK}/scratch").used)
+        elif os.path.exists(f"{WORK}/run-1/volume-jobs"):
+            agent = start(*BACKGROUND, PROGRAM, "volume", "agent", f"{WORK}/run-1", f"{WORK}/scratch",
+                          env={"MALLOC_MMAP_THRESHOLD_": "131072", "PATH": os.environ["PATH"]})
+        time.sleep(0.1)
+    return operator.returncode == 0, operator.stdout.read(), peak
+
+
+def restore_by_hand():
+    store = next(f"{card}/store" for card in CARDS if os.path.exists(f"{card}/store/pvc-1"))
+    manual = open(os.path.join(os.path.dirname(__file__), "../docs/volumes.md")).read()
+    script = manual[manual.index("changes=$(restic"):].split("```")[0]
+    shutil.rmtree(f"{WORK}/restored", ignore_errors=True), os.mkdir(f"{WORK}/restored")
+    variables = dict(RESTIC_REPOSITORY=f"{store}/pvc-1", RESTIC_PASSWORD_FILE=f"{store}/PASSWORD", RESTIC_CACHE_DIR=f"{WORK}/cache")
+    subprocess.run(["sh", "-ec", script], cwd=f"{WORK}/restored", env=os.environ | variables, check=True, capture_output=True)
+    return f"{WORK}/restored/volume"
+
+
+def written():
+    """Returns the bytes that the receiving cards have taken."""
+    subprocess.run(["sync", "-f", *CARDS[1:]], check=True)
+    devices = {os.stat(card).st_dev for card in CARDS[1:]}
+    return sum(int(open(f"/sys/dev/block/{os.major(it)}:{os.minor(it)}/stat").read().split()[6]) * 512 for it in devices)
+
+
+def measure():
+    os.makedirs(VOLUME), os.mkdir(f"{WORK}/scratch")
+    subprocess.run(["mount", "-t", "tmpfs", "scratch", f"{WORK}/scratch"], check=True)
+    app = {"sqlite": Sqlite, "postgres": Postgres}[OPTIONS["app"]]()
+    subprocess.run(["sync", "-f", VOLUME], check=True)
+    stores, turn, commits = start_cluster(), threading.Lock(), []
+
+    def write():
+        while True:
+            with turn:
+                began = time.monotonic()
+                commits.append((app.commit(), time.monotonic() - began))
+            time.sleep(random.expovariate(5))
+
+    threading.Thread(target=write, daemon=True).start()
+    wait_for(lambda: commits)
+    day, trials, good, corrupt, peak, wear, latencies = int(OPTIONS["day"]), int(OPTIONS["trials"]), 0, 0, 0, [], []
+    for number in range(1 + day + trials):
+        if 0 < number <= day:
+            with turn:
+                app.six_hours()
+        subprocess.run(["sync", "-f", VOLUME], check=True)
+        # The load's own writes would count as the backup's, so it runs beside the first copy and the first trials.
+        has_load, is_running = number == 0 or day < number <= day + 3, True
+        pairs = iter(lambda: is_running and (f"/registry/bench/{random.randrange(99)}", random.randbytes(400)), False)
+        load = threading.Thread(target=lambda: latencies.extend(asyncio.run(put(pairs, 30)) if has_load else []))
+        before, oldest, began = written(), commits[-1][0], time.monotonic()
+        load.start()
+        is_done, output, memory = run("backup")
+        is_running, seconds = False, time.monotonic() - began
+        load.join()
+        wear.append(written() - before)
+        try:
+            is_sound = not is_done or oldest <= app.newest_if_sound(restore_by_hand())
+        except sqlite3.DatabaseError:
+            is_sound = False
+        good, corrupt, peak = good + is_done, corrupt + (not is_sound), max(peak, memory)
+        print(f"{number}: {seconds:.0f} s, {memory / 1e6:.0f} MB of memory, {wear[-1] / 1e6:.0f} MB written,",
+              "sound;" if is_sound else "CORRUPT;", output.splitlines()[-1], file=sys.stderr, flush=True)
+    turn.acquire()
+    began = time.monotonic()
+    os.rename(VOLUME, f"{VOLUME}.lost")
+    is_done, output, memory = run("restore")
+    assert is_done, output
+    store_peak = max(int(line.split()[1]) for it in stores for line in open(f"/proc/{it.pid}/status") if "VmHWM" in line)
+    latencies.sort()
+    print(f"""| {OPTIONS['app']} at scale {SCALE:g}, {subprocess.check_output(['restic', 'version'], text=True).split()[1]} | |\n|---|---|
+| corrupt copies | {corrupt} of {good} |
+| attempts with a consistent copy | {good} of {1 + day + trials}, with {open(f'{WORK}/log').read().count('is repeated')} repeated passes |
+| written by the first copy, and by each after six hours' changes | {', '.join(f'{it / 1e6:.0f}' for it in wear[:1 + day])} MB |
+| memory of a backup, of a restore, and of a store | {peak / 1e6:.0f}, {memory / 1e6:.0f} and {store_peak / 1e3:.0f} MB |
+| p50 and p99 of {len(latencies)} writes to the datastore during copies | {', '.join(f'{latencies[len(latencies) * it // 100] * 1e3:.0f}' for it in (50, 99))} ms |
+| the longest of the app's {len(commits)} commits | {max(seconds for _, seconds in commits) * 1e3:.0f} ms |
+| `volume restore` | {time.monotonic() - began:.0f} s |""")
+    return corrupt
+
+
+if __name__ == "__main__":
+    if "BENCH_IS_ISOLATED" not in os.environ:
+        # The servers get a network of their own, and every process and mount ends with this one.
+        os.rmdir(WORK)
+        isolate = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", 'ip link set lo up && "$@"', "sh"]
+        os.execvpe("unshare", [*isolate, sys.executable, *sys.argv], os.environ | {"BENCH_IS_ISOLATED": "1"})
+    try:
+        sys.exit(1 if measure() else 0)
+    finally:
+        for child in children:
+            child.kill()
+        subprocess.run(["umount", "-l", f"{WORK}/scratch"], check=False)
+        shutil.rmtree(WORK, ignore_errors=True)

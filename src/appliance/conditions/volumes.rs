@@ -1,0 +1,65 @@
+//! The state of the volumes' backups, as the package `k3s-server-volumes` publishes it.
+
+use serde::{Deserialize, Serialize};
+
+use super::condition::Condition;
+use super::formatting::{size, span};
+use crate::boards::ReportSection;
+
+/// The newest generation of a volume on one target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeCopy {
+    /// A server's name, `SERVER:PATH` for a disk, or `S3`.
+    pub target: String,
+    /// The time of the backup, in seconds since 1970.
+    pub time: i64,
+    /// The total size of the files.
+    pub bytes: u64,
+    /// The number of generations on this target.
+    pub generations: usize,
+}
+
+impl VolumeCopy {
+    /// Returns the age of the copy as text.
+    pub fn age(&self, now: i64) -> String {
+        span(u64::try_from(now.saturating_sub(self.time)).unwrap_or(0))
+    }
+
+    /// Returns the target, the age and the size in one line.
+    pub fn summary(&self, now: i64) -> String {
+        format!("{}, {} old, {}", self.target, self.age(now), size(self.bytes))
+    }
+}
+
+/// One local volume and its copies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeOverview {
+    /// The name of the PersistentVolume.
+    pub name: String,
+    /// The claim as `NAMESPACE/NAME`.
+    pub claim: String,
+    /// The node that has the volume; empty if the volume was deleted.
+    pub node: String,
+    /// Whether a copy would survive the loss of that node's card.
+    pub has_copy: bool,
+    /// The copies.
+    pub copies: Vec<VolumeCopy>,
+    /// The reason why it is not backed up, or the job that is running; otherwise empty.
+    pub note: String,
+}
+
+/// The section of a server's report on volume backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeReport {
+    /// The volumes, ordered by claim.
+    pub volumes: Vec<VolumeOverview>,
+    /// The backups that are overdue or have failed.
+    pub conditions: Vec<Condition>,
+}
+
+impl ReportSection for VolumeReport {
+    const NAME: &'static str = "volumes";
+}

@@ -1,0 +1,34 @@
+//! The section of the page that lists the volumes and their copies.
+
+use maud::{Markup, html};
+
+use crate::conditions::VolumeOverview;
+
+/// The number of volumes that are shown, which bounds the size of the page.
+const VOLUMES_MAX: usize = 40;
+
+/// Renders the section; nothing if volume backups were never turned on.
+pub(super) fn section(volumes: &[VolumeOverview], wall: i64) -> Markup {
+    let hidden = volumes.len().saturating_sub(VOLUMES_MAX);
+    html! {
+        @if !volumes.is_empty() {
+            section {
+                h2 { "Volumes" }
+                div.panel {
+                    @for volume in volumes.iter().take(VOLUMES_MAX) {
+                        p.sentence {
+                            (volume.claim)
+                            @if !volume.node.is_empty() { " on " (volume.node) }
+                        }
+                        @for copy in &volume.copies { p { "Copy on " (copy.summary(wall)) } }
+                        @if !volume.has_copy { p { b { "No copy on another device" } } }
+                        @if !volume.note.is_empty() { p.quiet { (volume.note) } }
+                    }
+                    @if 0 < hidden {
+                        p.quiet { "And " (hidden) " more; see " code { "k3s-server volume list" } "." }
+                    }
+                }
+            }
+        }
+    }
+}

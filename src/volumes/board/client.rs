@@ -1,0 +1,140 @@
+//! Calls the stores on behalf of one board.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use ureq::Agent;
+
+use crate::failure::{Context as _, Failure, Result};
+use crate::protocol::{Job, JobResult, Progress, Session, SessionRequest, store_address};
+use k3s_server_appliance::boards::volume_jobs::AgentRequest;
+use k3s_server_cluster::token::AuthorityHash;
+use k3s_server_host::http_client::{self, Trust};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The rounds of calls to all stores before the agent gives up. A store may be starting.
+const ROUNDS: u32 = 15;
+const ROUND_PAUSE: Duration = Duration::from_secs(2);
+
+/// An authenticated client of the cluster's stores.
+pub(super) struct StoreClient {
+    agent: Agent,
+    stores: Vec<SocketAddr>,
+    authorization: String,
+    /// The file with the cluster's CA certificate, for restic.
+    pub(super) authority: PathBuf,
+}
+
+fn agent(trust: Trust) -> Agent {
+    let settings = Agent::config_builder().proxy(None).http_status_as_error(false);
+    let settings = settings.max_redirects(0).timeout_connect(Some(CONNECT_TIMEOUT));
+    http_client::client(settings.timeout_global(Some(CALL_TIMEOUT)), trust)
+}
+
+/// Tries one store after the other until a call succeeds.
+fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -> Result<T> {
+    let mut failure = Failure::other("no server is known");
+    for round in 0..ROUNDS {
+        thread::sleep(ROUND_PAUSE * round.min(1));
+        for store in stores {
+            match call(*store) {
+                Ok(response) => return Ok(response),
+                Err(last) => failure = last,
+            }
+        }
+    }
+    Err(failure)
+}
+
+impl StoreClient {
+    /// Downloads the CA certificate, and verifies it by its hash before any secret is sent.
+    pub(super) fn connect(request: AgentRequest, scratch: &Path) -> Result<Self> {
+        let AgentRequest { board, key, authority: hash, servers } = request;
+        let mut stores: Vec<_> = servers.iter().filter_map(|url| store_address(url)).collect();
+        let (first, pem) = any_store(&stores, |store| {
+            let response = agent(Trust::Any).get(format!("https://{store}/authority")).call();
+            let pem = response.and_then(|mut response| response.body_mut().read_to_vec());
+            let pem = pem.cannot(format!("reach the volume store at {store}"))?;
+            let is_ours = AuthorityHash::of(&pem).to_string() == hash;
+            let foreign = || Failure::other(format!("{store} belongs to another cluster"));
+            is_ours.then_some((store, pem)).ok_or_else(foreign)
+        })?;
+        stores.sort_by_key(|store| *store != first);
+        let authority = scratch.join("ca.crt");
+        fs::write(&authority, &pem).cannot(format!("write {}", authority.display()))?;
+        let agent = agent(Trust::Only(CertificateDer::pem_slice_iter(&pem).flatten().collect()));
+        let authorization = format!("Basic {}", BASE64.encode(format!("{board}:{key}")));
+        Ok(Self { agent, stores, authorization, authority })
+    }
+
+    /// Sends one request. The outer result is the transport's, and the inner one the store's.
+    fn call<T: DeserializeOwned>(
+        &self,
+        store: SocketAddr,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Result<T>> {
+        let request = self.agent.post(format!("https://{store}/{path}"));
+        let body = serde_json::to_vec(body).cannot("encode a request")?;
+        let action = format!("call the volume store at {store}");
+        let response = request.header("authorization", &self.authorization).send(&body[..]);
+        let mut response = response.cannot(&action)?;
+        let bytes = response.body_mut().read_to_vec().cannot(&action)?;
+        if response.status().is_success() {
+            return serde_json::from_slice(&bytes).cannot(action).map(Ok);
+        }
+        let failure = serde_json::from_slice(&bytes).cannot(action)?;
+        // A store that does not know the key may be behind the others.
+        let is_final = response.status().is_client_error() && response.status() != 401;
+        if is_final { Ok(Err(failure)) } else { Err(failure) }
+    }
+
+    /// Returns this board's next job, which the store records as started.
+    pub(super) fn next_job(&self) -> Result<Option<Job>> {
+        any_store(&self.stores, |store| self.call(store, "next-job", &()))?
+    }
+
+    /// Reports the end of a job.
+    pub(super) fn report(&self, result: &JobResult) -> Result<()> {
+        any_store(&self.stores, |store| self.call(store, "result", result))?
+    }
+}
+
+/// A running job with its connection to the cluster.
+pub(super) struct JobLink<'a> {
+    pub(super) client: &'a StoreClient,
+    pub(super) job: &'a Job,
+    /// A private directory in memory.
+    pub(super) scratch: &'a Path,
+}
+
+impl JobLink<'_> {
+    /// Opens a session on the job's repository, and returns it with the address of its store.
+    pub(super) fn open(&self, request: &SessionRequest) -> Result<(SocketAddr, Session)> {
+        let unreachable = || Failure::other(format!("{} is unreachable", request.target));
+        let store = self.job.store.ok_or_else(unreachable)?;
+        Ok((store, any_store(&[store], |store| self.client.call(store, "session", request))??))
+    }
+
+    /// Reports the current step of the operator's request, and returns the pods that use the volume
+    /// on this board. Fails if the request was replaced. A scheduled job reports nothing, because
+    /// each report is a write to the datastore.
+    pub(super) fn step(&self, step: impl Into<String>) -> Result<Vec<String>> {
+        if self.job.request.is_none() {
+            return Ok(Vec::new());
+        }
+        let progress = Progress { job: self.job.clone(), step: step.into() };
+        any_store(&self.client.stores, |store| self.client.call(store, "progress", &progress))?
+    }
+}

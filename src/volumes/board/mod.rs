@@ -1,0 +1,72 @@
+//! The agent: root's part on a server or a worker. It asks a store for jobs until there are none.
+//!
+//! `backup` and `restore` implement the jobs, `restic` runs restic in a sandbox, `lineage` tracks
+//! which generations a directory descends from, and `client` calls the stores.
+
+mod backup;
+mod client;
+mod lineage;
+mod restic;
+mod restore;
+
+use std::fs::{self, File};
+use std::path::{Component, Path};
+
+use self::client::{JobLink, StoreClient};
+use crate::failure::{Context as _, Failure, Result};
+use crate::protocol::{Job, JobResult, Task};
+use k3s_server_appliance::boards::volume_jobs::AgentRequest;
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+
+/// Takes the daemon's request from its runtime directory, and does this board's jobs. `scratch` is
+/// a private directory in memory.
+pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
+    let lock = File::open(scratch).cannot(format!("open {}", scratch.display()))?;
+    lock.try_lock().cannot("exclude other agents on this board")?;
+    let request = AgentRequest::take(daemon_directory).cannot("read the daemon's request")?;
+    let client = StoreClient::connect(request, scratch)?;
+    while let Some(job) = client.next_job()? {
+        let link = JobLink { client: &client, job: &job, scratch };
+        let (mut generations, mut is_skipped) = (None, false);
+        let outcome = check_path(&job.path).and_then(|()| match &job.task {
+            Task::Backup(task) => backup::run(&link, task, &mut generations),
+            Task::Restore(order) if order.only_if_missing && restore::is_present(&job)? => {
+                is_skipped = true;
+                Ok("its directory is present, and was left as it is".to_owned())
+            }
+            Task::Restore(order) => restore::run(&link, order),
+            Task::Quarantine => restore::quarantine(&job),
+        });
+        if !is_skipped {
+            log(&job, &outcome);
+        }
+        client.report(&JobResult { job, generations, is_skipped, outcome })?;
+    }
+    Ok(())
+}
+
+/// Accepts only a path that can be a volume: absolute, normalized, below a storage directory, and
+/// not a symlink.
+fn check_path(path: &Path) -> Result<()> {
+    let names = path.components().filter(|part| matches!(part, Component::Normal(_))).count();
+    let is_normal = path.is_absolute() && 2 <= names && names + 1 == path.components().count();
+    if is_normal && fs::symlink_metadata(path).map_or(true, |found| found.is_dir()) {
+        return Ok(());
+    }
+    Err(Failure::other(format!("{} is not a directory below a storage path", path.display())))
+}
+
+fn log(job: &Job, outcome: &Result<String>) {
+    let claim = &job.claim;
+    match (&job.task, outcome) {
+        (Task::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
+        (Task::Restore(_) | Task::Quarantine, Ok(done)) => {
+            announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");
+        }
+        (_, Err(failure)) => {
+            let fix = failure.kind.remedy().or(EventId::VolumeJobFailed.remedy());
+            announce!(EventId::VolumeJobFailed, fix: fix, "{claim}: {failure}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! The error type of this package. It is stored in the datastore and shown to the operator.
+
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+/// The class of a failure. It selects the condition and the fix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureKind {
+    /// The files changed too much or too fast to capture one instant.
+    Inconsistent,
+    /// The volume's directory does not exist.
+    Missing,
+    /// The directory is empty, or does not descend from the newest generation.
+    Diverged,
+    /// The target has no free space for backups.
+    Full,
+    /// restic found damage in the repository.
+    Damaged,
+    /// A pod uses the directory that a restore would replace.
+    InUse,
+    /// Any other cause, including the kinds of later releases.
+    #[serde(other)]
+    Other,
+}
+
+/// A failed operation on a volume.
+#[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
+#[error("{message}")]
+pub struct Failure {
+    /// The class of the failure.
+    pub kind: FailureKind,
+    /// The cause. It contains no secret, because the status page shows it.
+    pub message: String,
+}
+
+/// The result of an operation on a volume.
+pub type Result<T> = std::result::Result<T, Failure>;
+
+impl FailureKind {
+    /// Returns a failure of this kind.
+    pub fn because(self, message: impl Into<String>) -> Failure {
+        Failure { kind: self, message: message.into() }
+    }
+
+    /// Returns the fix that applies to every failure of this kind.
+    pub const fn remedy(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Inconsistent => "run `k3s-server volume backup` while the app is idle or stopped",
+            Self::Missing => "run `k3s-server volume restore`",
+            Self::Diverged => {
+                "stop the app and run `k3s-server volume restore CLAIM`; to keep the directory as \
+                 it is instead, run `k3s-server volume backup CLAIM --force`"
+            }
+            Self::Full => "free space on the target, or lower `k3s-server volume enable --keep`",
+            Self::Damaged => {
+                "move the repository's directory away on the target, and run `k3s-server volume \
+                 backup`"
+            }
+            Self::InUse => "stop the app with `kubectl scale --replicas=0`, and repeat the command",
+            Self::Other => return None,
+        })
+    }
+}
+
+impl Failure {
+    /// Returns a failure of the kind [`FailureKind::Other`].
+    pub fn other(message: impl Into<String>) -> Self {
+        FailureKind::Other.because(message)
+    }
+}
+
+/// Converts other errors into a [`Failure`].
+pub trait Context<T> {
+    /// Returns the failure "cannot `action`: cause".
+    fn cannot(self, action: impl Display) -> Result<T>;
+}
+
+impl<T, E: Display> Context<T> for std::result::Result<T, E> {
+    fn cannot(self, action: impl Display) -> Result<T> {
+        self.map_err(|error| Failure::other(format!("cannot {action}: {error}")))
+    }
+}

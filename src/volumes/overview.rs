@@ -1,0 +1,155 @@
+//! Computes the list of volumes and the conditions that `status` and the status page show.
+
+use std::collections::BTreeMap;
+
+use crate::failure::FailureKind;
+use crate::records::{BackupPolicy, Target, VolumeRecord};
+use crate::schedule;
+use crate::state::{ClusterState, Volume};
+use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
+use k3s_server_appliance::conditions::{
+    Condition, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
+};
+
+/// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
+const GRACE_MAX: u32 = 3_600;
+
+/// One problem of one volume.
+struct Problem {
+    kind: Kind,
+    severity: Severity,
+    since: i64,
+    cause: String,
+    remedy: &'static str,
+}
+
+/// Returns every volume, then the deleted ones that still have copies, and the conditions.
+pub fn report(state: &ClusterState) -> VolumeReport {
+    let existing = state.volumes.values().map(|volume| {
+        let record = state.record(&volume.name);
+        let is_enabled = state.policy.as_ref().is_some_and(|policy| policy.is_enabled);
+        let note = volume.exclusion.or((!is_enabled).then_some("volume backups are off"));
+        let mut overview = overview(state, &volume.name, &record, note);
+        (overview.claim, overview.node) = (one_line(&volume.claim), one_line(&volume.node));
+        // A copy on the volume's own card is lost together with the volume.
+        let own = state.board_of(&volume.node).map(|board| board.name.as_str());
+        overview.has_copy = overview.copies.iter().any(|copy| Some(&*copy.target) != own);
+        overview
+    });
+    let deleted = state.records.iter().filter(|(name, _)| !state.volumes.contains_key(*name));
+    let deleted = deleted.map(|(name, (record, _))| overview(state, name, record, Some("deleted")));
+    let mut volumes: Vec<_> = existing.chain(deleted.filter(|it| it.has_copy)).collect();
+    volumes.sort_by_key(|volume| (volume.node.is_empty(), volume.claim.clone()));
+    VolumeReport { volumes, conditions: conditions(state) }
+}
+
+fn overview(
+    state: &ClusterState,
+    name: &str,
+    record: &VolumeRecord,
+    note: Option<&str>,
+) -> VolumeOverview {
+    let repositories = || record.repositories.iter().filter(|it| state.has_target(&it.target));
+    let copies = repositories().filter_map(|repository| {
+        let (newest, target) = (repository.generations.last()?, &repository.target);
+        Some(VolumeCopy {
+            target: one_line(&target.to_string()),
+            time: newest.time,
+            bytes: newest.bytes,
+            generations: repository.generations.len(),
+        })
+    });
+    let copies: Vec<_> = copies.collect();
+    let note = match (note, record.expires_at) {
+        (Some(note), Some(end)) => format!("{note}; copies kept until {}", to_the_minute(end)),
+        (Some(note), None) => note.to_owned(),
+        (None, _) if record.pending_restore(state.now).is_some() => "restoring".to_owned(),
+        (None, _) if repositories().any(|it| it.is_running) => "backup started".to_owned(),
+        (None, _) => String::new(),
+    };
+    let (name, claim) = (one_line(name), one_line(&record.claim));
+    VolumeOverview { name, claim, node: String::new(), has_copy: !copies.is_empty(), copies, note }
+}
+
+/// Returns one condition for each kind and node, because these two identify a condition.
+fn conditions(state: &ClusterState) -> Vec<Condition> {
+    let Some(policy) = state.policy.as_ref().filter(|it| it.is_enabled) else { return Vec::new() };
+    let mut grouped = BTreeMap::<_, Vec<_>>::new();
+    for volume in state.volumes.values().filter(|volume| volume.exclusion.is_none()) {
+        for problem in problems(state, policy, volume) {
+            grouped.entry((problem.kind, &volume.node)).or_default().push((volume, problem));
+        }
+    }
+    let conditions = grouped.into_iter().filter_map(|((kind, node), problems)| {
+        let since = problems.iter().map(|(_, problem)| problem.since).min()?;
+        let (volume, worst) = problems.iter().max_by_key(|(_, problem)| problem.severity)?;
+        let more = match problems.len() - 1 {
+            0 => String::new(),
+            more => format!(" (and {more} more on this node)"),
+        };
+        let sentence = format!("The volume {} on {node}{more} {}", volume.claim, worst.cause);
+        Some(Condition {
+            id: kind.id().to_owned(),
+            board: Some(one_line(state.board_of(node).map_or(node, |board| &board.name))),
+            severity: worst.severity,
+            since,
+            sentence: one_line(&sentence),
+            remedy: worst.remedy.replace("CLAIM", &one_line(&volume.claim)),
+        })
+    });
+    conditions.collect()
+}
+
+fn problems(state: &ClusterState, policy: &BackupPolicy, volume: &Volume) -> Vec<Problem> {
+    let (record, targets) = (state.record(&volume.name), schedule::targets(state, volume));
+    let expected_since = policy.enabled_at.max(volume.created_at);
+    let grace = i64::from(policy.interval_seconds.min(GRACE_MAX));
+    let remedy = "run `k3s-server volume backup CLAIM`, which prints the cause of a failure";
+    let overdue = |since: i64, cause: String, remedy| {
+        let (kind, severity) = (Kind::VolumeBackupOverdue, Severity::Warning);
+        (since < state.now).then_some(Problem { kind, severity, since, cause, remedy })
+    };
+    if targets.is_empty() {
+        let remedy = "add a server, or run `k3s-server volume enable` with --disk or --s3";
+        let cause = "has no copy, because no other server can receive one".to_owned();
+        // The other servers need a moment to report that they have seen a new policy.
+        return overdue(expected_since + 30, cause, remedy).into_iter().collect();
+    }
+    let of_target = |target: &Target| {
+        let repository = record.repository(target);
+        let newest = repository.and_then(|repository| repository.generations.last());
+        let failed = repository.and_then(|repository| {
+            let failure = repository.failure.as_ref()?;
+            let is_transient =
+                matches!(failure.kind, FailureKind::Inconsistent | FailureKind::Other);
+            let is_first = is_transient && repository.failures == 1;
+            Some(Problem {
+                kind: match failure.kind == FailureKind::Inconsistent {
+                    true => Kind::VolumeBackupInconsistent,
+                    false => Kind::VolumeBackupFailed,
+                },
+                severity: if is_first { Severity::Notice } else { Severity::Warning },
+                since: repository.attempted_at,
+                cause: format!("has a failed backup to {target}: {failure}"),
+                remedy: failure.kind.remedy().unwrap_or(remedy),
+            })
+        });
+        let late = match newest {
+            Some(newest) => {
+                let due = (newest.time + i64::from(policy.interval_seconds)).max(expected_since);
+                let cause =
+                    format!("was last copied to {target} at {}", to_the_minute(newest.time));
+                overdue(due + grace, cause, remedy)
+            }
+            // A receiver that is new has had no time yet, unless no other copy is recent either.
+            None => {
+                let started = repository.map(|it| it.attempted_at).filter(|_| failed.is_none());
+                let last = record.generations().iter().map(|it| it.time).chain(started).max();
+                let since = last.map_or(expected_since, |last| last.max(expected_since));
+                overdue(since + grace, format!("has no copy on {target}"), remedy)
+            }
+        };
+        failed.into_iter().chain(late).collect::<Vec<_>>()
+    };
+    targets.iter().flat_map(of_target).collect()
+}

@@ -1,0 +1,120 @@
+//! The messages between a board's agent and a store: JSON over HTTPS, beside restic's REST API.
+//!
+//! | request | body | response |
+//! |---|---|---|
+//! | `GET /authority` | | the cluster's CA certificate |
+//! | `POST /next-job` | | `Option<`[`Job`]`>` |
+//! | `POST /progress` | [`Progress`] | the names of the pods that use the volume on this board |
+//! | `POST /result` | [`JobResult`] | |
+//! | `POST /session` | [`SessionRequest`] | [`Session`] |
+//! | `/repository/…` | restic's REST API | |
+//!
+//! A board authenticates with its name and key (HTTP Basic), and restic with a session's token. The
+//! body of an error response is a `Failure`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::failure::Result;
+use crate::records::{Generation, RestoreOrder, Target};
+
+/// The distance between a server's peer port and the port of its store: 2382 by default.
+const PORT_OFFSET: u16 = 2;
+
+/// Returns the address of the store on the server with this peer URL.
+pub fn store_address(peer_url: &str) -> Option<SocketAddr> {
+    let peer: SocketAddr = peer_url.strip_prefix("https://")?.parse().ok()?;
+    Some(SocketAddr::new(peer.ip(), peer.port().checked_add(PORT_OFFSET)?))
+}
+
+/// The parameters of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTask {
+    /// The place of the repository.
+    pub target: Target,
+    /// The number of generations to keep.
+    pub keep: u16,
+    /// Whether an empty or diverged directory is accepted.
+    pub force: bool,
+    /// The number of earlier successes, which selects the part of the repository to check.
+    pub successes: u32,
+}
+
+/// The work that a job asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Task {
+    /// Adds a generation to a repository.
+    Backup(BackupTask),
+    /// Restores a generation into the volume's path.
+    Restore(RestoreOrder),
+    /// Renames the directory of a volume that was moved to another node.
+    Quarantine,
+}
+
+/// One task on one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// The name of the PersistentVolume.
+    pub volume: String,
+    /// The claim as `NAMESPACE/NAME`.
+    pub claim: String,
+    /// The volume's directory.
+    pub path: PathBuf,
+    /// The operator's request; `None` for a job of the schedule.
+    pub request: Option<u64>,
+    /// The store's time when it handed out the job, in seconds since 1970.
+    pub time: i64,
+    /// The generations that the cluster knows of, on all targets.
+    pub known: Vec<Generation>,
+    /// The store that serves the task's repository; `None` if the task needs none.
+    pub store: Option<SocketAddr>,
+    /// The work to do.
+    pub task: Task,
+}
+
+/// The current step of a request. The store refuses it if the request was replaced or has lapsed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Progress {
+    /// The running job.
+    pub job: Job,
+    /// The text that the operator's command prints.
+    pub step: String,
+}
+
+/// The end of a job.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct JobResult {
+    /// The finished job.
+    pub job: Job,
+    /// The generations in the repository after a backup, if it could be read.
+    pub generations: Option<Vec<Generation>>,
+    /// Whether a restore found the directory present, and changed nothing.
+    pub is_skipped: bool,
+    /// A summary of the success, or the failure.
+    pub outcome: Result<String>,
+}
+
+/// A request for exclusive access to a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionRequest {
+    /// The PersistentVolume that the repository belongs to.
+    pub volume: String,
+    /// The place of the repository.
+    pub target: Target,
+    /// Whether the session may change the repository.
+    pub writes: bool,
+}
+
+/// Exclusive access to a repository, until the next session on it is opened.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Session {
+    /// The password of the REST API.
+    pub token: String,
+    /// The password of the repository.
+    pub password: String,
+    /// Whether `restic init` has completed.
+    pub is_initialized: bool,
+}

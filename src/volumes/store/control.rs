@@ -1,0 +1,176 @@
+//! Serves the agents: authenticates a board, hands out its jobs, and records their results.
+//!
+//! Every request is decided on a linearizable read, and every write compares the revisions that it
+//! was decided on. So any store can serve any board.
+
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use http::StatusCode;
+use serde::de::DeserializeOwned;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::Mutex;
+
+use super::service::{OpenSession, Rejection, Reply, StoreService, blocking, json};
+use crate::failure::{Failure, Result};
+use crate::protocol::{JobResult, Progress, Session, SessionRequest, Task};
+use crate::restore_plan::{self, ClaimUsage};
+use crate::schedule;
+use crate::state::{self, ClusterState};
+use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_base::env::host;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::token::Password;
+use k3s_server_k3s::objects;
+
+const BODY_BYTES_MAX: usize = 256 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limits the reads that callers cause before they are authenticated to one at a time.
+static UNAUTHENTICATED: Mutex<()> = Mutex::const_new(());
+
+/// A request of an authenticated board.
+struct Call<'a> {
+    service: &'a StoreService,
+    state: ClusterState,
+    node: String,
+}
+
+/// Responds to the request of a board with this name and key.
+pub(super) async fn respond(
+    service: &StoreService,
+    (board, key): (&str, &str),
+    path: &str,
+    body: Body,
+) -> Reply {
+    // The local state is enough to refuse a caller, who must not cause work for the quorum.
+    let turn = UNAUTHENTICATED.lock().await;
+    authenticate(&ClusterState::read(&service.datastore, true).await?, board, key)?;
+    drop(turn);
+    let state = ClusterState::read(&service.datastore, false).await?;
+    let call = Call { service, node: authenticate(&state, board, key)?, state };
+    match path {
+        "/next-job" => call.next_job().await,
+        "/progress" => call.progress(parse(body).await?).await,
+        "/result" => call.result(parse(body).await?).await,
+        "/session" => call.session(parse(body).await?).await,
+        _ => Err(Rejection::new(StatusCode::NOT_FOUND, "the store has no such operation")),
+    }
+}
+
+/// Returns the node of a board whose key is correct. Digests are compared, so the time of the
+/// comparison reveals nothing about the key.
+fn authenticate(
+    state: &ClusterState,
+    name: &str,
+    key: &str,
+) -> std::result::Result<String, Rejection> {
+    let digest = |key: &str| hex::encode(Sha256::digest(key));
+    let board = state.boards.iter().find(|board| board.name == name);
+    let expected = match board.zip(state.policy.as_ref()) {
+        Some((board, policy)) if board.is_server => Some(digest(&policy.key_of_server(name))),
+        Some(_) => state.workers.keys.get(name).cloned(),
+        None => None,
+    };
+    let board = board.filter(|_| expected == Some(digest(key)));
+    let unknown = || Rejection::new(StatusCode::UNAUTHORIZED, "no board has this name and key");
+    board.map(|board| board.node.clone()).ok_or_else(unknown)
+}
+
+async fn parse<T: DeserializeOwned>(body: Body) -> std::result::Result<T, Rejection> {
+    let bytes = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
+    let parsed = bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
+    parsed.ok_or_else(|| Rejection::new(StatusCode::BAD_REQUEST, "the request is malformed"))
+}
+
+impl Call<'_> {
+    /// Commits a transaction. After a conflict the agent repeats its request.
+    async fn commit(&self, transaction: TxnRequest) -> Result<()> {
+        let is_done = state::commit(&self.service.datastore, transaction).await?;
+        is_done.then_some(()).ok_or_else(|| Failure::other("the volume changed concurrently"))
+    }
+
+    async fn next_job(&self) -> Reply {
+        let Some(job) = schedule::next_job(&self.state, &self.node) else { return Ok(json(&())) };
+        let mut record = self.state.record(&job.volume);
+        schedule::record_start(&mut record, &job);
+        self.commit(self.state.replacing(&job.volume, Some(&record))).await?;
+        let has_lapsed = job.request.is_some() && record.pending(job.time).is_none();
+        Ok(json(&(!has_lapsed).then_some(job)))
+    }
+
+    async fn progress(&self, Progress { job, step }: Progress) -> Reply {
+        let mut record = self.state.record(&job.volume);
+        let volume = self.state.volumes.get(&job.volume).filter(|volume| {
+            let order = record.pending_restore(job.time);
+            *order.map_or(&volume.node, |order| &order.node) == self.node
+        });
+        let request = record.request.as_mut().filter(|it| Some(it.id) == job.request);
+        let request = request.filter(|request| request.is_pending(self.state.now));
+        let Some((request, volume)) = request.zip(volume) else {
+            return Err(Rejection::new(StatusCode::GONE, "the request was replaced or has lapsed"));
+        };
+        request.progress = one_line(&step);
+        self.commit(self.state.replacing(&job.volume, Some(&record))).await?;
+        let usage = match job.task {
+            Task::Restore(_) => ClaimUsage::read(&self.service.datastore, volume).await?,
+            Task::Backup(_) | Task::Quarantine => ClaimUsage::default(),
+        };
+        Ok(json(&usage.pods_on(&self.node)))
+    }
+
+    async fn result(&self, mut result: JobResult) -> Reply {
+        let (state, name) = (&self.state, result.job.volume.clone());
+        let Some(volume) = state.volumes.get(&name) else { return Ok(json(&())) };
+        let (mut record, mut changes) = (state.record(&name), Vec::new());
+        if let Task::Restore(order) = &result.job.task {
+            // Only the operator's own pending order may move a volume.
+            let is_requested = record.pending(state.now).map(|it| it.id) == result.job.request;
+            if !is_requested || record.pending_restore(state.now) != Some(order) {
+                return Ok(json(&()));
+            }
+            if result.outcome.is_ok() && !result.is_skipped && order.node == self.node {
+                let usage = ClaimUsage::read(&self.service.datastore, volume).await?;
+                match restore_plan::check(state, volume, &usage, &order.node) {
+                    Ok(()) => changes = restore_plan::completion(volume, &usage, order, state.now),
+                    Err(failure) => result.outcome = Err(failure),
+                }
+            }
+        }
+        if let Err(failure) = &mut result.outcome {
+            failure.message = one_line(&failure.message);
+        }
+        schedule::record_result(&mut record, volume, &self.node, &result);
+        let mut transaction = state.replacing(&name, Some(&record));
+        for (object, change) in changes {
+            let TxnRequest { compare, success, .. } = objects::unless_changed(&object, change);
+            transaction.compare.extend(compare);
+            transaction.success.extend(success);
+        }
+        self.commit(transaction).await?;
+        Ok(json(&()))
+    }
+
+    async fn session(&self, request: SessionRequest) -> Reply {
+        let (service, node) = (self.service, self.node.clone());
+        if !schedule::may_open(&self.state, &node, &request) {
+            let message = format!("{node} has no access to the repository of {}", request.volume);
+            return Err(Rejection::new(StatusCode::FORBIDDEN, message));
+        }
+        let unusable = |failure| Rejection(StatusCode::FAILED_DEPENDENCY, failure);
+        let storage = service.storage(&self.state, &request.target, &request.volume);
+        let storage = storage.map_err(unusable)?;
+        let _writing = service.writing.lock().await;
+        let probed = storage.clone();
+        let is_initialized = blocking(move || probed.is_initialized()).await.map_err(unusable)?;
+        let token = Password::random(&host::env());
+        let password = self.state.policy()?.password.clone();
+        let session = Session { token: token.text(), password, is_initialized };
+        let mut sessions = service.sessions();
+        sessions.retain(|open| {
+            (&open.request.volume, &open.request.target) != (&request.volume, &request.target)
+        });
+        sessions.push(OpenSession { token, node, request, storage });
+        Ok(json(&session))
+    }
+}

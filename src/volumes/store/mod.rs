@@ -1,0 +1,75 @@
+//! The store: a process on every server that holds repositories and hands out jobs.
+//!
+//! It is separate from the daemon so that a backup shares neither its memory nor its processor and
+//! I/O priority, and cannot stop it. `control` serves the agents, `rest` serves restic, `storage`
+//! reads and writes the files, and `upkeep` deletes expired copies.
+
+mod control;
+mod http;
+mod rest;
+mod service;
+mod storage;
+mod upkeep;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+
+use self::service::StoreService;
+use crate::failure::{Context as _, Result};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::pki::ClientPaths;
+use k3s_server_settings::config::S3Texts;
+
+/// The time between two checks of the settings.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The settings that the daemon passes to the store, in a file that only their user can read.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreSettings {
+    /// The name of this server.
+    pub name: String,
+    /// The addresses to listen on.
+    pub addresses: Vec<SocketAddr>,
+    /// The client URLs of this server's datastore.
+    pub endpoints: Vec<String>,
+    /// The daemon's directory of certificates.
+    pub tls: PathBuf,
+    /// The `etcd-s3` settings; empty if S3 is not usable.
+    pub s3: BTreeMap<String, String>,
+}
+
+/// Serves the repositories below `directory` until the file of settings changes or is removed.
+pub fn run(settings_file: &Path, directory: &Path) -> Result<()> {
+    let action = format!("read {}", settings_file.display());
+    let bytes = fs::read(settings_file).cannot(&action)?;
+    let StoreSettings { name, addresses, endpoints, tls, s3 } =
+        serde_json::from_slice(&bytes).cannot(action)?;
+    let [authority, certificate, key] =
+        ["ca.crt", "client.crt", "client.key"].map(|it| tls.join(it));
+    let datastore = ClientTarget { endpoints, files: ClientPaths { authority, certificate, key } };
+    let (directory, s3) = (directory.to_owned(), S3Texts::new(s3).read().ok());
+    let service = Arc::new(StoreService::new(name, directory, datastore, s3));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.cannot("start the runtime")?.block_on(async {
+        for address in addresses {
+            let listener =
+                TcpListener::bind(address).await.cannot(format!("listen on {address}"))?;
+            tokio::spawn(http::serve(listener, tls.clone(), Arc::clone(&service)));
+            tracing::info!("the volume store listens on {address}");
+        }
+        tokio::spawn(upkeep::run(service));
+        while fs::read(settings_file).is_ok_and(|current| current == bytes) {
+            tokio::time::sleep(Timings::of_process().pause(SETTINGS_INTERVAL)).await;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,136 @@
+//! Implements version 2 of restic's REST API for the repository of one session.
+//!
+//! See <https://restic.readthedocs.io/en/stable/100_references.html#rest-backend>. Lock files are
+//! accepted and discarded, because a session is exclusive already.
+
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use sha2::{Digest as _, Sha256};
+use tokio::sync::Semaphore;
+
+use super::service::{OpenSession, Rejection, Reply, StoreService, blocking, json};
+use super::storage::{FILE_BYTES_MAX, FileKind, RepositoryFile};
+use crate::schedule;
+use crate::state::ClusterState;
+
+const API_VERSION: HeaderValue = HeaderValue::from_static("application/vnd.x.restic.rest.v2");
+
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Bounds the memory of uploads, which are verified before they are written.
+static UPLOADS: Semaphore = Semaphore::const_new(2);
+
+fn session(service: &StoreService, token: &str) -> Result<OpenSession, Rejection> {
+    let digest = Sha256::digest(token);
+    let sessions = service.sessions();
+    let open = sessions.iter().find(|open| Sha256::digest(open.token.text()) == digest).cloned();
+    open.ok_or_else(|| Rejection::new(StatusCode::UNAUTHORIZED, "the session has ended"))
+}
+
+fn not_found() -> Rejection {
+    Rejection::new(StatusCode::NOT_FOUND, "the repository has no such file")
+}
+
+fn listing(files: &[(String, u64)]) -> Response<Body> {
+    let entry = |(name, size): &(String, u64)| serde_json::json!({ "name": name, "size": size });
+    let mut response = json(&files.iter().map(entry).collect::<Vec<_>>());
+    response.headers_mut().insert(CONTENT_TYPE, API_VERSION);
+    response
+}
+
+/// Responds to a request for a path below the repository.
+pub(super) async fn respond(
+    service: &StoreService,
+    token: &str,
+    path: &str,
+    request: Request<Body>,
+) -> Reply {
+    let OpenSession { storage, request: granted, .. } = session(service, token)?;
+    let method = request.method().clone();
+    if !granted.writes && !matches!(method, Method::GET | Method::HEAD) {
+        return Err(Rejection::new(StatusCode::FORBIDDEN, "the session is read-only"));
+    }
+    let kind = path.strip_suffix('/').and_then(FileKind::of_directory);
+    match (method, kind, RepositoryFile::parse(path)) {
+        (Method::GET, ..) if path == "locks/" => Ok(listing(&[])),
+        (Method::POST | Method::DELETE, ..) if path.starts_with("locks/") => {
+            drop(upload(request).await?);
+            Ok(Response::default())
+        }
+        (Method::POST, ..) if path.is_empty() => {
+            let _writing = service.writing.lock().await;
+            session(service, token)?;
+            Ok(blocking(move || storage.create()).await.map(|()| Response::default())?)
+        }
+        (Method::GET, Some(kind), _) => Ok(listing(&blocking(move || storage.list(kind)).await?)),
+        (Method::HEAD, _, Some(file)) => {
+            let size = blocking(move || storage.size(&file)).await?.ok_or_else(not_found)?;
+            let mut response = Response::default();
+            response.headers_mut().insert(CONTENT_LENGTH, size.into());
+            Ok(response)
+        }
+        (Method::GET, _, Some(file)) => {
+            let range = request.headers().get(RANGE).map(parse_range).transpose()?;
+            let (from, length) = range.unwrap_or((0, u64::MAX));
+            let bytes = blocking(move || storage.read(&file, from, length)).await?;
+            let mut response = Response::new(Body::from(bytes.ok_or_else(not_found)?));
+            *response.status_mut() = range.map_or(StatusCode::OK, |_| StatusCode::PARTIAL_CONTENT);
+            Ok(response)
+        }
+        (Method::POST, _, Some(file)) => save(service, token, file, request).await,
+        (Method::DELETE, _, Some(file)) => {
+            let _writing = service.writing.lock().await;
+            session(service, token)?;
+            Ok(blocking(move || storage.remove(&file)).await.map(|()| Response::default())?)
+        }
+        _ => Err(not_found()),
+    }
+}
+
+/// Parses `bytes=FIRST-` and `bytes=FIRST-LAST` into an offset and a length.
+fn parse_range(header: &HeaderValue) -> Result<(u64, u64), Rejection> {
+    let parse = || {
+        let (first, last) = header.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+        let first: u64 = first.parse().ok()?;
+        let last = if last.is_empty() { u64::MAX } else { last.parse().ok()? };
+        Some((first, last.checked_sub(first)?.saturating_add(1)))
+    };
+    parse().ok_or_else(|| Rejection::new(StatusCode::BAD_REQUEST, "the range is malformed"))
+}
+
+async fn upload(request: Request<Body>) -> Result<bytes::Bytes, Rejection> {
+    let body = to_bytes(request.into_body(), FILE_BYTES_MAX);
+    let bytes = tokio::time::timeout(UPLOAD_TIMEOUT, body).await.ok().and_then(Result::ok);
+    bytes.ok_or_else(|| {
+        Rejection::new(StatusCode::BAD_REQUEST, "the upload is cut off or too large")
+    })
+}
+
+async fn save(
+    service: &StoreService,
+    token: &str,
+    file: RepositoryFile,
+    request: Request<Body>,
+) -> Reply {
+    let _upload = UPLOADS.acquire().await;
+    let bytes = upload(request).await?;
+    if !file.is_name_of(&bytes) {
+        return Err(Rejection::new(StatusCode::BAD_REQUEST, "the name is not the content's hash"));
+    }
+    let _writing = service.writing.lock().await;
+    let OpenSession { storage, node, request, .. } = session(service, token)?;
+    // A snapshot can commit a generation, and the volume may have moved since the session began.
+    if file.kind == FileKind::Snapshots
+        && !schedule::may_open(
+            &ClusterState::read(&service.datastore, false).await?,
+            &node,
+            &request,
+        )
+    {
+        return Err(Rejection::new(StatusCode::FORBIDDEN, "the volume is moved or being restored"));
+    }
+    Ok(blocking(move || storage.write(&file, &bytes)).await.map(|()| Response::default())?)
+}

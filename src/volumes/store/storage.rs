@@ -1,0 +1,306 @@
+//! Stores the files of one repository in restic's default layout, in a directory or in S3.
+//!
+//! # Invariants
+//!
+//! - A file is durable and complete under its name when a write returns, or absent. restic orders
+//!   its writes so that this keeps a repository usable after any power cut.
+//! - A write never takes the free space below the reserve.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::failure::{Context as _, Failure, FailureKind, Result};
+use k3s_server_base::env::{Open, host, small_file};
+use k3s_server_cluster::client::block_on;
+use k3s_server_data::backup::s3::objects::ObjectFolder;
+use k3s_server_settings::config::{S3, is_file_name};
+
+/// The size of the largest file. restic is told to make packs of 4 MiB.
+pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
+
+/// The size of one write to the card. An fsync of the datastore waits for at most one of them.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The share of a server's card that stays free. The kubelet starts to delete images at 15 %.
+const CARD_RESERVE_PERCENT: u64 = 20;
+
+/// The share of a separate disk that stays free.
+const DISK_RESERVE_PERCENT: u64 = 5;
+
+/// The file that a write goes to before it is renamed. The next write replaces a leftover.
+const INCOMING: &str = "incoming";
+
+/// A type of file in a repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FileKind {
+    Snapshots,
+    Index,
+    Data,
+    Config,
+    Keys,
+}
+
+impl FileKind {
+    /// All kinds, in an order of deletion that leaves a usable repository at every step.
+    const ALL: [Self; 5] = [Self::Snapshots, Self::Index, Self::Data, Self::Config, Self::Keys];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Snapshots => "snapshots",
+            Self::Index => "index",
+            Self::Data => "data",
+            Self::Config => "config",
+            Self::Keys => "keys",
+        }
+    }
+
+    /// Returns the kind of the files in a directory of the REST API.
+    pub(super) fn of_directory(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| *kind != Self::Config && kind.name() == name)
+    }
+}
+
+/// A valid name of a file in a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct RepositoryFile {
+    pub(super) kind: FileKind,
+    /// The SHA-256 of the content; empty for the configuration.
+    hash: String,
+}
+
+const CONFIG: RepositoryFile = RepositoryFile { kind: FileKind::Config, hash: String::new() };
+
+fn is_hash(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+impl RepositoryFile {
+    /// Parses a path of the REST API.
+    pub(super) fn parse(path: &str) -> Option<Self> {
+        let Some((directory, hash)) = path.split_once('/') else {
+            return (path == FileKind::Config.name()).then_some(CONFIG);
+        };
+        let kind = FileKind::of_directory(directory).filter(|_| is_hash(hash))?;
+        Some(Self { kind, hash: hash.to_owned() })
+    }
+
+    /// Returns whether this is the right name for a content.
+    pub(super) fn is_name_of(&self, content: &[u8]) -> bool {
+        self.kind == FileKind::Config || hex::encode(Sha256::digest(content)) == self.hash
+    }
+
+    fn path(&self) -> String {
+        match self.kind {
+            FileKind::Config => self.kind.name().to_owned(),
+            FileKind::Data => format!("data/{}/{}", &self.hash[..2], self.hash),
+            FileKind::Snapshots | FileKind::Index | FileKind::Keys => {
+                format!("{}/{}", self.kind.name(), self.hash)
+            }
+        }
+    }
+}
+
+/// The place of one repository. All methods block.
+#[derive(Clone)]
+pub(super) enum Storage {
+    Directory { path: PathBuf, reserve_percent: u64 },
+    S3(Arc<ObjectFolder>),
+}
+
+fn checked(volume: &str) -> Result<&str> {
+    let invalid = || Failure::other(format!("{volume:?} cannot be the name of a repository"));
+    is_file_name(volume).then_some(volume).ok_or_else(invalid)
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Storage {
+    pub(super) fn on_card(directory: &Path, volume: &str) -> Result<Self> {
+        let path = directory.join(checked(volume)?);
+        Ok(Self::Directory { path, reserve_percent: CARD_RESERVE_PERCENT })
+    }
+
+    /// Fails if the disk is not mounted, because its mount point is then on the card.
+    pub(super) fn on_disk(directory: &Path, on_card: &Path, volume: &str) -> Result<Self> {
+        let device = |path: &Path| {
+            fs::metadata(path).map(|found| found.dev()).cannot(format!("use {}", path.display()))
+        };
+        let (own, shown) = (device(directory)?, directory.display());
+        if own == device(on_card)? || own == device(Path::new("/"))? {
+            return Err(Failure::other(format!("{shown} is on the server's card, not on a disk")));
+        }
+        let writable = rustix::fs::access(directory, rustix::fs::Access::WRITE_OK);
+        writable.cannot(format!("write to {shown} as the user k3s-server"))?;
+        let path = directory.join(checked(volume)?);
+        Ok(Self::Directory { path, reserve_percent: DISK_RESERVE_PERCENT })
+    }
+
+    pub(super) fn in_s3(s3: &S3, volume: &str) -> Result<Self> {
+        let folder = ObjectFolder::open(s3, &format!("volumes/{}", checked(volume)?));
+        Ok(Self::S3(Arc::new(folder.cannot("use S3")?)))
+    }
+
+    pub(super) fn is_initialized(&self) -> Result<bool> {
+        Ok(self.size(&CONFIG)?.is_some())
+    }
+
+    /// Prepares `restic init`. It removes the key of an interrupted one, which would make restic
+    /// refuse, but never a key that protects data.
+    pub(super) fn create(&self) -> Result<()> {
+        if self.is_initialized()? || !self.list(FileKind::Data)?.is_empty() {
+            return Ok(());
+        }
+        self.remove_kind(FileKind::Keys)
+    }
+
+    /// Returns the names and sizes of the files of a kind.
+    pub(super) fn list(&self, kind: FileKind) -> Result<Vec<(String, u64)>> {
+        let mut files = match self {
+            Self::Directory { path, .. } => list_directory(&path.join(kind.name()))
+                .cannot(format!("list {}", path.display()))?,
+            Self::S3(folder) => folder.list(&format!("{}/", kind.name())).cannot("list S3")?,
+        };
+        for (name, _) in &mut files {
+            name.drain(..name.rfind('/').map_or(0, |slash| slash + 1));
+        }
+        files.retain(|(name, _)| is_hash(name));
+        Ok(files)
+    }
+
+    pub(super) fn size(&self, file: &RepositoryFile) -> Result<Option<u64>> {
+        let name = file.path();
+        match self {
+            Self::Directory { path, .. } => {
+                let found = if_found(fs::metadata(path.join(&name)));
+                Ok(found.cannot(format!("inspect {}/{name}", path.display()))?.map(|it| it.len()))
+            }
+            Self::S3(folder) => {
+                let mut found = folder.list(&name).cannot("list S3")?.into_iter();
+                Ok(found.find(|(key, _)| *key == name).map(|(_, size)| size))
+            }
+        }
+    }
+
+    /// Reads at most `length` bytes from an offset on.
+    pub(super) fn read(
+        &self,
+        file: &RepositoryFile,
+        from: u64,
+        length: u64,
+    ) -> Result<Option<Vec<u8>>> {
+        let length = length.min(FILE_BYTES_MAX as u64);
+        match self {
+            Self::Directory { path, .. } => {
+                let path = path.join(file.path());
+                let read = File::open(&path).and_then(|mut file| {
+                    let mut bytes = Vec::new();
+                    file.seek(SeekFrom::Start(from))?;
+                    file.take(length).read_to_end(&mut bytes).map(|_| bytes)
+                });
+                if_found(read).cannot(format!("read {}", path.display()))
+            }
+            Self::S3(folder) => folder.read(&file.path(), from, length).cannot("read from S3"),
+        }
+    }
+
+    pub(super) fn write(&self, file: &RepositoryFile, bytes: &[u8]) -> Result<()> {
+        match self {
+            Self::Directory { path, reserve_percent } => {
+                // Pruning has to write an index before it can free space.
+                let percent = reserve_percent / if file.kind == FileKind::Data { 1 } else { 2 };
+                check_space(path.parent().unwrap_or(path), bytes.len() as u64, percent)?;
+                let written = block_on(write_paced(path, &file.path(), bytes)).flatten();
+                written.cannot(format!("write to {}", path.display()))
+            }
+            Self::S3(folder) => folder.write(&file.path(), bytes).cannot("write to S3"),
+        }
+    }
+
+    pub(super) fn remove(&self, file: &RepositoryFile) -> Result<()> {
+        match self {
+            Self::Directory { path, .. } => {
+                let path = path.join(file.path());
+                // restic relies on the order of deletions: an index must be gone before its data.
+                let sync = |_| host::env().disk.sync_dir(path.parent().unwrap_or(&path));
+                let removed = if_found(small_file::withdraw(&path).and_then(sync));
+                removed.map(drop).cannot(format!("remove {}", path.display()))
+            }
+            Self::S3(folder) => folder.remove(&file.path()).cannot("delete from S3"),
+        }
+    }
+
+    fn remove_kind(&self, kind: FileKind) -> Result<()> {
+        if kind == FileKind::Config {
+            return self.remove(&CONFIG);
+        }
+        self.list(kind)?
+            .into_iter()
+            .try_for_each(|(hash, _)| self.remove(&RepositoryFile { kind, hash }))
+    }
+
+    /// Deletes the whole repository.
+    pub(super) fn destroy(&self) -> Result<()> {
+        FileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
+        let Self::Directory { path, .. } = self else { return Ok(()) };
+        if_found(fs::remove_dir_all(path)).map(drop).cannot(format!("remove {}", path.display()))
+    }
+}
+
+fn list_directory(directory: &Path) -> io::Result<Vec<(String, u64)>> {
+    let mut files = Vec::new();
+    for entry in if_found(fs::read_dir(directory))?.into_iter().flatten() {
+        let entry = entry?;
+        match entry.metadata()? {
+            found if found.is_dir() => files.extend(list_directory(&entry.path())?),
+            found => files.push((entry.file_name().to_string_lossy().into_owned(), found.len())),
+        }
+    }
+    Ok(files)
+}
+
+fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()> {
+    let found = rustix::fs::statvfs(directory).cannot("read the free space")?;
+    let reserve = found.f_blocks * found.f_frsize / 100 * reserve_percent;
+    if reserve + bytes <= found.f_bavail * found.f_frsize {
+        return Ok(());
+    }
+    let message = format!("{} must keep {reserve_percent} % free", directory.display());
+    Err(FailureKind::Full.because(message))
+}
+
+/// Writes a file in pieces, and leaves the card idle after each for as long as it took.
+async fn write_paced(repository: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let (disk, path, incoming) =
+        (host::env().disk, repository.join(name), repository.join(INCOMING));
+    let directory = path.parent().unwrap_or(repository);
+    if !directory.exists() {
+        disk.create_dir_all(directory)?;
+        let parents = directory.ancestors().skip(1);
+        let top = repository.parent().unwrap_or(repository);
+        parents.take_while(|it| it.starts_with(top)).try_for_each(|it| disk.sync_dir(it))?;
+    }
+    small_file::withdraw(&incoming)?;
+    let (file, mut offset) = (disk.open(&incoming, Open::Create)?, 0);
+    for piece in bytes.chunks(PIECE_BYTES) {
+        let began = Instant::now();
+        file.write_at(piece, offset)?;
+        file.write_out().await?;
+        offset += piece.len() as u64;
+        thread::sleep(began.elapsed());
+    }
+    file.sync().await?;
+    disk.rename(&incoming, &path)?;
+    disk.sync_dir(directory)
+}

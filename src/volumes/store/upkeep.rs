@@ -1,0 +1,117 @@
+//! Keeps the records true to this store's repositories, and deletes copies that have expired.
+//!
+//! A repository without a record is never deleted: the record may only be missing because the
+//! datastore was restored to an earlier state.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::service::{StoreService, blocking};
+use super::storage::FileKind;
+use crate::failure::{Context as _, Result};
+use crate::records::{Repository, Target, VolumeRecord};
+use crate::schedule::{self, RETENTION_AFTER_DELETION};
+use crate::state::{self, ClusterState};
+use k3s_server_base::announce;
+use k3s_server_base::env::{host, small_file};
+use k3s_server_base::events::EventId;
+use k3s_server_base::timings::Timings;
+
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The file beside the repositories that holds their password. The datastore on the same card has
+/// it too, but restic cannot read it from there. No volume can have this name.
+const PASSWORD_FILE: &str = "PASSWORD";
+
+/// Runs for as long as the store does.
+pub(super) async fn run(service: Arc<StoreService>) {
+    let mut last_failure = None;
+    loop {
+        let failure = round(&service).await.err();
+        if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
+            tracing::info!("the upkeep of the repositories is postponed: {failure}");
+        }
+        last_failure = failure;
+        tokio::time::sleep(Timings::of_process().pause(INTERVAL)).await;
+    }
+}
+
+async fn round(service: &StoreService) -> Result<()> {
+    let state = ClusterState::read(&service.datastore, false).await?;
+    keep_password(service, &state.policy()?.password).await?;
+    // A clock that is wrong must neither start nor end the retention.
+    let is_clock_right = host::env().clock.is_synchronized() == Some(true);
+    let mut result = Ok(());
+    for (name, (record, _)) in &state.records {
+        let mut updated = record.clone();
+        if state.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none()) {
+            updated.expires_at = None;
+        } else if is_clock_right {
+            updated.expires_at.get_or_insert(state.now + RETENTION_AFTER_DELETION);
+        }
+        // `volume forget` sets 0, which needs no clock.
+        let has_ended = |end: i64| end == 0 || (is_clock_right && end <= state.now);
+        let is_expired = updated.expires_at.is_some_and(has_ended);
+        result = result.and(update(service, &state, name, updated, is_expired).await);
+    }
+    result
+}
+
+/// Deletes this store's obsolete repositories of one volume, and writes the record if it changed.
+async fn update(
+    service: &StoreService,
+    state: &ClusterState,
+    name: &str,
+    mut record: VolumeRecord,
+    is_expired: bool,
+) -> Result<()> {
+    let mut orders = state.records.values().filter_map(|(it, _)| it.pending_restore(state.now));
+    if orders.any(|order| order.source == name) {
+        return Ok(());
+    }
+    let is_obsolete = |repository: &Repository| {
+        let volume = state.volumes.get(name);
+        is_expired || volume.is_some_and(|it| schedule::is_superseded(state, it, repository))
+    };
+    for repository in record.repositories.clone() {
+        let target = &repository.target;
+        let is_gone = match service.storage(state, target, name) {
+            Ok(storage) if is_obsolete(&repository) => {
+                let _writing = service.writing.lock().await;
+                blocking(move || storage.destroy()).await?;
+                let claim = &record.claim;
+                announce!(EventId::VolumeCopiesDeleted, "{claim}: deleted the copies on {target}");
+                true
+            }
+            // This server may have a new card, and then the record promises copies that are lost.
+            Ok(storage) if matches!(target, Target::Server(_)) => {
+                !repository.generations.is_empty()
+                    && blocking(move || storage.list(FileKind::Snapshots)).await?.is_empty()
+            }
+            Ok(_) | Err(_) => is_expired && !state.has_target(target),
+        };
+        record.repositories.retain(|known| !is_gone || known.target != *target);
+    }
+    let record = Some(record).filter(|record| !is_expired || !record.repositories.is_empty());
+    if record != Some(state.record(name)) {
+        // After a conflict the next round decides again.
+        state::commit(&service.datastore, state.replacing(name, record.as_ref())).await?;
+    }
+    Ok(())
+}
+
+/// Adds the password to its file. Earlier ones stay below it, for repositories that still use them.
+async fn keep_password(service: &StoreService, password: &str) -> Result<()> {
+    let path = service.directory.join(PASSWORD_FILE);
+    let stored = fs::read_to_string(&path).unwrap_or_default();
+    if stored.lines().next() == Some(password) {
+        return Ok(());
+    }
+    let text = match stored.is_empty() {
+        true => format!("{password}\n"),
+        false => format!("{password}\n{stored}"),
+    };
+    let written = small_file::replace(&host::env(), &path, text.as_bytes()).await;
+    written.cannot(format!("write {}", path.display()))
+}

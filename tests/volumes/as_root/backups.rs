@@ -1,0 +1,216 @@
+//! Scheduled and requested backups, their targets, and the ways in which they fail.
+
+use std::fs::{self, File};
+
+use base64::Engine as _;
+use k3s_server::http_client::{self, Trust};
+use k3s_server::k3s::objects::schema::{Any, PersistentVolume};
+use k3s_server::k3s::objects::{Object as _, stored};
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, envelope, fingerprint, shell};
+use crate::s3::Storage;
+use crate::support::machine::until;
+
+/// Returns the script of the manual's section on reading a repository without k3s-server.
+fn manual_restore() -> &'static str {
+    let manual = include_str!("../../../docs/volumes.md");
+    let start = manual.find("changes=$(restic").unwrap();
+    &manual[start..start + manual[start..].find("```").unwrap()]
+}
+
+#[test]
+fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plain_restic() {
+    let mut lab = Lab::new(2, "");
+    let status = lab.cluster.any().run(&["status"]);
+    assert!(status.contains("All is well") && status.contains(CLAIM), "{status}");
+    assert!(!lab.dir(OWNER).join("run/volume-store").exists());
+    let volume = lab.volume(OWNER);
+    shell(
+        &volume,
+        r"mkdir -p cold/empty warm; echo x >cold/suid; echo y >warm/a; echo z >gone; mkfifo pipe
+          ln -s /nowhere link; mknod warm/null c 1 3; printf x >$(printf 'caf\351'); ln cold/suid twin
+          chown -R 1234:567 . ; chmod 4750 cold/suid; chmod 2770 warm; chmod 777 .",
+    );
+    lab.enable(&["--keep=2"]);
+    until("status omits it", || !lab.cluster.any().run(&["status"]).contains(CLAIM));
+    until("the page shows the copy", || lab.cluster.any().get("/").contains("Copy on pi-1"));
+
+    // The second run of restic is the pass over the live directory.
+    lab.pause_after(2);
+    shell(&volume, "echo journal >warm/journal");
+    let command = lab.start(&["backup"]);
+    let mut agent = lab.paused_agent(OWNER);
+    shell(&volume, "echo new >>warm/a; rm warm/journal gone; mkdir gone; ln -sfn a warm/link");
+    lab.pause_after(0);
+    assert!(agent.ended().success() && lab.finish(command).0);
+    let expected = fingerprint(&volume);
+    let (dir, _) = lab.with_restic(RECEIVER, manual_restore());
+    assert_eq!(fingerprint(&dir.join("volume")), expected);
+
+    lab.new_card(OWNER);
+    lab.succeeds(&["restore"]);
+    assert_eq!(fingerprint(&volume), expected);
+    assert!(!volume.join("warm/null").exists());
+    shell(&volume, "echo later >data");
+    lab.succeeds(&["restore"]);
+    assert_eq!(fs::read_to_string(volume.join("data")).unwrap(), "later\n");
+    lab.succeeds(&["backup", CLAIM]);
+    assert_eq!(lab.generations(), [2, 3]);
+    let listed = lab.cluster.any().cli(&["volume", "list", "-o", "json"]).json();
+    let copy = &listed["volumes"][0]["copies"][0];
+    assert_eq!((&copy["target"], &copy["generations"]), (&json!("pi-1"), &json!(2)));
+}
+
+#[test]
+fn a_missing_empty_or_recreated_directory_never_replaces_the_copies() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&["--keep=1"]);
+    let storage = lab.card(OWNER).join("storage");
+    let cases = [
+        ("rm pvc-1/data", "--force"),
+        ("rmdir pvc-1", "`k3s-server volume restore`"),
+        ("mkdir pvc-1; echo fresh >pvc-1/data", "--force"),
+    ];
+    for (change, fix) in cases {
+        shell(&storage, change);
+        assert!(lab.fails(&["backup"]).contains(fix), "{change}");
+        assert_eq!(lab.generations(), [1]);
+    }
+    assert_eq!(lab.condition("volume-backup-failed")["board"], "pi-2");
+    lab.fails(&["restore"]);
+    assert_eq!(shell(&storage, "cat pvc-1/data"), "fresh\n");
+    lab.succeeds(&["backup", CLAIM, "--force"]);
+    assert_eq!(lab.generations(), [2]);
+}
+
+#[test]
+fn a_large_file_that_changes_in_every_pass_keeps_the_last_good_copy() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&["--keep=1"]);
+    let large = File::create(lab.volume(OWNER).join("large")).unwrap();
+    large.set_len(65 << 20).unwrap();
+    let mut command = lab.start(&["backup"]);
+    let mut agent = lab.start_agent(OWNER);
+    until("the attempt ends", || {
+        large.set_len(large.metadata().unwrap().len() + 1).unwrap();
+        if agent.has_ended() && lab.dir(OWNER).join("run/volume-jobs").exists() {
+            agent = lab.start_agent(OWNER);
+        }
+        command.has_ended()
+    });
+    assert!(!command.ended().success() && command.printed().contains("./large"));
+    lab.condition("volume-backup-inconsistent");
+    assert_eq!(lab.generations(), [1]);
+}
+
+#[test]
+fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    let card = lab.card(RECEIVER);
+    let free_percent = || {
+        let found = nix::sys::statvfs::statvfs(&card).unwrap();
+        found.blocks_available() * 100 / found.blocks()
+    };
+    shell(
+        &card,
+        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.24)}') other",
+    );
+    shell(&lab.volume(OWNER), "head -c 20M /dev/urandom >large");
+    assert!(lab.fails(&["backup"]).contains("--keep"));
+    lab.condition("volume-backup-failed");
+    assert_eq!(lab.generations(), [1]);
+    assert!(23 <= free_percent(), "the partial upload is pruned");
+
+    shell(&card, "rm other");
+    shell(&lab.volume(OWNER), "rm large");
+    shell(&card, "for pack in store/pvc-1/data/*/*; do echo >>$pack; done");
+    let failure = (0..4).map(|_| lab.finish(lab.start(&["backup"]))).find(|(is_done, _)| !is_done);
+    assert!(failure.unwrap().1.contains("restic check"));
+    shell(&card, "mv store/pvc-1 store/damaged");
+    lab.succeeds(&["backup"]);
+}
+
+#[test]
+fn a_board_can_use_only_the_repositories_of_its_own_volumes_and_only_their_files() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    let settings = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
+    let (client, policy) = (http_client::client(settings, Trust::Any), lab.state().policy.unwrap());
+    let post = |credentials: &str, path: &str, body: &str| {
+        let basic = base64::engine::general_purpose::STANDARD.encode(credentials);
+        let request = client.post(format!("https://{}/{path}", lab.cluster.machines[0].at(2382)));
+        let mut response =
+            request.header("authorization", format!("Basic {basic}")).send(body).unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+    };
+    let open = |board: &str, key_of: &str, volume: &str, writes: bool| {
+        let request = json!({ "volume": volume, "target": { "server": "pi-1" }, "writes": writes });
+        post(&format!("{board}:{}", policy.key_of_server(key_of)), "session", &request.to_string())
+    };
+    assert_eq!(open("pi-2", "pi-1", VOLUME, true).0, 401);
+    assert_eq!(open("pi-1", "pi-1", VOLUME, true).0, 403);
+    assert_eq!(open("pi-1", "pi-1", VOLUME, false).0, 403);
+    assert_eq!(open("pi-2", "pi-2", "../other", true).0, 403);
+    let session = || {
+        let session: Value = serde_json::from_str(&open("pi-2", "pi-2", VOLUME, true).1).unwrap();
+        format!("session:{}", session["token"].as_str().unwrap())
+    };
+    let (ended, current, wrong_hash) = (session(), session(), "0".repeat(64));
+    let before = fingerprint(&lab.card(RECEIVER).join("store"));
+    assert_eq!(post(&ended, "repository/config", "").0, 401);
+    assert_eq!(post(&current, "repository/../other/config", "").0, 404);
+    assert_eq!(post(&current, &format!("repository/data/{wrong_hash}"), "x").0, 400);
+    assert_eq!(fingerprint(&lab.card(RECEIVER).join("store")), before);
+}
+
+#[test]
+fn a_bucket_or_a_disk_is_a_second_target_that_restores_without_the_first() {
+    let bucket = Storage::new();
+    let mut lab = Lab::new(2, &bucket.lines());
+    lab.enable(&["--s3"]);
+    until("both copies", || {
+        lab.work(OWNER);
+        lab.generations() == [1, 2]
+    });
+    let expected = fingerprint(&lab.volume(OWNER));
+    lab.new_card(OWNER);
+    lab.succeeds(&["restore"]);
+    assert_eq!(fingerprint(&lab.volume(OWNER)), expected);
+
+    shell(lab.cluster.dir(), "mkdir disk");
+    let disk = format!("--disk=pi-1:{}/disk", lab.cluster.dir().display());
+    lab.succeeds(&["enable", &disk]);
+    assert!(lab.fails(&["backup"]).contains("/disk"), "the disk is not mounted");
+    shell(lab.cluster.dir(), "mount -t tmpfs -o size=50M disk disk");
+    lab.succeeds(&["backup"]);
+    lab.new_card(OWNER);
+    lab.new_card(RECEIVER);
+    lab.succeeds(&["restore"]);
+    assert_eq!(fingerprint(&lab.volume(OWNER)), expected);
+}
+
+#[test]
+fn copies_outlive_their_claim_and_an_annotation_excludes_one() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    lab.fails(&["forget", VOLUME]);
+    lab.cluster.any().ctl(&["del", &format!("{}{VOLUME}", PersistentVolume::PREFIX)]);
+    let mut claim = Any::default();
+    claim.metadata.annotations.insert("k3s-server.io/backup".to_owned(), "false".to_owned());
+    let key = format!("/registry/persistentvolumeclaims/default/{CLAIM}");
+    lab.put(&key, &envelope(&claim.encode_to_vec()));
+    lab.add_volume("pvc-2");
+    lab.fails(&["backup", CLAIM]);
+    lab.put(&key, stored::CLAIM);
+
+    let (new, repository) =
+        (lab.card(OWNER).join("storage/pvc-2"), lab.card(RECEIVER).join("store/pvc-1"));
+    shell(&new, "rm data");
+    lab.succeeds(&["restore", CLAIM, "--from", VOLUME]);
+    assert_eq!(shell(&new, "cat data"), "1\n");
+    lab.succeeds(&["forget", VOLUME]);
+    until("the copies are deleted", || !repository.exists());
+}

@@ -1,0 +1,332 @@
+//! A cluster whose boards each have a card with a storage path and a store.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use k3s_server::client::{ClientTarget, block_on};
+use k3s_server::k3s::objects::schema::{self, PersistentVolume};
+use k3s_server::k3s::objects::{Object as _, stored};
+use k3s_server::pki::ClientPaths;
+use k3s_server::proto::etcdserverpb::kv_client::KvClient;
+use k3s_server::proto::etcdserverpb::{PutRequest, RangeRequest};
+use k3s_server::timings::SMALL;
+use k3s_server::volumes::state::ClusterState;
+use nix::sched::{CloneFlags, unshare};
+use prost::Message as _;
+use serde_json::Value;
+
+use crate::support::cluster::Cluster;
+use crate::support::machine::{program, until};
+use crate::support::process::{Process, Ran, behind};
+
+/// The claim of the stored pod, which runs on `pi-2`.
+pub const CLAIM: &str = "files-pi-2";
+pub const VOLUME: &str = "pvc-1";
+pub const POD_KEY: &str = "/registry/pods/default/app";
+
+/// The board that has the volume, and the one that receives its copies in a cluster of two.
+pub const OWNER: usize = 1;
+pub const RECEIVER: usize = 0;
+
+/// Runs bubblewrap, and afterwards waits if this was the run that the test wants to stop after.
+const SANDBOX_SHIM: &str = r#"#!/bin/sh
+/usr/bin/bwrap "$@"; status=$?
+cd "${0%/*}" || exit 1
+echo >>runs
+if [ "$(wc -l <runs)" = "$(cat pause-after)" ]; then
+    : >paused
+    while [ -e paused ]; do sleep 0.05; done
+fi
+exit $status
+"#;
+
+pub struct Lab {
+    stores: Vec<Option<Process>>,
+    pub cluster: Cluster,
+}
+
+/// Runs a script that must succeed in a directory, and returns its output.
+pub fn shell(directory: &Path, script: &str) -> String {
+    let ran = Ran::of(Command::new("sh").args(["-ec", script]).current_dir(directory));
+    assert_eq!(ran.status, 0, "{script}: {}", ran.said());
+    ran.out
+}
+
+/// Describes a tree with everything that a restore must preserve.
+pub fn fingerprint(directory: &Path) -> String {
+    let script = "find . ! -type c ! -type s -printf '%p %y %m %U:%G %T@ %l\\n' | sort; \
+                  find . -type f -exec sha256sum {} + | sort";
+    shell(directory, script)
+}
+
+/// Wraps an object as Kubernetes stores it.
+pub fn envelope(object: &[u8]) -> Vec<u8> {
+    let mut value = b"k8s\0".to_vec();
+    prost::encoding::bytes::encode(2, &object.to_vec(), &mut value);
+    value
+}
+
+impl Lab {
+    /// Starts servers, and creates the volume on `pi-2` with one file. Backups are off.
+    pub fn new(servers: usize, lines: &str) -> Self {
+        crate::support::require::root();
+        // The mounts belong to this thread and its children, and end with them.
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        shell(Path::new("/"), "mount --make-rprivate /; restic version; bwrap --version");
+        let cluster = Cluster::with(servers, lines, |machine| {
+            let run = machine.dir.join("run").display().to_string();
+            machine.environment.push(("RUNTIME_DIRECTORY", &*run.leak()));
+            shell(&machine.dir, "mkdir run scratch card");
+        });
+        let mut lab = Self { stores: (0..servers).map(|_| None).collect(), cluster };
+        shell(lab.cluster.dir(), "mkdir mounted bin; echo 0 >bin/pause-after");
+        let shim = lab.cluster.dir().join("bin/bwrap");
+        fs::write(&shim, SANDBOX_SHIM).unwrap();
+        fs::set_permissions(shim, PermissionsExt::from_mode(0o755)).unwrap();
+        (0..servers).for_each(|board| lab.new_card(board));
+        lab.put("/registry/minions/pi-2", stored::NODE);
+        lab.add_volume(VOLUME);
+        lab
+    }
+
+    pub fn add_volume(&self, name: &str) {
+        let mut volume = PersistentVolume::read(stored::VOLUME).unwrap();
+        name.clone_into(&mut volume.metadata.name);
+        let provisioner =
+            ("pv.kubernetes.io/provisioned-by".into(), "rancher.io/local-path".into());
+        volume.metadata.annotations.extend([provisioner]);
+        let path = self.cluster.dir().join("mounted/storage").join(name).display().to_string();
+        volume.spec.source.local = Some(schema::NamedField { name: path });
+        shell(&self.card(OWNER), &format!("mkdir -p storage/{name}; echo 1 >storage/{name}/data"));
+        self.put(
+            &format!("{}{name}", PersistentVolume::PREFIX),
+            &envelope(&volume.encode_to_vec()),
+        );
+    }
+
+    /// Turns backups on, and waits for the first one.
+    pub fn enable(&mut self, options: &[&str]) {
+        self.cluster.any().run(&[&["volume", "enable"], options].concat());
+        (0..self.stores.len()).for_each(|board| self.start_store(board));
+        until("the first backup", || {
+            self.work(OWNER);
+            !self.generations().is_empty()
+        });
+    }
+
+    pub fn dir(&self, board: usize) -> &Path {
+        &self.cluster.machines[board].dir
+    }
+
+    pub fn card(&self, board: usize) -> PathBuf {
+        self.dir(board).join("card")
+    }
+
+    pub fn volume(&self, board: usize) -> PathBuf {
+        self.card(board).join("storage").join(VOLUME)
+    }
+
+    /// Returns the directories that a restore or a move has renamed.
+    pub fn replaced(&self, board: usize) -> Vec<PathBuf> {
+        let all =
+            fs::read_dir(self.card(board).join("storage")).unwrap().map(|it| it.unwrap().path());
+        let mut all: Vec<_> =
+            all.filter(|it| it.to_string_lossy().contains(".replaced-")).collect();
+        all.sort();
+        all
+    }
+
+    /// Replaces a board's card with an empty one. The old one is kept as `old.img`.
+    pub fn new_card(&mut self, board: usize) {
+        self.swap_card(
+            board,
+            "[ ! -e card.img ] || mv card.img old.img; mkfs.ext4 -q card.img 200M",
+        );
+    }
+
+    /// Runs a script while a board's card is out.
+    pub fn swap_card(&mut self, board: usize, script: &str) {
+        let had_store = self.stores[board].take().is_some();
+        let dir = self.dir(board);
+        // A process that was killed may keep the old mount for a moment.
+        let eject = "! mountpoint -q card || umount -l card; \
+                     while [ -n \"$(losetup -j card.img)\" ]; do sleep 0.05; done";
+        let insert = "mount -o loop,commit=600 card.img card; mkdir -p card/store; sync -f card";
+        shell(dir, &format!("{eject}; {script}; {insert}"));
+        if had_store {
+            self.start_store(board);
+        }
+    }
+
+    /// Makes a card lose everything that was not synced, and then runs `stop`.
+    pub fn cut_power(&mut self, board: usize, stop: impl FnOnce()) {
+        // EXT4_IOC_SHUTDOWN, without a flush of the journal.
+        let ioctl = r#"import fcntl, os; fcntl.ioctl(os.open("card", 0), 0x8004587d, b"\2\0\0\0")"#;
+        shell(self.dir(board), &format!("python3 -c '{ioctl}'"));
+        stop();
+        self.pause_after(0);
+        self.swap_card(board, ":");
+    }
+
+    fn start_store(&mut self, board: usize) {
+        let settings = self.dir(board).join("run/volume-store");
+        until("the store's settings", || settings.exists());
+        let mut command = program();
+        command.args(["volume", "store"]).arg(settings).arg(self.card(board).join("store"));
+        let mut store = Process::start(command.env(SMALL, "1"), &self.dir(board).join("store.log"));
+        store.wait_for_port(&self.cluster.machines[board].at(2382));
+        self.stores[board] = Some(store);
+    }
+
+    /// Starts a board's agent, with that board's card at the path that all boards have in common.
+    pub fn start_agent(&self, board: usize) -> Process {
+        let dir = self.dir(board);
+        until("the agent's request", || dir.join("run/volume-jobs").exists());
+        let mut agent = program();
+        agent.args(["volume", "agent"]).arg(dir.join("run")).arg(dir.join("scratch"));
+        let (top, path) = (self.cluster.dir().display(), std::env::var("PATH").unwrap());
+        agent.env("PATH", format!("{top}/bin:{path}"));
+        let script = format!(
+            "mount --bind {} {top}/mounted; mount -t tmpfs run {}/scratch; \
+             for other in {top}/*/card; do umount -l $other; done; exec \"$0\" \"$@\"",
+            self.card(board).display(),
+            dir.display()
+        );
+        let mut command = behind(&["unshare", "--mount", "sh", "-ec", &script], &agent);
+        Process::start(&mut command, &dir.join("agent.log"))
+    }
+
+    /// Runs a board's agent if the daemon has asked for it.
+    pub fn work(&self, board: usize) {
+        if self.dir(board).join("run/volume-jobs").exists() {
+            let mut agent = self.start_agent(board);
+            assert!(agent.ended().success(), "{}", agent.printed());
+        }
+    }
+
+    /// Starts `k3s-server volume` with these arguments.
+    pub fn start(&self, arguments: &[&str]) -> Process {
+        let log = self.cluster.dir().join("command.log");
+        let _ = fs::remove_file(&log);
+        Process::start(&mut self.cluster.any().program(&[&["volume"], arguments].concat()), &log)
+    }
+
+    /// Runs the agents until a command ends. Returns whether it succeeded, and its output.
+    pub fn finish(&self, mut command: Process) -> (bool, String) {
+        until("the command ends", || {
+            let machines = self.cluster.machines.iter().enumerate();
+            machines.filter(|(_, it)| it.runs()).for_each(|(board, _)| self.work(board));
+            command.has_ended()
+        });
+        (command.ended().success(), command.printed())
+    }
+
+    pub fn succeeds(&self, arguments: &[&str]) -> String {
+        let (is_done, printed) = self.finish(self.start(arguments));
+        assert!(is_done, "{arguments:?}: {printed}");
+        printed
+    }
+
+    pub fn fails(&self, arguments: &[&str]) -> String {
+        let (is_done, printed) = self.finish(self.start(arguments));
+        assert!(!is_done, "{arguments:?}: {printed}");
+        printed
+    }
+
+    /// Makes agents wait after so many further runs of restic; with 0, lets them continue.
+    pub fn pause_after(&self, runs: usize) {
+        let script = format!(": >runs; echo {runs} >pause-after; rm -f paused");
+        shell(&self.cluster.dir().join("bin"), &script);
+    }
+
+    /// Runs a board's agent until it waits as [`Self::pause_after`] has set.
+    pub fn paused_agent(&self, board: usize) -> Process {
+        let mut agent = self.start_agent(board);
+        until("the agent pauses", || {
+            if agent.has_ended() {
+                agent = self.start_agent(board);
+            }
+            self.cluster.dir().join("bin/paused").exists()
+        });
+        agent
+    }
+
+    pub fn datastore(&self) -> ClientTarget {
+        let (server, tls) = (self.cluster.any(), self.cluster.any().tls_dir());
+        let [authority, certificate, key] =
+            ["ca.crt", "client.crt", "client.key"].map(|it| tls.join(it));
+        let files = ClientPaths { authority, certificate, key };
+        ClientTarget { endpoints: vec![server.client_url()], files }
+    }
+
+    pub fn state(&self) -> ClusterState {
+        block_on(ClusterState::read(&self.datastore(), false)).unwrap().unwrap()
+    }
+
+    /// Returns the numbers of the volume's generations on all targets.
+    pub fn generations(&self) -> Vec<u64> {
+        let mut all: Vec<_> =
+            self.state().record(VOLUME).generations().iter().map(|it| it.number).collect();
+        all.sort_unstable();
+        all
+    }
+
+    pub fn put(&self, key: &str, value: &[u8]) {
+        let (key, value) = (key.to_owned().into(), value.to_vec().into());
+        let request = PutRequest { key, value, ..PutRequest::default() };
+        let put =
+            async { KvClient::new(self.datastore().open().await.unwrap()).put(request).await };
+        block_on(put).unwrap().unwrap();
+    }
+
+    pub fn has_key(&self, key: &str) -> bool {
+        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+        let get =
+            async { KvClient::new(self.datastore().open().await.unwrap()).range(request).await };
+        !block_on(get).unwrap().unwrap().into_inner().kvs.is_empty()
+    }
+
+    /// Waits until `status` shows a condition, and returns it.
+    pub fn condition(&self, id: &str) -> Value {
+        let mut found = None;
+        until(id, || {
+            let status = self.cluster.any().cli(&["status", "-o", "json"]).json();
+            let conditions =
+                status["cluster"]["conditions"].as_array().cloned().unwrap_or_default();
+            found = conditions.into_iter().find(|condition| condition["id"] == id);
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Runs a script in a new directory, with restic set to the repository on a board's card.
+    pub fn with_restic(&self, board: usize, script: &str) -> (PathBuf, String) {
+        let dir = tempfile::tempdir_in(self.cluster.dir()).unwrap().keep();
+        let store = self.card(board).join("store").display().to_string();
+        let variables = format!(
+            "export RESTIC_REPOSITORY={store}/{VOLUME} RESTIC_CACHE_DIR={}/cache \
+             RESTIC_PASSWORD=$(head -n 1 {store}/PASSWORD)",
+            self.cluster.dir().display()
+        );
+        let output = shell(&dir, &format!("{variables}\n{script}"));
+        (dir, output)
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!(
+                "{}",
+                shell(self.cluster.dir(), "tail -n 15 */store.log */agent.log || true")
+            );
+        }
+        self.stores.clear();
+        shell(
+            self.cluster.dir(),
+            "for it in */card disk; do umount -l $it 2>/dev/null || true; done",
+        );
+    }
+}
