@@ -153,7 +153,10 @@ impl Background<'_> {
         tasks.spawn("create backups", backup::run(backups.clone()));
         tasks.spawn("upload backups", backup::run_upload(backups.clone()));
         let (boards, config) = (self.live.boards.clone(), self.config.clone());
-        tasks.spawn("monitor volume backups", k3s_server_volumes::monitor::run(self.node(), boards, config));
+        tasks.spawn(
+            "monitor volume backups",
+            k3s_server_volumes::monitor::run(self.node(), boards, config),
+        );
         tasks.spawn(
             "monitor free space",
             space::keep_space_alarm(self.node(), self.settings.quota_bytes),
