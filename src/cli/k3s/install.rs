@@ -81,7 +81,12 @@ pub(super) fn run(args: InstallK3sArgs, call: &mut Call<'_>) -> Result<(), Comma
     } else if !is_configured {
         report(hanging("next: ", FIRST_STEPS));
     }
-    match is_startable(&mut |line| is_configured.then(|| report(line)).unwrap_or(())) {
+    let startable = is_startable(&mut |line| {
+        if is_configured {
+            report(line);
+        }
+    });
+    match startable {
         Err(missing) => report(hanging("next: ", &format!("{}: {}", missing.what, missing.fix))),
         Ok(true) if is_configured => {
             begin_start(change == BinaryChange::Replaced)?;
