@@ -110,9 +110,9 @@ mod tests {
 
     #[test]
     fn message_names_the_missing_servers_and_the_fix() {
-        expect!["no quorum: 3 servers vote and 2 are needed; without what it had promised: pi-2, pi-3; there as it was: pi-1. Put the newest card of pi-2 or pi-3 back in, if there is one; else, on pi-1: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
+        expect!["no quorum: 2 of 3 voting servers are needed; servers that have lost data: pi-2, pi-3; intact servers: pi-1. Put the newest card of pi-2 or pi-3 back in, if it still exists. Otherwise, on pi-1: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again. The servers that have lost data then resync from it"]
             .assert_eq(&told(3, &[2, 3], &[1]).unwrap());
-        expect!["no quorum: 3 servers vote and 2 are needed; without what it had promised: pi-3; switched off, cut off, or the same: pi-1, pi-2. Start pi-1, pi-2. If that cannot be: Put the newest card of pi-3 back in, if there is one; else, on the one with the newest data: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, start it again, and the others fill themselves from it"]
+        expect!["no quorum: 2 of 3 voting servers are needed; servers that have lost data: pi-3; servers that do not respond: pi-1, pi-2. Start pi-1, pi-2. If that is not possible: Put the newest card of pi-3 back in, if it still exists. Otherwise, on the server with the newest data: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again. The servers that have lost data then resync from it"]
             .assert_eq(&told(3, &[3], &[]).unwrap());
     }
 }

@@ -13,7 +13,7 @@ use k3s_server_appliance::conditions::Wait;
 use k3s_server_appliance::notify::ConditionView;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
-use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_base::proto::node::{Order, StoredMembership};
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
@@ -118,12 +118,10 @@ impl Missed {
             if let Some(split) = split.as_ref().filter(|_| split != logged_split) {
                 announce!(EventId::SplitCluster, "{split}");
             }
-            let ordered =
-                order.map(|order| format!("waiting for the data of {}", orders::sources(order)));
-            if let Some(sentence) = ordered.as_ref().or(split.as_ref()) {
-                context.notifier.status(sentence);
+            if let Some(sentence) = describe_blocker(order, split.as_deref()) {
+                context.notifier.status(&sentence);
                 context.phases.set(StartupPhase::Meeting, sentence.clone());
-                said.clone_from(sentence);
+                said = sentence;
             }
             logged_split = split;
             if lack.is_some() || order.is_some() || logged_split.is_some() {
@@ -140,4 +138,18 @@ impl Missed {
             }
         }
     }
+}
+
+/// Describes the order or the split brain that keeps this server waiting, together with the fix.
+fn describe_blocker(order: Option<&Order>, split: Option<&str>) -> Option<String> {
+    let Some(order) = order else {
+        let remedy = EventId::SplitCluster.remedy().unwrap_or_default();
+        return Some(format!("{} (split-cluster, critical); {remedy}", split?));
+    };
+    Some(format!(
+        "waiting for the data of {}, as ordered; to keep this server's data instead, delete the \
+         file `{}` in its data directory and restart k3s-server",
+        orders::sources(order),
+        orders::FILE
+    ))
 }

@@ -26,6 +26,15 @@ fn split_command(machine: &Machine) -> String {
     quoted(condition["remedy"].as_str().unwrap(), "k3s-server ").to_owned()
 }
 
+/// Waits for a critical condition on a server that has not started serving. Such a server has no
+/// client port, and reports its conditions on the metrics port.
+fn wait_for_critical(machine: &Machine, id: &str) {
+    let labels = [format!("id=\"{id}\""), "severity=\"critical\"".to_owned()];
+    until(&format!("{} reports {id}", machine.name), || {
+        machine.get("/metrics").lines().any(|line| labels.iter().all(|label| line.contains(label)))
+    });
+}
+
 fn run_confirmed(machine: &Machine, command: &str) {
     machine.run(&command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>());
 }
@@ -43,7 +52,8 @@ fn offline_server_keeps_its_data_until_the_command_in_the_condition_is_run() {
     cluster.machines[2].start();
 
     let command = split_command(&cluster.machines[0]);
-    assert_eq!(split_command(&cluster.machines[2]), command);
+    wait_for_critical(&cluster.machines[2], "split-cluster");
+    expect_fix(&cluster.machines[2].wait_for(EventId::SplitCluster), &[&command]);
     assert_eq!(quarantined(&cluster.machines[2]), [""; 0]);
     let (status, said) = cluster.machines[2].command(&["resolve-split", "--keep-local", "--yes"]);
     assert_eq!(status, 1, "a side without a quorum cannot be kept: {said}");
@@ -128,8 +138,8 @@ fn ordered_server_waits_with_its_data_across_a_power_cut_and_the_order_can_be_ca
         machine.start();
     }
 
-    let waiting = comes(&cluster.machines[1], "no-quorum", None);
-    assert_mentions(waiting["remedy"].as_str().unwrap(), &["pi-1", "`order`"]);
+    // These two would have a quorum without their orders.
+    wait_for_critical(&cluster.machines[1], "no-quorum");
     for machine in &mut cluster.machines[1..] {
         machine.kill();
         fs::remove_file(machine.db_dir().join("order")).unwrap();
@@ -172,11 +182,10 @@ fn trial_is_a_separate_cluster_and_replaces_data_only_with_a_flag() {
 fn second_restore_at_the_same_time_is_refused() {
     let (mut cluster, backup) = three();
     cluster.machines[..2].iter_mut().for_each(Machine::stop);
+    let starts = |machine: &Machine| machine.logged(EventId::DatastoreFound).len();
+    let before = starts(&cluster.machines[2]);
     cluster.machines[0].run(&["restore", &backup, "--yes"]);
-    until("pi-3 waits for pi-1", || {
-        let waiting = listed(&cluster.machines[2], "no-quorum", None);
-        waiting.is_some_and(|one| one["remedy"].as_str().unwrap().contains("`order`"))
-    });
+    until("pi-3 restarts with its order", || before < starts(&cluster.machines[2]));
 
     let (status, said) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
 
