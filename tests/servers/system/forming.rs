@@ -2,7 +2,7 @@
 
 use super::journal::{logged, wait_for, wait_for_voters};
 use crate::support::events::EventId;
-use crate::system::host::{UNIT, until};
+use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::story::{CONFIG, bootstrap, cluster, leader_of};
 
@@ -18,7 +18,7 @@ fn three_hosts_form_a_cluster() {
         assert_eq!(host.run(&["systemctl", "is-enabled", UNIT]).trim(), "enabled");
         assert_eq!(host.run(&["systemctl", "--failed", "--no-legend", "list-units"]).trim(), "");
     }
-    for host in &lab.hosts {
+    for (at, host) in lab.hosts.iter().enumerate() {
         assert_eq!(
             host.ctl(&["get", "--prefix", "from/", "--print-value-only"]).matches("hello").count(),
             3
