@@ -176,7 +176,9 @@ mod tests {
     #[test]
     fn reports_unready_k3s_unready_nodes_and_waiting_pods() {
         use K3sState::{Down, Ready};
-        let node = |is_ready, pods| Some(NodeSeen { is_ready, waiting: (Vec::new(), pods) });
+        let node = |is_ready, pods| {
+            Some(NodeSeen { is_ready, waiting: (Vec::new(), pods), must_report: false })
+        };
         assert_eq!(condition_ids(Some(Ready), true, node(true, 0)), [""; 0]);
         assert_eq!(condition_ids(Some(Down), true, node(false, 0)), ["k3s-not-ready"]);
         assert_eq!(condition_ids(Some(Ready), false, node(false, 0)), ["node-not-ready"]);

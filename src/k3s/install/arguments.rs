@@ -241,9 +241,10 @@ fn stray_word(previous: Option<&ConfigKey>) -> InstallRefusal {
     let Some(ConfigKey { name, kind, .. }) = previous else {
         return InstallRefusal::plain("the first argument is not `server`, `agent` or a flag");
     };
-    let fix = match kind {
-        ValueKind::Bool => format!("write the value of a switch after `=`, as in --{name}=false"),
-        _ => format!("repeat --{name} for each value, and quote a value that contains a space"),
+    let fix = if matches!(kind, ValueKind::Bool) {
+        format!("write the value of a switch after `=`, as in --{name}=false")
+    } else {
+        format!("repeat --{name} for each value, and quote a value that contains a space")
     };
     InstallRefusal::new(format!("the argument after --{name} is not a flag"), fix)
 }
