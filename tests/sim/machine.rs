@@ -484,14 +484,7 @@ impl Machine {
         let _ends_with_this = AbortOnDrop(settle.abort_handle());
         tokio::select! {
             biased;
-            outdated = outdated => {
-                match outdated {
-                    // The real server starts its next instance in the same process.
-                    DataProblem::Ordered => lock(&self.state).struck = who.number,
-                    DataProblem::Outdated(_) => self.give_up(true),
-                }
-                Err(format!("{outdated:?}"))
-            }
+            problem = outdated => Err(self.stop_serving(who, &problem)),
             failure = &mut store_failed => Err(failure.to_string()),
             reason = failure.wait_for(Option::is_some) => match reason {
                 Ok(reason) => Err(format!("{:?}", *reason)),
@@ -604,6 +597,16 @@ impl Machine {
         if self.is_current(who) {
             lock(&self.state).known = who.number;
         }
+    }
+
+    /// Acts on a problem of a running node, and returns the reason why its instance ends.
+    fn stop_serving(&self, who: Incarnation, problem: &DataProblem) -> String {
+        match problem {
+            // The real server starts its next instance in the same process.
+            DataProblem::Ordered => lock(&self.state).struck = who.number,
+            DataProblem::Outdated(_) => self.give_up(true),
+        }
+        format!("{problem:?}")
     }
 
     /// Takes the machine out of the run. With `discards_data`, the real server would quarantine its
