@@ -72,6 +72,8 @@ pub fn capture(scan: Scan, budget: u64) -> Result<Changes> {
     let hot = unmatched.into_keys().map(|path| (path, None)).collect();
     let mut capture = Capture { root, budget, cold, hot, outdated };
     let deadline = Instant::now() + TIME_LIMIT;
+    // The changes always contain the top directory, so they must have its owner and mode.
+    capture.heat(Path::new(""));
     // An entry that was created in the clock tick of its directory's stamp is only in the base.
     for (path, _) in capture.outdated.clone() {
         if let Some(parent) = path.parent().filter(|parent| capture.cold.contains_key(*parent)) {
