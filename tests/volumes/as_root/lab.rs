@@ -99,7 +99,10 @@ impl Lab {
         volume.metadata.annotations.extend([provisioner]);
         let path = self.cluster.dir().join("mounted/storage").join(name).display().to_string();
         volume.spec.source.local = Some(schema::NamedField { name: path });
-        shell(&self.card(OWNER), &format!("mkdir -pm 777 storage/{name}; echo 1 >storage/{name}/data"));
+        shell(
+            &self.card(OWNER),
+            &format!("mkdir -pm 777 storage/{name}; echo 1 >storage/{name}/data"),
+        );
         self.put(
             &format!("{}{name}", PersistentVolume::PREFIX),
             &envelope(&volume.encode_to_vec()),
