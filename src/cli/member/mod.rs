@@ -533,16 +533,16 @@ mod tests {
         let mut out = Vec::new();
         print(&roll(), &mut out).unwrap();
         expect![[r#"
-            +----+------+----------+---------+----------------------+-----------+---------+
-            | ID | NAME | ROLE     | ANSWERS | LAG                  | ADDRESS   | VERSION |
-            +----+------+----------+---------+----------------------+-----------+---------+
-            | 1  | pi-1 | leader   | yes     | 0                    | 10.0.0.1  | 0.2.0   |
-            | 2  | pi-2 | follower | yes     | 3                    | 10.0.0.2  | 0.2.0   |
-            | 3  | pi-3 | voter    | NO      | -                    | 10.0.0.3  | 0.2.0   |
-            | c  | pi-4 | learner  | yes     | 80 (20 not received) | 10.0.0.12 | -       |
-            +----+------+----------+---------+----------------------+-----------+---------+
-            3 voters, 2 needed for a majority, 2 answer
-            no other voter may fail now
+            +----+------+----------+--------+----------------------+-----------+---------+
+            | ID | NAME | ROLE     | ONLINE | LAG                  | ADDRESS   | VERSION |
+            +----+------+----------+--------+----------------------+-----------+---------+
+            | 1  | pi-1 | leader   | yes    | 0                    | 10.0.0.1  | 0.2.0   |
+            | 2  | pi-2 | follower | yes    | 3                    | 10.0.0.2  | 0.2.0   |
+            | 3  | pi-3 | voter    | NO     | -                    | 10.0.0.3  | 0.2.0   |
+            | c  | pi-4 | learner  | yes    | 80 (20 not received) | 10.0.0.12 | -       |
+            +----+------+----------+--------+----------------------+-----------+---------+
+            3 voters, 2 needed for a quorum, 2 online
+            the cluster cannot tolerate another voter failure
         "#]]
         .assert_eq(&String::from_utf8(out).unwrap());
     }
@@ -582,9 +582,9 @@ mod tests {
     fn consequence_has_the_numbers_before_and_after() {
         let roll = roll();
         expect![[r#"
-            pi-2 (2) is a follower and answers.
-            now:   3 voters, 2 needed for a majority, 2 answer
-            after: 2 voters, 2 needed for a majority, 1 answers"#]]
+            pi-2 (2) is a follower and is online.
+            now:   3 voters, 2 needed for a quorum, 2 online
+            after: 2 voters, 2 needed for a quorum, 1 online"#]]
         .assert_eq(&consequence(&roll, &roll.rows[1]));
     }
 

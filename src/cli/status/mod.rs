@@ -769,8 +769,7 @@ mod tests {
         expect![[r#"
             pi-1 is follower in term 7, k3s-server 0.1.0, pid 812
               cluster     c1, this is node a1
-              log         entry 120 committed, 100 applied (20 behind), state on the card up
-                          to 90
+              log         entry 120 committed, 100 applied (20 behind), checkpoint at 90
               datastore   12.4 MiB of 2.0 GiB, revision 5678
               fsyncs      20123; p50 4 ms, p90 8 ms, p99 512 ms, max more than 30 s
               written     312.0 MiB today, since 09:12 UTC
@@ -780,9 +779,9 @@ mod tests {
               ALARM       NOSPACE (a1)
               last error  2027-01-15 09:00 UTC, the card refused a write
               board       Raspberry Pi 4 Model B Rev 1.4
-              card        SC32G, SD card, 29.7 GiB (mmcblk0), does not tell its wear
+              card        SC32G, SD card, 29.7 GiB (mmcblk0), wear not reported
               mount       /dev/mmcblk0p2 on /, ext4 noatime,commit=60, 20.0 GiB free
-              clock       follows a time server
+              clock       synchronized with a time server
             MISSING: the kernel's memory controller is off, and K3s does not start without
                      it
               fix: add ` cgroup_enable=memory` at the end of the one line in
@@ -796,8 +795,8 @@ mod tests {
         let page = page(Err("no server answers:\n  https://127.0.0.1:2379: refused".to_owned()));
         assert!(!page.serves());
         expect![[r#"
-            k3s-server does not answer
-              asked       no server answers: https://127.0.0.1:2379: refused
+            k3s-server is not responding
+              error       no server answers: https://127.0.0.1:2379: refused
               unit        failed (failed), result exit-code
               phase       failed, exit status 78: 1 setting differs
                             flag  here

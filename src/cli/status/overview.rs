@@ -180,13 +180,13 @@ mod tests {
             ["pi-1", "apps/db", "pv", "2Gi", "/d"].map(String::from);
         print(&overview, None, &[LocalVolume { node, claim, name, size, path }], &mut out).unwrap();
         expect![[r#"
-            +-------+----------+----------+---------+-----+-------+-------+----------+
-            | BOARD | ADDRESS  | ROLE     | ANSWERS | LAG | K3S   | HEAT  | FREE     |
-            +-------+----------+----------+---------+-----+-------+-------+----------+
-            | pi-1  | 10.0.0.1 | follower | yes     | -   | ready | 52 °C | 20.0 GiB |
-            | pi-2  | 10.0.0.2 | voter    | NO      | -   | -     | -     | -        |
-            | pi-3  | 10.0.0.3 | follower | yes     | -   | -     | -     | -        |
-            +-------+----------+----------+---------+-----+-------+-------+----------+
+            +-------+----------+----------+--------+-----+-------+-------+----------+
+            | BOARD | ADDRESS  | ROLE     | ONLINE | LAG | K3S   | TEMP  | FREE     |
+            +-------+----------+----------+--------+-----+-------+-------+----------+
+            | pi-1  | 10.0.0.1 | follower | yes    | -   | ready | 52 °C | 20.0 GiB |
+            | pi-2  | 10.0.0.2 | voter    | NO     | -   | -     | -     | -        |
+            | pi-3  | 10.0.0.3 | follower | yes    | -   | -     | -     | -        |
+            +-------+----------+----------+--------+-----+-------+-------+----------+
             volumes: on pi-1, without a copy: apps/db (2Gi)
             The cluster needs attention. No redundancy: a server failure stops writes.
             WARNING: pi-2 (10.0.0.2) does not answer (server-away, since 2027-01-15 08:00

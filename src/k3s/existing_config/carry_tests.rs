@@ -46,6 +46,7 @@ fn relevant_settings_are_copied_from_every_source() {
           etcd-s3-secret-key: ********  ($D/env)
           etcd-s3-bucket: b  ($D/k3s/config.yaml)
           data-dir: $D/ssd  ($D/units/k3s.service)
+          token: ********  ($D/units/k3s.service)
     "#]]
     .assert_eq(&output);
     assert_eq!(config.text("etcd-s3-secret-key"), "a \"secret\"");

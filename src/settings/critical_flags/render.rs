@@ -183,7 +183,7 @@ mod tests {
               system-default-registry
                 here     registry.example (config.yaml:2:26)
                 cluster  (none) (since 2026-08-05 12:00 UTC, set by pi-1)
-              fix: in the configuration file of this server write
+              fix: in this server's configuration file, write
                      cluster-cidr: "10.42.0.0/16,fd00:42::/56"
                      service-cidr: "10.43.0.0/16,fd00:43::/112"
                      disable: [servicelb, traefik]
