@@ -66,7 +66,45 @@ fn command_lines_for_k3s_become_configuration_files() {
         outcome(&[], "", &[(EXEC, "agent --server https://pi-0:6443 "), SKIP_START]),
         outcome(&[], "", &release),
     ];
-    expect![[r#""#]].assert_eq(&outcomes.join("---\n"));
+    expect![[r#"
+        ---
+        token: "a-long-random-text"
+        cluster-init: "true"
+        ---
+        token: "a-long-random-text"
+        server: "https://pi-0:6443"
+        ---
+        token: "a-long-random-text"
+        server: "https://pi-0:6443"
+        agent: "true"
+        node-name: "w"
+        ignored write-kubeconfig-mode, because it has no effect on a worker
+        ---
+        token: "abcdef.0123456789abcdef"
+        server: "https://pi-0:6443"
+        agent: "true"
+        ---
+        disable+: ["traefik", "servicelb"]
+        write-kubeconfig: "/x y"
+        kube-controller-manager-arg+: ["v=2"]
+        node-label+: ["a=b c"]
+        ---
+        disable+: ["traefik"]
+        node-name: "server"
+        ---
+        token: "a-long-random-text"
+        server: "https://pi-0:6443"
+        ignored cluster-init, because this board joins the cluster that `server` names
+        ---
+        token: "a-long-random-text"
+        cluster-init: "true"
+        ignored server, because it names this board, which bootstraps the cluster
+        ---
+        server: "https://pi-0:6443"
+        agent: "true"
+        ---
+        ignored INSTALL_K3S_CHANNEL, because INSTALL_K3S_VERSION is set
+    "#]].assert_eq(&outcomes.join("---\n"));
 }
 
 #[test]
@@ -108,7 +146,51 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
         outcome(&[("k3s/config.yaml", "server: pi-0\ntoken: a-long-random-text\n")], "", &[]),
         outcome(&[("data/server/db/state.db", "")], "", &[]),
     ];
-    expect![[r#""#]].assert_eq(&outcomes.concat());
+    expect![[r#"
+        REFUSED the installer does not support INSTALL_K3S_BIN_DIR other than /usr/local/bin, INSTALL_K3S_NAME
+          fix: run the installer again without that variable
+        REFUSED INSTALL_K3S_VERSION is invalid: found "1.36", expected a release of K3s such as v1.36.3+k3s1
+        REFUSED INSTALL_K3S_CHANNEL is invalid: found "../x", expected a channel such as stable or v1.36
+        REFUSED INSTALL_K3S_SKIP_START is invalid: found "later", expected true or false
+        REFUSED INSTALL_K3S_EXEC has an opening ' that is not closed
+        REFUSED the first argument is not `server`, `agent` or a flag
+        REFUSED the arguments contain both `server` and `agent`
+          fix: check INSTALL_K3S_EXEC, and keep one of them
+        REFUSED --cluster-int is not a known flag
+          fix: write --cluster-init
+        REFUSED --no-deploy is not a flag of `k3s server` any more
+          fix: use `disable`
+        REFUSED the argument after --cluster-init is not a flag
+          fix: write the value of a switch after `=`, as in --cluster-init=false
+        REFUSED the argument after --disable is not a flag
+          fix: repeat --disable for each value, and quote a value that contains a space
+        REFUSED --node-name needs a value
+        REFUSED command line: cluster-reset is not supported
+          fix: remove the flag; `k3s-server restore` restores a backup
+        REFUSED command line: disable-apiserver is not supported
+          fix: remove the flag, because K3s needs its API server on an external datastore; for a board that only votes, install the packages without K3s
+        REFUSED environment variable K3S_CONFIG_FILE: config is not supported
+          fix: move that file to /etc/rancher/k3s/config.yaml, and remove the flag
+        REFUSED command line: cluster-cidr is not a network: found x, expected a network such as 10.42.0.0/16 or fd00:42::/56
+          fix: correct the value of `cluster-cidr`, or remove it to get the default
+        REFUSED node-taint contains a control character
+        REFUSED the token's password is too short: found 6 characters, expected at least 12
+          fix: leave `token` out on the first server and a strong one is made, or choose one with `openssl rand -hex 32`
+        REFUSED command line: `agent` needs `server` and `token`
+          fix: add `server: https://HOST:6443` and `token:`, as on the other boards
+        REFUSED environment variable K3S_URL: server needs token or token-file to join: expected the token of the cluster, as in `k3s-server token --show` on one of its servers
+          fix: add `token:` or `token-file:`; to begin a new cluster instead, remove `server`
+        REFUSED command line: server names this server itself: found pi-1:2380, which is this server, expected another server of the cluster
+          fix: name another server; on the first one, write `cluster-init: true` instead of `server`
+        REFUSED command line: datastore-endpoint names another datastore, but k3s-server is the datastore: expected an address of this server, such as https://127.0.0.1:2379, or none
+          fix: remove `datastore-endpoint`; what that datastore holds is not taken over, see docs/import.md
+        REFUSED $D/k3s/config.yaml sets datastore-endpoint, but k3s-server is the datastore
+          fix: remove `datastore-endpoint` there, and run the installer again
+        REFUSED K3s' configuration is not valid: server is not the URL of a server
+          fix: correct K3s' configuration, and run the installer again
+        REFUSED this board already has a K3s: found $D/data/server/db/state.db
+          fix: install only the packages, with `sh -s - packages` as the end of the command. Then run `k3s-server import --dry-run`, and follow /usr/share/doc/k3s-server/docs/import.md
+    "#]].assert_eq(&outcomes.concat());
 }
 
 #[test]
