@@ -179,7 +179,7 @@ pub fn record_mounts(config: &Config) -> io::Result<()> {
 }
 
 /// Returns the `db-dir` for a new server whose `data-dir` the operator has moved to another disk.
-/// K3s keeps its etcd in `data-dir`, and taking etcd off the SD card is the usual reason to move it.
+/// K3s keeps its etcd in `data-dir`, and most operators move it to take etcd off the SD card.
 pub(crate) fn db_dir_beside(data_dir: &Path) -> Option<PathBuf> {
     let device =
         |path: &Path| path.ancestors().find_map(|path| Some(fs::metadata(path).ok()?.dev()));

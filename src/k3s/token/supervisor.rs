@@ -109,7 +109,7 @@ mod tests {
             ("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n", None),
             (
                 "HTTP/1.1 500 Internal Server Error\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nno \r\nb\r\nsuch token\n\r\n0\r\n\r\n",
-                Some("K3s does not take the new token: no such token (500 Internal Server Error)"),
+                Some("K3s rejected the new token: no such token (500 Internal Server Error)"),
             ),
         ] {
             let (port, authority, served) = serves_once(answer).await;
