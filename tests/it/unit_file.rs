@@ -124,8 +124,16 @@ fn unit_has_the_settings_that_the_daemon_needs() {
     }
     assert_eq!(
         values(&unit, "Wants"),
-        ["k3s-server-handover.service", "k3s-server-cluster-address.socket"],
+        [
+            "k3s-server-handover.service",
+            "k3s-server-cluster-address.socket",
+            "k3s-server-volume-store.path k3s-server-volume-agent.path"
+        ],
         "nothing may delay the start"
     );
+    for name in ["k3s-server-volume-store.path", "k3s-server-volume-agent.path"] {
+        assert!(values(&file(name), "Before").is_empty(), "{name}");
+        assert!(!values(&unit, "After").concat().contains(name), "{name}");
+    }
     assert!(file("k3s-server-handover.service").contains("After=k3s-server.service"));
 }

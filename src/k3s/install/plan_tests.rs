@@ -104,7 +104,8 @@ fn command_lines_for_k3s_become_configuration_files() {
         agent: "true"
         ---
         ignored INSTALL_K3S_CHANNEL, because INSTALL_K3S_VERSION is set
-    "#]].assert_eq(&outcomes.join("---\n"));
+    "#]]
+    .assert_eq(&outcomes.join("---\n"));
 }
 
 #[test]
