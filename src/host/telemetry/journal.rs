@@ -228,7 +228,9 @@ mod tests {
         if !rerun::is_child(TEST) {
             let stderr = run_in_namespace(TEST);
             let remedy = EventId::ListenFailed.remedy().unwrap();
-            let text = format!("ERROR cannot listen address=[::]:2379\n  fix: {remedy}\n");
+            let text = format!(
+                "ERROR cannot listen event=ListenFailed address=[::]:2379\n  fix: {remedy}\n"
+            );
             assert!(stderr.contains(&text), "{stderr}");
             return;
         }
