@@ -32,9 +32,9 @@ const ACCOUNT: &str = "k3s-server";
 /// Restore a backup for the whole cluster
 ///
 /// Run this as root on one server. The command reads the backup, names the servers whose data it
-/// replaces, and asks for confirmation. It then restarts this server with the backup's data, and the
-/// other servers that it has reached resync from it. A server that is offline keeps its data until
-/// you run `k3s-server resolve-split --keep-local`. Each server quarantines its old data; see
+/// replaces, and asks for confirmation. It then restarts this server with the backup's data, and
+/// the other servers that it has reached resync from it. A server that is offline keeps its data
+/// until you run `k3s-server resolve-split --keep-local`. Each server quarantines its old data; see
 /// `k3s-server quarantine list`.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]

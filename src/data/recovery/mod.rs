@@ -4,20 +4,22 @@
 //!
 //! [`damaged`] acts on damage found at a start, and [`resync`] on damage found later.
 //! [`stale_image`] detects an old image of the card, [`removal`] that the cluster has removed this
-//! node, [`copied_card`] a copied card, and [`split_brain`] a split brain. [`restored`] resyncs from a
-//! restored server. [`configured_server`] finds out how the server in the configuration relates to
-//! this one, and [`former_cluster`] lets a first server with a new card find its previous cluster.
+//! node, [`copied_card`] a copied card, and [`split_brain`] a split brain. [`restored`] resyncs
+//! from a restored server. [`configured_server`] finds out how the server in the configuration
+//! relates to this one, and [`former_cluster`] lets a first server with a new card find its
+//! previous cluster.
 //!
 //! # Actions
 //!
 //! [`quarantine`] moves a node's log and state out of use, and [`rejoin`] gives the node a new id.
-//! [`leave_cluster`] leaves the cluster for another one, which [`join_command`] requests. [`reset_flag`] keeps
-//! `cluster-reset` from running twice. [`instance_end`] describes what the process does next.
+//! [`leave_cluster`] leaves the cluster for another one, which [`join_command`] requests.
+//! [`reset_flag`] keeps `cluster-reset` from running twice. [`instance_end`] describes what the
+//! process does next.
 //!
 //! # Quarantined data
 //!
-//! [`quarantined`] lists the quarantine directories, and [`diverged_writes`] finds the writes that only
-//! one of them holds.
+//! [`quarantined`] lists the quarantine directories, and [`diverged_writes`] finds the writes that
+//! only one of them holds.
 //!
 //! # Invariants
 //!

@@ -1,6 +1,7 @@
 //! Calls the other servers of a cluster from a command, with the cluster's CA.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use futures_util::future::join_all;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::{Credentials, HelloReply, Order};
 use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{CallMetadata, Peers};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, PkiError};
 use k3s_server_cluster::start_check::Finder;
@@ -60,6 +62,11 @@ impl PeerClient {
         let peers = Peers::new(pki, metadata, &own, Arc::clone(&env.entropy));
         let finder = Finder { cluster, node, incarnation, transport: Arc::new(peers.clone()) };
         Ok(Self { finder, peers })
+    }
+
+    /// Adds addresses at which to look for `node`.
+    pub(super) fn add_addresses(&self, node: NodeId, addresses: Vec<SocketAddr>) {
+        self.peers.learn(node, addresses.into_iter().map(Location::Address));
     }
 
     /// Queries the members in `former` and those that their responses name, and adds the responses

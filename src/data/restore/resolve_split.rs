@@ -37,6 +37,10 @@ pub async fn resolve(
     let (own, authority) = identity.zip(authority).ok_or(RestoreError::NotRunning)?;
     with_scratch_dir(env, async |scratch| {
         let others = PeerClient::new(env, scratch, identity::random_node(env), &authority).await?;
+        // The contacts file of a newly restored server may lack that server's own addresses.
+        others.add_addresses(own.node, config.peer_listen.addresses(&config.node_ips));
+        let this = Member { id: own.node, name: config.node_name.clone(), ..Member::default() };
+        former.add_own(&[this], Vec::new(), Vec::new());
         let responses = others.ask(&mut former).await;
         let reported = responses.into_values().flat_map(|reply| reply.other_sides);
         let reported = reported.flat_map(|side| side.servers).map(raft::member_from_wire);
@@ -45,7 +49,11 @@ pub async fn resolve(
         // A copy of this card may respond under the same id.
         let local = responses.get(&own.node).filter(|reply| reply.epoch == own.epoch);
         let local = sides::id(local.ok_or(RestoreError::NotRunning)?);
-        let all = former.members().filter_map(|one| Some((one.clone(), responses.get(&one.id)?.clone())));
+        let all = former.members().filter_map(|one| {
+            let reply = responses.get(&one.id)?.clone();
+            let current = reply.self_.clone().filter(|current| !current.peer_urls.is_empty());
+            Some((current.map_or_else(|| one.clone(), raft::member_from_wire), reply))
+        });
         let (kept, replaced) = divide(all.collect(), local, choice)?;
         let (target, kept) = (sides::id(&kept[0].1), members(&kept));
         let warning = format!(
