@@ -41,8 +41,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// neither `server` nor `agent` is given, setting K3S_URL makes this board a worker. The command
 /// fails if the board does not join its cluster.
 ///
-/// INSTALL_K3S_VERSION, _CHANNEL, _ARTIFACT_URL, _EXEC, _SKIP_DOWNLOAD, _SKIP_START, _SKIP_ENABLE and
-/// _FORCE_RESTART work as in K3s' installer. A variable that is not supported is refused.
+/// INSTALL_K3S_VERSION, _CHANNEL, _ARTIFACT_URL, _EXEC, _SKIP_DOWNLOAD, _SKIP_START, _SKIP_ENABLE
+/// and _FORCE_RESTART work as in K3s' installer. A variable that is not supported is refused.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct InstallArgs {

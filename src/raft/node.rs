@@ -229,7 +229,6 @@ impl Node {
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
         check_quorum.follow(&raft);
-
         let (fail, failure) = watch::channel(None);
         let (Followed { status, leader }, follow) =
             follow_metrics(&raft, cluster, id, &counters, fail.clone());

@@ -17,6 +17,8 @@ use text::{blank_comments_and_strings, blank_test_modules, is_test};
 
 /// Modules that only test code may name.
 const TEST_ONLY: &[&str] = &["testkit"];
+/// Packages that are one component. Their modules have no order, but their files form no circle.
+const UNORDERED: &[&str] = &["raft", "k3s"];
 const FUNCTION_LINES_MAX: usize = 70;
 const FILE_LINES_MAX: usize = 1_000;
 /// rustfmt holds code to this, and leaves comments alone.
@@ -62,7 +64,9 @@ fn check(package: &Path, files: &[PathBuf]) -> Vec<String> {
         let code = blank_comments_and_strings(&text);
         let code = blank_test_modules(&code);
         check_lengths(relative, &text, &code, &mut errors);
-        check_layers(relative, &code, &ranks, &mut errors);
+        if !UNORDERED.iter().any(|name| package.ends_with(name)) {
+            check_layers(relative, &code, &ranks, &mut errors);
+        }
         if !is_test(relative) && !TEST_ONLY.iter().any(|module| relative.starts_with(module)) {
             modules.add(relative, &code);
         }

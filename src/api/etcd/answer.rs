@@ -7,10 +7,10 @@
 //!
 //! # Shape
 //!
-//! A [`Meter`] is a [`Permit`] that an answer in the making grows ([`ResponseBudget`]). [`Held`] is an answer
-//! with its room; [`Held::respond`] and [`stream`] make tonic responses whose message is empty and
-//! whose real bytes are in an extension; [`unwrap_body`], which runs outside of tonic's services,
-//! puts them in place. Long lists come encoded from the store: [`super::list`].
+//! A [`Meter`] is a [`Permit`] that an answer in the making grows ([`ResponseBudget`]). [`Held`] is
+//! an answer with its room; [`Held::respond`] and [`stream`] make tonic responses whose message is
+//! empty and whose real bytes are in an extension; [`unwrap_body`], which runs outside of tonic's
+//! services, puts them in place. Long lists come encoded from the store: [`super::list`].
 //!
 //! # Invariants
 //!

@@ -2,14 +2,14 @@
 //!
 //! # Shape
 //!
-//! [`ApiParts`] is what the assembly provides; [`Api`] is what the services share: deadlines, fsyncs,
-//! headers, the way to propose. One file a service: `kv` (with `range_stream` and `counts`),
-//! `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin` for our own
-//! commands. `validate` and `error` hold what is decided about requests and answers without a node.
-//! [`serve`] puts them on connections, behind `gate`, which passes what is not gRPC to the pages
-//! that the assembly provides. `budget` bounds the memory of answers, and `answer` carries it with
-//! their bytes. [`Leases`] runs the lease clocks and must be fed by the apply path, as
-//! [`k3s_server_store::watch::Hub`] must.
+//! [`ApiParts`] is what the assembly provides; [`Api`] is what the services share: deadlines,
+//! fsyncs, headers, the way to propose. One file a service: `kv` (with `range_stream` and
+//! `counts`), `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin`
+//! for our own commands. `validate` and `error` hold what is decided about requests and answers
+//! without a node. [`serve`] puts them on connections, behind `gate`, which passes what is not gRPC
+//! to the pages that the assembly provides. `budget` bounds the memory of answers, and `answer`
+//! carries it with their bytes. [`Leases`] runs the lease clocks and must be fed by the apply path,
+//! as [`k3s_server_store::watch::Hub`] must.
 //!
 //! # Invariants
 //!

@@ -2,9 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - The [`previous`] binary exists from before the binary is replaced until the step is over. After
-//!   a power cut, it therefore distinguishes a new binary that has yet to start from one that has
-//!   long been running.
+//! - The [`previous`] binary exists from before the binary is replaced until the step is over.
+//!   After a power cut, it therefore distinguishes a new binary that has yet to start from one that
+//!   has long been running.
 
 use std::fs;
 use std::io;

@@ -5,10 +5,10 @@
 //! # Shape
 //!
 //! [`Notifier`] sends the messages. [`Readiness`] says READY=1 once, when every part has reported
-//! in. [`Watchdog`] feeds systemd's watchdog for as long as the loop that matters has a [`LoopHeartbeat`].
-//! [`Shutdown`] is the one path on which the process ends, whatever begins it. [`Phases`] leaves
-//! behind how far the server has come, and [`health`] decides with that whether a new release may
-//! stay. [`extend_while_moving`] asks for more time.
+//! in. [`Watchdog`] feeds systemd's watchdog for as long as the loop that matters has a
+//! [`LoopHeartbeat`]. [`Shutdown`] is the one path on which the process ends, whatever begins it.
+//! [`Phases`] leaves behind how far the server has come, and [`health`] decides with that whether a
+//! new release may stay. [`extend_while_moving`] asks for more time.
 //!
 //! # Invariants
 //!

@@ -8,8 +8,8 @@
 //! # Invariants
 //!
 //! - A reader sees a whole report or the one before it: written aside, then renamed.
-//! - [`StartupPhase::Meeting`] and everything after it mean that what is this server's own was in order:
-//!   configuration, ports, log, state, certificates, token.
+//! - [`StartupPhase::Meeting`] and everything after it mean that what is this server's own was in
+//!   order: configuration, ports, log, state, certificates, token.
 
 use std::fs;
 use std::io;

@@ -4,9 +4,9 @@
 //! timers.
 //!
 //! A timer that says "alive" on its own proves only that timers work. Here the loop that matters
-//! (Raft's) holds a [`LoopHeartbeat`] and ticks it on every turn; the feeder passes life on to systemd only
-//! while ticks are recent. When they stop, the status says since when, feeding stops, and systemd
-//! restarts the service.
+//! (Raft's) holds a [`LoopHeartbeat`] and ticks it on every turn; the feeder passes life on to
+//! systemd only while ticks are recent. When they stop, the status says since when, feeding stops,
+//! and systemd restarts the service.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

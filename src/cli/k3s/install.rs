@@ -101,8 +101,8 @@ pub(super) fn run(args: InstallK3sArgs, call: &mut Call<'_>) -> Result<(), Comma
     Ok(())
 }
 
-/// Returns a function that prints a line at once. It ignores write errors, because a closed terminal
-/// must not interrupt an installation.
+/// Returns a function that prints a line at once. It ignores write errors, because a closed
+/// terminal must not interrupt an installation.
 pub(in crate::cli) fn progress(out: &mut dyn io::Write) -> impl FnMut(String) {
     |text| drop(writeln!(out, "{text}").and_then(|()| out.flush()))
 }
@@ -139,8 +139,8 @@ pub(in crate::cli) fn begin_start(restart: bool) -> Result<(), CommandFailure> {
     start::begin(restart).map_err(not_started)
 }
 
-/// Waits for K3s. If K3s is still starting after `timeout`, returns the daemon's state as the end of
-/// a sentence.
+/// Waits for K3s. If K3s is still starting after `timeout`, returns the daemon's state as the end
+/// of a sentence.
 pub(in crate::cli) fn wait_for_k3s(
     config: Option<&Config>,
     timeout: Duration,

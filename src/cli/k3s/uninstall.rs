@@ -11,9 +11,9 @@ use k3s_server_k3s::install::{purge, uninstall};
 
 /// Stop this board's pods, and remove the K3s that `k3s install` installed
 ///
-/// Also removes the container images, and asks before deleting local volumes. Run it as root. Unless
-/// --purge is given, the datastore and K3s' keys are kept, so `k3s install` returns the board to the
-/// cluster.
+/// Also removes the container images, and asks before deleting local volumes. Run it as root.
+/// Unless --purge is given, the datastore and K3s' keys are kept, so `k3s install` returns the
+/// board to the cluster.
 #[derive(Args)]
 pub(in crate::cli) struct UninstallArgs {
     #[command(flatten)]
@@ -21,8 +21,8 @@ pub(in crate::cli) struct UninstallArgs {
     /// Delete the local volumes without asking
     #[arg(long)]
     delete_volumes: bool,
-    /// Also delete the volumes, the datastore with its local backups, and the configuration, without
-    /// asking; k3s-uninstall.sh does this
+    /// Also delete the volumes, the datastore with its local backups, and the configuration,
+    /// without asking; k3s-uninstall.sh does this
     #[arg(long)]
     purge: bool,
 }

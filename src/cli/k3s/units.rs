@@ -99,7 +99,8 @@ pub(super) fn wait_for_disk(call: &Call<'_>) -> Result<(), CommandFailure> {
     wait_until_mounted(&[&effective.with_data_dir(&loaded.config).data_dir])
 }
 
-/// Restarts a running daemon whose copy of K3s' settings is outdated, on a board that has not joined.
+/// Restarts a running daemon whose copy of K3s' settings is outdated, on a board that has not
+/// joined.
 pub(super) fn follow_settings(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     let carried = call.load().ok().and_then(|loaded| carry::plan(&loaded, &call.places()));
     if !(carried.is_some_and(|carried| carried.is_outdated()) && units::runs(DATASTORE)) {

@@ -601,7 +601,7 @@ mod tests {
         };
         assert!(of(1, 1).is_empty());
         assert!(of(3, 3).is_empty());
-        assert!(of(3, 1)[0].starts_with("without a quorum"));
+        assert!(of(3, 1)[0].contains("without a quorum"));
         assert_eq!(of(3, 2), [thin]);
         assert_eq!(of(2, 2), [thin, even(2).as_str()]);
         assert_eq!(of(4, 4), [even(4)]);

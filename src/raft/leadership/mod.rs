@@ -1,10 +1,10 @@
 //! Elections, failover, and what a leader does besides replicating.
 //!
-//! `leader_tasks` decides about learners and formats, and `lead` acts on it. `failover` elects at once
-//! when the leader's process or host is gone. `check_quorum` silences a leader that no quorum
+//! `leader_tasks` decides about learners and formats, and `lead` acts on it. `failover` elects at
+//! once when the leader's process or host is gone. `check_quorum` silences a leader that no quorum
 //! answers; [`quorum_loss`] tells which voters are missing. `vote_guard` protects entries that a
-//! former leader lost from its card.
-//! `links` decides which links are broken although heartbeats pass, and `link_check` acts on it.
+//! former leader lost from its card. `links` decides which links are broken although heartbeats
+//! pass, and `link_check` acts on it.
 
 pub mod quorum_loss;
 

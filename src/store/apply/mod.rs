@@ -7,9 +7,9 @@
 //! # Shape
 //!
 //! [`apply`] runs inside [`crate::mvcc::Store::write`], one call per committed entry, many calls
-//! per batch. [`range`] and [`read_only_txn`] serve reads from a [`ReadTxn`]; each asks a [`ResponseBudget`]
-//! before its answer grows. Replies carry no header of their own; the answers inside a transaction
-//! do, with the revision only, as etcd's do.
+//! per batch. [`range`] and [`read_only_txn`] serve reads from a [`ReadTxn`]; each asks a
+//! [`ResponseBudget`] before its answer grows. Replies carry no header of their own; the answers
+//! inside a transaction do, with the revision only, as etcd's do.
 //!
 //! # Invariants
 //!

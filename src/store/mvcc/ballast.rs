@@ -8,11 +8,12 @@
 //!
 //! - [`Ballast`]: the file. Really allocated, block by block, with bytes that no file system can
 //!   compress.
-//! - [`BallastRule`] (pure): from what is seen, whether to give it back or take it again, and whether
-//!   clients may put.
+//! - [`BallastRule`] (pure): from what is seen, whether to give it back or take it again, and
+//!   whether clients may put.
 //! - [`SpaceGuard`]: looks every second, and at once when the store starves. It tells the store
 //!   ([`Store::is_short_of_room`]), by which this node refuses puts at once; its owner raises and
-//!   clears the cluster's NOSPACE alarm as [`SpaceState`] says, which takes its way through the log.
+//!   clears the cluster's NOSPACE alarm as [`SpaceState`] says, which takes its way through the
+//!   log.
 //!
 //! # What happens on a full card
 //!
@@ -22,11 +23,11 @@
 //! 2. Something else takes the last block at once: the store *starves* ([`Store::starved`]). It
 //!    holds its writes in memory and goes on; the ballast is given back and the drain tries again.
 //!    Nothing is reopened, because nothing was lost: the same bytes go to the same places.
-//! 3. Even that is not enough: the store fails with [`super::FailureKind::Full`], and the *process* ends.
-//!    Opening the file again inside it would take the state back behind what openraft believes to
-//!    be applied, so all of raft would have to start again with it; that is what a start does, in
-//!    the same time. The next start opens a guard first, which gives the ballast back before the
-//!    log is replayed.
+//! 3. Even that is not enough: the store fails with [`super::FailureKind::Full`], and the *process*
+//!    ends. Opening the file again inside it would take the state back behind what openraft
+//!    believes to be applied, so all of raft would have to start again with it; that is what a
+//!    start does, in the same time. The next start opens a guard first, which gives the ballast
+//!    back before the log is replayed.
 //!
 //! # Invariants
 //!

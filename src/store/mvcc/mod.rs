@@ -10,8 +10,8 @@
 //!
 //! [`Store`] is a cheap handle. [`Store::read`] gives a [`ReadTxn`], one consistent moment that
 //! later writes do not disturb; [`Store::write`] runs a closure with the one [`WriteTxn`] and
-//! commits what it did, or nothing. [`StoreView`] is what both can answer. Tables: `rev` (revision →
-//! record, linked to the key's previous revision), `cur` (key → newest revision), `lease`,
+//! commits what it did, or nothing. [`StoreView`] is what both can answer. Tables: `rev` (revision
+//! → record, linked to the key's previous revision), `cur` (key → newest revision), `lease`,
 //! `lease_key`, `meta`. [`backend`] is the file under redb: fsyncs that never wait for the card,
 //! and a checksum of every block. [`ballast`] keeps room on the card.
 //!

@@ -20,8 +20,8 @@
 //! its followers write the same entry at the same time. So while a majority of other cards answers
 //! ([`Batcher::set_backed`]), a leader waits a little longer than they do ([`BatchPolicy::grace`]).
 //! Normally it hears within that time that they have the entry, and then its own copy has time
-//! ([`BatchPolicy::spared`]): most often something urgent takes it along. If they do not write in time,
-//! this card does, and the client has waited for the grace more.
+//! ([`BatchPolicy::spared`]): most often something urgent takes it along. If they do not write in
+//! time, this card does, and the client has waited for the grace more.
 //!
 //! Nothing is called durable for this: `Durable` still means this card, and openraft counts it as
 //! one. What changes is that for some seconds a renewal, and nothing else, is on a majority of
@@ -30,8 +30,8 @@
 //! # Shape
 //!
 //! A pure state machine. `handle` tells it what was appended and when, `writer` asks for the next
-//! [`WriterStep`] and does the I/O. Nothing here reads a clock, touches a file or blocks, so every timing
-//! case is an ordinary unit test.
+//! [`WriterStep`] and does the I/O. Nothing here reads a clock, touches a file or blocks, so every
+//! timing case is an ordinary unit test.
 //!
 //! # Invariants
 //!
@@ -41,11 +41,11 @@
 //! - At most one fsync is in flight. What arrives meanwhile forms the next batch: the slower the
 //!   card, the larger the batch, without tuning.
 //! - An urgent record, a vote or an explicit flush releases everything before it, after
-//!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `BatchPolicy::linger` from
-//!   the oldest of its batch, and `BatchPolicy::grace` where others write it too, unless an fsync is in
-//!   flight.
-//! - What others have waits for `BatchPolicy::spared` at most, and not at all once they are no quorum
-//!   any more.
+//!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `BatchPolicy::linger`
+//!   from the oldest of its batch, and `BatchPolicy::grace` where others write it too, unless an
+//!   fsync is in flight.
+//! - What others have waits for `BatchPolicy::spared` at most, and not at all once they are no
+//!   quorum any more.
 //! - `RideAlong` alone never causes an fsync.
 //!
 //! # Not here

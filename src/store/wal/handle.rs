@@ -191,9 +191,9 @@ impl Wal {
     }
 
     /// Tells whether a majority of other cards is given the same entries and answers, as the leader
-    /// sees it. Renewals then wait a little for word that those have them ([`LogRecord::Committed`]),
-    /// and their own fsync has time. Ends by itself with the next vote, because a node that votes
-    /// does not lead.
+    /// sees it. Renewals then wait a little for word that those have them
+    /// ([`LogRecord::Committed`]), and their own fsync has time. Ends by itself with the next vote,
+    /// because a node that votes does not lead.
     pub fn set_backed(&self, backed: bool) {
         let now = self.shared.env.clock.now();
         let mut state = self.shared.lock();

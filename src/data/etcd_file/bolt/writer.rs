@@ -1,8 +1,8 @@
 //! Writes a bbolt file front to back from sorted keys, with one page per tree level in memory.
 //!
 //! The meta pages come first and name the root, which is known last. Instead of seeking back, or
-//! spooling the whole database through the card, the content is walked twice: [`PageLayout::measure`]
-//! lays it out without keeping it, [`PageLayout::write`] writes it.
+//! spooling the whole database through the card, the content is walked twice:
+//! [`PageLayout::measure`] lays it out without keeping it, [`PageLayout::write`] writes it.
 //!
 //! # Invariants
 //!

@@ -43,21 +43,21 @@
 //! - After `open` no path is used again, only handles: a file that takes this one's name is not
 //!   written to.
 //! - No call waits for the card, with two exceptions, and those only when the drain has a thread of
-//!   its own: a write beyond [`BackendOptions::held_bytes_max`], and `close`. In a simulation, where the
-//!   drain is a task of the same thread, waiting would hang it: there the memory bound is not
-//!   enforced, and the task that dropped the database awaits [`Backend::drained`].
+//!   its own: a write beyond [`BackendOptions::held_bytes_max`], and `close`. In a simulation,
+//!   where the drain is a task of the same thread, waiting would hang it: there the memory bound is
+//!   not enforced, and the task that dropped the database awaits [`Backend::drained`].
 //! - A task that awaits [`Backend::eased`] before a batch of writes does not meet the first of
 //!   these exceptions.
 //!
 //! # A full card
 //!
 //! A write that was refused for lack of room has lost nothing: its bytes are still held here. So
-//! the drain says that it is *starved* ([`FailureReports::starved`]) and tries again, every second and
-//! when it is told that room was made ([`Backend::room_made`]). Until then reads and writes go on,
-//! but nothing becomes durable: [`Backend::wait_durable`] says so at once. Only when the memory for
-//! held writes is used up as well, and no room is made for [`BackendOptions::starved_max`] attempts, is it
-//! a failure. (An *fsync* that fails with "no space" is a failure like any other: the kernel has
-//! then dropped data.)
+//! the drain says that it is *starved* ([`FailureReports::starved`]) and tries again, every second
+//! and when it is told that room was made ([`Backend::room_made`]). Until then reads and writes go
+//! on, but nothing becomes durable: [`Backend::wait_durable`] says so at once. Only when the memory
+//! for held writes is used up as well, and no room is made for [`BackendOptions::starved_max`]
+//! attempts, is it a failure. (An *fsync* that fails with "no space" is a failure like any other:
+//! the kernel has then dropped data.)
 //!
 //! # Damage
 //!
@@ -347,8 +347,8 @@ impl fmt::Debug for Backend {
 impl Backend {
     /// Opens the file, making it if it is not there, and finds out what a crash left of it.
     ///
-    /// Nothing is written before the [`WriteBehind`] runs. Give it a thread ([`WriteBehind::spawn_thread`]) or,
-    /// in a simulation, a task ([`WriteBehind::run`]).
+    /// Nothing is written before the [`WriteBehind`] runs. Give it a thread
+    /// ([`WriteBehind::spawn_thread`]) or, in a simulation, a task ([`WriteBehind::run`]).
     pub fn open(
         env: &Env,
         path: &Path,
