@@ -18,6 +18,9 @@ use k3s_server_raft::{self as raft, Member};
 use super::error::RestoreError;
 use super::former::ReplacedHistory;
 
+/// The number of requests that a server must miss to count as offline. A busy board may miss one.
+const ATTEMPTS: usize = 3;
+
 /// The responses, by node.
 pub(super) type Responses = BTreeMap<NodeId, HelloReply>;
 
@@ -87,9 +90,12 @@ impl PeerClient {
                 return responses;
             }
             asked.extend(next.iter().map(|member| member.id));
-            for (who, reply) in finder.answers(&next).await {
-                former.add_answer(finder.node, who, &reply);
-                responses.insert(who, reply);
+            for _ in 0..ATTEMPTS {
+                for (who, reply) in finder.answers(&next).await {
+                    former.add_answer(finder.node, who, &reply);
+                    responses.insert(who, reply);
+                }
+                next.retain(|member| !responses.contains_key(&member.id));
             }
         }
     }
