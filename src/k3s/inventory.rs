@@ -11,7 +11,7 @@ use crate::K3sPaths;
 use k3s_server_base::run_dir;
 
 /// The units that perform privileged work for the daemon.
-const UNITS: [&str; 9] = [
+const UNITS: [&str; 14] = [
     "k3s-server-cluster-address.socket",
     "k3s-server-cluster-address@.service",
     "k3s-server-handover.path",
@@ -19,8 +19,13 @@ const UNITS: [&str; 9] = [
     "k3s-server-removed.service",
     "k3s-server-role.path",
     "k3s-server-role.service",
+    "k3s-server-settings.service",
     "k3s-server-turn.path",
     "k3s-server-turn.service",
+    "k3s-server-volume-agent.path",
+    "k3s-server-volume-agent.service",
+    "k3s-server-volume-store.path",
+    "k3s-server-volume-store.service",
 ];
 
 /// The files that a start of the daemon or of K3s creates once. A board's role and settings
