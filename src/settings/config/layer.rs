@@ -323,7 +323,7 @@ mod tests {
         assert_eq!(
             problems,
             "f:1:1: warning: unknown key `cluster-cird` is ignored\n  fix: write `cluster-cidr` if that is what you mean\n\
-             f:2:1: warning: no-deploy is not an option of k3s server any more and is ignored\n  fix: use `disable`\n\
+             f:2:1: warning: no-deploy is no longer an option of k3s server and is ignored\n  fix: use `disable`\n\
              f:3:1: warning: unknown key `xyzzy` is ignored\n  fix: remove the line; `k3s-server server --help` lists the keys"
         );
     }

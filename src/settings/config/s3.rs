@@ -350,7 +350,7 @@ mod tests {
         };
         assert_eq!(unused(&configured, "etcd-s3-bucket"), None);
         assert!(unused(&S3Texts::default(), "etcd-s3-bucket").unwrap().ends_with("add --etcd-s3"));
-        assert!(unused(&configured, CONFIG_SECRET).unwrap().contains("other settings"));
+        assert!(unused(&configured, CONFIG_SECRET).unwrap().contains("other S3 settings"));
     }
 
     #[test]

@@ -205,7 +205,7 @@ mod tests {
             ("critical-extra-config", "a\0b", "contains a zero byte"),
             ("cluster-domian", "x", "did you mean cluster-domain?"),
             ("token", "x", "token is not a critical flag; `k3s-server flags show` lists them"),
-            ("disable-kube-proxy", "F", "disable-kube-proxy is false already"),
+            ("disable-kube-proxy", "F", "disable-kube-proxy is already false"),
         ] {
             let text = refused(name, text);
             assert!(text.contains(why), "{text}");
