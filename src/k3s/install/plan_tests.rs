@@ -118,9 +118,8 @@ fn values_are_written_as_text() {
     assert_eq!(outcome(&[], "--node-taint a\nserver:x", &[]), "node-taint+: [\"a\\nserver:x\"]\n");
 }
 
-#[test]
-fn command_line_that_cannot_work_is_refused_with_its_cause() {
-    let outcomes = [
+fn outcomes_of_unusable_command_lines() -> String {
+    [
         outcome(&[], "", &[("INSTALL_K3S_NAME", "x"), ("INSTALL_K3S_BIN_DIR", "/opt")]),
         outcome(&[], "", &[("INSTALL_K3S_VERSION", "1.36")]),
         outcome(&[], "", &[("INSTALL_K3S_CHANNEL", "../x")]),
@@ -146,7 +145,12 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
         outcome(&[("k3s/config.yaml", "datastore-endpoint: postgres://nas/k3s\n")], "", &[]),
         outcome(&[("k3s/config.yaml", "server: pi-0\ntoken: a-long-random-text\n")], "", &[]),
         outcome(&[("data/server/db/state.db", "")], "", &[]),
-    ];
+    ]
+    .concat()
+}
+
+#[test]
+fn command_line_that_cannot_work_is_refused_with_its_cause() {
     expect![[r#"
         REFUSED the installer does not support INSTALL_K3S_BIN_DIR other than /usr/local/bin, INSTALL_K3S_NAME
           fix: run the installer again without that variable
@@ -191,7 +195,7 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
           fix: correct K3s' configuration, and run the installer again
         REFUSED this board already has a K3s: found $D/data/server/db/state.db
           fix: install only the packages, with `sh -s - packages` as the end of the command. Then run `k3s-server import --dry-run`, and follow /usr/share/doc/k3s-server/docs/import.md
-    "#]].assert_eq(&outcomes.concat());
+    "#]].assert_eq(&outcomes_of_unusable_command_lines());
 }
 
 #[test]
