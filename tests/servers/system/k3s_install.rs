@@ -86,7 +86,9 @@ fn download_must_be_complete_and_match_its_checksum() {
     let list = format!("sha256sum-{}.txt", own.name);
     let line = |program: &str| whole(&format!("{}  {}\n", checksum(program), own.file));
     let (pinned, forged) = (PINNED.to_string(), "#!/bin/sh\ntouch /run/executed\n");
-    let (cut, half) = ("v1.37.0+k3s1", whole(&k3s("v1.37.0+k3s1"))[..2_000].to_owned());
+    let cut = "v1.37.0+k3s1";
+    let mut half = whole(&k3s(cut));
+    half.truncate(half.len() - k3s(cut).len() / 2);
     let answers = BTreeMap::from([
         (path(&pinned, &list), line(forged)),
         (path(&pinned, own.file), whole(forged)),
