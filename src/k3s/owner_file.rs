@@ -49,7 +49,8 @@ pub fn set(config: &Config, key: &str, values: &[String]) -> io::Result<PathBuf>
     let (name, text) = plan(&files, key, values).map_err(io::Error::other)?;
     // The path may be a link to a file that the operator keeps elsewhere.
     let path = fs::canonicalize(&name).unwrap_or_else(|_| name.into());
-    replace(config, &path, &text)?;
+    replace(config, &path, &text)
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     Ok(path)
 }
 

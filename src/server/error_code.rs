@@ -1,6 +1,7 @@
 //! Stable identifiers for the errors that end a server.
 
 use k3s_server_cluster::join::JoinError;
+use k3s_server_data::data_dir::DataDirError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 
 use super::error::RunError;
@@ -18,6 +19,7 @@ impl RunError {
                 "incompatible-release"
             }
             Self::DataDir(error) if error.is_newer() => "data-format-too-new",
+            Self::DataDir(DataDirError::Mismatch { .. }) => "data-directory-inconsistent",
             Self::Join(JoinError::HashMismatch { .. }) => "join-ca-mismatch",
             Self::Join(JoinError::Impostor { .. }) => "join-untrusted-certificate",
             Self::Join(JoinError::WrongPassword { .. }) => "join-wrong-password",

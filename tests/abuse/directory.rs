@@ -348,8 +348,7 @@ fn one_directory_serves_one_server() {
     assert_mentions(&second.printed, &[db.to_str().unwrap(), "fix: "]);
     for taken in [same_ports, same_client_port] {
         assert_eq!(taken.status, Some(FAILED), "{}", taken.printed);
-        let entries = find(&taken.printed, EventId::ListenFailed, &["`k3s-server`", "fix: "]);
-        assert_eq!(entries.len(), 1, "{}", taken.printed);
+        assert_mentions(&taken.printed, &["`k3s-server`", "fix: ", "ss -ltnp"]);
     }
     assert!(!other.exists() && !third.exists(), "a directory was made for nothing");
     assert!(holder.try_wait().unwrap().is_none(), "the first server is gone");
@@ -464,8 +463,9 @@ fn damaged_log_is_named() {
     let slot = |db: &Path| db.join("wal/slot-00.wal");
     refused_when(|db| garble(&slot(db), 0, 4_096), &["slot-00.wal", "byte 0"]);
     refused_when(|db| truncate(&slot(db), 10_000), &["slot-00.wal", "8388608"]);
-    refused_when(|db| fs::remove_file(slot(db)).unwrap(), &["event=Failed"]);
-    refused_when(|db| fs::remove_dir_all(db.join("wal")).unwrap(), &["event=Failed"]);
+    let inconsistent = ["code=data-directory-inconsistent"];
+    refused_when(|db| fs::remove_file(slot(db)).unwrap(), &inconsistent);
+    refused_when(|db| fs::remove_dir_all(db.join("wal")).unwrap(), &inconsistent);
     refused_when(
         |db| {
             fs::remove_dir_all(db.join("wal")).unwrap();

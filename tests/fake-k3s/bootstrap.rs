@@ -12,11 +12,10 @@ use crate::config::{Config, DIRECTORY};
 use crate::datastore::Datastore;
 use crate::{Result, random_line, read_or_empty, sha256};
 
-const SERVER: &str = "/var/lib/rancher/k3s/server";
-const AUTHORITY: &str = "/var/lib/rancher/k3s/server/tls/server-ca.crt";
-const TOKEN: &str = "/var/lib/rancher/k3s/server/token";
+const AUTHORITY: &str = "tls/server-ca.crt";
+const TOKEN: &str = "token";
 /// Holds the number of token rotations that this server has seen.
-const PASSWD: &str = "/var/lib/rancher/k3s/server/cred/passwd";
+const PASSWD: &str = "cred/passwd";
 const KUBECONFIG: &str =
     "clusters:\n- cluster:\n    server: https://127.0.0.1:6443\n  name: default\n";
 
@@ -42,49 +41,54 @@ pub async fn start_server(config: &Config) -> Result<()> {
         format!("failed to bootstrap cluster data: connection refused ({error})")
     })?;
     for directory in ["tls", "cred"] {
-        fs::create_dir_all(format!("{SERVER}/{directory}"))?;
+        fs::create_dir_all(config.server_file(directory))?;
     }
     let rotations = datastore.list("/rotated/").await?.len();
-    let hash = sha256(&authority(&datastore, &key(password(&token)), rotations).await?);
+    let hash = sha256(&authority(config, &datastore, &key(password(&token)), rotations).await?);
     if token.starts_with("K10") && !token.starts_with(&format!("K10{hash}::")) {
         return Err("token CA hash does not match the Cluster CA certificate hash".into());
     }
-    fs::write(PASSWD, format!("{rotations}\n"))?;
-    fs::write(TOKEN, format!("K10{hash}::server:{}\n", password(&token)))?;
+    fs::write(config.server_file(PASSWD), format!("{rotations}\n"))?;
+    fs::write(config.server_file(TOKEN), format!("K10{hash}::server:{}\n", password(&token)))?;
     Ok(fs::write(format!("{DIRECTORY}/k3s.yaml"), KUBECONFIG)?)
 }
 
 /// Returns the authority from the datastore, else this server's own, else a new one. Afterwards
 /// both the datastore and the file hold it.
-async fn authority(datastore: &Datastore, key: &str, rotations: usize) -> Result<String> {
+async fn authority(
+    config: &Config,
+    datastore: &Datastore,
+    key: &str,
+    rotations: usize,
+) -> Result<String> {
     let newer = |file| format!("{file} newer than datastore and could cause a cluster outage");
-    let local = read_or_empty(AUTHORITY);
+    let local = read_or_empty(&config.server_file(AUTHORITY));
     let stored = String::from_utf8(BASE64_STANDARD.decode(datastore.get(key).await?)?)?;
     if !stored.is_empty() {
         if !local.is_empty() && local != stored {
             return Err(newer("server-ca.crt").into());
         }
-        let seen = read_or_empty(PASSWD);
+        let seen = read_or_empty(&config.server_file(PASSWD));
         if !seen.is_empty() && !seen.trim().parse().is_ok_and(|seen: usize| seen <= rotations) {
             return Err(newer("cred/passwd").into());
         }
-        fs::write(AUTHORITY, &stored)?;
+        fs::write(config.server_file(AUTHORITY), &stored)?;
         return Ok(stored);
     }
     if !datastore.list("/bootstrap/").await?.is_empty() {
         return Err("bootstrap data already found and encrypted with different token".into());
     }
     let own = if local.is_empty() { format!("own authority {}", random_line()?) } else { local };
-    fs::write(AUTHORITY, &own)?;
+    fs::write(config.server_file(AUTHORITY), &own)?;
     datastore.put(key, &BASE64_STANDARD.encode(&own)).await?;
     Ok(own)
 }
 
 /// Moves the bootstrap data to another token. Like K3s, writes the token file before the datastore.
 pub async fn rotate_token(config: &Config, new: &str) -> Result<()> {
-    let old = fs::read_to_string(TOKEN)?;
+    let old = fs::read_to_string(config.server_file(TOKEN))?;
     let (prefix, old) = old.trim_end().rsplit_once(':').ok_or("the token file has no password")?;
-    fs::write(TOKEN, format!("{prefix}:{new}\n"))?;
+    fs::write(config.server_file(TOKEN), format!("{prefix}:{new}\n"))?;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let datastore = Datastore::configured(config).await?;
     datastore.put(&key(new), &datastore.get(&key(old)).await?).await?;

@@ -12,6 +12,7 @@ pub const SERVER_KEYS: &[&str] = &[
     "cluster-cidr",
     "cluster-dns",
     "cluster-domain",
+    "data-dir",
     "datastore-cafile",
     "datastore-certfile",
     "datastore-endpoint",
@@ -61,6 +62,12 @@ impl Config {
     /// Returns the value of a key, or an empty string if no file sets the key.
     pub fn value(&self, key: &str) -> &str {
         self.0.get(key).map_or("", String::as_str)
+    }
+
+    /// Returns the path of a file in the `server` directory of K3s' data directory.
+    pub fn server_file(&self, name: &str) -> String {
+        let data_dir = Some(self.value("data-dir")).filter(|directory| !directory.is_empty());
+        format!("{}/server/{name}", data_dir.unwrap_or("/var/lib/rancher/k3s"))
     }
 
     pub fn unknown_keys(&self, known: &[&str]) -> impl Iterator<Item = &String> {
