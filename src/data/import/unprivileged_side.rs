@@ -298,6 +298,8 @@ impl Importer<'_> {
             from.read_exact(part).map_err(ImportError::Pipe)?;
             if part.iter().any(|byte| *byte != 0) {
                 file.write_at(part, offset).map_err(ImportError::io(&path))?;
+                // One long write at the end would stall the I/O of running pods for seconds.
+                file.write_out().await.map_err(ImportError::io(&path))?;
             }
             offset += part.len() as u64;
             (self.progress)(ImportProgress::Copying { done: offset, all: offered.bytes });
