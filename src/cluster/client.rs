@@ -63,13 +63,13 @@ pub struct ClientTarget {
 #[derive(Debug, Error)]
 pub enum ConnectionError {
     /// An endpoint is not a valid server URL.
-    #[error("{0} is not an endpoint: expected https://HOST:PORT")]
+    #[error("{0} is not a valid endpoint: expected https://HOST:PORT")]
     Endpoint(String),
     /// A certificate or key cannot be used.
     #[error(transparent)]
     Files(#[from] ClientFilesError),
     /// No endpoint was reachable. Holds each endpoint with its error.
-    #[error("no server answers:{}", lines(.0))]
+    #[error("cannot connect to any server:{}", lines(.0))]
     Unreachable(Vec<(String, String)>),
 }
 
@@ -83,10 +83,13 @@ impl ConnectionError {
         match self {
             Self::Endpoint(_) => "correct --endpoint".to_owned(),
             Self::Files(error) if error.is_missing() => {
-                "start k3s-server, which makes its own files the first time, or correct --cacert, --cert and --key".to_owned()
+                "start k3s-server, which creates these files on its first start, or correct \
+                 --cacert, --cert and --key"
+                    .to_owned()
             }
             Self::Files(error) => format!(
-                "run this as the user that can read {}, or name other files with --cacert, --cert and --key",
+                "run this command as a user that can read {}, or specify other files with \
+                 --cacert, --cert and --key",
                 error.path.display()
             ),
             Self::Unreachable(_) => match PhaseReport::read(Path::new(run_dir::DAEMON)) {
@@ -94,8 +97,11 @@ impl ConnectionError {
                 Some(report) if report.is_alive() && report.phase != StartupPhase::Ready => {
                     format!("this host's server is {}: {}", report.phase.word(), report.detail)
                 }
-                Some(_) | None => "look at `systemctl status k3s-server`, or name a server that runs with --endpoint"
-                    .to_owned(),
+                Some(_) | None => {
+                    "check `systemctl status k3s-server`, or pass the address of a running \
+                     server with --endpoint"
+                        .to_owned()
+                }
             },
         }
     }
@@ -148,8 +154,8 @@ impl ClientTarget {
         Err(ConnectionError::Unreachable(tried))
     }
 
-    /// Reads the cluster's critical flags, confirmed by a quorum, from the first of `servers` that
-    /// can provide them. `servers` is used instead of this target's endpoints.
+    /// Reads the cluster's critical flags from the first of `servers` that can confirm them with a
+    /// quorum. `servers` is used instead of this target's endpoints.
     pub async fn ask_any_flags(&self, servers: &[String]) -> Option<FlagsReply> {
         let asked = async {
             for server in servers {

@@ -28,7 +28,7 @@ pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
     let mut all = resets.to_vec();
     for (age, one) in all.iter_mut().rev().enumerate() {
         one.token.clear();
-        // The newest record names every server that is still missing.
+        // Only the newest record needs its list, which names every server that is still missing.
         if 0 < age {
             one.left.clear();
         }
@@ -41,7 +41,8 @@ pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
     small_file::replace(env, &dir.join(FILE), &encode(&Resets { all })).await
 }
 
-/// Writes a new number to the file [`YIELDED`].
+/// Writes a new random number to the file [`YIELDED`], so that the handover detects the replaced
+/// data.
 pub async fn note_yield(env: &Env, dir: &Path) -> io::Result<()> {
     let number = format!("{:016x}\n", env.entropy.next_u64());
     small_file::replace(env, &dir.join(YIELDED), number.as_bytes()).await
@@ -58,13 +59,14 @@ pub fn last_restore(bytes: &[u8]) -> Option<u64> {
     decode::<Resets>(bytes)?.all.iter().rfind(|one| one.restored).map(|one| one.id)
 }
 
-/// Returns a message with the version and the checksum in front.
+/// Encodes a message, prefixed with the format version and a checksum.
 pub(crate) fn encode(message: &impl Message) -> Vec<u8> {
     let message = message.encode_to_vec();
     [&[VERSION][..], &crc32c::crc32c(&message).to_le_bytes(), &message].concat()
 }
 
-/// Reverses [`encode`]. Returns `None` if the bytes are damaged or of another version.
+/// Decodes the output of [`encode`]. Returns `None` if the bytes are damaged or have another
+/// version.
 pub(crate) fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     let (check, message) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
     let is_whole = u32::from_le_bytes(*check) == crc32c::crc32c(message);

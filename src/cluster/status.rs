@@ -22,7 +22,7 @@ use k3s_server_settings::critical_flags::date;
 use k3s_server_store::mvcc::{Counts, Store, StoreError, StoreSize};
 use k3s_server_store::wal;
 
-/// The description of a running server.
+/// The status of a running server, without the figures of its store.
 #[derive(Clone, Debug, Default)]
 pub struct NodeStatus {
     /// The node's role, the membership and its log positions.
@@ -56,7 +56,7 @@ pub struct Outage {
     pub silent: Vec<(String, String)>,
 }
 
-/// The store at one moment.
+/// The size, revisions and alarms of the store at one moment.
 #[derive(Clone, Debug)]
 pub struct StoreStatus {
     /// The size of the state file.
@@ -116,12 +116,12 @@ impl Outage {
         Self { since, voters: voters().count(), silent }
     }
 
-    /// Returns one line that says which servers writes are waiting for, and since when.
+    /// Returns one line that states which servers writes are waiting for, and since when.
     pub fn sentence(&self, clock: &dyn Clock) -> String {
         // Derive the date from the current wall clock, which may have been set in the meantime.
         let ago = clock.now().saturating_duration_since(self.since);
         let since = date(clock.wall().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
-        format!("writes wait for {}, since {since}", self.awaited())
+        format!("writes have been blocked since {since}, waiting for {}", self.awaited())
     }
 
     /// Describes the servers that writes are waiting for.
@@ -129,7 +129,7 @@ impl Outage {
         let names: Vec<String> =
             self.silent.iter().map(|(name, place)| format!("{name} ({place})")).collect();
         match self.missing() {
-            0 => "the servers to agree on a leader".to_owned(),
+            0 => "the servers to elect a leader".to_owned(),
             _ if names.is_empty() => "a majority of the servers".to_owned(),
             _ if names.len() == 1 => names.join(""),
             missing => format!("{missing} of {}", names.join(", ")),
@@ -144,9 +144,13 @@ impl Outage {
     /// Returns the fix to suggest to the operator.
     pub fn remedy(&self) -> &'static str {
         if self.missing() == 0 {
-            "wait; if it lasts, look whether each server reaches port 2380 of the others"
+            "wait; if the outage continues, check that each server can reach port 2380 of the \
+             others"
         } else {
-            "start them, and look whether port 2380 is reachable between the servers; if their addresses have changed, write `server: https://ADDRESS:6443` with the address that one of them has now into /etc/k3s/config.yaml here, and run `systemctl restart k3s-server`"
+            "start those servers, and check that port 2380 is reachable between the servers; if \
+             their addresses have changed, set `server: https://ADDRESS:6443` in this \
+             server's /etc/k3s/config.yaml to the current address of one of them, and run \
+             `systemctl restart k3s-server`"
         }
     }
 }
@@ -172,7 +176,7 @@ impl NodeStatus {
         let stored = StoreStatus::read(node.store());
         let mut node_status = Self::of(node);
         if let Ok(stored) = &stored {
-            // The store knows at once what Raft's status shows a moment later.
+            // Raft's status lags slightly behind the store.
             let status = &mut node_status.status;
             status.applied = status.applied.max(stored.applied);
             status.committed = status.committed.max(stored.applied);
@@ -255,12 +259,15 @@ mod tests {
                 &[2, 3, 4],
                 "1 of pi-2 (10.0.0.2:2380), pi-3 (10.0.0.3:2380), pi-4 (10.0.0.4:2380)",
             ),
-            (3, &[3], "the servers to agree on a leader"),
-            (3, &[], "the servers to agree on a leader"),
-            // One that joins knows no member yet.
+            (3, &[3], "the servers to elect a leader"),
+            (3, &[], "the servers to elect a leader"),
+            // A joining node knows no members yet.
             (0, &[], "a majority of the servers"),
         ] {
-            assert_eq!(said(voters, silent), format!("writes wait for {expected}, since {since}"));
+            assert_eq!(
+                said(voters, silent),
+                format!("writes have been blocked since {since}, waiting for {expected}")
+            );
         }
     }
 

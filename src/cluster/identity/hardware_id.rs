@@ -64,17 +64,20 @@ impl HardwareId {
             Some(Moved::Copied { from, to }) => announce!(
                 EventId::CardCopied,
                 { fields::PATH } = %directory.display(),
-                "this server's data was on the card {from} and is on {to} now: it is a copy"
+                "this server's data is a copy: it was on the card {from} and is now on the card \
+                 {to}"
             ),
             Some(Moved::Carried { from, to }) => {
-                tracing::info!("this server's card was in the board {from} and is in {to} now");
+                tracing::info!(
+                    "this server's card was moved from the board {from} to the board {to}"
+                );
             }
             None => {}
         }
     }
 
-    /// Stores the ids if they have changed. A failure is only logged, because nothing depends on
-    /// the file.
+    /// Writes the hardware ids to the data directory if they have changed. A failure is only
+    /// logged, because nothing depends on the file.
     pub async fn keep(&self, env: &Env, directory: &Path) {
         if let Err(error) = self.try_keep(env, directory).await {
             tracing::info!("{}: {error}", directory.join(FILE).display());
@@ -142,7 +145,7 @@ mod tests {
         let env = testkit::env(&disk, &ManualClock::new(), 1);
         let load = || HardwareId::load(&env, dir).unwrap();
         testkit::wait(HardwareId::default().keep(&env, dir));
-        assert_eq!(load(), None, "nothing is known, so nothing is written");
+        assert_eq!(load(), None, "no file is written if no id is known");
 
         let first = hardware_id("SC32G 0353", "10000000");
         testkit::wait(first.keep(&env, dir));
@@ -151,7 +154,7 @@ mod tests {
             || disk.operations(|kind| matches!(kind, DiskOperation::Write | DiskOperation::Sync));
         let before = written();
         testkit::wait(first.keep(&env, dir));
-        assert_eq!(written(), before, "a start writes nothing if nothing has moved");
+        assert_eq!(written(), before, "a start writes nothing if the ids are unchanged");
 
         testkit::wait(small_file::replace(&env, &dir.join(FILE), b"{")).unwrap();
         assert_eq!(load(), None);

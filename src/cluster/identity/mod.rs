@@ -21,7 +21,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::types::{ClusterId, NodeId};
 
-/// Name of the file in the data directory.
+/// The name of the identity file in the data directory.
 pub const FILE: &str = "node.json";
 
 const FORMAT: u32 = 2;
@@ -121,14 +121,17 @@ pub enum IdentityError {
     #[error("{path}: {source}")]
     Io { path: String, source: io::Error },
     /// The file is malformed or fails its checksum.
-    #[error("{path} is not a node identity: {found}")]
+    #[error("{path} is not a valid node identity file: {found}")]
     Damaged {
         path: String,
         /// A description of the damage.
         found: String,
     },
     /// The file was written by a newer release.
-    #[error("{path} has format {found}, this release reads {FORMAT_OLDEST} to {FORMAT}")]
+    #[error(
+        "{path} has format {found}, but this release reads only formats {FORMAT_OLDEST} to \
+         {FORMAT}"
+    )]
     Format {
         path: String,
         /// The format version in the file.
@@ -181,19 +184,19 @@ impl Document {
             return if self.check == crc32c::crc32c(&check_ids(&identity)) {
                 Ok(identity)
             } else {
-                Err("the check number does not match the ids".to_owned())
+                Err("the checksum does not match the ids".to_owned())
             };
         }
         let replaces = self.replaces.as_ref().map(|text| id("replaces", text)).transpose()?;
         let phase =
             MembershipPhase::of(&self.phase, replaces.map(NodeId::new)).ok_or_else(|| {
-                format!("phase is {:?}, which this release does not know", self.phase)
+                format!("the membership phase {:?} is not valid in this release", self.phase)
             })?;
         let identity = Identity { cluster, node, epoch: self.epoch, phase };
         if self.check == check(&identity) {
             Ok(identity)
         } else {
-            Err("the check number does not match the rest".to_owned())
+            Err("the checksum does not match the contents".to_owned())
         }
     }
 }
@@ -206,7 +209,7 @@ impl Identity {
         Self { cluster, node: random_node(env), epoch: 0, phase: MembershipPhase::Founding }
     }
 
-    /// Reads the identity from a data directory; `None` if the node has none yet.
+    /// Reads the identity from a data directory. Returns `None` if the node has no identity yet.
     pub fn load(env: &Env, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE);
         let shown = || path.display().to_string();
@@ -334,7 +337,10 @@ mod tests {
         let text = r#"{"format":9,"cluster":"1","node":"2","check":0}"#;
         std::fs::write(dir.path().join(FILE), text).unwrap();
         let error = Identity::load(&host::env(), dir.path()).unwrap_err();
-        assert!(error.to_string().contains("has format 9, this release reads 1 to 2"), "{error}");
+        assert!(
+            error.to_string().contains("has format 9, but this release reads only formats 1 to 2"),
+            "{error}"
+        );
     }
 
     /// The fixture was written by release 0.1.0.

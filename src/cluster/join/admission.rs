@@ -59,7 +59,7 @@ fn decide(
         && alive(namesake.id)
     {
         return Decision::NameTaken(format!(
-            "{} is the name of node {} at {}, which is alive",
+            "the name {} is already used by the running node {} at {}",
             namesake.name,
             namesake.id,
             namesake.peer_urls.join(", ")
@@ -144,7 +144,10 @@ pub async fn answer(
 async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<AdmitReply, Refused> {
     let wanted = raft::member_from_wire(request.member.clone().unwrap_or_default());
     if wanted.id != from {
-        return Err(Refused::Malformed(format!("node {from} asks for node {}", wanted.id)));
+        return Err(Refused::Malformed(format!(
+            "node {from} requested admission for a different node ({})",
+            wanted.id
+        )));
     }
     let status = node.status();
     if status.role != Role::Leader {
@@ -163,10 +166,15 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     let (cluster, reads) = (node.format(), versions::announced(request.format));
     if reads < cluster {
         let detail = format!(
-            "the cluster's data is in format {cluster}, release {} reads up to {reads}",
+            "the cluster's data is in format {cluster}, but release {} reads only up to format \
+             {reads}",
             request.release
         );
-        announce!(EventId::Incompatible, "{} is not admitted: {detail}", wanted.name);
+        announce!(
+            EventId::Incompatible,
+            "refused to admit {} to the cluster: {detail}",
+            wanted.name
+        );
         return Ok(reply(Answer::Incompatible, detail));
     }
     let record = apply::flags(&view).map_err(|error| not_now(error.to_string()))?;
@@ -181,7 +189,9 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     match decide(&status.members, |id| alive.contains(&id), wanted, replaces) {
         Decision::Already => Ok(reply(Answer::Admitted, "")),
         Decision::NameTaken(detail) => Ok(reply(Answer::NameTaken, detail)),
-        Decision::Later => Ok(reply(Answer::Later, "other servers are joining at the moment")),
+        Decision::Later => {
+            Ok(reply(Answer::Later, "too many other servers are joining at the moment"))
+        }
         Decision::Add(member) => match node.add_learner(&member, deadline).await {
             Ok(()) => Ok(reply(Answer::Admitted, "")),
             Err(error @ (ChangeError::Busy | ChangeError::TimedOut)) => {
@@ -196,13 +206,13 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
 /// The result of sending an admission request to every known member once.
 #[derive(Debug)]
 pub enum AdmissionAttempt {
-    /// The leader responded.
+    /// The leader responded with this reply.
     Answered(AdmitReply),
     /// No member could process the request.
     Nobody {
         /// The error from the last member that was tried.
         why: String,
-        /// The members that responded and still have their identity.
+        /// The members that responded under their known node id, and so have not lost their data.
         there: BTreeSet<NodeId>,
     },
 }
@@ -231,7 +241,7 @@ pub async fn ask(
                     left.push(leader);
                 }
                 there.insert(to.id);
-                last = format!("{} does not lead", to.name);
+                last = format!("{} is not the leader", to.name);
             }
             Err(error) => {
                 if let CallError::Refused(Refused::NotLeader(None) | Refused::NotReady(_)) = error {

@@ -159,15 +159,19 @@ pub fn contacts(env: &Env, dir: &Path) -> Result<Option<StoredMembership>, Adopt
     let bytes = small_file::read(&*env.disk, &path).map_err(failed(path.clone()))?;
     let Some(bytes) = bytes else { return Ok(None) };
     let damaged = |found| AdoptError::Contacts { path: path.clone(), found };
-    let Some((&version, rest)) = bytes.split_first() else { return Err(damaged("it is empty")) };
+    let Some((&version, rest)) = bytes.split_first() else {
+        return Err(damaged("the file is empty"));
+    };
     if version != CONTACTS_VERSION {
-        return Err(damaged("it has a version that this release does not know"));
+        return Err(damaged("this release does not support the file's format version"));
     }
     let Some((check, message)) = rest.split_first_chunk() else {
-        return Err(damaged("it is too short"));
+        return Err(damaged("the file is too short"));
     };
     if u32::from_le_bytes(*check) != crc32c::crc32c(message) {
-        return Err(damaged("its checksum does not match"));
+        return Err(damaged("the checksum does not match the contents"));
     }
-    StoredMembership::decode(message).map(Some).map_err(|_| damaged("it is not a membership"))
+    StoredMembership::decode(message)
+        .map(Some)
+        .map_err(|_| damaged("the file does not contain a valid list of members"))
 }

@@ -105,7 +105,7 @@ pub struct Attempts<T> {
     sessions: BTreeMap<SessionId, Open<T>>,
 }
 
-/// Proof that an attempt is within bounds and has been counted.
+/// A proof that a join attempt is within the rate limits and has been counted.
 #[must_use]
 #[derive(Debug)]
 pub struct Admitted(Source);
@@ -218,7 +218,11 @@ mod tests {
         now += Duration::from_secs(2);
         assert_eq!((0..100).filter(|_| admitted(now)).count(), 1);
         now += Duration::from_secs(3_600);
-        assert_eq!((0..100).filter(|_| admitted(now)).count(), 5, "saved up an hour's");
+        assert_eq!(
+            (0..100).filter(|_| admitted(now)).count(),
+            5,
+            "an idle hour must not raise the burst"
+        );
     }
 
     #[test]
@@ -286,7 +290,7 @@ mod tests {
         ] {
             let proof = attempts.admit(now, address(1)).unwrap();
             attempts.open(now, proof, id, "first");
-            assert_eq!(attempts.take(now, address(1), &id[..15]), None, "a part of an id");
+            assert_eq!(attempts.take(now, address(1), &id[..15]), None, "a truncated session id");
             assert_eq!(attempts.take(now + later, from, &id), expected);
             assert_eq!(attempts.take(now, address(1), &id), None, "used twice");
         }

@@ -30,9 +30,10 @@ impl JoinGrant for OwnCredentials {
         let flags = apply::flags(&view).map_err(|error| error.to_string())?;
         // The flags are missing while the first server bootstraps, or until a joiner has received
         // the data.
-        let flags = flags.ok_or("this server is not ready itself")?;
+        let flags = flags.ok_or("this server has not finished bootstrapping or joining yet")?;
         let key = self.pki.authority_key_pem().map_err(|error| error.to_string())?;
-        let key = key.ok_or("this server does not have the cluster's CA; ask another one")?;
+        let key = key
+            .ok_or("this server does not have the cluster's CA key; join through another server")?;
         Ok(Credentials {
             cluster: self.cluster.get(),
             authority_pem: self.pki.authority_pem().to_owned().into(),

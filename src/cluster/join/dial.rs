@@ -1,5 +1,4 @@
-//! Resolves and connects to the servers that this one wants to join: an adapter from `peers` to
-//! `join`.
+//! Implements name resolution and connections for the join protocol on top of the module `peers`.
 
 use std::io;
 use std::net::SocketAddr;

@@ -99,7 +99,7 @@ pub struct UnverifiedServer {
 pub trait Dial: Send + Sync {
     /// Resolves a host name to socket addresses.
     fn resolve(&self, host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>>;
-    /// Connects, without checking which server answers.
+    /// Connects to `address`, without verifying the server's identity.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>>;
 }
 
@@ -114,9 +114,10 @@ pub struct Enrolled {
     pub(super) authority_key_pem: Bytes,
     /// The membership as known to the server that responded.
     pub membership: StoredMembership,
-    /// The critical flags as recorded (`critical_flags::ClusterFlags::decode`); empty if none are.
+    /// The cluster's encoded critical flags, or no bytes if none are recorded.
+    /// `critical_flags::ClusterFlags::decode` reads them.
     pub flags: Bytes,
-    /// The token, with the CA's hash even if it was given without.
+    /// The token, including the CA hash even if the configured token had none.
     pub(super) token: Token,
 }
 
@@ -138,7 +139,7 @@ pub enum JoinError {
         found: String,
     },
     /// The server's host name could not be resolved.
-    #[error("{server} cannot be reached, because its name is not found: {found}")]
+    #[error("{server} cannot be reached, because its host name cannot be resolved: {found}")]
     Unknown {
         /// The configured `server` URL.
         server: String,
@@ -146,7 +147,7 @@ pub enum JoinError {
         found: String,
     },
     /// The server is temporarily unable to handle the request.
-    #[error("{server} cannot admit a server yet: {found}")]
+    #[error("{server} cannot accept a joining server yet: {found}")]
     Later {
         /// The configured `server` URL.
         server: String,
@@ -154,7 +155,7 @@ pub enum JoinError {
         found: String,
     },
     /// The `server` URL resolves only to this server.
-    #[error("`server` is this server itself: {address} is its own address")]
+    #[error("cannot join through `server`: {address} is this server's own address")]
     OwnAddress {
         /// The address that the URL resolved to.
         address: SocketAddr,
@@ -168,7 +169,10 @@ pub enum JoinError {
         found: AuthorityHash,
     },
     /// The server's certificate was not issued by the CA that it presented.
-    #[error("{server} is not what it says: its certificate is not signed by its CA: {found}")]
+    #[error(
+        "cannot verify the identity of {server}: its certificate does not match the CA that it \
+         presented: {found}"
+    )]
     Impostor {
         /// The configured `server` URL.
         server: String,
@@ -176,19 +180,22 @@ pub enum JoinError {
         found: String,
     },
     /// The password is not the cluster's.
-    #[error("{server} refuses the token: its password is not the one of this cluster")]
+    #[error("{server} rejected the token: the password does not match this cluster's token")]
     WrongPassword {
         /// The configured `server` URL.
         server: String,
     },
     /// The server failed to prove that it knows the password.
-    #[error("{server} has not proved that it knows the token's password; nothing was sent to it")]
+    #[error(
+        "{server} failed to prove that it knows the token's password; the password was not sent \
+         to it"
+    )]
     NotConfirmed {
         /// The configured `server` URL.
         server: String,
     },
     /// The two releases share no protocol version or data format.
-    #[error("{server} runs a release that does not work with this one ({}): {found}", versions::own().name)]
+    #[error("{server} runs a release that is incompatible with this one ({}): {found}", versions::own().name)]
     Incompatible {
         /// The configured `server` URL.
         server: String,
@@ -196,7 +203,10 @@ pub enum JoinError {
         found: String,
     },
     /// The server sent an invalid response.
-    #[error("{server} answers what this release does not understand: {found}")]
+    #[error(
+        "{server} sent a response that is not valid in the join protocol of this release: \
+         {found}"
+    )]
     Nonsense {
         /// The configured `server` URL.
         server: String,
@@ -215,25 +225,31 @@ impl JoinError {
     pub const fn remedy(&self) -> &'static str {
         match self {
             Self::Unreachable { .. } => {
-                "check that k3s-server runs there and that port 2380 is open between the servers; a load balancer or virtual address must forward port 2380 too, not only 6443: if it does not, name a server's own address in `server`"
+                "check that k3s-server is running on that server and that port 2380 is open \
+                 between the servers; a load balancer or virtual address must forward port \
+                 2380 as well as 6443, or else set `server` to the address of one server"
             }
             Self::Unknown { .. } => {
-                "write the address of that server instead of its name (`server: https://ADDRESS:6443`) and start again"
+                "use that server's IP address instead of its name (`server: \
+                 https://ADDRESS:6443`) and start again"
             }
             Self::Later { .. } => {
-                "wait; if it lasts, see `journalctl -u k3s-server` on that server"
+                "wait; if the error persists, check `journalctl -u k3s-server` on that server"
             }
             Self::OwnAddress { .. } => {
                 "set `server` to another server of the cluster, or use `cluster-init: true` on the first server"
             }
             Self::HashMismatch { .. } | Self::Impostor { .. } => {
-                "check that `server` names a server of the cluster that the token is from; if it does, an attacker may be in between: compare the token with the file `token` on that server"
+                "check that `server` points to a server of the cluster that issued the token; \
+                 if it does, the connection may be intercepted: compare the token with the \
+                 file `token` on that server"
             }
             Self::WrongPassword { .. } | Self::NotConfirmed { .. } => {
                 "copy the whole line from the file `token` in the data directory of a server of the cluster"
             }
             Self::Incompatible { .. } | Self::Nonsense { .. } => {
-                "install the release that the cluster runs, join, and then upgrade all servers one after the other"
+                "install the release that the cluster runs, join, and then upgrade all servers \
+                 one at a time"
             }
         }
     }
@@ -260,7 +276,7 @@ pub struct Enrolment {
     pub server: ServerUrl,
     /// The join token: a password and an optional CA hash.
     pub token: Token,
-    /// Returns whether an address belongs to this server; see [`is_own`].
+    /// A function that returns whether an address belongs to this server; see [`is_own`].
     pub is_own: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
     /// The discovery request to send if the caller is looking for its own cluster instead of
     /// joining; see `recovery::former_cluster`.
@@ -269,7 +285,7 @@ pub struct Enrolment {
 
 impl Enrolment {
     /// Retries with backoff until a server returns the credentials or the error is permanent. Each
-    /// transient error is passed to `waits`, and some are logged.
+    /// transient error is passed to `on_retry`, and some are logged.
     pub async fn run(&self, waits: impl Fn(&JoinError)) -> Result<Enrolled, JoinError> {
         let mut pause = PAUSE_FIRST;
         let mut attempts = 0u32;
@@ -318,7 +334,7 @@ impl Enrolment {
         }
     }
 
-    /// Tries every address of the server at this port, until one admits this server.
+    /// Tries each address of the server at this port, until one of them returns the credentials.
     async fn attempt_at(&self, port: u16) -> Result<Enrolled, JoinError> {
         let addresses = self.limited(self.dial.resolve(self.server.host(), port)).await;
         let addresses =
@@ -329,7 +345,7 @@ impl Enrolment {
         if let (Some(address), []) = (own.first(), others.as_slice()) {
             return Err(JoinError::OwnAddress { address: *address });
         }
-        let mut last = self.unreachable("the name has no address".to_owned());
+        let mut last = self.unreachable("the host name resolves to no address".to_owned());
         for address in others {
             let stranger = self.limited(self.dial.connect(address)).await;
             last = match stranger {
@@ -358,7 +374,7 @@ impl Enrolment {
     ) -> Result<T, String> {
         tokio::select! {
             result = call => result.map_err(|error| error.to_string()),
-            () = self.env.clock.sleep(CALL_TIMEOUT) => Err("no answer in time".to_owned()),
+            () = self.env.clock.sleep(CALL_TIMEOUT) => Err("timed out".to_owned()),
         }
     }
 
@@ -366,7 +382,7 @@ impl Enrolment {
         let answer = tokio::select! {
             answer = call => answer,
             () = self.env.clock.sleep(CALL_TIMEOUT) => {
-                return Err(self.unreachable("no answer in time".to_owned()));
+                return Err(self.unreachable("timed out".to_owned()));
             }
         };
         answer.map_err(|status| self.refusal(&status))
@@ -441,15 +457,20 @@ impl Enrolment {
         let identity = pki::introduced(&stranger.chain, &reply.authority_pem, &clock)
             .map_err(|error| impostor(error.to_string()))?;
         if identity.cluster.get() != reply.cluster {
-            let found =
-                format!("it names cluster {:x}, expected {}", reply.cluster, identity.cluster);
+            let found = format!(
+                "the server announced cluster {:x}, but its certificate is for cluster {}",
+                reply.cluster, identity.cluster
+            );
             return Err(impostor(found));
         }
         let theirs = reply.wire_version_min..=reply.wire_version_max;
         let ours = &versions::own().wire;
         if versions::common(ours, &theirs).is_none() {
             let (theirs, ours) = (versions::in_words(&theirs), versions::in_words(ours));
-            let found = format!("release {} speaks {theirs}, this one {ours}", reply.release);
+            let found = format!(
+                "release {} supports {theirs}, but this release supports {ours}",
+                reply.release
+            );
             return Err(JoinError::Incompatible { server: self.server(), found });
         }
         Ok(Introduced { hash, cluster: identity.cluster, authority_pem: reply.authority_pem })
@@ -494,10 +515,13 @@ impl Enrolment {
         if credentials.authority_pem != introduced.authority_pem
             || credentials.cluster != introduced.cluster.get()
         {
-            return Err(nonsense("credentials of another cluster than it introduced"));
+            return Err(nonsense(
+                "the credentials belong to a different cluster than the server announced",
+            ));
         }
-        let membership =
-            credentials.membership.ok_or_else(|| nonsense("credentials without members"))?;
+        let membership = credentials
+            .membership
+            .ok_or_else(|| nonsense("the credentials contain no membership"))?;
         Ok(Enrolled {
             cluster: introduced.cluster,
             authority_pem: credentials.authority_pem,

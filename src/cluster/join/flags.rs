@@ -53,7 +53,7 @@ pub enum EstablishFlagsError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The record could not be written.
-    #[error("recording the critical flags: {0}")]
+    #[error("cannot record the critical flags: {0}")]
     Propose(#[from] ProposeError),
 }
 
@@ -95,7 +95,7 @@ pub async fn establish(
     let outcome = node.propose(record_command(&record), deadline).await?;
     if let Ok(Reply::Cluster(answer)) = &outcome.reply {
         // A conflict means that another server wrote the record first, and its record applies.
-        tracing::debug!(result = ?answer.result(), "the critical flags were offered as the cluster's");
+        tracing::debug!(result = ?answer.result(), "proposed this server's critical flags as the cluster's record");
     }
     compare(own, &node.store().read()?)?.ok_or_else(|| FlagsError::Unrecorded.into())
 }
@@ -140,13 +140,15 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                     }
                     if let Err(error) = keep(node.env(), &dir, &cluster).await {
                         // The only consequence is that the next start detects a mismatch later.
-                        tracing::debug!(%error, "{FILE} was not written");
+                        tracing::debug!(%error, "cannot write the cache file `{FILE}`");
                     }
                     last = cluster;
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    task_health::failed(format_args!("the critical flags cannot be read: {error}"));
+                    task_health::failed(format_args!(
+                        "cannot read the cluster's critical flags: {error}"
+                    ));
                     looked_at = None;
                 }
             }
@@ -172,11 +174,11 @@ fn report(own: &CriticalFlags, before: &[u8], record: &[u8]) {
     match matching::against(own, record) {
         // The startup has just logged this.
         Ok(_) if before.is_empty() => {}
-        Ok(_) => announce!(EventId::FlagsMatch, "the critical flags are those of the cluster"),
+        Ok(_) => announce!(EventId::FlagsMatch, "the critical flags match the cluster's"),
         Err(FlagsError::Differ(mismatches)) => mismatches.announce_outdated(),
         Err(FlagsError::Unrecorded) => {}
         Err(error @ FlagsError::Record(_)) => {
-            tracing::warn!(%error, "the critical flags cannot be compared");
+            tracing::warn!(%error, "cannot compare this server's critical flags with the cluster's");
         }
     }
 }
@@ -216,7 +218,7 @@ mod tests {
             fs::write(&path, &bad).unwrap();
             assert_eq!(seen(&env, dir.path()).unwrap(), None, "byte {at}");
             fs::write(&path, &good[..at]).unwrap();
-            assert_eq!(seen(&env, dir.path()).unwrap(), None, "cut at {at}");
+            assert_eq!(seen(&env, dir.path()).unwrap(), None, "truncated at {at}");
         }
     }
 }

@@ -45,7 +45,7 @@ fn membership() -> StoredMembership {
     StoredMembership { log_id: None, membership }
 }
 
-/// A server of a cluster, with everything that joining needs of it.
+/// A member of a cluster, with its certificates and its Join service.
 struct Server {
     env: Env,
     clock: ManualClock,
@@ -117,7 +117,8 @@ fn handshake(server: &Server) -> (ChannelBinding, ChannelBinding, Vec<Certificat
     (ChannelBinding::of(&client).unwrap(), ChannelBinding::of(&served).unwrap(), chain)
 }
 
-/// Calls a Join service over one connection, and records every byte that the joiner sends.
+/// A client that calls a Join service over one connection, and records every byte that the joiner
+/// sends.
 struct Wire {
     door: Arc<JoinService>,
     caller: Caller,
@@ -175,7 +176,7 @@ struct World {
     begun: Arc<AtomicUsize>,
 }
 
-/// Hands out connections that were prepared.
+/// A dialer that returns prepared connections.
 struct Prepared(Mutex<Vec<Result<UnverifiedServer, io::ErrorKind>>>);
 
 impl Dial for Prepared {
@@ -236,7 +237,11 @@ fn whoever_knows_the_token_gets_the_credentials() {
         assert_eq!(enrolled.authority_key_pem, server.key_pem);
         assert_eq!(enrolled.membership, membership());
         assert_eq!(enrolled.flags, "flags");
-        assert_eq!(enrolled.token.authority, Some(server.hash), "kept with the hash");
+        assert_eq!(
+            enrolled.token.authority,
+            Some(server.hash),
+            "the stored token includes the CA hash"
+        );
         assert!(!contains(&world.sent.lock().unwrap(), PASSWORD.as_bytes()));
         assert!(!format!("{enrolled:?}").contains("PRIVATE KEY"));
     }
@@ -260,7 +265,7 @@ fn another_authority_than_the_tokens_ends_it_before_anything_is_sent() {
         ours.hash, foreign.hash
     );
     assert_eq!(error.to_string(), expected);
-    assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the exchange was begun");
+    assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the key exchange must not start");
 }
 
 /// Returns a connection through a man in the middle, who terminates TLS with his own certificates
@@ -291,7 +296,7 @@ fn man_in_the_middle_who_shows_the_real_authority_is_an_impostor() {
         let strangers = vec![Ok(relay(&real, &middle, &world, true))];
         let error = testkit::wait(enrolment(&real.env, &token, strangers).attempt()).unwrap_err();
         assert!(matches!(error, JoinError::Impostor { .. }), "{error}");
-        assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the exchange was begun");
+        assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the key exchange must not start");
     }
 }
 
@@ -341,7 +346,11 @@ fn a_name_that_all_servers_share_leads_past_this_one() {
         }
 
         fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<UnverifiedServer>> {
-            assert_eq!(address.to_string(), "192.168.1.1:2380", "this server itself was asked");
+            assert_eq!(
+                address.to_string(),
+                "192.168.1.1:2380",
+                "the joiner connected to its own address"
+            );
             self.0.connect(address)
         }
     }
@@ -376,7 +385,7 @@ fn own_addresses_are_those_of_the_port_and_the_host() {
 async fn server_that_is_not_there_yet_is_waited_for() {
     let server = tokio::task::spawn_blocking(|| server(0xc1, PASSWORD)).await.unwrap();
     let world = World::default();
-    // Taken from the end.
+    // The connections are used in reverse order.
     let refused = || Err(io::ErrorKind::ConnectionRefused);
     let strangers = vec![Ok(straight(&server, &world)), refused(), refused(), refused()];
     let enrolment = enrolment(&server.env, &full(&server, PASSWORD), strangers);
@@ -410,7 +419,7 @@ fn flood_of_bad_requests_is_cheap_and_shuts_out_nobody_for_long() {
         );
         wire.sent.lock().unwrap().clear();
     }
-    assert_eq!(answered, 5, "attempts that cost arithmetic");
+    assert_eq!(answered, 5, "the number of attempts that reached the key exchange");
     server.clock.advance(Duration::from_secs(2));
     assert!(join(&server, PASSWORD, &World::default()).is_ok());
 }
@@ -509,7 +518,7 @@ fn join_cut_at_every_disk_operation_is_finished_or_undone() {
                 None => {
                     undone += 1;
                     let left: Vec<_> = disk.files();
-                    assert!(left.is_empty(), "cut at {nth}, seed {seed}: {left:?}");
+                    assert!(left.is_empty(), "power lost at {nth}, seed {seed}: {left:?}");
                     let identity = testkit::wait(adopt(&env, dir, &enrolled, flags)).unwrap();
                     check_adopted(&env, identity);
                 }
@@ -564,18 +573,18 @@ fn authority_that_does_not_fit_is_not_adopted() {
     let twice = format!("{good}{good}");
     let leaf = std::str::from_utf8(&other.key_pem).unwrap().to_owned();
     for (what, cluster, certificate, key) in [
-        ("the other's key", cluster, good.as_str(), &other.key_pem),
+        ("the key of another CA", cluster, good.as_str(), &other.key_pem),
         ("another cluster", ClusterId::new(0xc3), good.as_str(), &one.key_pem),
-        ("the other's authority", cluster, other.pki.authority_pem(), &other.key_pem),
+        ("the CA of another cluster", cluster, other.pki.authority_pem(), &other.key_pem),
         ("two certificates", cluster, twice.as_str(), &one.key_pem),
         ("no certificate", cluster, "", &one.key_pem),
-        ("a key for a certificate", cluster, leaf.as_str(), &one.key_pem),
+        ("a key in place of a certificate", cluster, leaf.as_str(), &one.key_pem),
     ] {
         let adopt = Pki::adopt(&env, Path::new(TLS), cluster, certificate.as_bytes(), key);
         assert!(testkit::wait(adopt).is_err(), "{what}");
         assert_eq!(disk.files(), Vec::<std::path::PathBuf>::new(), "{what}");
     }
-    // Ten years and a day later.
+    // The CA has expired after ten years and a day.
     clock.set_wall(
         std::time::UNIX_EPOCH + Duration::from_secs(60 * 365 * 24 * 3_600 + 40 * 365 * 24 * 3_600),
     );

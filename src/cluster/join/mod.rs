@@ -5,8 +5,8 @@
 //! - [`pake`] proves that both sides know the token, and [`attempts`] rate limits it.
 //! - [`service`] is the member's side of the protocol, and [`enrol`] the joiner's side.
 //! - [`adopt`](mod@adopt) stores the received credentials.
-//! - [`admission`] asks the leader to add the node as a member.
-//! - [`worker_session`] lets a worker talk to a server without becoming a member.
+//! - [`admission`] requests that the leader add the node as a member.
+//! - [`worker_session`] lets a worker send messages to a server without becoming a member.
 //!
 //! # Invariants
 //!

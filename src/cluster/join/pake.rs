@@ -53,13 +53,13 @@ pub struct ExchangeContext {
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum PakeError {
     /// The message is not a valid SPAKE2 message.
-    #[error("the message is not one of the key exchange")]
+    #[error("the message is not a valid key exchange message")]
     Malformed,
     /// The other side has a different password, or sees a different TLS connection.
-    #[error("the other side does not know the same token, or the connection was tampered with")]
+    #[error("the other side has a different token, or the connection was intercepted")]
     NotConfirmed,
     /// The encrypted message was modified, or was encrypted with another key.
-    #[error("the sealed message cannot be opened")]
+    #[error("the encrypted message failed authentication")]
     NotOpened,
 }
 
@@ -149,7 +149,7 @@ impl Joiner {
     }
 }
 
-/// A joiner that has proved its knowledge and waits for the server's proof.
+/// A joiner that has sent its confirmation and waits for the server's.
 pub struct AwaitingConfirmation {
     keys: Keys,
 }
@@ -163,7 +163,7 @@ impl AwaitingConfirmation {
     }
 }
 
-/// Proof that the other side knows the password and sees the same connection.
+/// A proof that the other side knows the password and uses the same TLS connection.
 #[must_use]
 pub struct Confirmed {
     keys: Keys,
@@ -191,7 +191,8 @@ impl Confirmed {
     }
 }
 
-/// A server that has answered and waits for the joiner's proof.
+/// The state of a server that has sent its key exchange message and waits for the joiner's
+/// confirmation.
 pub struct Session {
     keys: Keys,
 }
@@ -233,7 +234,7 @@ struct Keys {
     transcript: [u8; 32],
 }
 
-/// A length for HKDF.
+/// The output length of an HKDF expansion, in bytes.
 struct Length(usize);
 
 impl hkdf::KeyType for Length {
@@ -264,7 +265,7 @@ impl Keys {
             .root
             .expand(&[PROTOCOL, purpose], Length(key.len()))
             .and_then(|okm| okm.fill(&mut key));
-        assert!(filled.is_ok(), "HKDF gives 32 bytes, far from its limit of 8,160");
+        assert!(filled.is_ok(), "32 bytes are within HKDF's output limit of 8,160");
         key
     }
 
@@ -295,7 +296,7 @@ impl Keys {
         let key = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, &self.expand(b" credentials"));
         match key {
             Ok(key) => aead::LessSafeKey::new(key),
-            Err(_) => unreachable!("a key of ChaCha20-Poly1305 has 32 bytes"),
+            Err(_) => unreachable!("a ChaCha20-Poly1305 key has 32 bytes"),
         }
     }
 }
@@ -346,7 +347,7 @@ mod tests {
         let ours = context();
         let other_authority = ExchangeContext { authority: AuthorityHash::of(b"mitm"), ..ours };
         let other_cluster = ExchangeContext { cluster: ClusterId::new(8), ..ours };
-        // Relayed: the man in the middle has one connection with each side.
+        // A man in the middle has a separate connection with each side.
         let relayed = ExchangeContext { exporter: [8; 32], ..ours };
         for (what, server) in [
             ("password", ("battery-staple", ours)),
@@ -368,10 +369,10 @@ mod tests {
             let refused = answer(&entropy, &word, &context(), &message[..length]).err();
             assert_eq!(refused, Some(PakeError::Malformed), "{length} bytes");
         }
-        // A joiner's own message sent back to it is not a server's.
+        // A joiner rejects its own message if it is reflected.
         let (state, message) = Joiner::begin(&entropy, &word, context());
         assert_eq!(state.finish(&message).err(), Some(PakeError::Malformed));
-        // About half of all numbers are no coordinate of a point of the curve.
+        // About half of all values are not the coordinate of a point on the curve.
         let no_points = (0..100).filter(|first| {
             let mut bad = message.to_vec();
             bad[1] = *first;
@@ -397,7 +398,7 @@ mod tests {
         let (state, first) = Joiner::begin(&entropy, &word, context());
         let (_, reply) = answer(&entropy, &word, &context(), &first).unwrap();
         let (_, recorded) = state.finish(&reply).unwrap();
-        // The same first message again: the server's part is new, and so is every key.
+        // When the first message is replayed, the server's share is new, and so is every key.
         let (session, again) = answer(&entropy, &word, &context(), &first).unwrap();
         assert_ne!(reply, again);
         assert_eq!(session.confirm(&recorded).err(), Some(PakeError::NotConfirmed));

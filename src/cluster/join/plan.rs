@@ -32,16 +32,16 @@ use k3s_server_settings::config::{
 pub enum StartPlan {
     /// Bootstrap a new cluster with this server as its first member.
     Found,
-    /// Become a member through this server.
+    /// Join a cluster through the server with this URL.
     Join(ServerUrl),
     /// Continue with the datastore on disk.
     Continue {
         /// The configured arguments that only apply to a first start.
         ignored: Vec<DatastoreArgument>,
     },
-    /// Become the only member.
+    /// Reset the cluster, so that this server is its only member.
     Reset {
-        /// Replace the data by this backup first.
+        /// The backup that replaces the data before the reset, if any.
         restore: Option<PathBuf>,
     },
 }
@@ -58,10 +58,12 @@ impl StartPlan {
         let verb = if names.len() == 1 { "is" } else { "are" };
         let said = [
             (!names.is_empty()).then(|| format!("{} {verb} ignored, as in K3s", names.join(", "))),
-            servers.first().map(|server| format!("{server} only helps to find the other servers")),
+            servers
+                .first()
+                .map(|server| format!("{server} is only used to find the other servers")),
         ];
         let said: Vec<String> = said.into_iter().flatten().collect();
-        (!said.is_empty()).then(|| format!("there is a datastore already, so {}", said.join("; ")))
+        (!said.is_empty()).then(|| format!("a datastore already exists, so {}", said.join("; ")))
     }
 }
 
@@ -143,14 +145,14 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
     let problem = |what: &str| Problem::error(config.origin("token"), what);
     if is_unfilled(text) {
         let fix = "write the token itself, name its file in `token-file`, or leave `token` out and set K3S_TOKEN in the service's environment";
-        return Some(problem("token holds a variable that was not expanded").fix(fix));
+        return Some(problem("token contains a variable that was not expanded").fix(fix));
     }
     if let Some(name) = disguised(text) {
         return Some(
-            problem("token holds a character that looks like another")
+            problem("token contains a non-ASCII character that looks like an ASCII one")
                 .found(name)
-                .expected("letters, digits and signs as on a keyboard")
-                .fix("type the token again, in straight quotes (\") or none"),
+                .expected("ASCII letters, digits and punctuation")
+                .fix("retype the token, either in straight quotes (\") or without quotes"),
         );
     }
     let token = match Token::parse(text) {
@@ -167,16 +169,20 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
 fn external(argument: &DatastoreArgument) -> Problem {
     Problem::error(
         argument.origin.clone(),
-        "datastore-endpoint names another datastore, but k3s-server is the datastore",
+        "datastore-endpoint points to an external datastore, but k3s-server is itself the \
+         datastore",
     )
     .expected("an address of this server, such as https://127.0.0.1:2379, or none")
-    .fix("remove `datastore-endpoint`; what that datastore holds is not taken over, see docs/import.md")
+    .fix(
+        "remove `datastore-endpoint`; the data in that datastore is not imported, see \
+         docs/import.md",
+    )
 }
 
 fn nothing_to_reset(config: &Config) -> Problem {
     Problem::error(
         config.origin("cluster-reset"),
-        "cluster-reset needs a datastore, and there is none",
+        "cluster-reset needs an existing datastore, but this server has none",
     )
     .found(format!("no node.json in {}", config.db_dir.display()))
     .fix("correct `db-dir`, or remove `cluster-reset`")
@@ -187,8 +193,14 @@ fn refuse_join(url: &ServerUrl, config: &Config, problems: &mut Problems) {
     if config.token.is_none() {
         problems.push(
             Problem::error(origin.clone(), "server needs token or token-file to join")
-                .expected("the token of the cluster, as in `k3s-server token --show` on one of its servers")
-                .fix("add `token:` or `token-file:`; to begin a new cluster instead, remove `server`"),
+                .expected(
+                    "the cluster's token, which `k3s-server token --show` prints on any of its \
+                     servers",
+                )
+                .fix(
+                    "add `token:` or `token-file:`; to bootstrap a new cluster instead, remove \
+                     `server`",
+                ),
         );
     }
     if config.boolean("cluster-init") {
@@ -202,10 +214,13 @@ fn refuse_join(url: &ServerUrl, config: &Config, problems: &mut Problems) {
     }
     if let Some(own) = own_address(url, config) {
         problems.push(
-            Problem::error(origin, "server names this server itself")
+            Problem::error(origin, "server points to this server itself")
                 .found(format!("{own}, which is this server"))
                 .expected("another server of the cluster")
-                .fix("name another server; on the first one, write `cluster-init: true` instead of `server`"),
+                .fix(
+                    "set `server` to another server; on the first server, use `cluster-init: \
+                     true` instead",
+                ),
         );
     }
 }
@@ -235,7 +250,8 @@ fn own_address(url: &ServerUrl, config: &Config) -> Option<String> {
 
 /// Returns the fix to suggest when the cluster has removed this server.
 pub const fn remedy_of_removal() -> &'static str {
-    "to join again as a new server, move the data directory away, set `server` and `token`, and start"
+    "to rejoin as a new server, move the data directory away, set `server` and `token`, and \
+     start k3s-server"
 }
 
 #[cfg(test)]
@@ -301,7 +317,9 @@ mod tests {
             datastore-endpoint: mysql://db\ndatastore-cafile: /ca\n";
         let plan = plan(DISK, text).unwrap();
         expect![
-            "there is a datastore already, so cluster-init (config.yaml:1:15), datastore-endpoint (config.yaml:3:21), datastore-cafile (config.yaml:4:19) are ignored, as in K3s; server (config.yaml:2:9) only helps to find the other servers"
+            "a datastore already exists, so cluster-init (config.yaml:1:15), datastore-endpoint \
+             (config.yaml:3:21), datastore-cafile (config.yaml:4:19) are ignored, as in \
+             K3s; server (config.yaml:2:9) is only used to find the other servers"
         ]
         .assert_eq(&plan.note().unwrap());
     }
@@ -310,7 +328,7 @@ mod tests {
     fn the_usual_config_of_a_founder_is_one_note_at_its_second_start() {
         let plan = plan(DISK, "cluster-init: true\ncluster-reset: false\n").unwrap();
         expect![
-            "there is a datastore already, so cluster-init (config.yaml:1:15) is ignored, as in K3s"
+            "a datastore already exists, so cluster-init (config.yaml:1:15) is ignored, as in K3s"
         ]
         .assert_eq(&plan.note().unwrap());
     }
@@ -342,7 +360,7 @@ mod tests {
         refused(
             "cluster-reset: true\ndb-dir: /d\n",
             expect![[r#"
-                config.yaml:1:16: cluster-reset needs a datastore, and there is none: found no node.json in /d
+                config.yaml:1:16: cluster-reset needs an existing datastore, but this server has none: found no node.json in /d
                   fix: correct `db-dir`, or remove `cluster-reset`"#]],
         );
     }
@@ -360,8 +378,8 @@ mod tests {
         refused(
             "server: https://pi-1:6443\n",
             expect![[r#"
-                config.yaml:1:9: server needs token or token-file to join: expected the token of the cluster, as in `k3s-server token --show` on one of its servers
-                  fix: add `token:` or `token-file:`; to begin a new cluster instead, remove `server`"#]],
+                config.yaml:1:9: server needs token or token-file to join: expected the cluster's token, which `k3s-server token --show` prints on any of its servers
+                  fix: add `token:` or `token-file:`; to bootstrap a new cluster instead, remove `server`"#]],
         );
     }
 
@@ -380,8 +398,8 @@ mod tests {
         refused(
             "datastore-endpoint: mysql://user:password@db\n",
             expect![[r#"
-                config.yaml:1:21: datastore-endpoint names another datastore, but k3s-server is the datastore: expected an address of this server, such as https://127.0.0.1:2379, or none
-                  fix: remove `datastore-endpoint`; what that datastore holds is not taken over, see docs/import.md"#]],
+                config.yaml:1:21: datastore-endpoint points to an external datastore, but k3s-server is itself the datastore: expected an address of this server, such as https://127.0.0.1:2379, or none
+                  fix: remove `datastore-endpoint`; the data in that datastore is not imported, see docs/import.md"#]],
         );
         assert_eq!(
             plan(None, "datastore-endpoint: https://127.0.0.1:2379\n"),
@@ -394,8 +412,8 @@ mod tests {
         refused(
             "server: https://10.0.0.2:6443\ntoken: abcdefgh12345678\n",
             expect![[r#"
-                config.yaml:1:9: server names this server itself: found 10.0.0.2:2380, which is this server, expected another server of the cluster
-                  fix: name another server; on the first one, write `cluster-init: true` instead of `server`"#]],
+                config.yaml:1:9: server points to this server itself: found 10.0.0.2:2380, which is this server, expected another server of the cluster
+                  fix: set `server` to another server; on the first server, use `cluster-init: true` instead"#]],
         );
         for (server, more, own) in [
             ("https://127.0.0.1:6443", "", true),

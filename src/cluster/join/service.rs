@@ -59,7 +59,7 @@ pub trait JoinGrant: Send + Sync + 'static {
 #[derive(Clone, Debug)]
 pub struct JoinServiceState {
     pub cluster: ClusterId,
-    /// `ca.crt`, byte for byte.
+    /// The exact contents of `ca.crt`.
     pub authority_pem: Bytes,
     /// The token's current password, which follows token rotations.
     pub password: Current,
@@ -69,8 +69,8 @@ pub struct JoinServiceState {
 /// they must not disclose anything private.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum JoinRefused {
-    /// Too many attempts; the joiner waits and tries again.
-    #[error("too many attempts to join, try again in {} ms", wait.as_millis())]
+    /// The rate limit for attempts is exceeded. The joiner waits and retries.
+    #[error("too many join attempts; try again in {} ms", wait.as_millis())]
     Busy {
         /// The time until a retry may succeed.
         wait: Duration,
@@ -79,10 +79,10 @@ pub enum JoinRefused {
     #[error("malformed request: {0}")]
     Malformed(String),
     /// The key exchange is unknown or has expired. The joiner starts a new one.
-    #[error("no such exchange, or it took too long")]
+    #[error("the key exchange is unknown or has expired")]
     UnknownSession,
     /// The joiner's password differs from the cluster's.
-    #[error("the token's password is not the one of this cluster")]
+    #[error("the token's password does not match this cluster's")]
     WrongPassword,
     /// The two releases share no protocol version or data format.
     #[error("incompatible: {0}")]
@@ -151,7 +151,7 @@ impl JoinService {
         let name: String = request.release.chars().filter(is_plain).take(32).collect();
         if versions::common(&own.wire, &theirs).is_none() {
             return Err(JoinRefused::Incompatible(format!(
-                "release {} of this server speaks {}, release {name} of the joiner {}",
+                "this server's release {} supports {}, but the joining release {name} supports {}",
                 own.name,
                 versions::in_words(&own.wire),
                 versions::in_words(&theirs)
@@ -160,7 +160,8 @@ impl JoinService {
         let (cluster, reads) = (self.grant.format(), versions::announced(request.format));
         if reads < cluster {
             return Err(JoinRefused::Incompatible(format!(
-                "the cluster's data is in format {cluster}, release {name} of the joiner reads up to {reads}"
+                "the cluster's data is in format {cluster}, but the joining release {name} \
+                 reads only up to format {reads}"
             )));
         }
         Ok(IntroduceReply {
@@ -205,7 +206,9 @@ impl JoinService {
             let cluster = ClusterId::new(request.member_of);
             let seeker = DiscoveryRequest { cluster, urls: request.member_urls.clone() };
             self.grant.called_by(PreviousMember { address: caller.address, seeker });
-            return Err(JoinRefused::NotReady("this is no member of that cluster".to_owned()));
+            return Err(JoinRefused::NotReady(
+                "this server is not a member of the requested cluster".to_owned(),
+            ));
         }
         let credentials = self.grant.credentials().map_err(JoinRefused::NotReady)?;
         let sealed = confirmed
@@ -213,7 +216,7 @@ impl JoinService {
             .map_err(|error| JoinRefused::NotReady(error.to_string()))?;
         tracing::info!(
             { fields::CODE } = "credentials-issued",
-            "gave the cluster's credentials to a server at {}",
+            "sent the cluster's credentials to a joining server at {}",
             caller.address
         );
         Ok(FinishReply { confirmation, sealed })
@@ -248,7 +251,7 @@ impl JoinService {
             let more = if left_out == 0 {
                 String::new()
             } else {
-                format!(" ({left_out} more refusals since the last such line)")
+                format!(" ({left_out} similar messages were suppressed)")
             };
             announce!(
                 EventId::JoinRefused,
@@ -265,7 +268,7 @@ impl JoinService {
 const fn purpose(request: &FinishRequest) -> &'static str {
     match request.member_of {
         0 => "an attempt to join",
-        _ => "a member that looks for this server, and knows another token,",
+        _ => "a discovery request with a different token",
     }
 }
 
@@ -283,7 +286,9 @@ pub(super) fn visitor<T>(request: &Request<T>) -> Result<Visitor, Status> {
     let caller = request.extensions().get::<Caller>();
     let visitor = caller
         .and_then(|caller| Some(Visitor { address: caller.remote.ip(), binding: caller.binding? }));
-    visitor.ok_or_else(|| Status::unauthenticated("the connection is not one for joining"))
+    visitor.ok_or_else(|| {
+        Status::unauthenticated("the connection did not negotiate the join protocol")
+    })
 }
 
 #[tonic::async_trait]

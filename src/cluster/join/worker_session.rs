@@ -31,7 +31,7 @@ use k3s_server_base::versions;
 /// The maximum size of a request. A legitimate one has a few hundred bytes.
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
 
-/// Answers the messages of workers.
+/// A handler for the messages of workers.
 pub trait WorkerHandler: Send + Sync + 'static {
     /// Handles one message. `knows_token` is true if the caller proved on this connection that it
     /// knows the token.
@@ -83,7 +83,7 @@ pub enum VisitError {
     #[error("{}", .0.message())]
     Refused(#[from] Status),
     /// The server's certificate was not issued by the CA that it presented.
-    #[error("its certificate is not signed by its CA: {0}")]
+    #[error("the server's certificate is not signed by the CA that it presented: {0}")]
     Impostor(#[from] rustls::Error),
     /// The key exchange failed, for example because the server has a different password.
     #[error(transparent)]
@@ -98,7 +98,8 @@ pub struct WorkerSession {
 }
 
 impl WorkerSession {
-    /// Connects, and checks that the other end is a server of the CA that it names.
+    /// Connects to a server, and verifies that its certificate was issued by the CA that it
+    /// presents.
     pub async fn open(env: &Env, address: SocketAddr) -> Result<Self, VisitError> {
         let connection = peers::join::connect(address).await?;
         let own = versions::own();

@@ -132,7 +132,7 @@ struct OfAddress {
 
 /// A permit for one connection, which is released on drop.
 #[derive(Debug)]
-#[must_use = "the connection's place is given back when this is dropped"]
+#[must_use = "the connection's slot is released when this is dropped"]
 pub struct ConnectionSlot {
     places: ConnectionSlots,
     address: IpAddr,
@@ -438,7 +438,7 @@ mod tests {
         let second = open[0].pushed_out();
         tokio::select! {
             biased;
-            () = second => panic!("one had to go, not two"),
+            () = second => panic!("exactly one connection is evicted"),
             () = tokio::task::yield_now() => {}
         }
         drop(newest);
@@ -514,9 +514,12 @@ mod tests {
         let mut many: Vec<_> = (0..3).map(|_| held(&places, "10.0.0.2", start).unwrap()).collect();
         let third = held(&places, "10.0.0.3", start).unwrap();
         let soon = start + Duration::from_secs(4);
-        assert!(held(&places, "10.0.0.4", soon).is_none(), "they have their time");
+        assert!(held(&places, "10.0.0.4", soon).is_none(), "recent connections are not evicted");
         let late = start + Duration::from_secs(5);
-        assert!(held(&places, "10.0.0.2", late).is_none(), "more of the same do not get in");
+        assert!(
+            held(&places, "10.0.0.2", late).is_none(),
+            "further connections from that network are refused"
+        );
         let mut new = held(&places, "10.0.0.4", late).unwrap();
         assert!(has_to_go(&mut many[0]).await);
         assert!(!has_to_go(&mut many[1]).await && !has_to_go(&mut new).await);

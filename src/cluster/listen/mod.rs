@@ -70,7 +70,8 @@ const COMING_THROUGH: Duration = Duration::from_millis(200);
 /// The time allowed between the end of a handshake and the server's HTTP/2 preface.
 const GREETING: Duration = Duration::from_millis(10);
 
-/// A connection is dead when sent data stays unacknowledged for this long: a peer that lost power.
+/// The time for which sent data may stay unacknowledged before the connection is closed. This
+/// detects a peer that has lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
@@ -118,14 +119,15 @@ pub enum Presence {
 pub enum ListenError {
     /// Plain TCP was requested on an address other than loopback.
     #[error(
-        "{purpose} without TLS is for loopback only: found {address}, expected 127.0.0.1 or [::1]"
+        "{purpose} can only listen on loopback without TLS: found {address}, expected 127.0.0.1 \
+         or [::1]"
     )]
     PlainExposed {
         /// The name of the service, such as "the etcd API".
         purpose: &'static str,
         address: SocketAddr,
     },
-    /// Another process has the port.
+    /// Another process is listening on the port.
     #[error("{purpose} cannot listen on {address}: the port is in use by {holder}")]
     InUse {
         /// The name of the service, such as "the etcd API".
@@ -134,7 +136,7 @@ pub enum ListenError {
         /// A description of the process that holds the port, as far as it is visible.
         holder: String,
     },
-    /// This machine does not have the address.
+    /// No network interface of this host has the address.
     #[error("{purpose} cannot listen on {address}: no network interface has this address")]
     NoSuchAddress {
         /// The name of the service, such as "the etcd API".
@@ -170,33 +172,37 @@ impl ListenError {
                 "remove the option that turns TLS off, or listen on 127.0.0.1".to_owned()
             }
             Self::InUse { address, .. } => format!(
-                "stop the process that holds the port (`ss -ltnp sport = :{}` shows it); a K3s with embedded etcd uses the same ports",
+                "stop the process that listens on the port (`ss -ltnp sport = :{}` shows it); \
+                 K3s with embedded etcd uses the same ports",
                 address.port()
             ),
             Self::NoSuchAddress { .. } => {
-                "check `node-ip` and `ip address`; the network may not be up yet".to_owned()
+                "compare `node-ip` with the output of `ip address`; the network may not be up yet"
+                    .to_owned()
             }
             Self::Io { address, .. } if address.port() < 1024 => {
                 "choose a port above 1023, or run with CAP_NET_BIND_SERVICE".to_owned()
             }
-            Self::Io { .. } => "the message above is the kernel's own".to_owned(),
+            Self::Io { .. } => {
+                "resolve the operating system error shown above, then start again".to_owned()
+            }
         }
     }
 }
 
-/// Bound sockets that do not accept yet.
+/// A set of bound sockets that do not accept connections yet.
 #[derive(Debug)]
 pub struct Listeners {
     listeners: Vec<TcpListener>,
     security: Security,
     purpose: &'static str,
-    /// More addresses, which may change or be another host's, each with its port.
+    /// The floating addresses with their ports. Each may change, or belong to another host.
     floating: Vec<(watch::Receiver<Option<IpAddr>>, u16)>,
 }
 
 impl Listeners {
-    /// Listens on every address, or on none. `purpose` says in messages what listens, such as
-    /// `the etcd API`.
+    /// Binds all of `addresses`, or none if one fails. `purpose` names the service in messages,
+    /// such as `the etcd API`.
     pub fn bind(
         addresses: &[SocketAddr],
         security: Security,
@@ -256,14 +262,17 @@ impl Listeners {
         self.listeners.iter().map(|listener| listener.as_fd().try_clone_to_owned()).collect()
     }
 
-    /// Starts accepting. Dropping the stream closes the sockets and gives up unfinished handshakes;
-    /// connections that were taken from it live on.
+    /// Starts accepting connections. Dropping the returned stream closes the sockets and aborts
+    /// unfinished handshakes, but leaves open the connections that it has already yielded.
     pub fn accept(self, caps: Caps, metrics: ConnectionMetrics) -> IncomingConnections {
         let tls = match &self.security {
             Security::Tls(config) => Some(Arc::clone(config)),
             Security::PlainLoopback | Security::PlainReadOnly => None,
             Security::ClosedUntilTls => {
-                unreachable!("{} accepts before it has certificates", self.purpose)
+                unreachable!(
+                    "{} started to accept connections before TLS was configured",
+                    self.purpose
+                )
             }
         };
         self.run(tls, None, caps, metrics)
@@ -317,12 +326,12 @@ pub struct InboundPeers {
     pub newcomers: Arc<ServerConfig>,
 }
 
-/// Established connections of port 2380.
+/// The two streams of established connections on port 2380.
 #[derive(Debug)]
 pub struct PeersIncoming {
-    /// Connections of members, identified by their certificates.
+    /// The connections of members, which are identified by their certificates.
     pub nodes: IncomingConnections,
-    /// Unauthenticated connections of joining nodes. [`Caller::binding`] is set for these.
+    /// The unauthenticated connections of joining nodes. [`Caller::binding`] is set for these.
     pub newcomers: IncomingConnections,
 }
 
@@ -356,12 +365,12 @@ fn listen_error(purpose: &'static str, address: SocketAddr, source: io::Error) -
     ListenError::Io { purpose, address, source }
 }
 
-/// Established connections, in the order in which they were established.
+/// A stream of established connections, in the order in which their handshakes finished.
 #[derive(Debug)]
 pub struct IncomingConnections {
     receiver: mpsc::Receiver<AcceptedConnection>,
     door: ListenerHandle,
-    /// The accept loops and, inside them, the handshakes: aborted when this is dropped.
+    /// The accept loops, which own the handshakes. Dropping this set aborts them.
     _loops: JoinSet<()>,
 }
 
@@ -387,7 +396,7 @@ impl Stream for IncomingConnections {
 /// A handle for closing the ports of an [`IncomingConnections`] gracefully.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerHandle {
-    /// Each accept loop has a receiver.
+    /// The signal to stop accepting. Each accept loop holds a receiver until it ends.
     closing: watch::Sender<bool>,
 }
 
@@ -397,7 +406,7 @@ impl ListenerHandle {
     pub async fn close(self) {
         self.closing.send_replace(true);
         if tokio::time::timeout(COMING_THROUGH, self.closing.closed()).await.is_err() {
-            tracing::debug!("a handshake is cut: it takes too long");
+            tracing::debug!("aborting handshakes that did not finish before the port closed");
         }
         // Give the last connections time to receive the HTTP/2 preface.
         tokio::time::sleep(GREETING).await;
@@ -479,7 +488,7 @@ impl Acceptor {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                // Finished handshakes are forgotten here, so the set does not grow.
+                // Remove finished handshakes, so that the set does not grow.
                 Some(_) = handshakes.join_next() => continue,
                 () = self.sender.closed() => return,
                 _closing = closing.wait_for(|closing| *closing) => break,
@@ -494,10 +503,9 @@ impl Acceptor {
                 }
                 Err(error) if after(&error) == AfterError::Next => {}
                 Err(error) => {
-                    // Log once per shortage, so as not to flood the journal of a struggling
-                    // machine.
+                    // Log once per shortage, to avoid flooding the journal of an overloaded host.
                     if !exhausted {
-                        tracing::warn!(%error, purpose = self.purpose, "connections cannot be accepted for now");
+                        tracing::warn!(%error, purpose = self.purpose, "temporarily unable to accept connections");
                     }
                     exhausted = true;
                     tokio::time::sleep(EXHAUSTED_PAUSE).await;
@@ -523,9 +531,9 @@ impl Acceptor {
                 shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaken) => match shaken {
                     Ok(Ok(())) => return,
                     Ok(Err(error)) => error.to_string(),
-                    Err(_) => "it took too long".to_owned(),
+                    Err(_) => "timed out".to_owned(),
                 },
-                () = pushed_out => "others came and it had not ended".to_owned(),
+                () = pushed_out => "evicted by newer handshakes".to_owned(),
             };
             metrics.handshakes_failed.inc();
             tracing::debug!(%remote, %failure, "handshake failed");
@@ -538,7 +546,7 @@ impl Acceptor {
         announce!(
             EventId::ConnectionsRefused,
             { fields::ADDRESS } = %remote,
-            "connections for {} are refused: too many are open",
+            "refusing new connections to {}: too many are open",
             self.purpose
         );
     }
@@ -650,7 +658,7 @@ fn tune(stream: &TcpStream) -> io::Result<()> {
 #[derive(Debug)]
 enum Io {
     Plain(TcpStream),
-    // Boxed because it is many times larger than the other.
+    // The TLS stream is boxed because it is many times larger than a TCP stream.
     Tls(Box<TlsStream<TcpStream>>),
 }
 

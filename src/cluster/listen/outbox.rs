@@ -1,9 +1,9 @@
 //! Coalesces the writes of a connection into a few large ones.
 //!
-//! Entries that are applied together are answered by separate tasks. Each wakes the connection,
-//! which would otherwise run after the first task and send that response alone. HTTP/2 also writes
-//! a long response in frames of 16 KiB and flushes each. Every small write costs a TLS record, a
-//! packet, a system call and a context switch to the reader.
+//! Entries that are applied together get their responses from separate tasks. Each wakes the
+//! connection, which would otherwise run after the first task and send that response alone. HTTP/2
+//! also writes a long response in frames of 16 KiB and flushes each. Every small write costs a TLS
+//! record, a packet, a system call and a context switch to the reader.
 //!
 //! The first write therefore yields once to the runnable tasks, while HTTP/2 collects short
 //! responses. Full frames are buffered here.
@@ -44,7 +44,7 @@ pub(super) struct Outbox {
     /// The length of the prefix of `bytes` that is already written.
     written: usize,
     is_flush_due: bool,
-    /// Whether the first write of this flush has waited.
+    /// Whether this connection has already yielded to other tasks since the last flush.
     has_waited: bool,
 }
 
@@ -145,7 +145,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Writes and flushes everything.
+    /// Writes all buffered bytes, and flushes the stream.
     pub(super) fn poll_all<W: AsyncWrite + Unpin>(
         &mut self,
         to: &mut W,
@@ -276,7 +276,7 @@ mod tests {
                 world.run();
                 receive(&mut world);
             }
-            assert!(received == sent.concat(), "room for {room}");
+            assert!(received == sent.concat(), "capacity {room}");
             assert!(room < BYTES_MAX || pieces == 1, "{pieces} pieces");
         }
     }
@@ -286,7 +286,7 @@ mod tests {
         let frame = [7; FRAME_BYTES + 9];
         let mut world = world(1 << 20);
         let place = world.outbox.places.try_acquire().unwrap();
-        assert_eq!(world.send(&frame), 0, "it waits for its turn, as short answers do");
+        assert_eq!(world.send(&frame), 0, "the first write yields, as for a short response");
         assert_eq!(world.send(&frame), frame.len());
         assert_eq!(world.received(), frame);
         drop(place);
@@ -309,7 +309,10 @@ mod tests {
             read += world.received().len();
             taken += world.send(&frame[taken..]);
         }
-        assert!(read <= FRAME_BYTES + 1_000, "nothing was taken before {read} bytes had left");
+        assert!(
+            read <= FRAME_BYTES + 1_000,
+            "no more bytes were accepted until {read} bytes had been read"
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Finds the process that holds a port, from the kernel's tables under `/proc`.
+//! Finds the process that listens on a port, from the kernel's tables under `/proc`.
 //!
-//! The tables name a socket's inode and user; which process has the socket open is visible only for
-//! our own user's processes. Whatever cannot be seen is left out of the answer.
+//! The tables contain a socket's inode and user. The process that has the socket open is only
+//! visible to the same user and to root, so the result may be incomplete.
 
 use std::fmt;
 use std::fs;
@@ -16,7 +16,7 @@ const LISTEN: &str = "0A";
 /// The process that holds a port, as far as it is visible to this user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
-    /// A process of our own user, or of any user if we are root.
+    /// An identified process. Only root can identify the processes of other users.
     Process { pid: u32, command: String },
     /// An unidentified process of the user with this id.
     User(u32),
@@ -37,7 +37,7 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Looks for the holder of `address`.
+/// Finds the process whose listening socket conflicts with `address`.
 pub(super) fn find(address: SocketAddr) -> Holder {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let mut sockets = tables

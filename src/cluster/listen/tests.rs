@@ -1,4 +1,4 @@
-//! Listeners on loopback, with real sockets and real handshakes.
+//! Tests of listeners on loopback, with real sockets and real handshakes.
 
 use std::process::Command;
 use std::time::SystemTime;
@@ -61,7 +61,8 @@ async fn plain_tcp_is_refused_where_others_could_reach_it() {
     let error = Listeners::bind(&[loopback(), exposed], Security::PlainLoopback, "the etcd API");
     assert_eq!(
         error.unwrap_err().to_string(),
-        "the etcd API without TLS is for loopback only: found 0.0.0.0:0, expected 127.0.0.1 or [::1]"
+        "the etcd API can only listen on loopback without TLS: found 0.0.0.0:0, expected \
+         127.0.0.1 or [::1]"
     );
 }
 
@@ -109,7 +110,7 @@ async fn tls_connection_carries_the_identity_of_its_certificate() {
     assert_eq!(metrics.connections.open.get(), 0);
 }
 
-/// With the clock paused, tokio moves it whenever all tasks wait: the five seconds take no time.
+/// tokio advances a paused clock whenever all tasks wait, so this test takes no real time.
 #[tokio::test(start_paused = true)]
 async fn stalled_handshake_is_cut_off_after_five_seconds() {
     let (_dir, pki) = pki().await;
@@ -166,7 +167,7 @@ async fn dropping_the_stream_closes_the_port_and_keeps_established_connections()
     let mut client = TcpStream::connect(address).await.unwrap();
     let mut server = incoming.next().await.unwrap().unwrap();
     drop(incoming);
-    // The accept loop ends at the next turn of the runtime.
+    // The accept loop ends when the runtime next polls it.
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -213,7 +214,7 @@ async fn port_keeps_as_many_callers_as_come_back_at_once_after_a_restart() {
         for _ in 0..300 {
             let connecting = TcpStream::connect(address);
             let connected = tokio::time::timeout(Duration::from_secs(5), connecting).await;
-            waiting.push(connected.expect("the kernel drops the call").unwrap());
+            waiting.push(connected.expect("the kernel dropped the connection attempt").unwrap());
         }
     }
 }
@@ -228,7 +229,8 @@ fn only_errors_of_one_connection_go_on_at_once() {
     assert_eq!(after(&io::Error::other("anything else")), AfterError::Pause);
 }
 
-/// Runs itself again in a process with few file descriptors, so that other tests keep theirs.
+/// The test reruns itself in a child process with a low descriptor limit, so that it does not
+/// affect other tests.
 #[test]
 fn listener_survives_running_out_of_descriptors() {
     const INSIDE: &str = "K3S_SERVER_TEST_FEW_DESCRIPTORS";
@@ -257,7 +259,7 @@ async fn exhaust_descriptors() {
     let (address, mut incoming) = listen(Security::PlainLoopback, CAPS, &metrics()).await;
     let mut held = Vec::new();
     let mut servers = Vec::new();
-    // The client's ends are in this process too, so both run out together.
+    // The client sockets are in this process too, so both sides run out of descriptors together.
     while let Ok(client) = TcpStream::connect(address).await {
         held.push(client);
         let next = tokio::time::timeout(Duration::from_millis(100), incoming.next()).await;

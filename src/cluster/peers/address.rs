@@ -122,7 +122,7 @@ pub struct AddressBook {
 }
 
 impl AddressBook {
-    /// Stores the name and peer URLs from the membership. Returns whether they changed.
+    /// Stores the node's name and peer URLs from the membership. Returns whether they changed.
     pub fn record(&mut self, member: &Member) -> bool {
         let places = places(member);
         if self.name == member.name && places == self.recorded {
@@ -335,8 +335,14 @@ mod tests {
         book.record(&member(&["https://10.0.0.1", "https://10.0.0.2"]));
         book.found(address("10.0.0.1:2380"));
         assert!(book.stranger(address("10.0.0.1:2380"), "node 8"));
-        assert!(!book.stranger(address("10.0.0.1:2380"), "node 8"), "said once");
-        assert!(book.stranger(address("10.0.0.1:2380"), "node 9"), "somebody new");
+        assert!(
+            !book.stranger(address("10.0.0.1:2380"), "node 8"),
+            "the same server is reported only once"
+        );
+        assert!(
+            book.stranger(address("10.0.0.1:2380"), "node 9"),
+            "a different server is reported"
+        );
         assert_eq!(shown(&book)[0], "10.0.0.2:2380");
         assert_eq!(shown(&book).last().unwrap(), "10.0.0.1:2380");
 
@@ -357,6 +363,6 @@ mod tests {
         assert_eq!(book.learned.len(), LEARNED_MAX);
         assert_eq!(book.candidates().len(), CANDIDATES_MAX);
         assert!(book.strangers.len() <= STRANGERS_MAX);
-        assert!(!book.record(&member(&many)), "the same is not news");
+        assert!(!book.record(&member(&many)), "the same locations are not a change");
     }
 }

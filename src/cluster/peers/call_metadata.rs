@@ -58,7 +58,7 @@ impl CallMetadata {
         }
         versions::common(&self.wire, &theirs.wire).ok_or_else(|| {
             Refused::Incompatible(format!(
-                "release {} speaks {}, release {} speaks {}",
+                "release {} supports {}, but release {} supports {}",
                 theirs.release,
                 versions::in_words(&theirs.wire),
                 self.release,
@@ -73,7 +73,9 @@ impl CallMetadata {
             return Ok(());
         }
         let (release, reads) = (&self.release, versions::in_words(&self.wire));
-        let text = format!("a message in version {version}, release {release} speaks {reads}");
+        let text = format!(
+            "received a message in version {version}, but release {release} supports {reads}"
+        );
         Err(Refused::Incompatible(text))
     }
 
@@ -115,7 +117,8 @@ impl CallMetadata {
     }
 
     fn of_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Self, Refused> {
-        let malformed = |name: &str| Refused::Malformed(format!("no usable header `{name}`"));
+        let malformed =
+            |name: &str| Refused::Malformed(format!("the header `{name}` is missing or invalid"));
         let text = |name| field(name).ok_or_else(|| malformed(name));
         let number =
             |name, radix| u64::from_str_radix(text(name)?, radix).map_err(|_| malformed(name));
@@ -171,7 +174,8 @@ mod tests {
         ] {
             let mut headers = MetadataMap::new();
             call_metadata(1..=1, "0.1.0").write(&mut headers);
-            let expected = Err(Refused::Malformed(format!("no usable header `{name}`")));
+            let expected =
+                Err(Refused::Malformed(format!("the header `{name}` is missing or invalid")));
             headers.insert(name, bent.parse().unwrap());
             assert_eq!(CallMetadata::read(&headers), expected, "{name}: {bent}");
             headers.remove(name);
@@ -197,7 +201,8 @@ mod tests {
         let refused = call_metadata(1..=2, "a").reads(3).unwrap_err().to_string();
         assert_eq!(
             refused,
-            "incompatible versions: a message in version 3, release a speaks versions 1 to 2"
+            "incompatible versions: received a message in version 3, but release a supports \
+             versions 1 to 2"
         );
     }
 
@@ -207,7 +212,8 @@ mod tests {
             call_metadata(1..=1, "0.1.0").check(&call_metadata(2..=3, "0.9.0")).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "incompatible versions: release 0.9.0 speaks versions 2 to 3, release 0.1.0 speaks version 1"
+            "incompatible versions: release 0.9.0 supports versions 2 to 3, but release 0.1.0 \
+             supports version 1"
         );
         let foreign =
             CallMetadata { cluster: ClusterId::new(0xc2), ..call_metadata(1..=1, "0.1.0") };

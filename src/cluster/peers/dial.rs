@@ -1,7 +1,7 @@
-//! Opens one connection: TCP, TLS, HTTP/2, greeting.
+//! Opens one connection to a peer, through the TCP, TLS and HTTP/2 handshakes and the greeting.
 //!
-//! A connection is made once. When it ends, calls on it fail; the next connection is dialled and
-//! checked again.
+//! A connection never reconnects by itself. When it closes, its calls fail, and the next connection
+//! goes through all checks again.
 
 use std::error::Error as _;
 use std::ffi::OsString;
@@ -39,7 +39,8 @@ use k3s_server_base::proto::node::peers_client::PeersClient;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::{CallError, Refused};
 
-/// A connection is dead when sent data stays unacknowledged for this long: a peer that lost power.
+/// The time for which sent data may stay unacknowledged before the connection is closed. This
+/// detects a peer that has lost power.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The idle time before an HTTP/2 ping. Together with [`PING_TIMEOUT`] it does not exceed
@@ -56,10 +57,11 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// slowly.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The header by which the answer to a greeting offers raw streams. Earlier releases lack it.
+/// The header by which the response to a greeting offers raw streams. Earlier releases do not send
+/// it.
 pub(super) const RAW_STREAM_OFFER: &str = "k3s-duct";
 
-/// Connects and finishes the handshake. The caller limits the time.
+/// Opens a TCP connection and completes the TLS handshake. The caller must apply a timeout.
 pub(super) async fn tls(
     address: SocketAddr,
     config: Arc<ClientConfig>,
@@ -108,7 +110,7 @@ where
 
 /// The error for a call that was made after the connection had closed, and so was never sent.
 #[derive(Debug, thiserror::Error)]
-#[error("the connection has ended")]
+#[error("the connection is closed")]
 struct Ended;
 
 /// Returns whether a failed call certainly never left this process.
@@ -170,7 +172,7 @@ impl fmt::Display for Miss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed(text) => f.write_str(text),
-            Self::Stranger(who, _) => write!(f, "is {who}"),
+            Self::Stranger(who, _) => write!(f, "a different server responded ({who})"),
             Self::Refused(refused) => refused.fmt(f),
         }
     }
@@ -194,7 +196,7 @@ impl Miss {
             }
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
-            )) => Self::Stranger("not of this cluster".to_owned(), None),
+            )) => Self::Stranger("not a member of this cluster".to_owned(), None),
             _ => Self::Failed(error.to_string()),
         }
     }
@@ -266,7 +268,8 @@ struct Greeted {
     offers_raw_streams: bool,
 }
 
-/// Exchanges identities with the other end, and times it.
+/// Exchanges call metadata with the peer, checks its compatibility, and measures the round-trip
+/// time.
 async fn greet(client: &PeersClient<Channel>, own: &Own) -> Result<Greeted, Miss> {
     let greeting = envelope::open(0, 0, own.announcement.clone());
     let started = Instant::now();
@@ -290,7 +293,7 @@ pub(super) fn request<T>(own: &Own, message: T) -> Request<T> {
     Request::from_parts(own.headers.clone(), Extensions::new(), message)
 }
 
-/// Connects to `address` if `config` accepts the certificate there, and greets.
+/// Connects to `address`, verifies the peer's certificate with `config`, and exchanges a greeting.
 pub(super) async fn connect(
     address: SocketAddr,
     config: Arc<ClientConfig>,
@@ -311,7 +314,7 @@ pub(super) async fn connect(
         let _connected = traffic.connected();
         Ok(Link { client, leash, address, version, incarnation, offers_raw_streams, _connected })
     };
-    let late = || Err(Miss::Failed("no answer in time".to_owned()));
+    let late = || Err(Miss::Failed("timed out".to_owned()));
     tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| late())
 }
 

@@ -75,7 +75,7 @@ fn refused(refusal: Refusal) -> CallError {
         // A newer release sent an unknown reason. The request had no effect, so pass the details
         // on.
         Ok(Reason::Unknown) | Err(_) => Refused::NotReady(format!(
-            "for a reason this release does not know ({reason}) {detail}"
+            "the peer refused the request with the unknown reason code {reason}: {detail}"
         )),
     })
 }

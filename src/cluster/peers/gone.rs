@@ -89,7 +89,8 @@ async fn has_ended(doors: &Inbound, node: NodeId, places: &Places<'_>) -> bool {
     false
 }
 
-/// Returns whether probes of all these addresses of a node go unanswered.
+/// Returns whether a node's host appears to be off, because none of these addresses responds to a
+/// probe.
 pub(super) async fn is_off(places: Vec<SocketAddr>) -> bool {
     let knocks = places.iter().flat_map(|place| KNOCKS.map(|when| (*place, when)));
     let knocks = knocks.map(|(place, when)| async move {

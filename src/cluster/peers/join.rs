@@ -38,7 +38,9 @@ pub async fn connect(address: SocketAddr) -> io::Result<JoinConnection> {
         let stream = dial::tls(address, config).await?;
         let connection = stream.get_ref().1;
         if connection.alpn_protocol() != Some(pki::ALPN_JOIN) {
-            return Err(io::Error::other("what answers does not know how to let others join"));
+            return Err(io::Error::other(
+                "the server at this address does not support the k3s-server join protocol",
+            ));
         }
         let chain = connection.peer_certificates().unwrap_or_default();
         let chain = chain.iter().map(|one| one.clone().into_owned()).collect();

@@ -51,9 +51,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
-    /// Calls, and streams that have no raw stream.
+    /// The connection for calls, and for streams that do not use a raw stream.
     Calls,
-    /// Snapshots.
+    /// The connection for snapshots.
     Bulk,
 }
 
@@ -104,7 +104,7 @@ type Dialing = SharedFuture<BoxFuture<'static, Result<Arc<Link>, CallError>>>;
 #[derive(Default)]
 struct Lane {
     state: State,
-    /// Attempts that failed since the last connection.
+    /// The number of attempts that have failed since the last successful connection.
     failures: u32,
     /// Whether the node has connected to this one since the last attempt, which skips the next
     /// backoff.
@@ -160,7 +160,9 @@ impl Peer {
             let mut lane = self.lane(purpose);
             match &lane.state {
                 State::Up(link) if !link.has_ended() => return Ok(Arc::clone(link)),
-                State::Forgotten => return Err(self.unreachable("it was removed")),
+                State::Forgotten => {
+                    return Err(self.unreachable("the node was removed from the cluster"));
+                }
                 State::Dialing(dialing) => dialing.clone(),
                 State::Up(_) | State::Down => {
                     let is_there = std::mem::take(&mut lane.is_there);
@@ -207,7 +209,7 @@ impl Peer {
         match timeout(PROBE_INTERVAL, link.greet(&self.own())).await {
             Ok(Ok(took)) => self.traffic.round_trip(took),
             Ok(Err(miss)) => tracing::debug!(node = %self.node, %miss, "probe failed"),
-            Err(_) => tracing::debug!(node = %self.node, "probe had no answer in time"),
+            Err(_) => tracing::debug!(node = %self.node, "probe timed out"),
         }
     }
 
@@ -249,7 +251,7 @@ impl Peer {
                 () = peer.news.notified() => {}
             }
             let dialed = timeout(ATTEMPT_MAX, peer.dial()).await;
-            let dialed = dialed.unwrap_or_else(|_| Err(peer.unreachable("no answer in time")));
+            let dialed = dialed.unwrap_or_else(|_| Err(peer.unreachable("timed out")));
             peer.finished(purpose, dialed)
         });
         let stopped = self.unreachable("this process is stopping");
@@ -264,7 +266,7 @@ impl Peer {
     ) -> Result<Arc<Link>, CallError> {
         let mut lane = self.lane(purpose);
         if matches!(lane.state, State::Forgotten) {
-            return Err(self.unreachable("it was removed"));
+            return Err(self.unreachable("the node was removed from the cluster"));
         }
         match dialed {
             Ok(link) => {
@@ -397,12 +399,12 @@ impl Peer {
 
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
         let Ok(permit) = Arc::clone(&self.dialer.resolving).try_acquire_owned() else {
-            return Err("too many names are being looked up".to_owned());
+            return Err("too many host name lookups are in progress".to_owned());
         };
         let host = host.to_owned();
         let looking_up = tokio::spawn(async move {
             let found = names::addresses(&host, port).await;
-            // Kept until the resolver has come back, even if the caller has stopped waiting.
+            // Hold the permit until the resolver returns, even if the caller has stopped waiting.
             drop(permit);
             found.map(|mut addresses| {
                 addresses.truncate(ADDRESSES_PER_NAME_MAX);
@@ -413,7 +415,7 @@ impl Peer {
             Ok(Ok(Ok(addresses))) => Ok(addresses),
             Ok(Ok(Err(error))) => Err(error.to_string()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the name was not resolved in time".to_owned()),
+            Err(_) => Err("the name lookup timed out".to_owned()),
         }
     }
 
@@ -426,7 +428,7 @@ impl Peer {
             }
             if lock(&self.book).stranger(*address, who) {
                 let name = self.name();
-                tracing::info!(node = %self.node, %address, "{name} is not at {address}: that is {who}");
+                tracing::info!(node = %self.node, %address, "{name} is not at {address}: a different server responded ({who})");
             }
         }
     }

@@ -131,7 +131,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> S::Future {
-        // Five bytes of gRPC's own come before the message.
+        // gRPC prefixes each message with a header of five bytes.
         let left = JOIN_BYTES_MAX + 5;
         self.0.call(request.map(|body| Body::new(Bounded { body, left })))
     }
@@ -155,7 +155,8 @@ impl HttpBody for Bounded {
         if let Some(Ok(frame)) = &frame {
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             let Some(left) = self.left.checked_sub(bytes) else {
-                let text = format!("expected at most {JOIN_BYTES_MAX} bytes");
+                let text =
+                    format!("the request is too large: expected at most {JOIN_BYTES_MAX} bytes");
                 return Poll::Ready(Some(Err(tonic::Status::resource_exhausted(text))));
             };
             self.left = left;

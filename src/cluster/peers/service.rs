@@ -1,5 +1,5 @@
-//! The answering side: identifies the caller, decides whether it is accepted, and dispatches its
-//! request.
+//! The server side of peer connections: identifies the caller, decides whether it is accepted, and
+//! dispatches its request.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -58,7 +58,7 @@ pub enum PeerStatus {
     Duplicate(String),
 }
 
-/// Looks up the membership status of callers.
+/// A source of the membership status of callers.
 pub trait PeerStatuses: Send + Sync + 'static {
     /// Returns the status of a caller. This runs for every call and stream, so it must not do I/O.
     fn standing(&self, visitor: &CallingPeer) -> PeerStatus;
@@ -148,7 +148,7 @@ impl Service {
             announce!(
                 EventId::Incompatible,
                 { fields::PEER } = %node,
-                "node {node} at {} is not heard: {refused}",
+                "rejected requests from node {node} at {}: {refused}",
                 remote.ip()
             );
         }
@@ -186,7 +186,7 @@ impl Service {
         Ok(reply)
     }
 
-    /// Starts the stream that `opening` asks for.
+    /// Starts the stream that the envelope `opening` requests, if the caller may use it.
     pub(super) fn start(
         &self,
         visitor: &CallingPeer,
@@ -225,9 +225,10 @@ pub(super) async fn opening(
 ) -> Result<Envelope, Refused> {
     let malformed = |text: &str| Refused::Malformed(text.to_owned());
     let opening = tokio::time::timeout(OPENING_TIMEOUT, requests.next()).await;
-    let opening = opening.map_err(|_| malformed("the stream did not begin in time"))?;
+    let opening =
+        opening.map_err(|_| malformed("timed out waiting for the stream's first message"))?;
     opening
-        .ok_or_else(|| malformed("the stream ended before it began"))?
+        .ok_or_else(|| malformed("the stream ended before its first message"))?
         .map_err(Refused::Malformed)
 }
 
@@ -241,7 +242,7 @@ pub(super) fn enveloped(started: Result<Replies, Refused>) -> impl Stream<Item =
 /// Drains a stream that is no longer needed, for at most [`GONE_TIMEOUT`].
 pub(super) async fn run_out(rest: impl Stream) {
     if tokio::time::timeout(GONE_TIMEOUT, rest.count()).await.is_err() {
-        tracing::debug!("a stream was dropped whose caller had gone");
+        tracing::debug!("dropped an unfinished stream after its caller disconnected");
     }
 }
 
@@ -266,7 +267,7 @@ fn apart(mut replies: Replies) -> Replies {
 }
 
 fn unknown(method: u32) -> Refused {
-    Refused::Malformed(format!("method {method} is not known to this release"))
+    Refused::Malformed(format!("this release does not support method {method}"))
 }
 
 #[tonic::async_trait]
@@ -325,7 +326,7 @@ impl<S: Stream<Item = Arrived> + Unpin> Stream for Incoming<S> {
                 return Poll::Ready(Some(Ok(envelope.body)));
             }
             Some(Err(why)) => Some(why),
-            None => Some("the caller ended the stream in the middle".to_owned()),
+            None => Some("the caller closed the stream before its end".to_owned()),
         };
         self.requests = None;
         if broken.is_some()

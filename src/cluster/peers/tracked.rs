@@ -16,13 +16,13 @@ pub(super) struct Tracked<S> {
     io: S,
     cut: oneshot::Receiver<Infallible>,
     was_cut: bool,
-    /// Dropped with the stream, which notifies every [`End`].
+    /// A sender that is dropped with the stream, which notifies every [`End`].
     _open: watch::Sender<()>,
 }
 
 /// A guard that closes its [`Tracked`] stream on drop.
 #[derive(Debug)]
-#[must_use = "the connection is cut when this is dropped"]
+#[must_use = "the connection is closed when this is dropped"]
 pub(super) struct Leash {
     _cut: oneshot::Sender<Infallible>,
     end: End,
@@ -64,11 +64,14 @@ impl<S> Tracked<S> {
         (Self { io, cut, was_cut: false, _open: open }, leash)
     }
 
-    /// Fails if the leash was dropped. Otherwise registers the waker for that event.
+    /// Fails if the guard was dropped. Otherwise registers the waker for that event.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.was_cut = self.was_cut || Pin::new(&mut self.cut).poll(cx).is_ready();
         if self.was_cut {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection was cut"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the connection was closed locally",
+            ));
         }
         Ok(())
     }

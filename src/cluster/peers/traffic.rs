@@ -68,7 +68,7 @@ impl Traffic {
         self.round_trips.observe_micros(took);
     }
 
-    /// Counts a connection until the value is dropped.
+    /// Counts an open connection until the returned guard is dropped.
     pub(super) fn connected(self: &Arc<Self>) -> Connected {
         self.connects.fetch_add(1, Relaxed);
         self.connections.fetch_add(1, Relaxed);
@@ -86,7 +86,8 @@ impl Drop for Connected {
     }
 }
 
-/// Writes everything onto the metrics page. Without other nodes there is nothing to write.
+/// Writes the traffic counters of all peers to the metrics page. Writes nothing if there are no
+/// peers.
 pub(super) fn write(
     page: &mut Page<'_>,
     own: NodeId,
@@ -114,10 +115,10 @@ pub(super) fn write(
     let help = "The total number of receive failures from peers";
     page.counters_by(name, help, &rows("From", |traffic| &traffic.received_failures))?;
     let name = "k3s_server_peer_connects";
-    let help = "Connections made to peers, the first ones included";
+    let help = "The number of connections opened to each peer, including the first one";
     page.counters_by(name, help, &rows("To", |traffic| &traffic.connects))?;
     let name = "k3s_server_peer_strangers";
-    let help = "Times that another node, or none of the cluster, answered at a peer's address";
+    let help = "The number of times that a different server responded at a peer's address";
     page.counters_by(name, help, &rows("To", |traffic| &traffic.strangers))?;
 
     let active: Vec<_> = nodes

@@ -1,4 +1,4 @@
-//! The calling side: [`Transport`] over connections to each node.
+//! The client side of peer connections, which implements [`Transport`].
 
 use std::collections::HashMap;
 use std::fmt;
@@ -153,7 +153,7 @@ impl Peers {
     }
 
     /// Closes all connections to and from a removed node, and makes further calls to it fail. The
-    /// node can still connect, and is then told why it is refused.
+    /// node can still connect, and then receives the reason for its removal.
     pub fn forget(&self, node: NodeId) {
         let peer = lock(&self.0.peers).get(&node).cloned();
         if let Some(peer) = peer {
@@ -191,7 +191,7 @@ impl Shared {
         let mut peers = lock(&self.peers);
         if let Some(peer) = peers.get(&node) {
             // A removed node that responds at a member's address runs an old disk image. Allow a
-            // connection, so that it can be told about its removal.
+            // connection, so that it can be informed of its removal.
             if !(peer.is_forgotten() && lock(&self.dialer.sightings).contains_key(&node)) {
                 return Some(Arc::clone(peer));
             }
@@ -206,7 +206,8 @@ impl Shared {
     }
 
     fn member(&self, to: &Member) -> Result<Arc<Peer>, CallError> {
-        let nobody = || CallError::Unreachable(format!("node {} is not another node", to.id));
+        let nobody =
+            || CallError::Unreachable(format!("node {} is not a peer of this node", to.id));
         let peer = self.peer(to.id).ok_or_else(nobody)?;
         if lock(&peer.book).record(to) {
             peer.wake();
@@ -369,7 +370,7 @@ async fn call(
         return Err(too_large(body.len()).into());
     }
     loop {
-        let late = || CallError::Unreachable(format!("no connection to node {}", peer.node));
+        let late = || CallError::Unreachable(format!("timed out connecting to node {}", peer.node));
         let link = timeout_at(deadline, peer.link(Use::Calls)).await.map_err(|_| late())??;
         let envelope = envelope::open(method.number(), link.version, body.clone());
         let mut request = dial::request(&peer.own(), envelope);
@@ -385,13 +386,15 @@ async fn call(
             // The connection had already closed unnoticed, so reconnect and retry.
             Ok(Err(status)) if dial::was_not_sent(&status) => link.cut(),
             Ok(Err(status)) => return Err(CallError::Interrupted(dial::reason(&status))),
-            Err(_) => return Err(CallError::Interrupted("no answer in time".to_owned())),
+            Err(_) => return Err(CallError::Interrupted("timed out".to_owned())),
         }
     }
 }
 
 fn too_large(bytes: usize) -> Refused {
-    Refused::Malformed(format!("found {bytes} bytes, expected at most {MESSAGE_BYTES_MAX}"))
+    Refused::Malformed(format!(
+        "the message is too large: found {bytes} bytes, expected at most {MESSAGE_BYTES_MAX}"
+    ))
 }
 
 /// Opens a long-lived stream as a raw stream if possible, and over gRPC otherwise.
@@ -409,7 +412,9 @@ async fn lasting_stream(
                 envelope::answered(first)?;
                 return Ok(raw_stream.carry(requests, link, Arc::clone(&peer.traffic)));
             }
-            Err(error) => tracing::debug!(node = %peer.node, %error, "no duct"),
+            Err(error) => {
+                tracing::debug!(node = %peer.node, %error, "cannot open a raw stream; falling back to gRPC")
+            }
         }
     }
     stream(peer, method, requests).await
@@ -448,12 +453,15 @@ async fn stream(
         let replies_stream = replies.get_mut();
         match replies_stream.message().await {
             Ok(Some(first)) => envelope::answered(first)?,
-            Ok(None) => return Err(unreachable("the stream ended at once".to_owned())),
+            Ok(None) => {
+                return Err(unreachable("the stream was closed before it was accepted".to_owned()));
+            }
             Err(status) => return Err(unreachable(dial::reason(&status))),
         };
         Ok(replies.into_inner())
     };
-    let late = || Err(unreachable("the stream was not accepted in time".to_owned()));
+    let late =
+        || Err(unreachable("timed out waiting for the peer to accept the stream".to_owned()));
     let replies = timeout(STREAM_TIMEOUT, opening).await.unwrap_or_else(|_| late())?;
     // The receiver is only gone if the connection closed, which the replies then report.
     accept.send(()).ok();
@@ -505,7 +513,11 @@ impl Stream for Outgoing {
                         return Poll::Ready(Some(envelope::last()));
                     };
                     if MESSAGE_BYTES_MAX < body.len() {
-                        tracing::error!(bytes = body.len(), "a message is too large for a stream");
+                        tracing::error!(
+                            bytes = body.len(),
+                            "closing a stream to a peer, because a message exceeds the size \
+                             limit"
+                        );
                         this.stage = Stage::Ended;
                         return Poll::Ready(None);
                     }
@@ -523,7 +535,7 @@ struct Replies {
     /// The replies, and a sender whose drop stops the requests; `None` once the stream has ended.
     replies: Option<(Streaming<Envelope>, oneshot::Sender<()>)>,
     peer: Arc<Peer>,
-    /// The connection lives as long as the stream.
+    /// The connection, which is kept open for as long as the stream exists.
     _link: Arc<Link>,
 }
 

@@ -35,7 +35,7 @@ impl fmt::Debug for ChannelBinding {
     }
 }
 
-/// The other end of a connection to us; tonic puts it into each request's extensions.
+/// The remote end of an accepted connection. tonic adds it to the extensions of each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     /// The caller's address.

@@ -63,8 +63,9 @@ pub fn call_with_authority(
 ) -> Result<Arc<ClientConfig>, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(authority) {
-        let certificate =
-            certificate.map_err(|error| rustls::Error::General(format!("the CA: {error}")))?;
+        let certificate = certificate.map_err(|error| {
+            rustls::Error::General(format!("cannot parse the CA certificate: {error}"))
+        })?;
         roots.add(certificate)?;
     }
     let config = ClientConfig::builder_with_details(Arc::new(provider()), Arc::new(clock))
@@ -79,7 +80,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientFiles
         CertificateDer::pem_file_iter(path).map_err(|found| error(path, found))?.collect();
     let all = all.map_err(|found| error(path, found))?;
     if all.is_empty() {
-        return Err(error(path, "holds no certificate in PEM form"));
+        return Err(error(path, "the file contains no certificate in PEM format"));
     }
     Ok(all)
 }

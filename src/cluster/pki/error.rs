@@ -19,7 +19,8 @@ pub enum PkiError {
     },
     /// A private key is accessible to other users.
     #[error(
-        "{path} holds a private key and is open to others: found mode {mode:04o}, expected 0600"
+        "{path} holds a private key and is accessible to other users: found mode {mode:04o}, \
+         expected 0600"
     )]
     PermissionsTooOpen {
         /// The key file.
@@ -27,7 +28,7 @@ pub enum PkiError {
         /// The file's permission bits.
         mode: u32,
     },
-    /// A key file is not a key.
+    /// A key file does not contain a valid private key.
     #[error("{path} is damaged: {found}, expected a private key in PEM form")]
     KeyDamaged {
         /// The key file.
@@ -35,7 +36,7 @@ pub enum PkiError {
         /// A description of the actual content.
         found: String,
     },
-    /// A certificate file is not a certificate.
+    /// A certificate file does not contain a valid certificate.
     #[error("{path} is damaged: {found}, expected a certificate in PEM form")]
     CertificateDamaged {
         /// The certificate file.
@@ -43,8 +44,8 @@ pub enum PkiError {
         /// A description of the actual content.
         found: String,
     },
-    /// Certificate and key do not belong together.
-    #[error("{certificate} does not belong to {key}: their public keys differ")]
+    /// A certificate and its key file have different public keys.
+    #[error("the certificate {certificate} does not match the key {key}: their public keys differ")]
     KeyMismatch {
         /// The certificate file.
         certificate: PathBuf,
@@ -60,7 +61,7 @@ pub enum PkiError {
         authority: PathBuf,
     },
     /// The certificate belongs to another cluster, node or role.
-    #[error("{path} names the wrong owner: {wrong}")]
+    #[error("{path} was issued for a different cluster, node or role: {wrong}")]
     WrongOwner {
         /// The certificate file.
         path: PathBuf,
@@ -69,7 +70,10 @@ pub enum PkiError {
         wrong: WrongIdentity,
     },
     /// The certificate has expired and cannot be renewed on this node.
-    #[error("{path} has expired: valid until {not_after} (Unix time), the clock says {now}")]
+    #[error(
+        "{path} has expired: it was valid until {not_after}, and the current time is {now} \
+         (Unix time)"
+    )]
     Expired {
         /// The certificate file.
         path: PathBuf,
@@ -79,13 +83,13 @@ pub enum PkiError {
         now: i64,
     },
     /// Certificates exist, but the certificate of their CA is missing.
-    #[error("{path} is missing, but certificates signed by it are there")]
+    #[error("the CA certificate {path} is missing, but certificates that it signed exist")]
     AuthorityMissing {
         /// The expected path of the CA's certificate.
         path: PathBuf,
     },
-    /// A certificate has to be made and the CA's key is not on this node.
-    #[error("{path} is missing, and {certificate} cannot be made without it")]
+    /// A certificate must be issued, but this node does not have the CA's key.
+    #[error("the CA key {path} is missing, and {certificate} cannot be issued without it")]
     AuthorityKeyMissing {
         /// The expected path of the CA's key.
         path: PathBuf,
@@ -93,10 +97,10 @@ pub enum PkiError {
         certificate: PathBuf,
     },
     /// rcgen failed to create a certificate.
-    #[error("a certificate cannot be made: {0}")]
+    #[error("cannot issue a certificate: {0}")]
     Issue(#[from] rcgen::Error),
     /// rustls rejected the configuration.
-    #[error("TLS cannot be set up: {0}")]
+    #[error("cannot configure TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -112,10 +116,14 @@ impl PkiError {
     pub fn remedy(&self) -> String {
         match self {
             Self::Io { path, .. } => {
-                format!("check that the service's user owns {} and that the card is not read-only", path.display())
+                format!(
+                    "check that the service's user owns {} and that the card is not read-only",
+                    path.display()
+                )
             }
             Self::PermissionsTooOpen { path, .. } => format!(
-                "run `chmod 600 {}`; if others had accounts on this machine, make new certificates",
+                "run `chmod 600 {}`; if other people have had accounts on this host, replace \
+                 the certificates",
                 path.display()
             ),
             // The CA is the same on every server, and cannot be regenerated.
@@ -125,33 +133,38 @@ impl PkiError {
                 authority(path)
             }
             Self::KeyDamaged { path, .. } | Self::CertificateDamaged { path, .. } => format!(
-                "restore {} from a backup of this node, or move the whole pair away and start again: a new pair is made if this node holds ca.key",
+                "restore {} from a backup of this node, or move both the certificate and its \
+                 key away and start again; a new pair is issued if this node has ca.key",
                 path.display()
             ),
             Self::KeyMismatch { certificate, .. } | Self::WrongAuthority { certificate, .. } => {
                 format!(
-                    "files of two clusters or nodes were mixed; restore the directory from one backup, or move {} away and start again",
+                    "the directory contains files of different clusters or nodes; restore it \
+                     from a single backup, or move {} away and start again",
                     certificate.display()
                 )
             }
             Self::WrongOwner { .. } => {
-                "this directory was copied from another node or cluster; give this node its own data directory and join it".to_owned()
+                "this directory was copied from another node or cluster; give this node an \
+                 empty data directory and join it to the cluster"
+                    .to_owned()
             }
             Self::Expired { path, .. } => format!(
-                "check the clock with `timedatectl`; if it is right, join this node again to get a new {}",
+                "check the clock with `timedatectl`; if it is correct, rejoin this node to get \
+                 a new {}",
                 path.display()
             ),
             Self::AuthorityMissing { path } | Self::AuthorityKeyMissing { path, .. } => {
                 authority(path)
             }
             Self::Issue(_) | Self::Tls(_) => {
-                "this is a defect of k3s-server; please report it with this message".to_owned()
+                "this is a bug in k3s-server; please report it with this message".to_owned()
             }
         }
     }
 }
 
-/// A name that cannot go into a certificate.
+/// An error adding a subject alternative name to a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NamesError {
     /// The name is neither a host name nor an IP address.

@@ -1,7 +1,7 @@
 //! Reads the files of keys and certificates, and replaces them atomically.
 //!
-//! Written under a temporary name, synced, renamed, directory synced: a power cut leaves at most a
-//! temporary file, which the next start removes.
+//! A file is written under a temporary name, synced and renamed, and then its directory is synced.
+//! A power cut leaves at most a temporary file, which the next start removes.
 
 use std::ffi::OsStr;
 use std::io;
@@ -23,12 +23,12 @@ fn failed(path: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> PkiErro
     move |source| PkiError::Io { path, doing, source }
 }
 
-/// Makes the directory and removes what an interrupted write left.
+/// Creates the directory, and removes the temporary files of interrupted writes.
 pub(super) fn prepare(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
     disk.create_dir_all(dir).map_err(failed(dir, "created"))?;
     for path in disk.list(dir).map_err(failed(dir, "listed"))? {
         if UNFINISHED.iter().any(|end| path.extension() == Some(OsStr::new(end))) {
-            // Names from the listing may or may not carry the directory.
+            // The listed paths may or may not include the directory.
             let path = dir.join(path.file_name().unwrap_or_default());
             disk.remove(&path).map_err(failed(&path, "removed"))?;
         }
@@ -36,12 +36,12 @@ pub(super) fn prepare(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
     Ok(())
 }
 
-/// Replaces the file at `path`. Durable when it returns.
+/// Replaces the file at `path` atomically and durably.
 pub(super) async fn write(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
     small_file::replace_with(disk, path, bytes, |_| Ok(())).await.map_err(failed(path, "written"))
 }
 
-/// Removes a file, if there is one. Durable after [`sync`].
+/// Removes a file if it exists. The removal is durable after [`sync`].
 pub(super) fn remove(disk: &dyn Disk, path: &Path) -> Result<(), PkiError> {
     if disk.exists(path).map_err(failed(path, "looked up"))? {
         disk.remove(path).map_err(failed(path, "removed"))?;
@@ -51,7 +51,7 @@ pub(super) fn remove(disk: &dyn Disk, path: &Path) -> Result<(), PkiError> {
 
 /// Makes the directory's entries durable.
 pub(super) fn sync(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
-    disk.sync_dir(dir).map_err(failed(dir, "made durable"))
+    disk.sync_dir(dir).map_err(failed(dir, "synced to disk"))
 }
 
 /// Reads a file. Returns `None` if it does not exist.
@@ -63,7 +63,9 @@ pub(super) fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiE
     };
     let length = file.len().map_err(failed(path, "read"))?;
     if FILE_BYTES_MAX < length {
-        let error = io::Error::other(format!("found {length} bytes, expected a few hundred"));
+        let error = io::Error::other(format!(
+            "the file is too large: found {length} bytes, expected a few hundred"
+        ));
         return Err(failed(path, "read")(error));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];

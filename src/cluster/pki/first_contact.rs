@@ -57,12 +57,14 @@ pub fn introduced(
     let found = CertificateIdentity::of(leaf).map_err(refused)?;
     let expected = authority_uri(found.cluster);
     if uris(&authority).map_err(refused)? != [expected.as_str()] {
-        return Err(refused(WrongIdentity::Unnamed(format!("its CA is not {expected}"))));
+        return Err(refused(WrongIdentity::Unnamed(format!(
+            "the CA certificate does not contain {expected}"
+        ))));
     }
     found.expect(found.cluster, CertificateRole::Peer, None).map_err(refused)
 }
 
-/// Checks that the other end has the key of its certificate, and nothing else.
+/// A verifier that only checks that the server holds the key of its certificate.
 #[derive(Debug)]
 struct KeyOnly {
     algorithms: WebPkiSupportedAlgorithms,

@@ -9,17 +9,18 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use k3s_server_base::types::{ClusterId, NodeId};
 
-/// Our own URI scheme: foreign certificates do not carry it by accident.
+/// The URI scheme of identities. It is specific to this project, so that no foreign certificate
+/// contains it by accident.
 const SCHEME: &str = "k3s-server://";
 
 /// The purpose of a certificate. Each role is only accepted for its own purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CertificateRole {
-    /// Serves the etcd API on port 2379.
+    /// The certificate with which a node serves the etcd API on port 2379.
     Server,
-    /// Talks to other nodes on port 2380, both ways.
+    /// The certificate for connections between nodes on port 2380, in both directions.
     Peer,
-    /// Calls port 2379.
+    /// The certificate with which a client authenticates to the etcd API on port 2379.
     Client,
 }
 
@@ -54,7 +55,7 @@ pub struct CertificateIdentity {
     pub node: NodeId,
 }
 
-/// The node that the certificates are for.
+/// The cluster and the node that a set of certificates is issued to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateOwner {
     pub cluster: ClusterId,
@@ -92,7 +93,7 @@ impl FromStr for CertificateIdentity {
                 .ok_or_else(unnamed)?,
             node: NodeId::new(u64::from_str_radix(node, 16).map_err(|_| unnamed())?),
         };
-        // One spelling per identity: no leading zeros, signs or capitals.
+        // Accept only the canonical spelling, without leading zeros, signs or capital letters.
         if identity.to_string() == text { Ok(identity) } else { Err(unnamed()) }
     }
 }
@@ -132,8 +133,9 @@ pub(super) fn authority_uri(cluster: ClusterId) -> String {
 
 /// Returns all URIs among a certificate's subject alternative names.
 pub(super) fn uris(certificate: &CertificateDer<'_>) -> Result<Vec<String>, WrongIdentity> {
-    let unreadable =
-        |error: &dyn fmt::Display| WrongIdentity::Unnamed(format!("not readable: {error}"));
+    let unreadable = |error: &dyn fmt::Display| {
+        WrongIdentity::Unnamed(format!("cannot parse the certificate: {error}"))
+    };
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| unreadable(&error))?;
     let names = parsed.subject_alternative_name().map_err(|error| unreadable(&error))?;
     let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
@@ -149,7 +151,7 @@ pub(super) fn uris(certificate: &CertificateDer<'_>) -> Result<Vec<String>, Wron
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WrongIdentity {
     /// The certificate has no valid identity URI.
-    #[error("the certificate has no usable `k3s-server://` name: {0}")]
+    #[error("the certificate has no valid `k3s-server://` identity: {0}")]
     Unnamed(String),
     /// The certificate names another owner.
     #[error("the certificate is {found}, expected {expected}")]

@@ -118,7 +118,9 @@ pub(super) fn facts(certificate: &CertificateDer<'_>) -> Result<CertificateFacts
         if let GeneralName::DNSName(host) = name {
             hosts.insert((*host).to_owned());
         } else if let GeneralName::IPAddress(bytes) = name {
-            addresses.insert(address(bytes).ok_or("an address in it has a wrong length")?);
+            addresses.insert(
+                address(bytes).ok_or("the certificate contains an IP address of invalid length")?,
+            );
         }
     }
     let not_after = parsed.validity().not_after.timestamp();

@@ -1,7 +1,7 @@
 //! The cluster's public key infrastructure: one certificate authority per cluster, and three
 //! certificates per node.
 //!
-//! # Shape
+//! # Files
 //!
 //! [`Pki::establish`] creates, verifies and loads the files in one directory, `<db-dir>/tls`:
 //!
@@ -10,11 +10,11 @@
 //! | `ca.crt`, `ca.key` | the cluster's CA, ten years; every server has the key | clients trust `ca.crt`; its hash is in the join token |
 //! | `server.crt`, `server.key` | port 2379 | this daemon |
 //! | `peer.crt`, `peer.key` | port 2380, both directions | this daemon |
-//! | `client.crt`, `client.key` | to talk to port 2379 | etcdctl, K3s, our own commands |
+//! | `client.crt`, `client.key` | client authentication on port 2379 | etcdctl, K3s, k3s-server's commands |
 //!
 //! Every certificate names its owner in one URI, `k3s-server://<cluster>/<role>/<node>`, ids in
-//! hexadecimal ([`CertificateIdentity`]). Addresses and host names are there for clients that check
-//! them; peers check the URI only, so that a node may change its address.
+//! hexadecimal ([`CertificateIdentity`]). Addresses and host names are included for clients that
+//! check them; peers check the URI only, so that a node may change its address.
 //!
 //! `issue` and [`validity`] decide what goes into a certificate and when it is due; `files` is the
 //! only part that touches the disk; `tls` turns the result into rustls configurations.
@@ -22,18 +22,18 @@
 //! # Invariants
 //!
 //! - A certificate always matches its key, whenever the power fails: a key is durable before its
-//!   certificate is made, and renewal keeps the key and replaces one file by rename.
-//! - The CA is made once. With any other certificate present and `ca.crt` missing the start fails,
-//!   because a second CA would invalidate the existing tokens and certificates.
+//!   certificate is issued, and renewal keeps the key and replaces one file by rename.
+//! - The CA is created once. If `ca.crt` is missing and any other certificate exists, the start
+//!   fails, because a second CA would invalidate the existing tokens and certificates.
 //! - Server, peer and client certificates are refused on each other's ports, in the handshake.
 //! - No certificate is refused because this board has no clock: see [`validity`].
 //! - Private keys never leave the directory, are never logged, and are refused when others can read
 //!   them.
 //!
-//! # Not here
+//! # Related modules
 //!
-//! Tokens and the transfer of certificates to a joining node (`join`); which node ids are members
-//! (`raft`).
+//! `token` handles tokens, `join` transfers the CA to a joining node, and `raft` decides which node
+//! ids are members.
 
 mod caller;
 mod client_files;

@@ -22,7 +22,7 @@ use super::{
 };
 use k3s_server_base::task_health;
 
-/// A certificate that was issued, for the journal.
+/// A newly issued certificate, as it is reported in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedCertificate {
     pub role: CertificateRole,
@@ -31,18 +31,18 @@ pub struct IssuedCertificate {
     pub path: PathBuf,
 }
 
-/// The files a client needs.
+/// The paths of the TLS files that a client needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPaths {
     /// The CA's certificate.
     pub authority: PathBuf,
-    /// The certificate.
+    /// The client's certificate.
     pub certificate: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
 }
 
-/// The loaded certificates of one node. Cheap to clone; renewal is seen by all clones.
+/// The loaded certificates of one node. Clones are cheap, and all of them use renewed certificates.
 #[derive(Clone, Debug)]
 pub struct Pki(Arc<Inner>);
 
@@ -55,7 +55,7 @@ struct Inner {
     pairs: Mutex<Vec<Pair>>,
 }
 
-/// One role's certificate in use.
+/// The certificate that is currently used for one role.
 #[derive(Debug)]
 struct Pair {
     role: CertificateRole,
@@ -89,7 +89,7 @@ impl Pki {
         }
         let [server, peer, client]: [Arc<LiveCertificate>; 3] = match live.try_into() {
             Ok(all) => all,
-            Err(_) => unreachable!("one certificate was made for each of the three roles"),
+            Err(_) => unreachable!("one certificate was loaded for each of the three roles"),
         };
         let clock = CertificateClock::new(Arc::clone(&env.clock));
         let tls = Tls::new(&authority.certificate, owner, clock, server, peer, client)?;
@@ -110,7 +110,7 @@ impl Pki {
         certificate_pem: &[u8],
         key_pem: &[u8],
     ) -> Result<(), PkiError> {
-        // No certificate is issued here, so no node is named.
+        // No node certificate is stored here, so the node id is irrelevant.
         let owner = CertificateOwner { cluster, node: NodeId::default() };
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
         dir.check_offered(certificate_pem, key_pem)?;
@@ -119,7 +119,7 @@ impl Pki {
         files::write(&*env.disk, &dir.authority_certificate(), certificate_pem).await
     }
 
-    /// Removes a CA that was adopted and not used yet.
+    /// Removes a CA that [`Self::adopt`] has stored and that has not been used yet.
     pub fn forget(env: &Env, dir: &Path) -> Result<(), PkiError> {
         let owner = CertificateOwner { cluster: ClusterId::default(), node: NodeId::default() };
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
@@ -130,8 +130,8 @@ impl Pki {
         files::sync(&*env.disk, &dir.path)
     }
 
-    /// Issues what has become due, with `names` as the names that are wanted now. New handshakes
-    /// use it at once. On a node without the CA's key nothing is issued.
+    /// Reissues the certificates that expire soon or whose names differ from `names`. New
+    /// handshakes use them immediately. Does nothing on a node without the CA's key.
     pub async fn renew(&self, names: &Names) -> Result<Vec<IssuedCertificate>, PkiError> {
         let Inner { dir, authority, pairs, .. } = &*self.0;
         let mut pairs = pairs.lock().await;
@@ -244,7 +244,7 @@ fn certified(
     Ok(Arc::new(CertifiedKey::from_der(vec![certificate.clone()], key, &provider)?))
 }
 
-/// The cluster's CA as this node has it.
+/// The cluster's CA, as loaded from this node's directory.
 #[derive(Debug)]
 struct Authority {
     pem: String,
@@ -331,7 +331,10 @@ impl Dir {
             issue::leaf(signer, owner, &Names::loopback(), &probe, self.serial(), self.now())?;
         let issued = parse_certificate(&path, pem.as_bytes())?;
         super::tls::check_signature(&certificate, &issued, CertificateRole::Peer).map_err(|error| {
-            PkiError::CertificateDamaged { path, found: format!("it is not a CA: {error}") }
+            PkiError::CertificateDamaged {
+                path,
+                found: format!("the certificate cannot be used as a CA: {error}"),
+            }
         })
     }
 

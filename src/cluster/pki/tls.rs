@@ -54,11 +54,11 @@ static PEER_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13];
 /// A TLS endpoint of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// 2379: etcd's API. TLS 1.2 and 1.3, for clients with a client certificate.
+    /// Port 2379, the etcd API. It accepts TLS 1.2 and 1.3, and requires a client certificate.
     Clients,
-    /// 2380: the other nodes. TLS 1.3 only, for peers with a peer certificate.
+    /// Port 2380, for other members. It accepts only TLS 1.3, and requires a peer certificate.
     Peers,
-    /// 2380, for joining nodes. TLS 1.3 only, without a client certificate.
+    /// Port 2380, for joining nodes. It accepts only TLS 1.3, and requires no certificate.
     Join,
 }
 
@@ -183,7 +183,7 @@ fn has_aes_instructions() -> bool {
     false
 }
 
-/// Everything needed to build configurations.
+/// The certificates, trust roots and clock from which a node's rustls configurations are built.
 #[derive(Debug)]
 pub(super) struct Tls {
     provider: Arc<CryptoProvider>,

@@ -32,13 +32,13 @@ pub const RELEASED: i64 = 1_793_491_200;
 /// The start of every certificate's validity period, 2020-01-01, in Unix time.
 pub const NOT_BEFORE: i64 = 1_577_836_800;
 
-/// Lifetime of the CA: ten years.
+/// The lifetime of the CA in seconds, which is ten years.
 pub const AUTHORITY_LIFE: i64 = 3_653 * DAY;
 
-/// Lifetime of a node's certificates: one year.
+/// The lifetime of a node's certificates in seconds, which is one year.
 pub const LEAF_LIFE: i64 = 365 * DAY;
 
-/// A certificate is renewed when less than this is left.
+/// The remaining validity, in seconds, below which a certificate is renewed.
 pub const RENEWAL_WINDOW: i64 = 120 * DAY;
 
 /// The interval between renewal checks. An unset clock may jump forward at any time.
@@ -64,7 +64,8 @@ fn seconds(wall: SystemTime) -> i64 {
         .map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// The clock that rustls checks certificates by.
+/// The clock with which rustls checks certificates. It never returns a time before the release
+/// date.
 #[derive(Clone)]
 pub struct CertificateClock(Arc<dyn Clock>);
 
@@ -113,9 +114,11 @@ pub enum Due {
 impl fmt::Display for Due {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Missing => f.write_str("there was none"),
-            Self::Ends { days_left: 0 } => f.write_str("it had expired"),
-            Self::Ends { days_left } => write!(f, "it would have expired in {days_left} days"),
+            Self::Missing => f.write_str("the certificate did not exist"),
+            Self::Ends { days_left: 0 } => f.write_str("the previous certificate had expired"),
+            Self::Ends { days_left } => {
+                write!(f, "the previous certificate would have expired in {days_left} days")
+            }
             Self::NamesChanged => f.write_str("the names or addresses of this node have changed"),
         }
     }

@@ -13,8 +13,9 @@
 //! - A node takes part only after a quorum, including itself, has responded in the latest round.
 //!   Only peers that are running can report the current leader.
 //! - The leader that these peers follow must also have responded. The node last acknowledged
-//!   entries to that leader, which may be the only one to remember them. A leader that no follower
-//!   hears any more is not awaited, because no new one might be elected without this node's vote.
+//!   entries to that leader, which may be the only one to remember them. A leader that has lost
+//!   contact with all its followers is not awaited, because no new one might be elected without
+//!   this node's vote.
 //! - One response is enough to refuse the node.
 //! - The order of the responses does not matter.
 //!
@@ -107,7 +108,8 @@ pub struct PeerResponse {
     pub format: u32,
     /// The name of the peer's release.
     pub release: String,
-    /// The leader that the peer follows and has heard recently, unless that is the peer itself.
+    /// The leader that the peer follows and has recently had contact with, unless that is the peer
+    /// itself.
     pub leader: Option<NodeId>,
     /// Whether the peer knows this node as a member. False for releases that do not report it.
     pub has_met: bool,
@@ -118,7 +120,8 @@ pub struct PeerResponse {
     pub earlier: bool,
 }
 
-/// The side that this node was ordered to join.
+/// The restored or chosen data that an order has directed this node to, and the peer that serves
+/// it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Restored {
     /// The peer that serves the new data.
@@ -132,28 +135,28 @@ pub struct Restored {
 /// Something that a node has lost and a peer remembers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LostState {
-    /// A start.
+    /// The node has lost the record of one of its starts.
     Epoch {
         /// The epoch of this start.
         here: u64,
         /// The epoch that the peer knows.
         known: u64,
     },
-    /// A vote.
+    /// The node has lost a vote that it granted.
     Vote {
         /// The vote in the log.
         here: Option<Vote>,
         /// The vote that the peer knows.
         known: Vote,
     },
-    /// An acknowledged entry.
+    /// The node has lost a log entry that it acknowledged.
     Entry {
         /// The end of the log.
         here: Option<LogId>,
         /// The entry that was acknowledged.
         known: LogId,
     },
-    /// A member that was added with this node's agreement.
+    /// The node does not know a member that could only be added with its agreement.
     Member {
         /// The member's id.
         known: NodeId,
@@ -169,14 +172,15 @@ impl std::fmt::Display for LostState {
             Self::Epoch { here, known } => {
                 write!(
                     f,
-                    "this is start number {here} of the card, but start number {known} is \
-                     already on record"
+                    "the card counts this as start number {here}, but a peer has already \
+                     recorded start number {known}"
                 )
             }
             Self::Vote { here, known } => {
                 write!(
                     f,
-                    "the last vote on the card is {}, but the vote {known} is on record",
+                    "the last vote on the card is {}, but a peer has recorded the later vote \
+                     {known}",
                     or_none(*here)
                 )
             }
@@ -377,7 +381,8 @@ impl LocalState {
         self.voters.members.contains(&node) || self.known.contains_key(&node)
     }
 
-    /// Returns a member of `shown` that this node must have agreed to and no longer knows.
+    /// Returns a member of a peer's membership `shown` that this node must have agreed to add, but
+    /// no longer knows.
     fn forgot_member(&self, shown: &Voters) -> Option<LostState> {
         let met = |node| self.has_met(node);
         if self.joining
@@ -515,7 +520,7 @@ fn describe_versions(own: &LocalState, response: &PeerResponse) -> String {
             versions::in_words(theirs),
             versions::in_words(&own.wire_versions)
         ),
-        None => format!("it refuses this release: {}", response.release),
+        None => format!("the peer rejected this release: {}", response.release),
     }
 }
 

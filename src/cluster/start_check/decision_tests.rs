@@ -1,4 +1,4 @@
-//! Tests of `decision`, one for each thing that can have happened to a card.
+//! Tests of `decision`, covering each way in which a card's data can be outdated.
 
 use super::*;
 use k3s_server_base::types::{LogIndex, Term};
@@ -79,7 +79,7 @@ fn node_waits_without_a_majority() {
 }
 
 /// Simulated seed 68: only the leader remembered what an old card image had acknowledged, and it
-/// was slow to answer.
+/// was slow to respond.
 #[test]
 fn node_waits_until_the_leader_has_responded() {
     let led = |leader| PeerResponse { leader: Some(leader), ..response() };
@@ -209,7 +209,7 @@ fn release_that_a_majority_does_not_understand_is_refused_by_name() {
     );
     assert!(
         matches!(one(newer.clone()), StartupDecision::Wait { .. }),
-        "the third may be understood"
+        "the third peer may be compatible"
     );
     let two = LocalState { voters: voters(1, &[ME, B]), ..own() };
     assert!(matches!(decide(&two, &by([(B, newer)])), StartupDecision::Incompatible { .. }));
@@ -343,7 +343,7 @@ fn reset_on_another_server_does_not_stop_a_majority() {
         PeerResponse { retired: Some(reset.to_owned()), voters: voters(90, &[B]), ..response() };
     assert_eq!(decide(&own(), &by([(B, left.clone()), (C, response())])), StartupDecision::Welcome);
     let alone = one(left);
-    assert!(alone.may_change(), "the others may still answer");
+    assert!(alone.may_change(), "the other peers may still respond");
     assert_eq!(alone, StartupDecision::Retired { reason: reset.to_owned(), who: B });
     let removed =
         PeerResponse { retired: Some("removed from the cluster".to_owned()), ..response() };

@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use k3s_server_base::types::ClusterId;
 use k3s_server_settings::config::{PEER_PORT, ServerUrl};
 
-/// The details of a member that looks for another member.
+/// The cluster id and addresses that a member sends when it looks for another member whose card was
+/// replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryRequest {
     /// The caller's cluster.

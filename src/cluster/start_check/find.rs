@@ -29,14 +29,14 @@ pub struct Finder {
     pub cluster: ClusterId,
     /// The caller's node id.
     pub node: NodeId,
-    /// The random number of this run of the process.
+    /// The random number that identifies this run of the process.
     pub incarnation: u64,
     /// The transport to the other servers.
     pub transport: Arc<dyn Transport>,
 }
 
 impl Finder {
-    /// Returns the members that `via` has heard from since it started, with their current
+    /// Returns the members that have contacted `via` since it started, with their current
     /// addresses.
     pub async fn ask(&self, via: &Member) -> Vec<Member> {
         let seen = self.probe(via).await.unwrap_or_default().seen;
@@ -55,14 +55,16 @@ impl Finder {
         futures_util::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Announces that a backup is about to be restored on the server `on`.
+    /// Notifies the server `to` that a backup is about to be restored on the server named `on`, and
+    /// returns its response.
     pub async fn announce_restore(&self, to: &Member, on: &str) -> Option<HelloReply> {
         self.call(to, HelloRequest { restores: on.to_owned(), ..self.request() }, RESPONSE_TIMEOUT)
             .await
     }
 
-    /// Sends an order, and returns whether the server has accepted it. A server of a release
-    /// without orders joins the side with the id `side` if it finds that side within a minute.
+    /// Sends an order to replace a server's data, and returns whether the server has accepted it. A
+    /// server whose release predates orders instead joins the side with the id `side`, if it finds
+    /// that side within a minute.
     pub async fn order(&self, to: &Member, order: Order, side: u64) -> bool {
         let target = order.target;
         let request = HelloRequest { order: Some(order), yield_to: side, ..self.request() };

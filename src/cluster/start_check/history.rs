@@ -102,7 +102,7 @@ mod tests {
     fn membership_tells_an_old_image_from_a_node_that_was_away() {
         for (what, own, shown, on_record, expected) in [
             (
-                "founder's image from before the others came",
+                "an image of the first server from before the others joined",
                 &[1][..],
                 &[1, 2, 3][..],
                 &[][..],
@@ -129,9 +129,9 @@ mod tests {
                 &[],
                 MembershipEvidence::Continues,
             ),
-            ("the same", &[1, 2, 3], &[1, 2, 3], &[], MembershipEvidence::Known),
+            ("the same membership", &[1, 2, 3], &[1, 2, 3], &[], MembershipEvidence::Known),
             (
-                "somebody who was removed since",
+                "a member that was removed since",
                 &[1, 2],
                 &[1, 2, 3],
                 &[3],

@@ -15,8 +15,9 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::Member;
 use k3s_server_raft::majority;
 
-/// Returns the message for the operator if no leader can be elected. `forgot` are the voters that
-/// will not return under their old ids, and `there` are the voters that respond under theirs.
+/// Returns the message for the operator if no leader can be elected. `lost_data` are the voters
+/// that will not return under their old ids, and `responding` are the voters that respond under
+/// theirs.
 pub fn stranded(
     members: &[Member],
     forgot: &BTreeSet<NodeId>,

@@ -1,7 +1,7 @@
-//! Receives and stores orders. An order is the only thing that makes a server replace its data
-//! with the data of a restore, or of the other side of a split brain.
+//! Receives and stores orders. An order is the only thing that makes a server replace its data with
+//! the data of a restore, or of the other side of a split brain.
 //!
-//! An operator's command first asks the server for its nonce, then sends an order that repeats the
+//! An operator's command first requests the server's nonce, then sends an order that repeats the
 //! nonce and names the data to take. The server writes the order to the file [`FILE`] and stops
 //! serving. It quarantines its data once it finds a server that serves the named data.
 //!
@@ -9,8 +9,8 @@
 //!
 //! - The nonce is random, exists only in memory, and is used once. An order for a copy of this
 //!   card, or for an earlier run of this server, is therefore refused.
-//! - A server that holds an order does not serve. An order never needs to expire, because there
-//!   are no later writes that it could discard.
+//! - A server that holds an order does not serve. An order never needs to expire, because there are
+//!   no later writes that it could discard.
 //! - An order is valid only for the node id that received it.
 
 use std::io;
@@ -36,12 +36,12 @@ pub const FILE: &str = "order";
 /// against two operators at once, and has no part in the decision to replace data.
 const RESERVATION: Duration = Duration::from_secs(60);
 
-/// Returns the names of the servers whose data an order asks for.
+/// Returns the comma-separated names of the servers that have the data which an order refers to.
 pub fn sources(order: &Order) -> String {
     order.servers.iter().map(|server| &*server.name).collect::<Vec<_>>().join(", ")
 }
 
-/// The receiver of a server's orders.
+/// The component that validates and stores the orders to replace this server's data.
 pub(super) struct Inbox {
     env: Env,
     path: PathBuf,
@@ -55,7 +55,7 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Loads the stored order into `held`. A damaged file is no order.
+    /// Opens the inbox, and loads the stored order into `held`. A damaged file counts as no order.
     pub(super) fn open(
         env: &Env,
         dir: &Path,
@@ -80,7 +80,8 @@ impl Inbox {
         self.nonce.load(SeqCst)
     }
 
-    /// Stores the order in place of any earlier one, if it names this node and the current nonce.
+    /// Stores an order to replace this server's data, if it names this node and the current nonce.
+    /// It supersedes any earlier order.
     pub(super) async fn receive(&self, order: &Order) -> io::Result<()> {
         let _writing = self.writing.lock().await;
         let is_fresh = order.nonce == self.nonce() || is_planted(Mutant::OrderReplayed);

@@ -27,7 +27,7 @@ pub struct Incarnation {
     pub member: Member,
 }
 
-/// The record of one peer.
+/// The votes, acknowledgements and incarnation that this node remembers of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerRecord {
     /// The highest vote that the peer has granted to this node.
@@ -57,7 +57,7 @@ pub struct PeerRecords {
     known: Mutex<BTreeMap<NodeId, PeerRecord>>,
     /// The last leader that contacted this node, and the time.
     led_by: Mutex<Option<(NodeId, Instant)>>,
-    /// The last entry that a peer has from this node's time as leader.
+    /// The last entry that this node wrote as leader, according to the logs of its peers.
     led_to: Mutex<Option<LogId>>,
     /// The reason for this node's removal, once a peer has reported it.
     removed: watch::Sender<Option<String>>,
@@ -129,13 +129,13 @@ impl PeerRecords {
         led_by.filter(|(leader, _)| *leader == node).map(|(_, when)| when)
     }
 
-    /// Records that a peer has an entry from this node's time as leader.
+    /// Records that a peer's log contains this entry, which this node wrote as leader.
     pub fn note_led_to(&self, id: LogId) {
         let mut led_to = self.led_to.lock().unwrap_or_else(PoisonError::into_inner);
         *led_to = led_to.max(Some(id));
     }
 
-    /// Returns the last entry that a peer has from this node's time as leader.
+    /// Returns the last entry that this node wrote as leader, according to the logs of its peers.
     pub fn led_to(&self) -> Option<LogId> {
         *self.led_to.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -155,7 +155,7 @@ impl PeerRecords {
         self.removed.subscribe()
     }
 
-    /// Returns the order that this node holds on its disk.
+    /// Returns the stored order to replace this node's data, if there is one.
     pub fn order(&self) -> Option<Order> {
         self.order.borrow().clone()
     }
@@ -174,7 +174,7 @@ impl PeerRecords {
         });
     }
 
-    /// Subscribes to the member that looks for this server.
+    /// Subscribes to discovery requests from members of another cluster that look for this server.
     pub fn former(&self) -> watch::Receiver<Option<PreviousMember>> {
         self.former.subscribe()
     }
@@ -242,7 +242,8 @@ impl PeerRecords {
         self.callers.send_replace(BTreeSet::new())
     }
 
-    /// Returns all peers that this node has heard from, with the addresses that they reported.
+    /// Returns all peers that have been in contact with this node, with the addresses that they
+    /// reported.
     pub fn seen(&self) -> Vec<Member> {
         let book = self.lock();
         let place = |known: &PeerRecord| {

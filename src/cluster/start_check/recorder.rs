@@ -26,20 +26,21 @@ use k3s_server_raft::transport::{
 };
 use k3s_server_raft::{Leaving, Member};
 
-/// A transport that records the peers' promises.
+/// A transport that records the votes and acknowledgements in the peers' replies.
 pub struct RecordingTransport {
     transport: Arc<dyn Transport>,
     book: Arc<PeerRecords>,
 }
 
 impl RecordingTransport {
-    /// Wraps `transport`, and records the promises in `book`.
+    /// Wraps `transport`, and records the peers' votes and acknowledgements in `peer_records`.
     pub const fn new(transport: Arc<dyn Transport>, book: Arc<PeerRecords>) -> Self {
         Self { transport, book }
     }
 }
 
-/// Records the promise in a reply. A malformed reply proves nothing, and the caller reports it.
+/// Records the vote or acknowledgement in a reply. A malformed reply is ignored here, and the
+/// caller reports it.
 fn note(book: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
     match method {
         Method::Append => note_appended(book, node, reply),

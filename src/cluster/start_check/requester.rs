@@ -1,12 +1,12 @@
-//! Runs the startup check: asks the peers what they remember of this node until there is a
+//! Runs the startup check: queries the peers for what they remember of this node until there is a
 //! decision.
 //!
 //! # Invariants
 //!
-//! - This module decides only which peers to ask, and when; see `decision` for the rest.
+//! - This module decides only which peers to query, and when; see `decision` for the rest.
 //! - A decision that no further response can change ends the check at once. Other decisions wait
 //!   for the remaining peers, which may remember more. Permission to take part waits only briefly.
-//! - Every round asks all members of the newest membership seen so far, and every node that has
+//! - Every round queries all members of the newest membership seen so far, and every node that has
 //!   called. All members may have been replaced while this node was offline.
 //! - A node that holds an order does not take part. It only looks for the data that the order
 //!   names.
@@ -61,7 +61,8 @@ const SUCCESSOR_CALLS: u32 = 3;
 /// meanwhile.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// A function that describes how recorded flags differ from this node's, or returns `None`.
+/// A function that describes how the given encoded critical flags differ from this node's, and
+/// returns `None` if they match.
 pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
 
 /// A startup check in progress.
@@ -95,17 +96,17 @@ pub struct StartupCheckParts<'a> {
     pub book: Arc<PeerRecords>,
     /// This node's identity, with this start counted.
     pub identity: Identity,
-    /// The random number of this run of the process.
+    /// The random number that identifies this run of the process.
     pub incarnation: u64,
     /// This node's current name and addresses.
     pub member: &'a Member,
-    /// The state.
+    /// The store that holds this node's state.
     pub store: &'a Store,
-    /// The log.
+    /// This node's write-ahead log.
     pub wal: &'a Wal,
     /// The membership given to a node that has no state yet; see `join::contacts`.
     pub contacts: Option<StoredMembership>,
-    /// The comparison of critical flags.
+    /// The function that compares a peer's critical flags with this node's.
     pub compare: CompareFlags,
 }
 
@@ -251,7 +252,7 @@ impl StartupCheck {
         }
     }
 
-    /// Looks for a peer that serves the data which the order names.
+    /// Looks for a peer that serves the data which an order to replace this node's data refers to.
     async fn find_target(&self, order: &Order) -> Option<Restored> {
         let mut peers = self.reachable();
         peers.retain(|peer| order.servers.iter().all(|server| server.id != peer.id.get()));
@@ -268,7 +269,7 @@ impl StartupCheck {
     }
 
     /// Returns whether a joining node lacks the space for the cluster's data. It would otherwise
-    /// fill its card, be given up, and start over.
+    /// fill its card, be dropped by the leader, and start over.
     fn lacks_space(&self) -> bool {
         let needed = self.lacking_bytes + SPARE_BYTES;
         let free = self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX);
@@ -283,7 +284,8 @@ impl StartupCheck {
         !self.own.joining && others.into_iter().any(|other| !self.responses.contains_key(&other.id))
     }
 
-    /// Treats a replaced node as an old image if its successor is gone.
+    /// Changes the decision for a replaced node from "retired" to "lost data" if the member that
+    /// replaced it no longer responds, so that this node may rejoin.
     async fn check_successor(&self, decision: StartupDecision) -> StartupDecision {
         let StartupDecision::Retired { who, .. } = decision else { return decision };
         let Some(Successor { member, membership }) = self.successors.get(&who) else {
@@ -338,7 +340,8 @@ impl StartupCheck {
         stranded(&members, &forgot, &there)
     }
 
-    /// Asks every known node once. The records from earlier rounds still count.
+    /// Queries every known node once, and returns the decision. The responses from earlier rounds
+    /// still count.
     pub(super) async fn round(&mut self) -> StartupDecision {
         for response in self.responses.values_mut() {
             response.earlier = true;
@@ -414,7 +417,8 @@ impl StartupCheck {
         }
     }
 
-    /// Interprets a reply. From another side, only a report of this node's removal counts.
+    /// Interprets a peer's reply. If a reset or restore separates the peer from this node, only a
+    /// report of this node's removal counts.
     fn read(&mut self, other: &Member, reply: &HelloReply) -> Option<PeerResponse> {
         let is_known = self.others.iter().any(|known| known.id == other.id);
         let has_called = || self.book.seen().iter().any(|seen| seen.id == other.id);

@@ -66,13 +66,13 @@ pub struct ResponderParts {
     pub cluster: ClusterId,
     /// This node's id.
     pub node: NodeId,
-    /// The random number of this run of the process.
+    /// The random number that identifies this run of the process.
     pub incarnation: u64,
     /// The number of this start.
     pub epoch: u64,
-    /// The state.
+    /// The store that holds this node's state.
     pub store: Store,
-    /// The log.
+    /// This node's write-ahead log.
     pub wal: Wal,
     /// The records of the peers.
     pub book: Arc<PeerRecords>,
@@ -85,7 +85,8 @@ pub struct ResponderParts {
 }
 
 impl CheckResponder {
-    /// Reads the part of the log that the state lacks, and the stored order.
+    /// Creates the responder. Reads the log entries that are not applied yet, and any stored order
+    /// to replace this node's data.
     pub fn new(parts: ResponderParts) -> Result<Self, String> {
         let view = parts.store.read().map_err(|error| error.to_string())?;
         let stored::Tail { epochs, committed: membership, resets, .. } =
@@ -93,8 +94,9 @@ impl CheckResponder {
         let ResponderParts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
         let ResponderParts { book, transport, env, leader_silent_max, .. } = parts;
         let dir = store.path().parent().unwrap_or(Path::new("."));
-        let inbox = Inbox::open(&env, dir, node, book.order.clone())
-            .map_err(|error| format!("cannot read the order in {}: {error}", dir.display()))?;
+        let inbox = Inbox::open(&env, dir, node, book.order.clone()).map_err(|error| {
+            format!("cannot read the file `order` in {}: {error}", dir.display())
+        })?;
         Ok(Self {
             inbox,
             cluster,
@@ -130,7 +132,7 @@ impl CheckResponder {
         Ok(())
     }
 
-    /// Refuses an unknown node, and queues it so that `running_check` asks for its membership.
+    /// Refuses an unknown node, and queues it so that `running_check` requests its membership.
     pub fn has_met(&self, from: NodeId) -> Result<(), Refused> {
         if self.book.has_met(from) || is_planted(Mutant::StrangerHeard) {
             return Ok(());
@@ -156,7 +158,7 @@ impl CheckResponder {
     async fn reply(&self, from: NodeId, request: &HelloRequest) -> Result<HelloReply, Refused> {
         if request.cluster != self.cluster.get() {
             return Err(Refused::WrongCluster(format!(
-                "this server is in cluster {:x}, the caller in {:x}",
+                "this server is in cluster {:x}, but the caller is in cluster {:x}",
                 self.cluster.get(),
                 request.cluster
             )));

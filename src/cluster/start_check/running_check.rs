@@ -1,5 +1,5 @@
-//! Continues the check while a node runs. An old image that is alone in its membership has asked no
-//! peer at its start.
+//! Continues the check while a node runs. An old image that is alone in its membership has queried
+//! no peer at its start.
 //!
 //! When a member refuses this node, or an unknown node calls it, this node queries that peer once.
 //! The response shows either that the peer joined while this node was offline, or that this node
@@ -61,11 +61,12 @@ const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const LEFT_BEHIND_INTERVAL: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(120));
 
-/// The check of a running node.
+/// The task that repeats the startup check while the node runs, to detect outdated data and split
+/// brains.
 pub struct RunningCheck {
     /// The cluster's id.
     pub cluster: ClusterId,
-    /// The random number of this run of the process.
+    /// The random number that identifies this run of the process.
     pub incarnation: u64,
     /// The local state at the start.
     pub own: LocalState,
@@ -91,7 +92,7 @@ pub struct OutdatedData {
 pub enum DataProblem {
     /// The node's data is an old image.
     Outdated(OutdatedData),
-    /// The node has received an order, and must stop serving.
+    /// The node has received an order to replace its data.
     Ordered,
 }
 

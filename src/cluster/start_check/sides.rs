@@ -15,7 +15,7 @@ use k3s_server_raft::Leaving;
 use super::decision::LocalState;
 use super::wire;
 
-/// The position of a peer relative to this node.
+/// The relation of a peer to this node: whether a reset or a restore separates them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Side {
     /// No reset separates the two nodes.
@@ -31,7 +31,8 @@ pub fn resets(reply: &HelloReply) -> &[Reset] {
     reply.resets.as_ref().map_or(&[], |resets| &resets.all)
 }
 
-/// Returns the id of a peer's side, which is never 0.
+/// Returns the id of a peer's side, which is derived from the resets that the peer has on record
+/// and is never 0.
 pub fn id(reply: &HelloReply) -> u64 {
     id_of(resets(reply))
 }

@@ -16,7 +16,7 @@ use super::wire;
 /// The time without a response after which a server is dropped from the list.
 const EXPIRY: Duration = Duration::from_secs(45);
 
-/// A server on another side.
+/// A server whose data has diverged from this node's through a reset or restore.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Split {
     /// The server's id, name and addresses.
@@ -72,7 +72,7 @@ impl Splits {
         splits.values().cloned().collect()
     }
 
-    /// Returns the same servers, grouped by side.
+    /// Returns the servers that have responded recently, grouped by side.
     pub(super) fn sides(&self, now: Instant) -> Vec<OtherSide> {
         let mut sides = BTreeMap::new();
         for Split { server, side: id, .. } in self.all(now) {

@@ -54,7 +54,7 @@ impl Transport for Connected {
         let from = self.from;
         Box::pin(async move {
             let answerer =
-                found.ok_or_else(|| CallError::Unreachable("nobody there".to_owned()))?;
+                found.ok_or_else(|| CallError::Unreachable("connection refused".to_owned()))?;
             answerer.answer(from, &request).await.map_err(CallError::Refused)
         })
     }
@@ -65,7 +65,7 @@ impl Transport for Connected {
         _method: StreamMethod,
         _requests: BoxStream<Bytes>,
     ) -> BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>> {
-        Box::pin(async { Err(CallError::Unreachable("no streams here".to_owned())) })
+        Box::pin(async { Err(CallError::Unreachable("streams are not supported".to_owned())) })
     }
 
     fn runs(&self, member: &Member, incarnation: u64) -> BoxFuture<'static, bool> {
@@ -252,13 +252,13 @@ async fn one_of_three_waits_and_two_are_enough() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
     let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_secs(600)).await;
-    assert!(!waiting.is_finished(), "welcome alone");
+    assert!(!waiting.is_finished(), "accepted without a quorum");
     b.answer(&wires, &url(2), 0x102);
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
-/// Two of three servers were old images and have taken new ids before this one asked them. It waits
-/// for a quorum that cannot form.
+/// Two of three servers were old images and have taken new ids before this one queried them. It
+/// waits for a quorum that cannot form.
 #[tokio::test(start_paused = true)]
 async fn majority_with_lost_data_is_reported() {
     let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
@@ -270,7 +270,7 @@ async fn majority_with_lost_data_is_reported() {
     let place = Member { id: NodeId::new(13), ..member(3, url(13)) };
     a.book.note_incarnation(place.id, 1, Incarnation { number: 13, member: place });
     assert_eq!(hello.round().await, StartupDecision::Welcome);
-    assert_eq!(hello.stranded(), None, "two of three are there");
+    assert_eq!(hello.stranded(), None, "two of three are running");
 
     wires.0.lock().unwrap().remove(&url(2));
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
@@ -297,7 +297,7 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
     a.answer(&wires, &url(1), 0x101);
     let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!waiting.is_finished(), "welcome alone");
+    assert!(!waiting.is_finished(), "accepted without a quorum");
 
     let leader = raft::wire_member(&member(2, moved_b));
     let request =
@@ -306,7 +306,7 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
     let answerer = wires.0.lock().unwrap()[&url(1)].clone();
     answerer.hears(NodeId::new(3), Method::Following, &request.clone().into()).unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!waiting.is_finished(), "somebody else's word was taken");
+    assert!(!waiting.is_finished(), "the decision used another peer's response");
     answerer.hears(NodeId::new(2), Method::Following, &request.into()).unwrap();
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
@@ -334,7 +334,7 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     let hello = a.hello(&wires, &url(1), 5, 0x101);
     let waiting = tokio::spawn(hello.run());
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!waiting.is_finished(), "welcome without its leader");
+    assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
     let decision = waiting.await.unwrap();
     assert!(
@@ -345,7 +345,7 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
     wires.0.lock().unwrap().remove(&url(3));
     let waiting = tokio::spawn(a.hello(&wires, &url(1), 6, 0x105).run());
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!waiting.is_finished(), "welcome without its leader");
+    assert!(!waiting.is_finished(), "accepted without a response from the leader");
     leader_speaks.abort();
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
@@ -365,7 +365,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     wires.0.lock().unwrap().clear();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(!waiting.is_finished(), "welcome without its leader");
+    assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
     let decision = waiting.await.unwrap();
     assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
@@ -657,7 +657,8 @@ async fn member_that_moved_is_found_through_one_that_has_heard_from_it() {
 
     let seen = finder.ask(&member(3, url(3))).await;
 
-    let found = seen.iter().find(|one| one.id == NodeId::new(2)).expect("heard of");
+    let found =
+        seen.iter().find(|one| one.id == NodeId::new(2)).expect("the third node knows the member");
     assert_eq!(found.peer_urls, ["https://10.9.9.2:2380"]);
     assert!(finder.ask(&member(3, "https://10.9.9.3:2380".to_owned())).await.is_empty());
 }

@@ -35,7 +35,7 @@ use k3s_server_settings::config::{Secret, TokenSource, decode_text};
 /// at the cluster's rate limit. Chosen passwords are less random, so one more is required.
 pub const PASSWORD_CHARACTERS_MIN: usize = 12;
 
-/// Longest token; K3s' own are 101 characters.
+/// The maximum length of a token. Those that K3s generates have 101 characters.
 const TOKEN_BYTES_MAX: usize = 4 * 1024;
 
 const PREFIX: &str = "K10";
@@ -49,12 +49,12 @@ const FILE_POLL: Duration = Duration::from_secs(2);
 /// The interval between log lines while waiting for the token file.
 const FILE_MENTION: Duration = Duration::from_secs(30);
 
-/// SHA-256 of the bytes of `ca.crt`, as it stands in a token. Not secret.
+/// The SHA-256 hash of `ca.crt`, as it appears in a token. It is not secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct AuthorityHash([u8; 32]);
 
 impl AuthorityHash {
-    /// The hash of a CA's certificate file.
+    /// Computes the hash of the contents of a CA's certificate file.
     pub fn of(authority_pem: &[u8]) -> Self {
         Self(Sha256::digest(authority_pem).into())
     }
@@ -87,7 +87,7 @@ impl fmt::Debug for AuthorityHash {
     }
 }
 
-/// The secret part of a server's token. Prints as dots.
+/// The secret part of a server's token. Its `Debug` output is masked.
 #[derive(Clone)]
 pub struct Password(Secret);
 
@@ -136,7 +136,7 @@ impl fmt::Debug for Password {
     }
 }
 
-/// A server's token.
+/// The token with which a server joins a cluster: a password and an optional CA hash.
 #[derive(Clone, Debug)]
 pub struct Token {
     /// The hash of the cluster's CA, or `None` if the token is only a password.
@@ -166,28 +166,30 @@ pub enum TokenError {
     },
     /// The hash is not hexadecimal.
     #[error(
-        "invalid token CA hash: found other characters than hexadecimal digits between `K10` and `::`"
+        "invalid token CA hash: the text between `K10` and `::` contains characters that are \
+         not hexadecimal digits"
     )]
     HashDigits,
     /// The token starts with `K10` but lacks a separator.
     #[error(
-        "invalid token format: begins with K10, but `{missing}` is missing, expected K10<ca-hash>::server:<password>"
+        "invalid token format: the token starts with K10, but `{missing}` is missing, expected \
+         K10<ca-hash>::server:<password>"
     )]
     Format {
         /// The missing part.
         missing: &'static str,
     },
     /// The user name is neither `server` nor `node`.
-    #[error("invalid token format: the user before the password is not `server`")]
+    #[error("invalid token format: the user name before the password is not `server`")]
     User,
     /// The password after `server:` is empty.
     #[error("invalid token format: the password is empty")]
     NoPassword,
-    /// An agent's token.
-    #[error("this is an agent's token (user `node`): it lets agents in, not servers")]
+    /// The token is an agent's token, which cannot join a server.
+    #[error("this is an agent's token (user `node`), which cannot be used to join a server")]
     Agent,
-    /// A bootstrap token.
-    #[error("this is a bootstrap token (<id>.<secret>): it lets agents in, not servers")]
+    /// The token is a kubeadm-style bootstrap token, which cannot join a server.
+    #[error("this is a bootstrap token (<id>.<secret>), which cannot be used to join a server")]
     Bootstrap,
     /// The password has characters other than printable ASCII, whose encoding could differ between
     /// hosts.
@@ -222,18 +224,20 @@ impl TokenError {
                 "use the server token: the line in the file `token` in the data directory of a server of the cluster"
             }
             Self::Characters => {
-                "write the token without spaces and in ASCII, or leave `token` out on the first server: one is made"
+                "use only ASCII characters without spaces in the token, or omit `token` on the \
+                 first server to have one generated"
             }
             Self::Short { .. } => {
-                "leave `token` out on the first server and a strong one is made, or choose one with `openssl rand -hex 32`"
+                "omit `token` on the first server to have a strong one generated, or create one \
+                 with `openssl rand -hex 32`"
             }
         }
     }
 }
 
 impl Token {
-    /// Reads a token as K3s does, and refuses what K3s accepts by mistake. Surrounding white space
-    /// is not part of it.
+    /// Parses a token in any of K3s' formats, but rejects malformed tokens that K3s accepts.
+    /// Surrounding whitespace is ignored.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         if text.is_empty() {
@@ -283,7 +287,7 @@ impl Token {
     }
 
     /// Checks that a new cluster may use this token. A token with a CA hash belongs to an existing
-    /// cluster, unless the hash is `made`, the CA of an interrupted bootstrap.
+    /// cluster, unless the hash is `own_authority`, the CA of an interrupted bootstrap.
     pub fn check_founding(&self, made: Option<AuthorityHash>) -> Result<(), FoundingToken> {
         match self.authority {
             Some(found) if Some(found) != made => Err(FoundingToken { found }),
@@ -292,10 +296,11 @@ impl Token {
     }
 }
 
-/// A cluster cannot be bootstrapped with the token of another one.
+/// The error for an attempt to bootstrap a cluster with the token of an existing one.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error(
-    "the token belongs to a cluster that exists: its CA has the hash {found}, and a new cluster makes its own"
+    "cannot bootstrap with the token of an existing cluster: the token contains the CA hash \
+     {found}, but a new cluster creates its own CA"
 )]
 pub struct FoundingToken {
     /// The hash in the token.
@@ -305,7 +310,8 @@ pub struct FoundingToken {
 impl FoundingToken {
     /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
-        "to join that cluster, set `server` and remove `cluster-init`; to bootstrap a new one with the same password, give only what follows `server:`"
+        "to join that cluster, set `server` and remove `cluster-init`; to bootstrap a new one \
+         with the same password, use only the part of the token after `server:`"
     }
 }
 
@@ -330,7 +336,7 @@ pub enum ObtainError {
         error: TokenError,
     },
     /// The file did not appear.
-    #[error("{path}: no such file, after waiting for {} s", FILE_WAIT.as_secs())]
+    #[error("the token file {path} still does not exist after {} s", FILE_WAIT.as_secs())]
     Missing { path: PathBuf },
     /// The file cannot be read or written.
     #[error("{path}: {source}")]
@@ -343,12 +349,17 @@ impl ObtainError {
         match self {
             Self::Token { error, .. } => error.remedy().to_owned(),
             Self::Missing { path } => {
-                format!("write the token to {}, or set `token-file` to where it is", path.display())
+                format!(
+                    "write the token to {}, or set `token-file` to the file that contains it",
+                    path.display()
+                )
             }
             Self::Io { path, source } if source.kind() == io::ErrorKind::PermissionDenied => {
                 account::remedy_to_read(path)
             }
-            Self::Io { path, .. } => format!("look at {} and the card it is on", path.display()),
+            Self::Io { path, .. } => {
+                format!("check the file {} and the card that it is on", path.display())
+            }
         }
     }
 }
@@ -395,7 +406,8 @@ async fn obtain_file(env: &Env, path: &Path) -> Result<Token, ObtainError> {
 fn read(env: &Env, path: &Path) -> Result<Option<Token>, ObtainError> {
     let io = |source| ObtainError::Io { path: path.to_owned(), source };
     let Some(bytes) = small_file::read(&*env.disk, path).map_err(io)? else { return Ok(None) };
-    // A file that root owns is read by way of its group: the service has one of its own.
+    // Group read access is allowed, because the service reads a file that root owns through its own
+    // group.
     if let Some(mode) = env.disk.mode(path).map_err(io)?
         && mode & 0o027 != 0
     {
@@ -411,7 +423,7 @@ fn read(env: &Env, path: &Path) -> Result<Option<Token>, ObtainError> {
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<Token, ObtainError> {
     let wrong = |error| ObtainError::Token { origin: path.display().to_string(), error };
-    // An editor's byte order mark is no part of the token.
+    // A byte order mark that an editor has added is not part of the token.
     let text = decode_text(bytes).map_err(|_| wrong(TokenError::Characters))?;
     Token::parse(&text).map_err(wrong)
 }
@@ -421,7 +433,7 @@ pub fn load(env: &Env, dir: &Path) -> Result<Option<Token>, ObtainError> {
     read(env, &dir.join(TOKEN))
 }
 
-/// Keeps the token in the data directory: mode 0600, one line, ready to be copied.
+/// Writes the token to the data directory, as a single line in a file with mode 0600.
 pub async fn store(env: &Env, dir: &Path, token: &Token) -> Result<(), ObtainError> {
     let path = dir.join(TOKEN);
     let line = Secret::new(format!("{}\n", token.text().expose()));
@@ -484,7 +496,8 @@ pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, kept: &Token) -> boo
     if was {
         tracing::warn!(
             { fields::CODE } = "token-outdated",
-            "`token` is one that the cluster had before; remove it from the configuration"
+            "the configured `token` is a previous token of this cluster; remove it from the \
+             configuration"
         );
     }
     was
@@ -516,7 +529,9 @@ impl EstablishTokenError {
             Self::Obtain(error) => error.remedy(),
             Self::Founding(error) => error.remedy().to_owned(),
             Self::Differs { path } => format!(
-                "to go on with this server's cluster, remove `token` from the configuration, or set it to what {} holds; to leave it for the cluster of that token, write `server` with an address there, and run `k3s-server join`",
+                "to stay in this server's cluster, remove `token` from the configuration, or \
+                 set it to the contents of {}; to move to the cluster of the configured \
+                 token, set `server` to one of its addresses, and run `k3s-server join`",
                 path.display()
             ),
         }

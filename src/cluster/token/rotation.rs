@@ -75,7 +75,7 @@ fn key(authority_key: &[u8], salt: &[u8]) -> aead::LessSafeKey {
     let derived = root.expand(&[PURPOSE], &aead::CHACHA20_POLY1305).map(aead::UnboundKey::from);
     match derived {
         Ok(key) => aead::LessSafeKey::new(key),
-        Err(_) => unreachable!("HKDF gives 32 bytes, far from its limit of 8,160"),
+        Err(_) => unreachable!("32 bytes are within HKDF's output limit of 8,160"),
     }
 }
 
@@ -95,7 +95,7 @@ pub fn seal(
     let mut sealed = password.expose().as_bytes().to_vec();
     let about = aead::Aad::from(authority.bytes());
     let done = key(authority_key, &salt).seal_in_place_append_tag(nonce(), about, &mut sealed);
-    assert!(done.is_ok(), "a password is far shorter than what can be sealed");
+    assert!(done.is_ok(), "a password is within the cipher's size limit");
     [&[VERSION][..], &salt, &sealed].concat()
 }
 
@@ -162,7 +162,7 @@ pub async fn catch_up(
 ) -> Result<(), ObtainError> {
     let is_other = |kept: &Token| !kept.password.equals(configured);
     let Some(kept) = super::load(env, dir)?.filter(is_other) else { return Ok(()) };
-    // What cannot be read is reported where the data is opened.
+    // Read errors are ignored here, because opening the data reports them.
     let newest = store.read().ok().and_then(|view| {
         let values = in_log(&view, wal).into_iter().chain(values(&view).ok()?);
         first_that_opens(&values.collect::<Vec<_>>(), pki)
@@ -187,9 +187,9 @@ impl Follower {
     /// Checks for a rotation after new entries are applied, until the node stops.
     pub async fn follow(self, node: Node) {
         let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
-        // The last checkpoint may have the token before the one in the log.
+        // The last checkpoint may hold an older token than the log, so wait for the replay.
         let end = status.borrow().last_index;
-        // The log's progress does not wake a receiver of the status, so the loop looks at it.
+        // The log's progress does not wake a receiver of the status, so the loop polls it.
         let has_replayed = |now: &Status| end.min(now.last_index) <= now.applied;
         let (mut looked_at, mut seen) = (None, Vec::new());
         while status.has_changed().is_ok() {
@@ -204,7 +204,7 @@ impl Follower {
                     Ok(_) => {}
                     Err(error) => {
                         task_health::failed(format_args!(
-                            "the cluster's token cannot be read: {error}"
+                            "cannot read the cluster's token from the datastore: {error}"
                         ));
                         looked_at = None;
                     }
@@ -220,7 +220,10 @@ impl Follower {
         }
         let authority = AuthorityHash::of(self.pki.authority_pem().as_bytes());
         let Some(password) = first_that_opens(values, &self.pki) else {
-            tracing::warn!("the datastore holds a token that is not this cluster's; it is ignored");
+            tracing::warn!(
+                "ignoring the token in the datastore, because this cluster's CA key cannot \
+                 decrypt it"
+            );
             return;
         };
         let before = self.current.password();
@@ -230,9 +233,11 @@ impl Follower {
         match replace(env, &self.dir, &before, Token::full(authority, password.clone())).await {
             Ok(()) => {
                 self.current.set(password);
-                tracing::info!("the cluster has a new token; other servers join with that one");
+                tracing::info!(
+                    "the cluster's token was rotated; joining servers must use the new token"
+                );
             }
-            Err(error) => tracing::error!(%error, "the cluster's new token was not kept"),
+            Err(error) => tracing::error!(%error, "cannot store the cluster's new token"),
         }
     }
 }
@@ -274,7 +279,7 @@ mod tests {
             let mut bad = value.clone();
             bad[at] ^= 1;
             assert!(open(b"key", authority, &bad).is_none(), "byte {at}");
-            assert!(open(b"key", authority, &value[..at]).is_none(), "cut at {at}");
+            assert!(open(b"key", authority, &value[..at]).is_none(), "truncated at {at}");
         }
         assert_ne!(value, seal(&entropy, b"key", authority, &wanted));
     }

@@ -15,7 +15,7 @@ use super::Password;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::Sealed;
 
-/// Rounds of PBKDF2 with SHA-256, as recommended for passwords.
+/// The number of rounds of PBKDF2 with SHA-256, as recommended for passwords.
 const ROUNDS: u32 = 600_000;
 /// The maximum number of rounds accepted from a file. More would keep a board busy for minutes.
 const ROUNDS_MAX: u32 = 10_000_000;
@@ -25,10 +25,10 @@ const SALT_BYTES: usize = 16;
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum NotOpened {
     /// The password is wrong, or the data was modified.
-    #[error("the token does not open it")]
+    #[error("the data cannot be decrypted with this token")]
     Password,
     /// The data is not in a format that this release knows.
-    #[error("it is damaged, or sealed by a later release")]
+    #[error("the encrypted data is damaged, or was written by a newer release")]
     Unknown,
 }
 
@@ -51,7 +51,7 @@ pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<
         let nonce = Nonce::assume_unique_for_key(nonce);
         key.seal_in_place_append_tag(nonce, Aad::from(about), &mut sealed).ok()
     });
-    assert!(done.is_some(), "a key of 32 bytes seals a few kilobytes");
+    assert!(done.is_some(), "encrypting a few kilobytes with a 32-byte key cannot fail");
     let (salt, nonce) = (salt.to_vec().into(), nonce.to_vec().into());
     Sealed { rounds: ROUNDS, salt, nonce, sealed: sealed.into() }.encode_to_vec()
 }

@@ -89,11 +89,14 @@ fn made_token_has_256_bits_and_the_form_of_k3s() {
     let token = testkit::wait(establish(&env, dir, None, authority)).unwrap();
 
     assert_eq!(token.password.expose().len(), 64);
-    assert!(!token.password.equals(&Password::random(&env)), "every time the same");
+    assert!(!token.password.equals(&Password::random(&env)), "generated passwords must differ");
     let file = String::from_utf8(disk.durable(&dir.join(TOKEN)).unwrap()).unwrap();
     assert_eq!(file, format!("K10{authority}::server:{}\n", token.password.expose()));
     let again = testkit::wait(establish(&env, dir, None, authority)).unwrap();
-    assert!(again.password.equals(&token.password), "made anew at the second start");
+    assert!(
+        again.password.equals(&token.password),
+        "the second start must not generate a new token"
+    );
 }
 
 #[test]
@@ -147,7 +150,7 @@ async fn token_file_is_waited_for_and_trimmed() {
     assert!(disk.exists(&path).unwrap());
 }
 
-/// Editors on Windows write one, and an `echo` there writes UTF-16.
+/// Editors on Windows write a byte order mark, and `echo` on Windows writes UTF-16.
 #[test]
 fn a_byte_order_mark_is_no_part_of_the_token() {
     let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();

@@ -1,4 +1,4 @@
-//! The answering end of a raw stream. [`Service`] decides which callers are accepted, as for gRPC.
+//! The server side of a raw stream. [`Service`] decides which callers are accepted, as for gRPC.
 
 use std::pin::Pin;
 use std::sync::Arc;

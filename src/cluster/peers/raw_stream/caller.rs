@@ -1,4 +1,4 @@
-//! The calling end of a raw stream.
+//! The client side of a raw stream.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::pki::ALPN_RAW_STREAM;
 use k3s_server_base::proto::node::Envelope;
 use k3s_server_raft::transport::{BoxStream, CallError, StreamMethod};
 
-/// Connects, and returns the callee's first answer. The caller limits the time.
+/// Opens a raw stream, and returns it with the callee's first envelope, which accepts or refuses
+/// it. The caller must apply a timeout.
 pub(in crate::peers) async fn open(
     peer: &Peer,
     link: &Link,
@@ -50,7 +51,7 @@ impl RawStream<TlsStream<TcpStream>> {
             tokio::select! {
                 biased;
                 Err(error) = send(&mut self.writer, requests) => error,
-                () = link.ended() => io::Error::other("the connection for calls has ended"),
+                () = link.ended() => io::Error::other("the main connection to the peer was closed"),
             }
         };
         let mut open = Some((self.reader, Box::pin(broken)));

@@ -1,4 +1,4 @@
-//! Length-prefixed envelopes on a byte stream.
+//! Frames envelopes on a byte stream, each with a length prefix.
 
 use std::io;
 
@@ -19,7 +19,9 @@ const GATHERED_BYTES: usize = 16 << 10;
 fn checked(len: usize) -> io::Result<u32> {
     let fits = u32::try_from(len).ok().filter(|_| len <= ENVELOPE_BYTES_MAX);
     fits.ok_or_else(|| {
-        io::Error::other(format!("found {len} bytes, expected at most {ENVELOPE_BYTES_MAX}"))
+        io::Error::other(format!(
+            "the message is too large: found {len} bytes, expected at most {ENVELOPE_BYTES_MAX}"
+        ))
     })
 }
 
@@ -111,7 +113,10 @@ mod tests {
     fn a_length_above_the_limit_is_refused_before_it_takes_memory() {
         let mut bytes = BytesMut::from(&[0xff; LENGTH_BYTES][..]);
         let error = Codec.decode(&mut bytes).unwrap_err().to_string();
-        assert!(error.starts_with("found 4294967295 bytes, expected at most"), "{error}");
+        assert!(
+            error.starts_with("the message is too large: found 4294967295 bytes, expected at most"),
+            "{error}"
+        );
         assert!(bytes.capacity() < 1_000);
     }
 }
