@@ -157,7 +157,7 @@ impl ClientTarget {
     /// Reads the cluster's critical flags from the first of `servers` that can confirm them with a
     /// quorum. `servers` is used instead of this target's endpoints.
     pub async fn ask_any_flags(&self, servers: &[String]) -> Option<FlagsReply> {
-        let asked = async {
+        let query = async {
             for server in servers {
                 let Ok(channel) = self.to(std::slice::from_ref(server)).open().await else {
                     continue;
@@ -169,13 +169,13 @@ impl ClientTarget {
             }
             None
         };
-        tokio::time::timeout(ANY_TIMEOUT, asked).await.ok().flatten()
+        tokio::time::timeout(ANY_TIMEOUT, query).await.ok().flatten()
     }
 
     /// Returns the reason for this server's removal from the cluster, if it was removed. The first
     /// reachable one of `servers` reveals this by rejecting the client certificate.
     pub async fn ask_any_removed(&self, servers: &[String]) -> Option<String> {
-        let asked = async {
+        let query = async {
             for server in servers {
                 let Ok(channel) = self.to(std::slice::from_ref(server)).open().await else {
                     continue;
@@ -188,7 +188,7 @@ impl ClientTarget {
             }
             None
         };
-        tokio::time::timeout(REMOVED_TIMEOUT, asked).await.ok().flatten()
+        tokio::time::timeout(REMOVED_TIMEOUT, query).await.ok().flatten()
     }
 
     fn connector(&self, endpoint: &str) -> Result<Connector, ConnectionError> {
@@ -221,11 +221,11 @@ async fn open(connector: Connector, timeout: Duration) -> Result<Channel, String
         .timeout(timeout)
         .user_agent(concat!("k3s-server/", env!("CARGO_PKG_VERSION")))
         .map_err(|error| error.to_string())?;
-    endpoint.connect_with_connector(connector).await.map_err(|error| innermost(&error))
+    endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))
 }
 
 /// Returns the root cause of an error, because tonic's own message is only "transport error".
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

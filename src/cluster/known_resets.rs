@@ -69,8 +69,8 @@ pub(crate) fn encode(message: &impl Message) -> Vec<u8> {
 /// version.
 pub(crate) fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     let (check, message) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
-    let is_whole = u32::from_le_bytes(*check) == crc32c::crc32c(message);
-    M::decode(message).ok().filter(|_| is_whole)
+    let is_intact = u32::from_le_bytes(*check) == crc32c::crc32c(message);
+    M::decode(message).ok().filter(|_| is_intact)
 }
 
 #[cfg(test)]

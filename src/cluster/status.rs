@@ -106,11 +106,11 @@ impl Outage {
     /// Describes an outage in which the `silent` ones among `members` do not respond.
     pub fn among(members: &[Member], since: Instant, silent: &BTreeSet<NodeId>) -> Self {
         let voters = || members.iter().filter(|member| !member.learner);
-        let place = |member: &Member| {
+        let address = |member: &Member| {
             let url = member.peer_urls.first().map_or("", String::as_str);
             (member.name.clone(), url.trim_start_matches("https://").to_owned())
         };
-        let silent = voters().filter(|member| silent.contains(&member.id)).map(place);
+        let silent = voters().filter(|member| silent.contains(&member.id)).map(address);
         let mut silent: Vec<_> = silent.collect();
         silent.sort();
         Self { since, voters: voters().count(), silent }
@@ -127,7 +127,7 @@ impl Outage {
     /// Describes the servers that writes are waiting for.
     pub fn awaited(&self) -> String {
         let names: Vec<String> =
-            self.silent.iter().map(|(name, place)| format!("{name} ({place})")).collect();
+            self.silent.iter().map(|(name, address)| format!("{name} ({address})")).collect();
         match self.missing() {
             0 => "the servers to elect a leader".to_owned(),
             _ if names.is_empty() => "a majority of the servers".to_owned(),
@@ -244,7 +244,7 @@ mod tests {
             peer_urls: vec![format!("https://10.0.0.{id}:2380")],
             ..Member::default()
         };
-        let said = |voters: u64, silent: &[u64]| {
+        let text = |voters: u64, silent: &[u64]| {
             let members: Vec<Member> = (1..=voters).map(member).collect();
             let silent = silent.iter().copied().map(NodeId::new).collect();
             Outage::among(&members, clock.now(), &silent).sentence(&clock)
@@ -265,7 +265,7 @@ mod tests {
             (0, &[], "a majority of the servers"),
         ] {
             assert_eq!(
-                said(voters, silent),
+                text(voters, silent),
                 format!("writes have been blocked since {since}, waiting for {expected}")
             );
         }

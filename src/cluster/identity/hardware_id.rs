@@ -36,11 +36,11 @@ pub struct HardwareId {
 
 /// The way in which a node's data moved to other hardware.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Moved {
+enum HardwareChange {
     /// The data was copied to another card.
-    Copied { from: String, to: String },
+    DataCopied { from: String, to: String },
     /// The card was put into another board.
-    Carried { from: String, to: String },
+    CardMoved { from: String, to: String },
 }
 
 impl HardwareId {
@@ -60,14 +60,14 @@ impl HardwareId {
         // An unreadable file is treated as absent. Code that depends on the card reports read
         // errors.
         let before = Self::load(env, directory).ok().flatten().unwrap_or_default();
-        match before.moved(self) {
-            Some(Moved::Copied { from, to }) => announce!(
+        match before.change_to(self) {
+            Some(HardwareChange::DataCopied { from, to }) => announce!(
                 EventId::CardCopied,
                 { fields::PATH } = %directory.display(),
                 "this server's data is a copy: it was on the card {from} and is now on the card \
                  {to}"
             ),
-            Some(Moved::Carried { from, to }) => {
+            Some(HardwareChange::CardMoved { from, to }) => {
                 tracing::info!(
                     "this server's card was moved from the board {from} to the board {to}"
                 );
@@ -79,12 +79,12 @@ impl HardwareId {
     /// Writes the hardware ids to the data directory if they have changed. A failure is only
     /// logged, because nothing depends on the file.
     pub async fn keep(&self, env: &Env, directory: &Path) {
-        if let Err(error) = self.try_keep(env, directory).await {
+        if let Err(error) = self.try_store(env, directory).await {
             tracing::info!("{}: {error}", directory.join(FILE).display());
         }
     }
 
-    async fn try_keep(&self, env: &Env, directory: &Path) -> io::Result<()> {
+    async fn try_store(&self, env: &Env, directory: &Path) -> io::Result<()> {
         if Self::load(env, directory)?.unwrap_or_default() == *self {
             return Ok(());
         }
@@ -97,13 +97,15 @@ impl HardwareId {
         Ok(found.and_then(|text| serde_json::from_slice(&text).ok()))
     }
 
-    fn moved(&self, now: &Self) -> Option<Moved> {
+    fn change_to(&self, now: &Self) -> Option<HardwareChange> {
         let both = |from: &Option<String>, to: &Option<String>| {
             from.clone().zip(to.clone()).filter(|(from, to)| from != to)
         };
-        let copied = both(&self.card, &now.card).map(|(from, to)| Moved::Copied { from, to });
-        copied
-            .or_else(|| both(&self.board, &now.board).map(|(from, to)| Moved::Carried { from, to }))
+        let copied =
+            both(&self.card, &now.card).map(|(from, to)| HardwareChange::DataCopied { from, to });
+        copied.or_else(|| {
+            both(&self.board, &now.board).map(|(from, to)| HardwareChange::CardMoved { from, to })
+        })
     }
 }
 
@@ -120,20 +122,22 @@ mod tests {
 
     #[test]
     fn a_copy_is_told_from_a_card_that_was_carried() {
-        let copied = || Some(Moved::Copied { from: "a".to_owned(), to: "b".to_owned() });
-        let carried = || Some(Moved::Carried { from: "1".to_owned(), to: "2".to_owned() });
+        let copied =
+            || Some(HardwareChange::DataCopied { from: "a".to_owned(), to: "b".to_owned() });
+        let card_moved =
+            || Some(HardwareChange::CardMoved { from: "1".to_owned(), to: "2".to_owned() });
         for (before, now, expected) in [
             (("a", "1"), ("a", "1"), None),
-            (("a", "1"), ("a", "2"), carried()),
+            (("a", "1"), ("a", "2"), card_moved()),
             (("a", "1"), ("b", "1"), copied()),
             (("a", "1"), ("b", "2"), copied()),
             // An unknown id does not count as a change.
             (("", ""), ("a", "1"), None),
             (("a", "1"), ("", ""), None),
             (("a", ""), ("b", "1"), copied()),
-            (("", "1"), ("a", "2"), carried()),
+            (("", "1"), ("a", "2"), card_moved()),
         ] {
-            let found = hardware_id(before.0, before.1).moved(&hardware_id(now.0, now.1));
+            let found = hardware_id(before.0, before.1).change_to(&hardware_id(now.0, now.1));
             assert_eq!(found, expected, "{before:?} {now:?}");
         }
     }

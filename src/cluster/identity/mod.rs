@@ -55,17 +55,17 @@ pub enum MembershipPhase {
 }
 
 impl MembershipPhase {
-    const FOUNDING: &str = "founding";
+    const BOOTSTRAPPING: &str = "founding";
     const JOINING: &str = "joining";
-    const SETTING_ASIDE: &str = "setting-aside";
+    const QUARANTINING: &str = "setting-aside";
     const GIVEN_UP: &str = "given-up";
     const MEMBER: &str = "member";
 
     const fn name(self) -> &'static str {
         match self {
-            Self::Founding => Self::FOUNDING,
+            Self::Founding => Self::BOOTSTRAPPING,
             Self::Joining { .. } => Self::JOINING,
-            Self::SettingAside { .. } => Self::SETTING_ASIDE,
+            Self::SettingAside { .. } => Self::QUARANTINING,
             Self::GivenUp { .. } => Self::GIVEN_UP,
             Self::Member => Self::MEMBER,
         }
@@ -91,9 +91,9 @@ impl MembershipPhase {
 
     fn of(name: &str, replaces: Option<NodeId>) -> Option<Self> {
         match (name, replaces) {
-            (Self::FOUNDING, None) => Some(Self::Founding),
+            (Self::BOOTSTRAPPING, None) => Some(Self::Founding),
             (Self::JOINING, replaces) => Some(Self::Joining { replaces }),
-            (Self::SETTING_ASIDE, Some(replaces)) => Some(Self::SettingAside { replaces }),
+            (Self::QUARANTINING, Some(replaces)) => Some(Self::SettingAside { replaces }),
             (Self::GIVEN_UP, Some(replaces)) => Some(Self::GivenUp { replaces }),
             (Self::MEMBER, None) => Some(Self::Member),
             _ => None,
@@ -142,7 +142,7 @@ pub enum IdentityError {
 /// The contents of `node.json`. `check` is a checksum of all significant fields, so that one
 /// flipped digit cannot turn the file into another node's identity.
 #[derive(Serialize, Deserialize)]
-struct Document {
+struct IdentityFile {
     format: u32,
     cluster: String,
     node: String,
@@ -156,14 +156,14 @@ struct Document {
 }
 
 /// Returns the bytes that the checksum of format version 1 covers.
-fn check_ids(identity: &Identity) -> Vec<u8> {
+fn id_bytes(identity: &Identity) -> Vec<u8> {
     let mut bytes = identity.cluster.get().to_le_bytes().to_vec();
     bytes.extend(identity.node.get().to_le_bytes());
     bytes
 }
 
 fn check(identity: &Identity) -> u32 {
-    let mut bytes = check_ids(identity);
+    let mut bytes = id_bytes(identity);
     bytes.extend(identity.epoch.to_le_bytes());
     bytes.extend(identity.phase.replaces().unwrap_or_default().get().to_le_bytes());
     bytes.extend(identity.phase.name().as_bytes());
@@ -175,13 +175,13 @@ fn id(name: &str, text: &str) -> Result<u64, String> {
         .map_err(|_| format!("{name} is {text:?}, expected hexadecimal digits"))
 }
 
-impl Document {
+impl IdentityFile {
     fn identity(&self) -> Result<Identity, String> {
         let cluster = ClusterId::new(id("cluster", &self.cluster)?);
         let node = NodeId::new(id("node", &self.node)?);
         if self.format == FORMAT_OLDEST {
             let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Founding };
-            return if self.check == crc32c::crc32c(&check_ids(&identity)) {
+            return if self.check == crc32c::crc32c(&id_bytes(&identity)) {
                 Ok(identity)
             } else {
                 Err("the checksum does not match the ids".to_owned())
@@ -222,7 +222,7 @@ impl Identity {
             }
             Err(source) => return Err(IdentityError::Io { path: shown(), source }),
         };
-        let document: Document =
+        let document: IdentityFile =
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if !(FORMAT_OLDEST..=FORMAT).contains(&document.format) {
             return Err(IdentityError::Format { path: shown(), found: document.format });
@@ -234,7 +234,7 @@ impl Identity {
     pub async fn store(self, env: &Env, dir: &Path) -> Result<(), IdentityError> {
         let path = dir.join(FILE);
         let io = |source| IdentityError::Io { path: path.display().to_string(), source };
-        let document = Document {
+        let document = IdentityFile {
             format: FORMAT,
             cluster: self.cluster.to_string(),
             node: self.node.to_string(),
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn format_1_is_read_as_a_founding_to_be_finished() {
         let dir = tempfile::tempdir().unwrap();
-        let ids = check_ids(&identity(MembershipPhase::Founding));
+        let ids = id_bytes(&identity(MembershipPhase::Founding));
         let check = crc32c::crc32c(&ids);
         let text = format!(r#"{{"format":1,"cluster":"feed","node":"beef","check":{check}}}"#);
         std::fs::write(dir.path().join(FILE), text).unwrap();

@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::start_check::lost_quorum::stranded;
 use k3s_server_base::events::EventId;
-use k3s_server_base::proto::node::admit_reply::Result as Answer;
+use k3s_server_base::proto::node::admit_reply::Result as AdmitResult;
 use k3s_server_base::proto::node::{AdmitReply, AdmitRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_base::{announce, limits, versions};
@@ -28,13 +28,13 @@ use k3s_server_settings::critical_flags::matching::{self, NotAdmitted};
 use k3s_server_store::apply;
 
 /// The time that the leader may spend on one admission request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader's decision on an admission request.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
     /// The node is already a member.
-    Already,
+    AlreadyMember,
     /// The node is added as this learner.
     Add(Member),
     /// A live member has the same name.
@@ -46,23 +46,23 @@ enum Decision {
 fn decide(
     members: &[Member],
     alive: impl Fn(NodeId) -> bool,
-    wanted: Member,
+    candidate: Member,
     replaces: Option<NodeId>,
 ) -> Decision {
-    if members.iter().any(|member| member.id == wanted.id) {
-        return Decision::Already;
+    if members.iter().any(|member| member.id == candidate.id) {
+        return Decision::AlreadyMember;
     }
     let former = replaces.filter(|old| members.iter().any(|member| member.id == *old));
-    let namesake =
-        members.iter().find(|member| member.name == wanted.name && Some(member.id) != former);
-    if let Some(namesake) = namesake
-        && alive(namesake.id)
+    let same_name =
+        members.iter().find(|member| member.name == candidate.name && Some(member.id) != former);
+    if let Some(same_name) = same_name
+        && alive(same_name.id)
     {
         return Decision::NameTaken(format!(
             "the name {} is already used by the running node {} at {}",
-            namesake.name,
-            namesake.id,
-            namesake.peer_urls.join(", ")
+            same_name.name,
+            same_name.id,
+            same_name.peer_urls.join(", ")
         ));
     }
     if limits::LEARNERS_MAX <= members.iter().filter(|member| member.learner).count() {
@@ -70,22 +70,22 @@ fn decide(
     }
     // After a restore, the node's previous id is not a member. It is still recorded, so that
     // servers with the old data can see which of their peers have moved to the restored cluster.
-    let replaces = former.or_else(|| namesake.map(|namesake| namesake.id)).or(replaces);
-    Decision::Add(Member { learner: true, replaces, ..wanted })
+    let replaces = former.or_else(|| same_name.map(|same_name| same_name.id)).or(replaces);
+    Decision::Add(Member { learner: true, replaces, ..candidate })
 }
 
-fn reply(result: Answer, detail: impl Into<String>) -> AdmitReply {
+fn reply(result: AdmitResult, detail: impl Into<String>) -> AdmitReply {
     AdmitReply { result: result.into(), detail: detail.into(), ..AdmitReply::default() }
 }
 
 /// The voters that have lost their data and are requesting readmission under a new id.
 #[derive(Debug, Default)]
-pub struct PendingReplacements(Mutex<Forgot>);
+pub struct PendingReplacements(Mutex<ReplacementState>);
 
 #[derive(Debug, Default)]
-struct Forgot {
+struct ReplacementState {
     voters: BTreeSet<NodeId>,
-    told: Option<String>,
+    last_logged: Option<String>,
 }
 
 impl PendingReplacements {
@@ -97,23 +97,23 @@ impl PendingReplacements {
         request: &AdmitRequest,
         alive: &BTreeSet<NodeId>,
     ) -> Option<String> {
-        let mut forgot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let replaces = NodeId::new(request.replaces);
         // Every node tracks this, because there is no leader without a majority of voters.
-        forgot.voters.insert(replaces);
+        pending.voters.insert(replaces);
         // A reinstalled server has the name of the member that it replaces, but does not know its
         // id.
         let name = request.member.as_ref().map(|member| member.name.as_str());
-        let namesake = status.members.iter().find(|member| Some(&*member.name) == name);
-        forgot.voters.extend(namesake.map(|one| one.id).filter(|id| !alive.contains(id)));
-        forgot.voters.retain(|id| status.members.iter().any(|one| one.id == *id && !one.learner));
+        let same_name = status.members.iter().find(|member| Some(&*member.name) == name);
+        pending.voters.extend(same_name.map(|one| one.id).filter(|id| !alive.contains(id)));
+        pending.voters.retain(|id| status.members.iter().any(|one| one.id == *id && !one.learner));
         // Nothing is known about voters that sent no request, so they count as available.
         let all = status.members.iter().map(|member| member.id).collect();
-        let text = stranded(&status.members, &forgot.voters, &all)?;
-        if forgot.told.as_ref() == Some(&text) {
+        let text = stranded(&status.members, &pending.voters, &all)?;
+        if pending.last_logged.as_ref() == Some(&text) {
             return None;
         }
-        forgot.told = Some(text.clone());
+        pending.last_logged = Some(text.clone());
         Some(text)
     }
 }
@@ -142,26 +142,26 @@ pub async fn answer(
 }
 
 async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<AdmitReply, Refused> {
-    let wanted = raft::member_from_wire(request.member.clone().unwrap_or_default());
-    if wanted.id != from {
+    let candidate = raft::member_from_wire(request.member.clone().unwrap_or_default());
+    if candidate.id != from {
         return Err(Refused::Malformed(format!(
             "node {from} requested admission for a different node ({})",
-            wanted.id
+            candidate.id
         )));
     }
     let status = node.status();
     if status.role != Role::Leader {
         return Err(Refused::NotLeader(status.leader));
     }
-    let deadline = node.env().clock.now() + ANSWER_TIMEOUT;
-    let not_now = |error: String| Refused::NotReady(error);
-    let _fresh = node.read_barrier(deadline).await.map_err(|error| not_now(error.to_string()))?;
-    let view = node.store().read().map_err(|error| not_now(error.to_string()))?;
-    let known = apply::node(&view, from).map_err(|error| not_now(error.to_string()))?;
+    let deadline = node.env().clock.now() + ADMISSION_TIMEOUT;
+    let not_ready = |error: String| Refused::NotReady(error);
+    let _fresh = node.read_barrier(deadline).await.map_err(|error| not_ready(error.to_string()))?;
+    let view = node.store().read().map_err(|error| not_ready(error.to_string()))?;
+    let known = apply::node(&view, from).map_err(|error| not_ready(error.to_string()))?;
     if let Some(known) = known
         && known.retired
     {
-        return Ok(reply(Answer::Retired, known.retired_reason));
+        return Ok(reply(AdmitResult::Retired, known.retired_reason));
     }
     let (cluster, reads) = (node.format(), versions::announced(request.format));
     if reads < cluster {
@@ -173,32 +173,32 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
         announce!(
             EventId::Incompatible,
             "refused to admit {} to the cluster: {detail}",
-            wanted.name
+            candidate.name
         );
-        return Ok(reply(Answer::Incompatible, detail));
+        return Ok(reply(AdmitResult::Incompatible, detail));
     }
-    let record = apply::flags(&view).map_err(|error| not_now(error.to_string()))?;
+    let record = apply::flags(&view).map_err(|error| not_ready(error.to_string()))?;
     let _matched = match matching::admission(&record.unwrap_or_default(), &request.flags) {
         Ok(matched) => matched,
         Err(NotAdmitted::Answer(reply)) => return Ok(reply),
         Err(NotAdmitted::Malformed(error)) => return Err(Refused::Malformed(error.to_string())),
-        Err(NotAdmitted::Damaged(error)) => return Err(not_now(error.to_string())),
+        Err(NotAdmitted::Damaged(error)) => return Err(not_ready(error.to_string())),
     };
     let replaces = (request.replaces != 0).then(|| NodeId::new(request.replaces));
     let alive = node.alive().await;
-    match decide(&status.members, |id| alive.contains(&id), wanted, replaces) {
-        Decision::Already => Ok(reply(Answer::Admitted, "")),
-        Decision::NameTaken(detail) => Ok(reply(Answer::NameTaken, detail)),
+    match decide(&status.members, |id| alive.contains(&id), candidate, replaces) {
+        Decision::AlreadyMember => Ok(reply(AdmitResult::Admitted, "")),
+        Decision::NameTaken(detail) => Ok(reply(AdmitResult::NameTaken, detail)),
         Decision::Later => {
-            Ok(reply(Answer::Later, "too many other servers are joining at the moment"))
+            Ok(reply(AdmitResult::Later, "too many other servers are joining at the moment"))
         }
         Decision::Add(member) => match node.add_learner(&member, deadline).await {
-            Ok(()) => Ok(reply(Answer::Admitted, "")),
+            Ok(()) => Ok(reply(AdmitResult::Admitted, "")),
             Err(error @ (ChangeError::Busy | ChangeError::TimedOut)) => {
-                Ok(reply(Answer::Later, error.to_string()))
+                Ok(reply(AdmitResult::Later, error.to_string()))
             }
             Err(ChangeError::NoLeader) => Err(Refused::NotLeader(None)),
-            Err(error) => Err(not_now(error.to_string())),
+            Err(error) => Err(not_ready(error.to_string())),
         },
     }
 }
@@ -226,11 +226,11 @@ pub async fn ask(
 ) -> AdmissionAttempt {
     let bytes = Bytes::from(request.encode_to_vec());
     let mut left: Vec<&Member> = contacts.iter().collect();
-    let (mut last, mut there) = ("no other server is known".to_owned(), BTreeSet::new());
+    let (mut last, mut responding) = ("no other server is known".to_owned(), BTreeSet::new());
     while let Some(to) = left.pop() {
-        let timeout = ANSWER_TIMEOUT + Duration::from_secs(2);
+        let timeout = ADMISSION_TIMEOUT + Duration::from_secs(2);
         match transport.call(to, Method::Admit, bytes.clone(), timeout).await {
-            Ok(answer) => match AdmitReply::decode(answer) {
+            Ok(response) => match AdmitReply::decode(response) {
                 Ok(reply) => return AdmissionAttempt::Answered(reply),
                 Err(error) => last = format!("{}: {error}", to.name),
             },
@@ -240,18 +240,18 @@ pub async fn ask(
                     let leader = left.remove(at);
                     left.push(leader);
                 }
-                there.insert(to.id);
+                responding.insert(to.id);
                 last = format!("{} is not the leader", to.name);
             }
             Err(error) => {
                 if let CallError::Refused(Refused::NotLeader(None) | Refused::NotReady(_)) = error {
-                    there.insert(to.id);
+                    responding.insert(to.id);
                 }
                 last = format!("{}: {error}", to.name);
             }
         }
     }
-    AdmissionAttempt::Nobody { why: last, there }
+    AdmissionAttempt::Nobody { why: last, there: responding }
 }
 
 /// Builds the admission request of this node.
@@ -288,15 +288,15 @@ mod tests {
 
     #[test]
     fn asking_again_is_answered_the_same() {
-        assert_eq!(decide(&three(), |_| true, member(2, "pi-2"), None), Decision::Already);
+        assert_eq!(decide(&three(), |_| true, member(2, "pi-2"), None), Decision::AlreadyMember);
     }
 
     #[test]
     fn the_name_of_a_living_server_is_taken_and_a_dead_ones_place_is_free() {
-        let wanted = || member(9, "pi-2");
-        let taken = decide(&three(), |_| true, wanted(), None);
+        let candidate = || member(9, "pi-2");
+        let taken = decide(&three(), |_| true, candidate(), None);
         assert!(matches!(&taken, Decision::NameTaken(text) if text.contains("pi-2")), "{taken:?}");
-        let dead = decide(&three(), |id| id != NodeId::new(2), wanted(), None);
+        let dead = decide(&three(), |id| id != NodeId::new(2), candidate(), None);
         assert!(
             matches!(&dead, Decision::Add(one) if one.replaces == Some(NodeId::new(2))),
             "{dead:?}"

@@ -148,8 +148,9 @@ pub async fn keep_contacts(
 
 /// Returns whether the contacts file lists any member other than `own`.
 pub fn has_others(env: &Env, dir: &Path, own: NodeId) -> bool {
-    let told = contacts(env, dir).ok().flatten().and_then(|stored| stored.membership);
-    told.is_some_and(|told| told.members.iter().any(|member| member.id != own.get()))
+    let membership = contacts(env, dir).ok().flatten().and_then(|stored| stored.membership);
+    membership
+        .is_some_and(|membership| membership.members.iter().any(|member| member.id != own.get()))
 }
 
 /// Reads the membership from the contacts file, which is written at the join and at each membership

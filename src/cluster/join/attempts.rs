@@ -10,7 +10,7 @@
 //!
 //! - At most [`SESSIONS_MAX`] exchanges and [`SOURCES_MAX`] sources are tracked, however many
 //!   clients connect.
-//! - A session is used at most once, and not after [`SESSION_LIFE`].
+//! - A session is used at most once, and not after [`SESSION_LIFETIME`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 /// within a session's lifetime.
 pub const SESSIONS_MAX: usize = 128;
 /// The time after which an unfinished key exchange expires.
-pub const SESSION_LIFE: Duration = Duration::from_secs(10);
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(10);
 /// The maximum number of tracked sources. The least recently active one is evicted first.
 pub const SOURCES_MAX: usize = 1_024;
 /// The minimum interval between log lines about rejected attempts.
-pub const MENTION_INTERVAL: Duration = Duration::from_secs(1);
+pub const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The rate limit for one source.
 const SOURCE: Rate = Rate { burst: 5, interval: Duration::from_secs(2) };
@@ -32,8 +32,9 @@ const SOURCE: Rate = Rate { burst: 5, interval: Duration::from_secs(2) };
 const GLOBAL: Rate = Rate { burst: 20, interval: Duration::from_millis(200) };
 
 const _: () = {
-    let in_a_life = SESSION_LIFE.as_millis() / GLOBAL.interval.as_millis() + GLOBAL.burst as u128;
-    assert!(in_a_life < SESSIONS_MAX as u128);
+    let per_lifetime =
+        SESSION_LIFETIME.as_millis() / GLOBAL.interval.as_millis() + GLOBAL.burst as u128;
+    assert!(per_lifetime < SESSIONS_MAX as u128);
 };
 
 /// The capacity of a token bucket and the interval at which it gains a token.
@@ -65,7 +66,7 @@ impl Bucket {
         self.full_at = self.full_at.max(now) + self.rate.interval;
     }
 
-    fn give_back(&mut self) {
+    fn return_token(&mut self) {
         if let Some(full_at) = self.full_at.checked_sub(self.rate.interval) {
             self.full_at = full_at;
         }
@@ -92,17 +93,17 @@ impl Source {
 /// The id of a key exchange in progress. It is random, so that it cannot be guessed.
 pub type SessionId = [u8; 16];
 
-struct Open<T> {
+struct OpenSession<T> {
     session: T,
     source: Source,
-    ends: Instant,
+    expires: Instant,
 }
 
 /// The rate limiter for join attempts, with the open sessions. `T` is the state of one session.
 pub struct Attempts<T> {
     global: Bucket,
     sources: BTreeMap<Source, Bucket>,
-    sessions: BTreeMap<SessionId, Open<T>>,
+    sessions: BTreeMap<SessionId, OpenSession<T>>,
 }
 
 /// A proof that a join attempt is within the rate limits and has been counted.
@@ -112,7 +113,7 @@ pub struct Admitted(Source);
 
 /// The error for an attempt that exceeds a rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooMany {
+pub struct RateLimited {
     /// The time until the next attempt may succeed.
     pub wait: Duration,
 }
@@ -126,17 +127,17 @@ impl<T> Attempts<T> {
 
     /// Counts an attempt if the rate limits allow it. A rejected attempt does not count against
     /// other sources.
-    pub fn admit(&mut self, now: Instant, address: IpAddr) -> Result<Admitted, TooMany> {
-        self.sessions.retain(|_, open| now < open.ends);
+    pub fn admit(&mut self, now: Instant, address: IpAddr) -> Result<Admitted, RateLimited> {
+        self.sessions.retain(|_, open| now < open.expires);
         let source = Source::of(address);
         let mut bucket =
             self.sources.get(&source).copied().unwrap_or_else(|| Bucket::new(SOURCE, now));
         let wait = bucket.wait(now).max(self.global.wait(now));
         if !wait.is_zero() {
-            return Err(TooMany { wait });
+            return Err(RateLimited { wait });
         }
         if SESSIONS_MAX <= self.sessions.len() {
-            return Err(TooMany { wait: SESSION_LIFE });
+            return Err(RateLimited { wait: SESSION_LIFETIME });
         }
         bucket.take(now);
         self.global.take(now);
@@ -160,7 +161,7 @@ impl<T> Attempts<T> {
 
     /// Stores the session of an admitted attempt.
     pub fn open(&mut self, now: Instant, admitted: Admitted, id: SessionId, session: T) {
-        let open = Open { session, source: admitted.0, ends: now + SESSION_LIFE };
+        let open = OpenSession { session, source: admitted.0, expires: now + SESSION_LIFETIME };
         self.sessions.insert(id, open);
     }
 
@@ -168,14 +169,14 @@ impl<T> Attempts<T> {
     pub fn take(&mut self, now: Instant, address: IpAddr, id: &[u8]) -> Option<T> {
         let id: SessionId = id.try_into().ok()?;
         let open = self.sessions.remove(&id)?;
-        (now < open.ends && open.source == Source::of(address)).then_some(open.session)
+        (now < open.expires && open.source == Source::of(address)).then_some(open.session)
     }
 
     /// Refunds a successful attempt, so that it does not count against the rate limits.
-    pub fn forgive(&mut self, address: IpAddr) {
-        self.global.give_back();
+    pub fn refund(&mut self, address: IpAddr) {
+        self.global.return_token();
         if let Some(bucket) = self.sources.get_mut(&Source::of(address)) {
-            bucket.give_back();
+            bucket.return_token();
         }
     }
 }
@@ -184,20 +185,20 @@ impl<T> Attempts<T> {
 #[derive(Debug, Default)]
 pub struct LogLimiter {
     last: Option<Instant>,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl LogLimiter {
     /// Returns the number of lines suppressed since the last one if a line may be logged now, and
     /// `None` otherwise.
-    pub fn mention(&mut self, now: Instant) -> Option<u64> {
-        let due = |last| MENTION_INTERVAL <= now.saturating_duration_since(last);
+    pub fn allow(&mut self, now: Instant) -> Option<u64> {
+        let due = |last| LOG_INTERVAL <= now.saturating_duration_since(last);
         if !self.last.is_none_or(due) {
-            self.left_out += 1;
+            self.suppressed += 1;
             return None;
         }
         self.last = Some(now);
-        Some(std::mem::take(&mut self.left_out))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -230,7 +231,7 @@ mod tests {
         let mut now = Instant::now();
         let mut attempts = Attempts::<()>::new(now);
         for _ in 0..50 {
-            if let Err(TooMany { wait }) = attempts.admit(now, address(1)) {
+            if let Err(RateLimited { wait }) = attempts.admit(now, address(1)) {
                 now += wait;
                 assert!(attempts.admit(now, address(1)).is_ok());
             }
@@ -285,7 +286,7 @@ mod tests {
         let mut attempts = Attempts::new(now);
         for (id, later, from, expected) in [
             ([1; 16], Duration::ZERO, address(1), Some("first")),
-            ([2; 16], SESSION_LIFE, address(1), None),
+            ([2; 16], SESSION_LIFETIME, address(1), None),
             ([3; 16], Duration::ZERO, address(2), None),
         ] {
             let proof = attempts.admit(now, address(1)).unwrap();
@@ -302,18 +303,18 @@ mod tests {
         let mut attempts = Attempts::<()>::new(now);
         for _ in 0..100 {
             drop(attempts.admit(now, address(1)).unwrap());
-            attempts.forgive(address(1));
+            attempts.refund(address(1));
         }
     }
 
     #[test]
     fn refusals_are_mentioned_once_a_second_with_a_count() {
         let now = Instant::now();
-        let mut mentions = LogLimiter::default();
-        assert_eq!(mentions.mention(now), Some(0));
+        let mut log_limiter = LogLimiter::default();
+        assert_eq!(log_limiter.allow(now), Some(0));
         for _ in 0..9 {
-            assert_eq!(mentions.mention(now), None);
+            assert_eq!(log_limiter.allow(now), None);
         }
-        assert_eq!(mentions.mention(now + MENTION_INTERVAL), Some(9));
+        assert_eq!(log_limiter.allow(now + LOG_INTERVAL), Some(9));
     }
 }

@@ -43,7 +43,7 @@ impl JoinGrant for OwnCredentials {
         })
     }
 
-    fn called_by(&self, former: PreviousMember) {
+    fn record_discovery(&self, former: PreviousMember) {
         if former.seeker.cluster != self.cluster {
             self.book.note_former(former);
         }

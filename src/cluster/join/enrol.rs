@@ -42,11 +42,11 @@ use k3s_server_settings::config::ServerUrl;
 
 /// The timeout of one request. K3s uses the same 15 s for its bootstrap.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The initial backoff between attempts. It doubles up to [`PAUSE_LAST`].
-const PAUSE_FIRST: Duration = Duration::from_millis(500);
-const PAUSE_LAST: Duration = Duration::from_secs(10);
+/// The initial backoff between attempts. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// The number of attempts between two "waiting to join" log lines.
-const MENTION_EVERY: u32 = 6;
+const LOG_EVERY_ATTEMPTS: u32 = 6;
 /// The maximum size of a response. A membership with all its addresses is far smaller.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
@@ -207,7 +207,7 @@ pub enum JoinError {
         "{server} sent a response that is not valid in the join protocol of this release: \
          {found}"
     )]
-    Nonsense {
+    InvalidResponse {
         /// The configured `server` URL.
         server: String,
         /// A description of the invalid response.
@@ -247,7 +247,7 @@ impl JoinError {
             Self::WrongPassword { .. } | Self::NotConfirmed { .. } => {
                 "copy the whole line from the file `token` in the data directory of a server of the cluster"
             }
-            Self::Incompatible { .. } | Self::Nonsense { .. } => {
+            Self::Incompatible { .. } | Self::InvalidResponse { .. } => {
                 "install the release that the cluster runs, join, and then upgrade all servers \
                  one at a time"
             }
@@ -286,8 +286,8 @@ pub struct Enrolment {
 impl Enrolment {
     /// Retries with backoff until a server returns the credentials or the error is permanent. Each
     /// transient error is passed to `on_retry`, and some are logged.
-    pub async fn run(&self, waits: impl Fn(&JoinError)) -> Result<Enrolled, JoinError> {
-        let mut pause = PAUSE_FIRST;
+    pub async fn run(&self, on_retry: impl Fn(&JoinError)) -> Result<Enrolled, JoinError> {
+        let mut pause = BACKOFF_MIN;
         let mut attempts = 0u32;
         loop {
             let error = match self.attempt().await {
@@ -297,8 +297,8 @@ impl Enrolment {
             if !error.may_pass() {
                 return Err(error);
             }
-            waits(&error);
-            if attempts.is_multiple_of(MENTION_EVERY) {
+            on_retry(&error);
+            if attempts.is_multiple_of(LOG_EVERY_ATTEMPTS) {
                 tracing::info!(
                     { fields::CODE } = "waiting-to-join",
                     "waiting to join: {error}; {}",
@@ -307,7 +307,7 @@ impl Enrolment {
             }
             attempts = attempts.saturating_add(1);
             self.env.clock.sleep(pause).await;
-            pause = (pause * 2).min(Timings::of_process().pause(PAUSE_LAST));
+            pause = (pause * 2).min(Timings::of_process().pause(BACKOFF_MAX));
         }
     }
 
@@ -317,7 +317,7 @@ impl Enrolment {
         let (first, port) =
             match (self.attempt_at(self.server.join_port()).await, self.server.fallback_port()) {
                 (Err(error), Some(port))
-                    if error.may_pass() || matches!(error, JoinError::Nonsense { .. }) =>
+                    if error.may_pass() || matches!(error, JoinError::InvalidResponse { .. }) =>
                 {
                     (error, port)
                 }
@@ -336,7 +336,7 @@ impl Enrolment {
 
     /// Tries each address of the server at this port, until one of them returns the credentials.
     async fn attempt_at(&self, port: u16) -> Result<Enrolled, JoinError> {
-        let addresses = self.limited(self.dial.resolve(self.server.host(), port)).await;
+        let addresses = self.with_timeout(self.dial.resolve(self.server.host(), port)).await;
         let addresses =
             addresses.map_err(|found| JoinError::Unknown { server: self.server(), found })?;
         // A DNS name that is shared by all servers also resolves to this one.
@@ -347,9 +347,9 @@ impl Enrolment {
         }
         let mut last = self.unreachable("the host name resolves to no address".to_owned());
         for address in others {
-            let stranger = self.limited(self.dial.connect(address)).await;
-            last = match stranger {
-                Ok(stranger) => match self.ask(&stranger).await {
+            let connection = self.with_timeout(self.dial.connect(address)).await;
+            last = match connection {
+                Ok(connection) => match self.request_credentials(&connection).await {
                     Ok(enrolled) => return Ok(enrolled),
                     Err(error) if error.may_pass() => error,
                     Err(error) => return Err(error),
@@ -368,7 +368,7 @@ impl Enrolment {
         JoinError::Unreachable { server: self.server(), found }
     }
 
-    async fn limited<T, E: fmt::Display>(
+    async fn with_timeout<T, E: fmt::Display>(
         &self,
         call: impl Future<Output = Result<T, E>>,
     ) -> Result<T, String> {
@@ -379,13 +379,13 @@ impl Enrolment {
     }
 
     async fn call<T>(&self, call: JoinCall<'_, T>) -> Result<T, JoinError> {
-        let answer = tokio::select! {
-            answer = call => answer,
+        let response = tokio::select! {
+            response = call => response,
             () = self.env.clock.sleep(CALL_TIMEOUT) => {
                 return Err(self.unreachable("timed out".to_owned()));
             }
         };
-        answer.map_err(|status| self.refusal(&status))
+        response.map_err(|status| self.refusal(&status))
     }
 
     /// Maps a gRPC status of the Join service to an error; see [`super::service`].
@@ -395,7 +395,7 @@ impl Enrolment {
             Code::PermissionDenied => JoinError::WrongPassword { server },
             Code::FailedPrecondition => JoinError::Incompatible { server, found },
             Code::InvalidArgument | Code::Unimplemented | Code::Unauthenticated => {
-                JoinError::Nonsense { server, found }
+                JoinError::InvalidResponse { server, found }
             }
             // tonic also reports `Unavailable` when the connection closes.
             Code::ResourceExhausted | Code::NotFound | Code::Unavailable => {
@@ -414,14 +414,17 @@ impl Enrolment {
     }
 
     /// Runs the whole join protocol on one connection.
-    async fn ask(&self, stranger: &UnverifiedServer) -> Result<Enrolled, JoinError> {
-        let introduced = self.introduce(stranger).await?;
+    async fn request_credentials(
+        &self,
+        connection: &UnverifiedServer,
+    ) -> Result<Enrolled, JoinError> {
+        let introduced = self.introduce(connection).await?;
         let context = ExchangeContext {
             authority: introduced.hash,
             cluster: introduced.cluster,
-            exporter: *stranger.binding.bytes(),
+            exporter: *connection.binding.bytes(),
         };
-        let credentials = self.exchange(stranger, context).await?;
+        let credentials = self.exchange(connection, context).await?;
         let enrolled = self.enrolled(&introduced, credentials)?;
         if self.token.authority.is_none() {
             // Warn only after success, because there may be many attempts before it.
@@ -437,14 +440,17 @@ impl Enrolment {
 
     /// Requests the server's CA and versions, and verifies them as far as possible without the
     /// password.
-    async fn introduce(&self, stranger: &UnverifiedServer) -> Result<Introduced, JoinError> {
+    async fn introduce(
+        &self,
+        connection: &UnverifiedServer,
+    ) -> Result<ServerIntroduction, JoinError> {
         let request = IntroduceRequest {
             wire_version_min: *versions::own().wire.start(),
             wire_version_max: *versions::own().wire.end(),
             release: versions::own().name.to_owned(),
             format: versions::own().format,
         };
-        let reply = self.call(stranger.calls.introduce(request)).await?;
+        let reply = self.call(connection.calls.introduce(request)).await?;
         let hash = AuthorityHash::of(&reply.authority_pem);
         match self.token.authority {
             Some(token) if token != hash => {
@@ -454,7 +460,7 @@ impl Enrolment {
         }
         let clock = CertificateClock::new(Arc::clone(&self.env.clock));
         let impostor = |found: String| JoinError::Impostor { server: self.server(), found };
-        let identity = pki::introduced(&stranger.chain, &reply.authority_pem, &clock)
+        let identity = pki::introduced(&connection.chain, &reply.authority_pem, &clock)
             .map_err(|error| impostor(error.to_string()))?;
         if identity.cluster.get() != reply.cluster {
             let found = format!(
@@ -473,55 +479,61 @@ impl Enrolment {
             );
             return Err(JoinError::Incompatible { server: self.server(), found });
         }
-        Ok(Introduced { hash, cluster: identity.cluster, authority_pem: reply.authority_pem })
+        Ok(ServerIntroduction {
+            hash,
+            cluster: identity.cluster,
+            authority_pem: reply.authority_pem,
+        })
     }
 
     /// Runs the key exchange, in which both sides prove that they know the password, and decrypts
     /// the credentials.
     async fn exchange(
         &self,
-        stranger: &UnverifiedServer,
+        connection: &UnverifiedServer,
         context: ExchangeContext,
     ) -> Result<Credentials, JoinError> {
-        let nonsense = |found: String| JoinError::Nonsense { server: self.server(), found };
+        let invalid = |found: String| JoinError::InvalidResponse { server: self.server(), found };
         let entropy = &*self.env.entropy;
         let (joiner, exchange) = Joiner::begin(entropy, &self.token.password, context);
-        let begun = self.call(stranger.calls.begin(BeginRequest { exchange })).await?;
+        let begun = self.call(connection.calls.begin(BeginRequest { exchange })).await?;
         let (expecting, confirmation) =
-            joiner.finish(&begun.exchange).map_err(|error| nonsense(error.to_string()))?;
+            joiner.finish(&begun.exchange).map_err(|error| invalid(error.to_string()))?;
         let (member_of, member_urls) = match &self.seeker {
             Some(seeker) => (seeker.cluster.get(), seeker.urls.clone()),
             None => (0, Vec::new()),
         };
         let session = begun.session;
         let request = FinishRequest { session, confirmation, member_of, member_urls };
-        let finished = self.call(stranger.calls.finish(request)).await?;
+        let finished = self.call(connection.calls.finish(request)).await?;
         let failed = |error: PakeError| match error {
             PakeError::NotConfirmed => JoinError::NotConfirmed { server: self.server() },
-            PakeError::Malformed | PakeError::NotOpened => nonsense(error.to_string()),
+            PakeError::Malformed | PakeError::NotOpened => invalid(error.to_string()),
         };
         let confirmed = expecting.confirm(&finished.confirmation).map_err(failed)?;
         let opened = confirmed.open(&finished.sealed).map_err(failed)?;
-        Credentials::decode(opened.as_slice()).map_err(|error| nonsense(error.to_string()))
+        Credentials::decode(opened.as_slice()).map_err(|error| invalid(error.to_string()))
     }
 
     fn enrolled(
         &self,
-        introduced: &Introduced,
+        introduced: &ServerIntroduction,
         credentials: Credentials,
     ) -> Result<Enrolled, JoinError> {
-        let nonsense =
-            |found: &str| JoinError::Nonsense { server: self.server(), found: found.to_owned() };
+        let invalid = |found: &str| JoinError::InvalidResponse {
+            server: self.server(),
+            found: found.to_owned(),
+        };
         if credentials.authority_pem != introduced.authority_pem
             || credentials.cluster != introduced.cluster.get()
         {
-            return Err(nonsense(
+            return Err(invalid(
                 "the credentials belong to a different cluster than the server announced",
             ));
         }
         let membership = credentials
             .membership
-            .ok_or_else(|| nonsense("the credentials contain no membership"))?;
+            .ok_or_else(|| invalid("the credentials contain no membership"))?;
         Ok(Enrolled {
             cluster: introduced.cluster,
             authority_pem: credentials.authority_pem,
@@ -534,7 +546,7 @@ impl Enrolment {
 }
 
 /// The server's CA and cluster id, verified before the password is used.
-struct Introduced {
+struct ServerIntroduction {
     hash: AuthorityHash,
     cluster: ClusterId,
     authority_pem: Bytes,

@@ -38,10 +38,10 @@ pub const FILE: &str = "flags";
 const CRC_BYTES: usize = 4;
 
 /// The interval between checks of the record, which rarely changes.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between checks while there is no record yet. A bootstrap or join provides one
 /// within moments.
-const LOOK_INTERVAL_FIRST: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_INITIAL: Duration = Duration::from_millis(100);
 
 /// An error comparing a server's critical flags with the cluster's.
 #[derive(Debug, Error)]
@@ -88,14 +88,14 @@ pub async fn establish(
     node_name: &str,
     deadline: Instant,
 ) -> Result<FlagCompatibility, EstablishFlagsError> {
-    if let Some(fit) = compare(own, &node.store().read()?)? {
-        return Ok(fit);
+    if let Some(compatibility) = compare(own, &node.store().read()?)? {
+        return Ok(compatibility);
     }
     let (record, _) = own.found(node.env().clock.wall(), node_name);
     let outcome = node.propose(record_command(&record), deadline).await?;
-    if let Ok(Reply::Cluster(answer)) = &outcome.reply {
+    if let Ok(Reply::Cluster(response)) = &outcome.reply {
         // A conflict means that another server wrote the record first, and its record applies.
-        tracing::debug!(result = ?answer.result(), "proposed this server's critical flags as the cluster's record");
+        tracing::debug!(result = ?response.result(), "proposed this server's critical flags as the cluster's record");
     }
     compare(own, &node.store().read()?)?.ok_or_else(|| FlagsError::Unrecorded.into())
 }
@@ -110,8 +110,8 @@ pub fn seen(env: &Env, dir: &Path) -> io::Result<Option<SeenCluster>> {
 /// Parses the cache file. Returns `None` if it is damaged.
 pub fn parse(bytes: &[u8]) -> Option<SeenCluster> {
     let (message, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
-    let sound = crc32c::crc32c(message) == u32::from_le_bytes(*crc);
-    sound.then(|| SeenCluster::decode(message).ok()).flatten()
+    let is_intact = crc32c::crc32c(message) == u32::from_le_bytes(*crc);
+    is_intact.then(|| SeenCluster::decode(message).ok()).flatten()
 }
 
 /// Writes the cache file for [`seen`], unless it is up to date.
@@ -128,12 +128,12 @@ pub async fn keep(env: &Env, dir: &Path, cluster: &SeenCluster) -> io::Result<()
 /// the record in `dir`.
 pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
     let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
-    let (mut last, mut looked_at) = (SeenCluster::default(), None);
+    let (mut last, mut checked_index) = (SeenCluster::default(), None);
     // The status channel closes when the node stops.
     while status.has_changed().is_ok() {
         let applied = status.borrow().applied;
-        if looked_at.replace(applied) != Some(applied) {
-            match look(&node) {
+        if checked_index.replace(applied) != Some(applied) {
+            match read_cluster(&node) {
                 Ok(cluster) if cluster != last => {
                     if cluster.flags != last.flags {
                         report(&own, &last.flags, &cluster.flags);
@@ -149,20 +149,20 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                     task_health::failed(format_args!(
                         "cannot read the cluster's critical flags: {error}"
                     ));
-                    looked_at = None;
+                    checked_index = None;
                 }
             }
         }
-        let interval = Timings::of_process().pause(LOOK_INTERVAL);
+        let interval = Timings::of_process().pause(POLL_INTERVAL);
         task_health::rest(
             &*clock,
-            if last.flags.is_empty() { LOOK_INTERVAL_FIRST } else { interval },
+            if last.flags.is_empty() { POLL_INTERVAL_INITIAL } else { interval },
         )
         .await;
     }
 }
 
-fn look(node: &Node) -> Result<SeenCluster, StoreError> {
+fn read_cluster(node: &Node) -> Result<SeenCluster, StoreError> {
     let flags = apply::flags(&node.store().read()?)?.unwrap_or_default();
     let status = node.status();
     let others = status.members.iter().filter(|member| member.id != status.node);

@@ -50,14 +50,14 @@ struct Server {
     env: Env,
     clock: ManualClock,
     pki: Pki,
-    door: Arc<JoinService>,
+    join_service: Arc<JoinService>,
     hash: AuthorityHash,
     key_pem: Bytes,
 }
 
-struct Gives(Credentials);
+struct FakeGrant(Credentials);
 
-impl JoinGrant for Gives {
+impl JoinGrant for FakeGrant {
     fn credentials(&self) -> Result<Credentials, String> {
         Ok(self.0.clone())
     }
@@ -83,8 +83,8 @@ fn server(cluster: u64, password: &str) -> Server {
     let hash = AuthorityHash::of(&authority_pem);
     let password = rotation::Current::new(password);
     let house = JoinServiceState { cluster: owner.cluster, authority_pem, password };
-    let door = Arc::new(JoinService::new(&env, house, Arc::new(Gives(credentials))));
-    Server { env, clock, pki, door, hash, key_pem }
+    let join_service = Arc::new(JoinService::new(&env, house, Arc::new(FakeGrant(credentials))));
+    Server { env, clock, pki, join_service, hash, key_pem }
 }
 
 /// Completes a TLS handshake with a server. Returns both channel bindings and the server's chain.
@@ -119,8 +119,8 @@ fn handshake(server: &Server) -> (ChannelBinding, ChannelBinding, Vec<Certificat
 
 /// A client that calls a Join service over one connection, and records every byte that the joiner
 /// sends.
-struct Wire {
-    door: Arc<JoinService>,
+struct RecordingClient {
+    join_service: Arc<JoinService>,
     caller: Caller,
     sent: Arc<Mutex<Vec<u8>>>,
     begun: Arc<AtomicUsize>,
@@ -128,14 +128,20 @@ struct Wire {
     introduction: Option<IntroduceReply>,
 }
 
-impl Wire {
-    fn to(server: &Server, binding: ChannelBinding, world: &World) -> Self {
+impl RecordingClient {
+    fn to(server: &Server, binding: ChannelBinding, fixture: &Fixture) -> Self {
         let remote = SocketAddr::from(([192, 168, 1, 9], 40_000));
         let local = SocketAddr::from(([192, 168, 1, 1], 2380));
         let caller =
             Caller { remote, local, identity: None, binding: Some(binding), is_raw_stream: false };
-        let (sent, begun) = (Arc::clone(&world.sent), Arc::clone(&world.begun));
-        Self { door: Arc::clone(&server.door), caller, sent, begun, introduction: None }
+        let (sent, begun) = (Arc::clone(&fixture.sent), Arc::clone(&fixture.begun));
+        Self {
+            join_service: Arc::clone(&server.join_service),
+            caller,
+            sent,
+            begun,
+            introduction: None,
+        }
     }
 
     fn request<T: Message>(&self, message: T) -> Request<T> {
@@ -146,13 +152,13 @@ impl Wire {
     }
 }
 
-impl JoinCalls for Wire {
+impl JoinCalls for RecordingClient {
     fn introduce(&self, request: IntroduceRequest) -> JoinCall<'_, IntroduceReply> {
         let request = self.request(request);
         Box::pin(async move {
             match &self.introduction {
                 Some(reply) => Ok(reply.clone()),
-                None => self.door.introduce(request).await.map(Response::into_inner),
+                None => self.join_service.introduce(request).await.map(Response::into_inner),
             }
         })
     }
@@ -160,26 +166,26 @@ impl JoinCalls for Wire {
     fn begin(&self, request: BeginRequest) -> JoinCall<'_, BeginReply> {
         self.begun.fetch_add(1, Ordering::Relaxed);
         let request = self.request(request);
-        Box::pin(async move { self.door.begin(request).await.map(Response::into_inner) })
+        Box::pin(async move { self.join_service.begin(request).await.map(Response::into_inner) })
     }
 
     fn finish(&self, request: FinishRequest) -> JoinCall<'_, FinishReply> {
         let request = self.request(request);
-        Box::pin(async move { self.door.finish(request).await.map(Response::into_inner) })
+        Box::pin(async move { self.join_service.finish(request).await.map(Response::into_inner) })
     }
 }
 
 /// The joiner's side of a test.
 #[derive(Default)]
-struct World {
+struct Fixture {
     sent: Arc<Mutex<Vec<u8>>>,
     begun: Arc<AtomicUsize>,
 }
 
 /// A dialer that returns prepared connections.
-struct Prepared(Mutex<Vec<Result<UnverifiedServer, io::ErrorKind>>>);
+struct PreparedDialer(Mutex<Vec<Result<UnverifiedServer, io::ErrorKind>>>);
 
-impl Dial for Prepared {
+impl Dial for PreparedDialer {
     fn resolve(&self, _host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let address = SocketAddr::from(([192, 168, 1, 1], port));
         Box::pin(async move { Ok(vec![address]) })
@@ -196,11 +202,11 @@ impl Dial for Prepared {
 fn enrolment(
     env: &Env,
     token: &str,
-    strangers: Vec<Result<UnverifiedServer, io::ErrorKind>>,
+    connections: Vec<Result<UnverifiedServer, io::ErrorKind>>,
 ) -> Enrolment {
     Enrolment {
         env: env.clone(),
-        dial: Arc::new(Prepared(Mutex::new(strangers))),
+        dial: Arc::new(PreparedDialer(Mutex::new(connections))),
         server: ServerUrl::parse("https://pi-1:6443").unwrap(),
         token: Token::parse(token).unwrap(),
         is_own: Box::new(|_| false),
@@ -209,14 +215,18 @@ fn enrolment(
 }
 
 /// Returns a direct connection to `server`.
-fn straight(server: &Server, world: &World) -> UnverifiedServer {
+fn direct_connection(server: &Server, fixture: &Fixture) -> UnverifiedServer {
     let (ours, theirs, chain) = handshake(server);
-    UnverifiedServer { calls: Box::new(Wire::to(server, theirs, world)), chain, binding: ours }
+    UnverifiedServer {
+        calls: Box::new(RecordingClient::to(server, theirs, fixture)),
+        chain,
+        binding: ours,
+    }
 }
 
-fn join(server: &Server, token: &str, world: &World) -> Result<Enrolled, JoinError> {
-    let strangers = vec![Ok(straight(server, world))];
-    testkit::wait(enrolment(&server.env, token, strangers).attempt())
+fn join(server: &Server, token: &str, fixture: &Fixture) -> Result<Enrolled, JoinError> {
+    let connections = vec![Ok(direct_connection(server, fixture))];
+    testkit::wait(enrolment(&server.env, token, connections).attempt())
 }
 
 fn full(server: &Server, password: &str) -> String {
@@ -231,8 +241,8 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 fn whoever_knows_the_token_gets_the_credentials() {
     let server = server(0xc1, PASSWORD);
     for token in [full(&server, PASSWORD), PASSWORD.to_owned()] {
-        let world = World::default();
-        let enrolled = join(&server, &token, &world).unwrap();
+        let fixture = Fixture::default();
+        let enrolled = join(&server, &token, &fixture).unwrap();
         assert_eq!(enrolled.cluster, ClusterId::new(0xc1));
         assert_eq!(enrolled.authority_key_pem, server.key_pem);
         assert_eq!(enrolled.membership, membership());
@@ -242,7 +252,7 @@ fn whoever_knows_the_token_gets_the_credentials() {
             Some(server.hash),
             "the stored token includes the CA hash"
         );
-        assert!(!contains(&world.sent.lock().unwrap(), PASSWORD.as_bytes()));
+        assert!(!contains(&fixture.sent.lock().unwrap(), PASSWORD.as_bytes()));
         assert!(!format!("{enrolled:?}").contains("PRIVATE KEY"));
     }
 }
@@ -250,7 +260,7 @@ fn whoever_knows_the_token_gets_the_credentials() {
 #[test]
 fn wrong_password_is_final_and_says_so() {
     let server = server(0xc1, PASSWORD);
-    let error = join(&server, "another-password", &World::default()).unwrap_err();
+    let error = join(&server, "another-password", &Fixture::default()).unwrap_err();
     assert!(matches!(error, JoinError::WrongPassword { .. }), "{error}");
     assert!(!error.may_pass() && !error.to_string().contains("another"));
 }
@@ -258,23 +268,28 @@ fn wrong_password_is_final_and_says_so() {
 #[test]
 fn another_authority_than_the_tokens_ends_it_before_anything_is_sent() {
     let (ours, foreign) = (server(0xc1, PASSWORD), server(0xc2, PASSWORD));
-    let world = World::default();
-    let error = join(&foreign, &full(&ours, PASSWORD), &world).unwrap_err();
+    let fixture = Fixture::default();
+    let error = join(&foreign, &full(&ours, PASSWORD), &fixture).unwrap_err();
     let expected = format!(
         "token CA hash does not match the Cluster CA certificate hash: {} != {}",
         ours.hash, foreign.hash
     );
     assert_eq!(error.to_string(), expected);
-    assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the key exchange must not start");
+    assert_eq!(fixture.begun.load(Ordering::Relaxed), 0, "the key exchange must not start");
 }
 
 /// Returns a connection through a man in the middle, who terminates TLS with his own certificates
 /// and relays every message to the real server.
-fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> UnverifiedServer {
+fn relay(
+    real: &Server,
+    middle: &Server,
+    fixture: &Fixture,
+    shows_real_ca: bool,
+) -> UnverifiedServer {
     let (_, behind, _) = handshake(real);
     let (ours, _, chain) = handshake(middle);
-    let mut wire = Wire::to(real, behind, world);
-    if !pretends {
+    let mut wire = RecordingClient::to(real, behind, fixture);
+    if !shows_real_ca {
         // The attacker presents his own CA.
         let authority_pem = Bytes::copy_from_slice(middle.pki.authority_pem().as_bytes());
         wire.introduction = Some(IntroduceReply {
@@ -292,11 +307,11 @@ fn relay(real: &Server, middle: &Server, world: &World, pretends: bool) -> Unver
 fn man_in_the_middle_who_shows_the_real_authority_is_an_impostor() {
     let (real, middle) = (server(0xc1, PASSWORD), server(0xc2, "his-own-password"));
     for token in [full(&real, PASSWORD), PASSWORD.to_owned()] {
-        let world = World::default();
-        let strangers = vec![Ok(relay(&real, &middle, &world, true))];
-        let error = testkit::wait(enrolment(&real.env, &token, strangers).attempt()).unwrap_err();
+        let fixture = Fixture::default();
+        let connections = vec![Ok(relay(&real, &middle, &fixture, true))];
+        let error = testkit::wait(enrolment(&real.env, &token, connections).attempt()).unwrap_err();
         assert!(matches!(error, JoinError::Impostor { .. }), "{error}");
-        assert_eq!(world.begun.load(Ordering::Relaxed), 0, "the key exchange must not start");
+        assert_eq!(fixture.begun.load(Ordering::Relaxed), 0, "the key exchange must not start");
     }
 }
 
@@ -305,22 +320,22 @@ fn man_in_the_middle_who_shows_the_real_authority_is_an_impostor() {
 #[test]
 fn man_in_the_middle_who_relays_a_bare_password_learns_nothing() {
     let (real, middle) = (server(0xc1, PASSWORD), server(0xc2, "his-own-password"));
-    let world = World::default();
-    let strangers = vec![Ok(relay(&real, &middle, &world, false))];
-    let error = testkit::wait(enrolment(&real.env, PASSWORD, strangers).attempt()).unwrap_err();
+    let fixture = Fixture::default();
+    let connections = vec![Ok(relay(&real, &middle, &fixture, false))];
+    let error = testkit::wait(enrolment(&real.env, PASSWORD, connections).attempt()).unwrap_err();
     assert!(matches!(error, JoinError::WrongPassword { .. }), "{error}");
-    assert_eq!(world.begun.load(Ordering::Relaxed), 1);
-    assert!(!contains(&world.sent.lock().unwrap(), PASSWORD.as_bytes()));
+    assert_eq!(fixture.begun.load(Ordering::Relaxed), 1);
+    assert!(!contains(&fixture.sent.lock().unwrap(), PASSWORD.as_bytes()));
 }
 
 /// The attacker runs the key exchange himself, with a guessed password.
 #[test]
 fn man_in_the_middle_who_guesses_wrong_learns_nothing() {
     let middle = server(0xc2, "his-own-password");
-    let world = World::default();
-    let error = join(&middle, PASSWORD, &world).unwrap_err();
+    let fixture = Fixture::default();
+    let error = join(&middle, PASSWORD, &fixture).unwrap_err();
     assert!(matches!(error, JoinError::WrongPassword { .. }), "{error}");
-    assert!(!contains(&world.sent.lock().unwrap(), PASSWORD.as_bytes()));
+    assert!(!contains(&fixture.sent.lock().unwrap(), PASSWORD.as_bytes()));
 }
 
 #[test]
@@ -337,7 +352,7 @@ fn own_address_is_noticed_before_connecting() {
 /// Round-robin DNS is one of the ways to a fixed registration address in K3s.
 #[test]
 fn a_name_that_all_servers_share_leads_past_this_one() {
-    struct Shared(Prepared);
+    struct Shared(PreparedDialer);
 
     impl Dial for Shared {
         fn resolve(&self, _host: &str, port: u16) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
@@ -355,10 +370,10 @@ fn a_name_that_all_servers_share_leads_past_this_one() {
         }
     }
 
-    let (server, world) = (server(0xc1, PASSWORD), World::default());
+    let (server, fixture) = (server(0xc1, PASSWORD), Fixture::default());
     let mut enrolment = enrolment(&server.env, &full(&server, PASSWORD), Vec::new());
-    let strangers = vec![Ok(straight(&server, &world))];
-    enrolment.dial = Arc::new(Shared(Prepared(Mutex::new(strangers))));
+    let connections = vec![Ok(direct_connection(&server, &fixture))];
+    enrolment.dial = Arc::new(Shared(PreparedDialer(Mutex::new(connections))));
     enrolment.is_own = Box::new(|address| address.to_string() == "192.168.1.2:2380");
 
     assert!(testkit::wait(enrolment.attempt()).is_ok());
@@ -384,11 +399,12 @@ fn own_addresses_are_those_of_the_port_and_the_host() {
 #[tokio::test]
 async fn server_that_is_not_there_yet_is_waited_for() {
     let server = tokio::task::spawn_blocking(|| server(0xc1, PASSWORD)).await.unwrap();
-    let world = World::default();
+    let fixture = Fixture::default();
     // The connections are used in reverse order.
     let refused = || Err(io::ErrorKind::ConnectionRefused);
-    let strangers = vec![Ok(straight(&server, &world)), refused(), refused(), refused()];
-    let enrolment = enrolment(&server.env, &full(&server, PASSWORD), strangers);
+    let connections =
+        vec![Ok(direct_connection(&server, &fixture)), refused(), refused(), refused()];
+    let enrolment = enrolment(&server.env, &full(&server, PASSWORD), connections);
     let joining = tokio::spawn(async move { enrolment.run(|_| ()).await });
     while !joining.is_finished() {
         tokio::task::yield_now().await;
@@ -398,7 +414,7 @@ async fn server_that_is_not_there_yet_is_waited_for() {
 }
 
 fn begin(server: &Server, binding: ChannelBinding, exchange: Bytes) -> Result<BeginReply, Status> {
-    let wire = Wire::to(server, binding, &World::default());
+    let wire = RecordingClient::to(server, binding, &Fixture::default());
     testkit::wait(wire.begin(BeginRequest { exchange }))
 }
 
@@ -406,22 +422,22 @@ fn begin(server: &Server, binding: ChannelBinding, exchange: Bytes) -> Result<Be
 fn flood_of_bad_requests_is_cheap_and_shuts_out_nobody_for_long() {
     let server = server(0xc1, PASSWORD);
     let (_, theirs, _) = handshake(&server);
-    let wire = Wire::to(&server, theirs, &World::default());
+    let wire = RecordingClient::to(&server, theirs, &Fixture::default());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let mut answered = 0;
+    let mut responded = 0;
     for round in 0..100_000u32 {
         // The requests are well formed, so only the rate limit prevents the curve arithmetic.
         let mut message = vec![0x41; super::pake::MESSAGE_BYTES];
         message[1..5].copy_from_slice(&round.to_le_bytes());
         let reply = runtime.block_on(wire.begin(BeginRequest { exchange: message.into() }));
-        answered += usize::from(
+        responded += usize::from(
             !matches!(reply, Err(status) if status.code() == tonic::Code::ResourceExhausted),
         );
         wire.sent.lock().unwrap().clear();
     }
-    assert_eq!(answered, 5, "the number of attempts that reached the key exchange");
+    assert_eq!(responded, 5, "the number of attempts that reached the key exchange");
     server.clock.advance(Duration::from_secs(2));
-    assert!(join(&server, PASSWORD, &World::default()).is_ok());
+    assert!(join(&server, PASSWORD, &Fixture::default()).is_ok());
 }
 
 #[test]
@@ -432,7 +448,7 @@ fn truncated_and_repeated_messages_get_nothing() {
         let status = begin(&server, theirs, vec![0x41; length].into()).unwrap_err();
         assert_eq!(status.code(), tonic::Code::InvalidArgument, "{length} bytes");
     }
-    let wire = Wire::to(&server, theirs, &World::default());
+    let wire = RecordingClient::to(&server, theirs, &Fixture::default());
     let password = Token::parse(PASSWORD).unwrap().password;
     let context = super::pake::ExchangeContext {
         authority: server.hash,
@@ -457,7 +473,7 @@ fn truncated_and_repeated_messages_get_nothing() {
 fn connection_of_another_kind_is_refused() {
     let server = server(0xc1, PASSWORD);
     let request = BeginRequest { exchange: vec![0x41; 33].into() };
-    let status = testkit::wait(server.door.begin(Request::new(request))).unwrap_err();
+    let status = testkit::wait(server.join_service.begin(Request::new(request))).unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unauthenticated);
 }
 
@@ -490,7 +506,7 @@ fn start(env: &Env) -> Option<Identity> {
 #[test]
 fn join_cut_at_every_disk_operation_is_finished_or_undone() {
     let server = server(0xc1, PASSWORD);
-    let enrolled = join(&server, PASSWORD, &World::default()).unwrap();
+    let enrolled = join(&server, PASSWORD, &Fixture::default()).unwrap();
     let (dir, flags) = (Path::new("db"), matched());
     let (mut finished, mut undone, mut nth) = (0, 0, 0);
     loop {
@@ -544,7 +560,7 @@ fn check_adopted(env: &Env, identity: Identity) {
 #[test]
 fn second_power_cut_while_undoing_leaves_nothing_either() {
     let server = server(0xc1, PASSWORD);
-    let enrolled = join(&server, PASSWORD, &World::default()).unwrap();
+    let enrolled = join(&server, PASSWORD, &Fixture::default()).unwrap();
     let (dir, flags) = (Path::new("db"), matched());
     for first in [8, 14, 18] {
         for second in 1..=12 {

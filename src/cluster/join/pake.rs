@@ -64,9 +64,9 @@ pub enum PakeError {
 }
 
 /// An adapter from [`Entropy`] to the random number traits that spake2 requires.
-struct Chance<'a>(&'a dyn Entropy);
+struct EntropyRng<'a>(&'a dyn Entropy);
 
-impl RngCore for Chance<'_> {
+impl RngCore for EntropyRng<'_> {
     fn next_u32(&mut self) -> u32 {
         let mut bytes = [0; 4];
         self.0.fill(&mut bytes);
@@ -87,7 +87,7 @@ impl RngCore for Chance<'_> {
     }
 }
 
-impl CryptoRng for Chance<'_> {}
+impl CryptoRng for EntropyRng<'_> {}
 
 #[derive(Clone, Copy)]
 enum Side {
@@ -133,7 +133,7 @@ impl Joiner {
             &secret(password),
             &identity(Side::Joiner, &context),
             &identity(Side::Server, &context),
-            Chance(entropy),
+            EntropyRng(entropy),
         );
         let message = Bytes::from(message);
         (Self { state, context, message: message.clone() }, message)
@@ -212,7 +212,7 @@ pub fn answer(
         &secret(password),
         &identity(Side::Joiner, context),
         &identity(Side::Server, context),
-        Chance(entropy),
+        EntropyRng(entropy),
     );
     let shared = state.finish(message).map_err(|_| PakeError::Malformed)?;
     let keys = Keys::derive(&shared, context, message, &ours);

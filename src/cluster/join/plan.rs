@@ -56,14 +56,14 @@ impl StartPlan {
             ignored.iter().partition(|argument| argument.name == "server");
         let names: Vec<String> = ignored.iter().map(ToString::to_string).collect();
         let verb = if names.len() == 1 { "is" } else { "are" };
-        let said = [
+        let parts = [
             (!names.is_empty()).then(|| format!("{} {verb} ignored, as in K3s", names.join(", "))),
             servers
                 .first()
                 .map(|server| format!("{server} is only used to find the other servers")),
         ];
-        let said: Vec<String> = said.into_iter().flatten().collect();
-        (!said.is_empty()).then(|| format!("a datastore already exists, so {}", said.join("; ")))
+        let parts: Vec<String> = parts.into_iter().flatten().collect();
+        (!parts.is_empty()).then(|| format!("a datastore already exists, so {}", parts.join("; ")))
     }
 }
 
@@ -122,14 +122,14 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
 /// Returns the arguments that this start ignores. `server` and `cluster-init` still apply while the
 /// join or the bootstrap is unfinished.
 fn ignored(phase: MembershipPhase, config: &Config) -> Vec<DatastoreArgument> {
-    let founds = phase == MembershipPhase::Founding;
+    let bootstraps = phase == MembershipPhase::Founding;
     let joins = phase.joins();
     let mut ignored = Vec::new();
-    for (name, set, under_way) in [
-        ("cluster-init", config.boolean("cluster-init"), founds),
+    for (name, set, in_progress) in [
+        ("cluster-init", config.boolean("cluster-init"), bootstraps),
         ("server", !config.text("server").is_empty(), joins),
     ] {
-        if set && !under_way {
+        if set && !in_progress {
             ignored.push(DatastoreArgument { name, origin: config.origin(name) });
         }
     }

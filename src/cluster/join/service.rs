@@ -19,7 +19,7 @@ use prost::Message;
 use thiserror::Error;
 use tonic::{Code, Request, Response, Status};
 
-use super::attempts::{Attempts, LogLimiter, SessionId, TooMany};
+use super::attempts::{Attempts, LogLimiter, RateLimited, SessionId};
 use super::pake::{self, Confirmed, ExchangeContext, MESSAGE_BYTES, PakeError, Session};
 use crate::pki::{Caller, ChannelBinding};
 use crate::start_check::discovery_request::{DiscoveryRequest, PreviousMember};
@@ -47,7 +47,7 @@ pub trait JoinGrant: Send + Sync + 'static {
 
     /// Records a discovery request from a cluster member that has proved that it knows the token.
     /// Such a caller receives no credentials.
-    fn called_by(&self, _former: PreviousMember) {}
+    fn record_discovery(&self, _former: PreviousMember) {}
 
     /// Returns the cluster's data format, which a joiner must be able to read.
     fn format(&self) -> u32 {
@@ -109,7 +109,7 @@ impl From<JoinRefused> for Status {
 /// The gRPC service that gives the cluster's credentials to servers that know the token.
 pub struct JoinService {
     env: Env,
-    house: JoinServiceState,
+    cluster_info: JoinServiceState,
     authority: AuthorityHash,
     grant: Arc<dyn JoinGrant>,
     state: Mutex<State>,
@@ -117,16 +117,16 @@ pub struct JoinService {
 
 struct State {
     attempts: Attempts<Session>,
-    mentions: LogLimiter,
+    log_limiter: LogLimiter,
 }
 
 impl JoinService {
     /// Creates the service. It receives requests once [`Self::service`] is served.
-    pub fn new(env: &Env, house: JoinServiceState, grant: Arc<dyn JoinGrant>) -> Self {
+    pub fn new(env: &Env, cluster_info: JoinServiceState, grant: Arc<dyn JoinGrant>) -> Self {
         let state =
-            State { attempts: Attempts::new(env.clock.now()), mentions: LogLimiter::default() };
-        let authority = AuthorityHash::of(&house.authority_pem);
-        Self { env: env.clone(), house, authority, grant, state: Mutex::new(state) }
+            State { attempts: Attempts::new(env.clock.now()), log_limiter: LogLimiter::default() };
+        let authority = AuthorityHash::of(&cluster_info.authority_pem);
+        Self { env: env.clone(), cluster_info, authority, grant, state: Mutex::new(state) }
     }
 
     /// Returns the gRPC server, with a tight limit on the request size.
@@ -139,7 +139,7 @@ impl JoinService {
     }
 
     fn context(&self, binding: &ChannelBinding) -> ExchangeContext {
-        let (authority, cluster) = (self.authority, self.house.cluster);
+        let (authority, cluster) = (self.authority, self.cluster_info.cluster);
         ExchangeContext { authority, cluster, exporter: *binding.bytes() }
     }
 
@@ -165,8 +165,8 @@ impl JoinService {
             )));
         }
         Ok(IntroduceReply {
-            authority_pem: self.house.authority_pem.clone(),
-            cluster: self.house.cluster.get(),
+            authority_pem: self.cluster_info.authority_pem.clone(),
+            cluster: self.cluster_info.cluster.get(),
             wire_version_min: *own.wire.start(),
             wire_version_max: *own.wire.end(),
             release: versions::own().name.to_owned(),
@@ -175,29 +175,34 @@ impl JoinService {
 
     fn exchange(
         &self,
-        caller: &Visitor,
+        caller: &JoinCaller,
         request: &BeginRequest,
     ) -> Result<BeginReply, JoinRefused> {
         if request.exchange.len() != MESSAGE_BYTES {
-            return Err(self.note(caller, malformed(&PakeError::Malformed)));
+            return Err(self.log_rejection(caller, malformed(&PakeError::Malformed)));
         }
         let admitted = self.state().attempts.admit(self.env.clock.now(), caller.address);
-        let admitted =
-            admitted.map_err(|TooMany { wait }| self.note(caller, JoinRefused::Busy { wait }))?;
+        let admitted = admitted.map_err(|RateLimited { wait }| {
+            self.log_rejection(caller, JoinRefused::Busy { wait })
+        })?;
         let entropy = &*self.env.entropy;
         let context = self.context(&caller.binding);
-        let (session, message) =
-            pake::answer(entropy, &self.house.password.password(), &context, &request.exchange)
-                .map_err(|error| self.note(caller, malformed(&error)))?;
+        let (session, message) = pake::answer(
+            entropy,
+            &self.cluster_info.password.password(),
+            &context,
+            &request.exchange,
+        )
+        .map_err(|error| self.log_rejection(caller, malformed(&error)))?;
         let mut id: SessionId = [0; 16];
         entropy.fill(&mut id);
         self.state().attempts.open(self.env.clock.now(), admitted, id, session);
         Ok(BeginReply { session: Bytes::copy_from_slice(&id), exchange: message })
     }
 
-    fn conclusion(
+    fn finish_exchange(
         &self,
-        caller: &Visitor,
+        caller: &JoinCaller,
         request: &FinishRequest,
     ) -> Result<FinishReply, JoinRefused> {
         let (confirmed, confirmation) =
@@ -205,7 +210,7 @@ impl JoinService {
         if request.member_of != 0 {
             let cluster = ClusterId::new(request.member_of);
             let seeker = DiscoveryRequest { cluster, urls: request.member_urls.clone() };
-            self.grant.called_by(PreviousMember { address: caller.address, seeker });
+            self.grant.record_discovery(PreviousMember { address: caller.address, seeker });
             return Err(JoinRefused::NotReady(
                 "this server is not a member of the requested cluster".to_owned(),
             ));
@@ -227,31 +232,37 @@ impl JoinService {
     pub(super) fn confirm(
         &self,
         what: &str,
-        caller: &Visitor,
+        caller: &JoinCaller,
         session: &[u8],
         confirmation: &[u8],
     ) -> Result<(Confirmed, Bytes), JoinRefused> {
         let session = self.state().attempts.take(self.env.clock.now(), caller.address, session);
-        let session = session.ok_or_else(|| self.note(caller, JoinRefused::UnknownSession))?;
+        let session =
+            session.ok_or_else(|| self.log_rejection(caller, JoinRefused::UnknownSession))?;
         let confirmed = session
             .confirm(confirmation)
-            .map_err(|_| self.note_of(what, caller, JoinRefused::WrongPassword))?;
-        self.state().attempts.forgive(caller.address);
+            .map_err(|_| self.log_rejection_of(what, caller, JoinRefused::WrongPassword))?;
+        self.state().attempts.refund(caller.address);
         Ok(confirmed)
     }
 
     /// Logs a rejected join attempt, subject to a rate limit, and returns the rejection.
-    fn note(&self, caller: &Visitor, refused: JoinRefused) -> JoinRefused {
-        self.note_of("an attempt to join", caller, refused)
+    fn log_rejection(&self, caller: &JoinCaller, refused: JoinRefused) -> JoinRefused {
+        self.log_rejection_of("an attempt to join", caller, refused)
     }
 
-    fn note_of(&self, what: &str, caller: &Visitor, refused: JoinRefused) -> JoinRefused {
-        let mention = self.state().mentions.mention(self.env.clock.now());
-        if let Some(left_out) = mention {
-            let more = if left_out == 0 {
+    fn log_rejection_of(
+        &self,
+        what: &str,
+        caller: &JoinCaller,
+        refused: JoinRefused,
+    ) -> JoinRefused {
+        let allow = self.state().log_limiter.allow(self.env.clock.now());
+        if let Some(suppressed) = allow {
+            let more = if suppressed == 0 {
                 String::new()
             } else {
-                format!(" ({left_out} similar messages were suppressed)")
+                format!(" ({suppressed} similar messages were suppressed)")
             };
             announce!(
                 EventId::JoinRefused,
@@ -277,16 +288,17 @@ fn malformed(error: &PakeError) -> JoinRefused {
 }
 
 /// The address and the channel binding of an unauthenticated caller.
-pub(super) struct Visitor {
+pub(super) struct JoinCaller {
     address: IpAddr,
     binding: ChannelBinding,
 }
 
-pub(super) fn visitor<T>(request: &Request<T>) -> Result<Visitor, Status> {
+pub(super) fn join_caller<T>(request: &Request<T>) -> Result<JoinCaller, Status> {
     let caller = request.extensions().get::<Caller>();
-    let visitor = caller
-        .and_then(|caller| Some(Visitor { address: caller.remote.ip(), binding: caller.binding? }));
-    visitor.ok_or_else(|| {
+    let join_caller = caller.and_then(|caller| {
+        Some(JoinCaller { address: caller.remote.ip(), binding: caller.binding? })
+    });
+    join_caller.ok_or_else(|| {
         Status::unauthenticated("the connection did not negotiate the join protocol")
     })
 }
@@ -298,22 +310,22 @@ impl Join for JoinService {
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
         let introduced = self.introduction(request.get_ref());
-        if let (Err(refused), Ok(visitor)) = (&introduced, visitor(&request)) {
-            self.note(&visitor, refused.clone());
+        if let (Err(refused), Ok(join_caller)) = (&introduced, join_caller(&request)) {
+            self.log_rejection(&join_caller, refused.clone());
         }
         Ok(Response::new(introduced?))
     }
 
     async fn begin(&self, request: Request<BeginRequest>) -> Result<Response<BeginReply>, Status> {
-        let visitor = visitor(&request)?;
-        Ok(Response::new(self.exchange(&visitor, request.get_ref())?))
+        let join_caller = join_caller(&request)?;
+        Ok(Response::new(self.exchange(&join_caller, request.get_ref())?))
     }
 
     async fn finish(
         &self,
         request: Request<FinishRequest>,
     ) -> Result<Response<FinishReply>, Status> {
-        let visitor = visitor(&request)?;
-        Ok(Response::new(self.conclusion(&visitor, request.get_ref())?))
+        let join_caller = join_caller(&request)?;
+        Ok(Response::new(self.finish_exchange(&join_caller, request.get_ref())?))
     }
 }

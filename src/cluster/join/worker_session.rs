@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::pake::{ExchangeContext, Joiner, PakeError};
-use super::service::{JoinService, visitor};
+use super::service::{JoinService, join_caller};
 use crate::peers;
 use crate::pki::{self, CertificateClock};
 use crate::token::{AuthorityHash, Password};
@@ -43,32 +43,34 @@ pub type DeskSlot = Arc<OnceLock<Box<dyn WorkerHandler>>>;
 
 /// The gRPC service that receives the messages of workers.
 pub struct WorkerListener {
-    door: Arc<JoinService>,
-    desk: DeskSlot,
+    join_service: Arc<JoinService>,
+    handler: DeskSlot,
 }
 
 impl WorkerListener {
     /// Returns the gRPC server, which is served on the same port as the Join service.
-    pub fn service(door: Arc<JoinService>, desk: DeskSlot) -> VisitsServer<Self> {
-        VisitsServer::new(Self { door, desk }).max_decoding_message_size(REQUEST_BYTES_MAX)
+    pub fn service(join_service: Arc<JoinService>, handler: DeskSlot) -> VisitsServer<Self> {
+        VisitsServer::new(Self { join_service, handler })
+            .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
 
 #[tonic::async_trait]
 impl Visits for WorkerListener {
     async fn visit(&self, request: Request<VisitRequest>) -> Result<Response<VisitReply>, Status> {
-        let caller = visitor(&request)?;
+        let caller = join_caller(&request)?;
         let VisitRequest { session, confirmation, message } = request.into_inner();
-        let desk = self.desk.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
+        let handler =
+            self.handler.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
         if session.is_empty() {
-            let message = desk.answer(false, message).await?;
+            let message = handler.answer(false, message).await?;
             return Ok(Response::new(VisitReply { confirmation: Bytes::new(), message }));
         }
         let (confirmed, confirmation) =
-            self.door.confirm("a worker", &caller, &session, &confirmation)?;
-        let answer = desk.answer(true, message).await?;
+            self.join_service.confirm("a worker", &caller, &session, &confirmation)?;
+        let response = handler.answer(true, message).await?;
         let message =
-            confirmed.seal(&answer).map_err(|error| Status::internal(error.to_string()))?;
+            confirmed.seal(&response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(VisitReply { confirmation, message }))
     }
 }

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - An established connection is never evicted, however many handshakes are open. The exception is
-//!   a port whose handshake authenticates no caller ([`Caps::yields_after`]): there the network
+//!   a port whose handshake authenticates no caller ([`Caps::evictable_after`]): there the network
 //!   with the most connections loses its oldest one.
 //! - When too many handshakes are open, the oldest is aborted in favour of the newest. A fast
 //!   client therefore gets in even during a connection flood.
@@ -38,7 +38,7 @@ pub struct Caps {
     pub handshakes_per_address: usize,
     /// The age at which a connection may be evicted for a new one when all slots are taken. Set
     /// this for ports with unauthenticated callers. An IPv6 /64 network then counts as one address.
-    pub yields_after: Option<Duration>,
+    pub evictable_after: Option<Duration>,
 }
 
 impl Caps {
@@ -50,7 +50,7 @@ impl Caps {
         per_address: 512,
         handshakes: 512,
         handshakes_per_address: 32,
-        yields_after: None,
+        evictable_after: None,
     };
     /// The limits for peers. They are separate, so that clients cannot exhaust them.
     pub const PEERS: Self = Self {
@@ -59,7 +59,7 @@ impl Caps {
         per_address: 64,
         handshakes: 128,
         handshakes_per_address: 16,
-        yields_after: None,
+        evictable_after: None,
     };
     /// The limits for joining nodes, which each need one connection for a second or two.
     pub const JOINERS: Self = Self {
@@ -68,7 +68,7 @@ impl Caps {
         per_address: 4,
         handshakes: 16,
         handshakes_per_address: 4,
-        yields_after: Some(Duration::from_secs(5)),
+        evictable_after: Some(Duration::from_secs(5)),
     };
     /// The limits of the metrics and health port.
     pub const OBSERVERS: Self = Self {
@@ -77,7 +77,7 @@ impl Caps {
         per_address: 16,
         handshakes: 64,
         handshakes_per_address: 16,
-        yields_after: None,
+        evictable_after: None,
     };
 
     const fn total_for(&self, address: IpAddr) -> usize {
@@ -86,10 +86,10 @@ impl Caps {
 }
 
 /// The number of handshakes that one address may fail before it is throttled to one per
-/// [`FAILURE_FORGIVEN`]. Each handshake costs this node a signature. Successful ones are not
+/// [`FAILURE_DECAY_INTERVAL`]. Each handshake costs this node a signature. Successful ones are not
 /// counted.
 const FAILURES_MAX: u32 = 64;
-const FAILURE_FORGIVEN: Duration = Duration::from_millis(125);
+const FAILURE_DECAY_INTERVAL: Duration = Duration::from_millis(125);
 
 /// The number of failure counters. Addresses are hashed onto them, so callers cannot grow the
 /// table.
@@ -105,18 +105,18 @@ pub struct ConnectionSlots {
 #[derive(Debug)]
 struct Counts {
     established: usize,
-    by_address: HashMap<IpAddr, OfAddress>,
+    by_address: HashMap<IpAddr, AddressCounts>,
     /// The unfinished handshakes, oldest first, each with the sender that aborts it.
     handshakes: BTreeMap<u64, oneshot::Sender<()>>,
     next_handshake: u64,
     /// The established connections that may be evicted, oldest first.
-    yielding: BTreeMap<u64, Yielding>,
+    evictable: BTreeMap<u64, EvictableConnection>,
     failures: Failures,
 }
 
 /// An established but unauthenticated connection, which may be evicted.
 #[derive(Debug)]
-struct Yielding {
+struct EvictableConnection {
     address: IpAddr,
     since: Instant,
     end: oneshot::Sender<()>,
@@ -125,7 +125,7 @@ struct Yielding {
 /// The counts of one address. The entry is removed with its last connection, so the caps bound the
 /// map.
 #[derive(Clone, Copy, Debug, Default)]
-struct OfAddress {
+struct AddressCounts {
     established: usize,
     handshakes: usize,
 }
@@ -134,13 +134,13 @@ struct OfAddress {
 #[derive(Debug)]
 #[must_use = "the connection's slot is released when this is dropped"]
 pub struct ConnectionSlot {
-    places: ConnectionSlots,
+    slots: ConnectionSlots,
     address: IpAddr,
     /// The sequence number, in order of arrival.
     number: u64,
     /// Whether the handshake is still in progress.
-    shakes_hands: bool,
-    pushed_out: Option<oneshot::Receiver<()>>,
+    in_handshake: bool,
+    evicted: Option<oneshot::Receiver<()>>,
 }
 
 impl ConnectionSlots {
@@ -151,7 +151,7 @@ impl ConnectionSlots {
             by_address: HashMap::new(),
             handshakes: BTreeMap::new(),
             next_handshake: 0,
-            yielding: BTreeMap::new(),
+            evictable: BTreeMap::new(),
             failures: Failures::default(),
         };
         Self { caps, counts: Arc::new(Mutex::new(counts)) }
@@ -162,13 +162,13 @@ impl ConnectionSlots {
         // An IPv4 caller on an IPv6 socket is the same caller.
         let address = self.caps.counted(address.to_canonical());
         let mut counts = self.lock();
-        let of_address = counts.by_address.get(&address).copied().unwrap_or_default();
-        if self.caps.total_for(address) <= counts.established && !counts.can_yield(self.caps, now) {
+        let address_counts = counts.by_address.get(&address).copied().unwrap_or_default();
+        if self.caps.total_for(address) <= counts.established && !counts.can_evict(self.caps, now) {
             return None;
         }
         if !address.is_loopback()
-            && (self.caps.per_address <= of_address.established
-                || self.caps.handshakes_per_address <= of_address.handshakes
+            && (self.caps.per_address <= address_counts.established
+                || self.caps.handshakes_per_address <= address_counts.handshakes
                 || !counts.failures.may_try(address, now))
         {
             return None;
@@ -179,15 +179,15 @@ impl ConnectionSlots {
             // The send only fails if that handshake has already ended.
             oldest.send(()).ok();
         }
-        let (sender, pushed_out) = oneshot::channel();
+        let (sender, evicted) = oneshot::channel();
         let number = counts.next_handshake;
         counts.next_handshake += 1;
         counts.handshakes.insert(number, sender);
         counts.by_address.entry(address).or_default().handshakes += 1;
         drop(counts);
-        let places = self.clone();
-        let pushed_out = Some(pushed_out);
-        Some(ConnectionSlot { places, address, number, shakes_hands: true, pushed_out })
+        let slots = self.clone();
+        let evicted = Some(evicted);
+        Some(ConnectionSlot { slots, address, number, in_handshake: true, evicted })
     }
 
     /// Returns the number of open connections, including unfinished handshakes.
@@ -203,14 +203,14 @@ impl ConnectionSlots {
 
 impl ConnectionSlot {
     /// Completes when this handshake or connection is evicted in favour of another one.
-    pub fn pushed_out(&mut self) -> impl Future<Output = ()> + Send + 'static {
-        let pushed_out = self.pushed_out.take();
+    pub fn evicted(&mut self) -> impl Future<Output = ()> + Send + 'static {
+        let evicted = self.evicted.take();
         async move {
-            let told = match pushed_out {
+            let was_evicted = match evicted {
                 Some(receiver) => receiver.await.is_ok(),
                 None => false,
             };
-            if !told {
+            if !was_evicted {
                 // The handshake has already succeeded or failed.
                 std::future::pending::<()>().await;
             }
@@ -221,32 +221,33 @@ impl ConnectionSlot {
     /// left.
     #[must_use]
     pub fn established(&mut self, now: Instant) -> bool {
-        if !self.shakes_hands {
+        if !self.in_handshake {
             return true;
         }
-        let caps = self.places.caps;
-        let mut counts = self.places.lock();
+        let caps = self.slots.caps;
+        let mut counts = self.slots.lock();
         let counts = &mut *counts;
         counts.failures.succeeded(self.address);
         let own = counts.by_address.get(&self.address).copied().unwrap_or_default();
         if caps.per_address <= own.established && !self.address.is_loopback() {
             return false;
         }
-        if caps.total_for(self.address) <= counts.established && !counts.make_room(caps, now) {
+        if caps.total_for(self.address) <= counts.established && !counts.evict_one(caps, now) {
             return false;
         }
-        self.shakes_hands = false;
+        self.in_handshake = false;
         counts.handshakes.remove(&self.number);
         counts.established += 1;
-        let of_address = counts.by_address.entry(self.address).or_default();
-        of_address.handshakes = of_address.handshakes.saturating_sub(1);
-        of_address.established += 1;
-        if caps.yields_after.is_some() {
-            let (end, pushed_out) = oneshot::channel();
-            self.pushed_out = Some(pushed_out);
-            counts
-                .yielding
-                .insert(self.number, Yielding { address: self.address, since: now, end });
+        let address_counts = counts.by_address.entry(self.address).or_default();
+        address_counts.handshakes = address_counts.handshakes.saturating_sub(1);
+        address_counts.established += 1;
+        if caps.evictable_after.is_some() {
+            let (end, evicted) = oneshot::channel();
+            self.evicted = Some(evicted);
+            counts.evictable.insert(
+                self.number,
+                EvictableConnection { address: self.address, since: now, end },
+            );
         }
         true
     }
@@ -254,16 +255,16 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut counts = self.places.lock();
+        let mut counts = self.slots.lock();
         let counts = &mut *counts;
-        if self.shakes_hands {
+        if self.in_handshake {
             counts.handshakes.remove(&self.number);
-            counts.left(self.address, |of_address| &mut of_address.handshakes);
-        } else if self.places.caps.yields_after.is_none()
-            || counts.yielding.remove(&self.number).is_some()
+            counts.left(self.address, |address_counts| &mut address_counts.handshakes);
+        } else if self.slots.caps.evictable_after.is_none()
+            || counts.evictable.remove(&self.number).is_some()
         {
             counts.established -= 1;
-            counts.left(self.address, |of_address| &mut of_address.established);
+            counts.left(self.address, |address_counts| &mut address_counts.established);
         }
     }
 }
@@ -272,7 +273,7 @@ impl Caps {
     /// Returns the address under which a connection is counted: its /64 network where that applies.
     fn counted(&self, address: IpAddr) -> IpAddr {
         match address {
-            IpAddr::V6(six) if self.yields_after.is_some() && !six.is_loopback() => {
+            IpAddr::V6(six) if self.evictable_after.is_some() && !six.is_loopback() => {
                 IpAddr::V6((six.to_bits() >> 64 << 64).into())
             }
             IpAddr::V4(_) | IpAddr::V6(_) => address,
@@ -282,40 +283,41 @@ impl Caps {
 
 impl Counts {
     /// Decrements an address's count of connections or handshakes.
-    fn left(&mut self, address: IpAddr, which: fn(&mut OfAddress) -> &mut usize) {
-        let Some(of_address) = self.by_address.get_mut(&address) else { return };
-        let count = which(of_address);
+    fn left(&mut self, address: IpAddr, which: fn(&mut AddressCounts) -> &mut usize) {
+        let Some(address_counts) = self.by_address.get_mut(&address) else { return };
+        let count = which(address_counts);
         *count = count.saturating_sub(1);
-        if of_address.established + of_address.handshakes == 0 {
+        if address_counts.established + address_counts.handshakes == 0 {
             self.by_address.remove(&address);
         }
     }
 
     /// Selects the connection to evict. Among those that are old enough, it is the oldest of the
     /// network with the most connections.
-    fn first_to_go(&self, caps: Caps, now: Instant) -> Option<u64> {
-        let old = caps.yields_after?;
-        let had_its_time =
-            |yielding: &Yielding| old <= now.saturating_duration_since(yielding.since);
+    fn eviction_candidate(&self, caps: Caps, now: Instant) -> Option<u64> {
+        let old = caps.evictable_after?;
+        let is_old_enough =
+            |evictable: &EvictableConnection| old <= now.saturating_duration_since(evictable.since);
         let holds = |address: &IpAddr| self.by_address.get(address).map_or(0, |of| of.established);
-        let oldest = self.yielding.iter().filter(|(_, one)| had_its_time(one));
+        let oldest = self.evictable.iter().filter(|(_, one)| is_old_enough(one));
         oldest
             .max_by_key(|(number, one)| (holds(&one.address), std::cmp::Reverse(**number)))
             .map(|(number, _)| *number)
     }
 
-    fn can_yield(&self, caps: Caps, now: Instant) -> bool {
-        self.first_to_go(caps, now).is_some()
+    fn can_evict(&self, caps: Caps, now: Instant) -> bool {
+        self.eviction_candidate(caps, now).is_some()
     }
 
     /// Evicts a connection and frees its slot at once. Returns false if none can be evicted.
-    fn make_room(&mut self, caps: Caps, now: Instant) -> bool {
-        let Some(gone) = self.first_to_go(caps, now).and_then(|gone| self.yielding.remove(&gone))
+    fn evict_one(&mut self, caps: Caps, now: Instant) -> bool {
+        let Some(gone) =
+            self.eviction_candidate(caps, now).and_then(|gone| self.evictable.remove(&gone))
         else {
             return false;
         };
         self.established -= 1;
-        self.left(gone.address, |of_address| &mut of_address.established);
+        self.left(gone.address, |address_counts| &mut address_counts.established);
         // The send only fails if that connection has already ended.
         gone.end.send(()).ok();
         true
@@ -348,10 +350,10 @@ impl Failures {
         let Some(bucket) = self.bucket(address) else { return true };
         if let Some(counted_at) = bucket.counted_at {
             let passed = now.saturating_duration_since(counted_at).as_millis();
-            let forgiven = passed / FAILURE_FORGIVEN.as_millis();
+            let decayed = passed / FAILURE_DECAY_INTERVAL.as_millis();
             bucket.failures =
-                bucket.failures.saturating_sub(forgiven.try_into().unwrap_or(u32::MAX));
-            if 0 < forgiven {
+                bucket.failures.saturating_sub(decayed.try_into().unwrap_or(u32::MAX));
+            if 0 < decayed {
                 bucket.counted_at = Some(now);
             }
         } else {
@@ -392,169 +394,171 @@ mod tests {
         per_address: 3,
         handshakes: 4,
         handshakes_per_address: 2,
-        yields_after: None,
+        evictable_after: None,
     };
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
-    fn enter(places: &ConnectionSlots, from: &str) -> Option<ConnectionSlot> {
-        places.enter(address(from), Instant::now())
+    fn enter(slots: &ConnectionSlots, from: &str) -> Option<ConnectionSlot> {
+        slots.enter(address(from), Instant::now())
     }
 
-    fn settled(places: &ConnectionSlots, from: &str) -> Option<ConnectionSlot> {
-        let mut place = enter(places, from)?;
-        place.established(Instant::now()).then_some(place)
+    fn established_slot(slots: &ConnectionSlots, from: &str) -> Option<ConnectionSlot> {
+        let mut slot = enter(slots, from)?;
+        slot.established(Instant::now()).then_some(slot)
     }
 
     #[test]
     fn one_address_cannot_take_every_place() {
-        let places = ConnectionSlots::new(CAPS);
-        let taken: Vec<_> = (0..3).map(|_| settled(&places, "10.0.0.1").unwrap()).collect();
-        assert!(enter(&places, "10.0.0.1").is_none());
-        assert!(enter(&places, "::ffff:10.0.0.1").is_none(), "same caller over IPv6");
-        assert!(settled(&places, "10.0.0.2").is_some());
+        let slots = ConnectionSlots::new(CAPS);
+        let taken: Vec<_> = (0..3).map(|_| established_slot(&slots, "10.0.0.1").unwrap()).collect();
+        assert!(enter(&slots, "10.0.0.1").is_none());
+        assert!(enter(&slots, "::ffff:10.0.0.1").is_none(), "same caller over IPv6");
+        assert!(established_slot(&slots, "10.0.0.2").is_some());
         drop(taken);
-        assert!(settled(&places, "10.0.0.1").is_some());
+        assert!(established_slot(&slots, "10.0.0.1").is_some());
     }
 
     #[test]
     fn stalled_handshakes_of_one_address_are_capped_before_its_connections_are() {
-        let places = ConnectionSlots::new(CAPS);
-        let mut first = enter(&places, "10.0.0.1").unwrap();
-        let _second = enter(&places, "10.0.0.1").unwrap();
-        assert!(enter(&places, "10.0.0.1").is_none());
+        let slots = ConnectionSlots::new(CAPS);
+        let mut first = enter(&slots, "10.0.0.1").unwrap();
+        let _second = enter(&slots, "10.0.0.1").unwrap();
+        assert!(enter(&slots, "10.0.0.1").is_none());
         assert!(first.established(Instant::now()));
-        assert!(enter(&places, "10.0.0.1").is_some());
+        assert!(enter(&slots, "10.0.0.1").is_some());
     }
 
     #[tokio::test]
     async fn the_oldest_handshake_makes_room_for_the_newest() {
-        let places = ConnectionSlots::new(CAPS);
-        let mut open: Vec<_> = (0..4).map(|_| enter(&places, "127.0.0.1").unwrap()).collect();
-        let newest = enter(&places, "10.0.0.9").unwrap();
-        open.remove(0).pushed_out().await;
-        let second = open[0].pushed_out();
+        let slots = ConnectionSlots::new(CAPS);
+        let mut open: Vec<_> = (0..4).map(|_| enter(&slots, "127.0.0.1").unwrap()).collect();
+        let newest = enter(&slots, "10.0.0.9").unwrap();
+        open.remove(0).evicted().await;
+        let second = open[0].evicted();
         tokio::select! {
             biased;
             () = second => panic!("exactly one connection is evicted"),
             () = tokio::task::yield_now() => {}
         }
         drop(newest);
-        assert_eq!(places.open(), 3);
+        assert_eq!(slots.open(), 3);
     }
 
     #[test]
     fn open_handshakes_take_no_place_of_established_connections() {
-        let places = ConnectionSlots::new(CAPS);
-        let stalled: Vec<_> = (0..9).map(|_| enter(&places, "127.0.0.1").unwrap()).collect();
-        let members: Vec<_> = (0..5).map(|_| settled(&places, "127.0.0.1").unwrap()).collect();
-        assert!(enter(&places, "127.0.0.1").is_none(), "the port is full");
+        let slots = ConnectionSlots::new(CAPS);
+        let stalled: Vec<_> = (0..9).map(|_| enter(&slots, "127.0.0.1").unwrap()).collect();
+        let members: Vec<_> =
+            (0..5).map(|_| established_slot(&slots, "127.0.0.1").unwrap()).collect();
+        assert!(enter(&slots, "127.0.0.1").is_none(), "the port is full");
         drop((stalled, members));
-        assert_eq!(places.open(), 0);
+        assert_eq!(slots.open(), 0);
     }
 
     #[test]
     fn a_handshake_that_ends_when_all_places_are_taken_gets_none() {
-        let places = ConnectionSlots::new(CAPS);
-        let mut late = enter(&places, "127.0.0.1").unwrap();
-        let _members: Vec<_> = (0..5).map(|_| settled(&places, "127.0.0.1").unwrap()).collect();
+        let slots = ConnectionSlots::new(CAPS);
+        let mut late = enter(&slots, "127.0.0.1").unwrap();
+        let _members: Vec<_> =
+            (0..5).map(|_| established_slot(&slots, "127.0.0.1").unwrap()).collect();
         assert!(!late.established(Instant::now()));
         drop(late);
-        assert_eq!(places.open(), 5);
+        assert_eq!(slots.open(), 5);
     }
 
     #[test]
     fn an_address_that_keeps_failing_has_to_wait_and_one_that_succeeds_does_not() {
-        let places = ConnectionSlots::new(CAPS);
+        let slots = ConnectionSlots::new(CAPS);
         let mut now = Instant::now();
         for _ in 0..FAILURES_MAX {
-            assert!(places.enter(address("10.0.0.1"), now).is_some());
+            assert!(slots.enter(address("10.0.0.1"), now).is_some());
         }
-        assert!(places.enter(address("10.0.0.1"), now).is_none());
-        assert!(places.enter(address("127.0.0.1"), now).is_some(), "loopback is exempt");
-        now += FAILURE_FORGIVEN;
-        assert!(places.enter(address("10.0.0.1"), now).is_some());
-        assert!(places.enter(address("10.0.0.1"), now).is_none());
+        assert!(slots.enter(address("10.0.0.1"), now).is_none());
+        assert!(slots.enter(address("127.0.0.1"), now).is_some(), "loopback is exempt");
+        now += FAILURE_DECAY_INTERVAL;
+        assert!(slots.enter(address("10.0.0.1"), now).is_some());
+        assert!(slots.enter(address("10.0.0.1"), now).is_none());
 
-        let places = ConnectionSlots::new(CAPS);
+        let slots = ConnectionSlots::new(CAPS);
         for _ in 0..4 * FAILURES_MAX {
-            let mut place = places.enter(address("10.0.0.1"), now).unwrap();
-            assert!(place.established(now));
+            let mut slot = slots.enter(address("10.0.0.1"), now).unwrap();
+            assert!(slot.established(now));
         }
     }
 
     #[test]
     fn one_ipv6_network_counts_as_one_address() {
-        let places = ConnectionSlots::new(CAPS);
+        let slots = ConnectionSlots::new(CAPS);
         let now = Instant::now();
         for host in 0..FAILURES_MAX {
             let from = address(&format!("2001:db8:1:2::{host:x}"));
-            assert!(places.enter(from, now).is_some());
+            assert!(slots.enter(from, now).is_some());
         }
-        assert!(places.enter(address("2001:db8:1:2:ffff::1"), now).is_none());
+        assert!(slots.enter(address("2001:db8:1:2:ffff::1"), now).is_none());
     }
 
-    fn held(places: &ConnectionSlots, from: &str, now: Instant) -> Option<ConnectionSlot> {
-        let mut place = places.enter(address(from), now)?;
-        place.established(now).then_some(place)
+    fn held(slots: &ConnectionSlots, from: &str, now: Instant) -> Option<ConnectionSlot> {
+        let mut slot = slots.enter(address(from), now)?;
+        slot.established(now).then_some(slot)
     }
 
-    async fn has_to_go(place: &mut ConnectionSlot) -> bool {
-        let pushed_out = place.pushed_out();
-        tokio::time::timeout(Duration::ZERO, pushed_out).await.is_ok()
+    async fn is_evicted(slot: &mut ConnectionSlot) -> bool {
+        let evicted = slot.evicted();
+        tokio::time::timeout(Duration::ZERO, evicted).await.is_ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn newcomers_that_stay_make_room_for_new_ones_whoever_holds_most_first() {
-        let caps = Caps { yields_after: Some(Duration::from_secs(5)), ..CAPS };
-        let (places, start) = (ConnectionSlots::new(caps), Instant::now());
-        let one = held(&places, "10.0.0.1", start).unwrap();
-        let mut many: Vec<_> = (0..3).map(|_| held(&places, "10.0.0.2", start).unwrap()).collect();
-        let third = held(&places, "10.0.0.3", start).unwrap();
+        let caps = Caps { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
+        let (slots, start) = (ConnectionSlots::new(caps), Instant::now());
+        let one = held(&slots, "10.0.0.1", start).unwrap();
+        let mut many: Vec<_> = (0..3).map(|_| held(&slots, "10.0.0.2", start).unwrap()).collect();
+        let third = held(&slots, "10.0.0.3", start).unwrap();
         let soon = start + Duration::from_secs(4);
-        assert!(held(&places, "10.0.0.4", soon).is_none(), "recent connections are not evicted");
+        assert!(held(&slots, "10.0.0.4", soon).is_none(), "recent connections are not evicted");
         let late = start + Duration::from_secs(5);
         assert!(
-            held(&places, "10.0.0.2", late).is_none(),
+            held(&slots, "10.0.0.2", late).is_none(),
             "further connections from that network are refused"
         );
-        let mut new = held(&places, "10.0.0.4", late).unwrap();
-        assert!(has_to_go(&mut many[0]).await);
-        assert!(!has_to_go(&mut many[1]).await && !has_to_go(&mut new).await);
-        assert_eq!(places.open(), 5);
+        let mut new = held(&slots, "10.0.0.4", late).unwrap();
+        assert!(is_evicted(&mut many[0]).await);
+        assert!(!is_evicted(&mut many[1]).await && !is_evicted(&mut new).await);
+        assert_eq!(slots.open(), 5);
         drop((one, many, third, new));
-        assert_eq!(places.open(), 0);
-        assert!(places.lock().by_address.is_empty() && places.lock().yielding.is_empty());
+        assert_eq!(slots.open(), 0);
+        assert!(slots.lock().by_address.is_empty() && slots.lock().evictable.is_empty());
     }
 
     #[test]
     fn newcomers_from_one_ipv6_network_share_its_places() {
-        let caps = Caps { yields_after: Some(Duration::from_secs(5)), ..CAPS };
-        let (places, now) = (ConnectionSlots::new(caps), Instant::now());
+        let caps = Caps { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
+        let (slots, now) = (ConnectionSlots::new(caps), Instant::now());
         let from = |host: u16| format!("2001:db8:1:2::{host:x}");
-        let taken: Vec<_> = (0..9).filter_map(|host| held(&places, &from(host), now)).collect();
+        let taken: Vec<_> = (0..9).filter_map(|host| held(&slots, &from(host), now)).collect();
         assert_eq!(taken.len(), 3);
-        assert!(held(&places, "2001:db8:1:3::1", now).is_some());
+        assert!(held(&slots, "2001:db8:1:3::1", now).is_some());
     }
 
     #[test]
     fn nothing_is_remembered_of_callers_that_left() {
-        let places = ConnectionSlots::new(CAPS);
+        let slots = ConnectionSlots::new(CAPS);
         for last in 0..=255 {
-            drop(enter(&places, &format!("10.0.0.{last}")).unwrap());
+            drop(enter(&slots, &format!("10.0.0.{last}")).unwrap());
         }
-        assert_eq!(places.open(), 0);
-        assert!(places.lock().by_address.is_empty());
+        assert_eq!(slots.open(), 0);
+        assert!(slots.lock().by_address.is_empty());
     }
 
     #[test]
     fn callers_from_the_network_leave_places_for_loopback() {
-        let (places, now) = (ConnectionSlots::new(Caps::OBSERVERS), Instant::now());
+        let (slots, now) = (ConnectionSlots::new(Caps::OBSERVERS), Instant::now());
         let connect = |address: [u8; 4]| {
-            let mut place = places.enter(address.into(), now)?;
-            place.established(now).then_some(place)
+            let mut slot = slots.enter(address.into(), now)?;
+            slot.established(now).then_some(slot)
         };
         let held: Vec<ConnectionSlot> =
             (0..=255).filter_map(|host| connect([10, 0, 0, host])).collect();

@@ -65,10 +65,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The grace period for unfinished handshakes when a port is closed. The server's shutdown waits
 /// for them.
-const COMING_THROUGH: Duration = Duration::from_millis(200);
+const CLOSE_GRACE: Duration = Duration::from_millis(200);
 
 /// The time allowed between the end of a handshake and the server's HTTP/2 preface.
-const GREETING: Duration = Duration::from_millis(10);
+const PREFACE_DELAY: Duration = Duration::from_millis(10);
 
 /// The time for which sent data may stay unacknowledged before the connection is closed. This
 /// detects a peer that has lost power.
@@ -78,7 +78,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_SECS: u32 = 10;
 
 /// The delay before accepting again after the kernel ran out of a resource.
-const EXHAUSTED_PAUSE: Duration = Duration::from_millis(250);
+const EXHAUSTED_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The length of the kernel's accept queue. On overflow a client retries after one second, and an
 /// API server reopens hundreds of connections at once when this process restarts.
@@ -280,14 +280,17 @@ impl Listeners {
 
     /// Starts accepting members, which have a certificate, and joining nodes, which do not.
     /// Dropping the members' stream closes the sockets for both.
-    pub fn accept_peers(self, doors: InboundPeers, metrics: ConnectionMetrics) -> PeersIncoming {
+    pub fn accept_peers(self, configs: InboundPeers, metrics: ConnectionMetrics) -> PeersIncoming {
         let (sender, newcomers) = mpsc::channel(QUEUE);
-        let side =
-            SideDoor { tls: doors.newcomers, places: ConnectionSlots::new(Caps::JOINERS), sender };
-        let nodes = self.run(Some(doors.nodes), Some(side), Caps::PEERS, metrics);
+        let for_joiners = JoinAcceptor {
+            tls: configs.newcomers,
+            slots: ConnectionSlots::new(Caps::JOINERS),
+            sender,
+        };
+        let nodes = self.run(Some(configs.nodes), Some(for_joiners), Caps::PEERS, metrics);
         let newcomers = IncomingConnections {
             receiver: newcomers,
-            door: ListenerHandle::default(),
+            handle: ListenerHandle::default(),
             _loops: JoinSet::new(),
         };
         PeersIncoming { nodes, newcomers }
@@ -296,24 +299,25 @@ impl Listeners {
     fn run(
         self,
         tls: Option<Arc<ServerConfig>>,
-        side: Option<SideDoor>,
+        for_joiners: Option<JoinAcceptor>,
         caps: Caps,
         metrics: ConnectionMetrics,
     ) -> IncomingConnections {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        let places = ConnectionSlots::new(caps);
+        let slots = ConnectionSlots::new(caps);
         let signing = Arc::new(Semaphore::new(SIGNING_MAX));
-        let (purpose, floats) = (self.purpose, false);
-        let acceptor = Acceptor { places, signing, metrics, tls, side, floats, purpose, sender };
-        let (door, mut loops) = (ListenerHandle::default(), JoinSet::new());
+        let (purpose, is_floating) = (self.purpose, false);
+        let acceptor =
+            Acceptor { slots, signing, metrics, tls, for_joiners, is_floating, purpose, sender };
+        let (handle, mut loops) = (ListenerHandle::default(), JoinSet::new());
         for listener in self.listeners {
-            loops.spawn(acceptor.clone().run(listener, door.closing.subscribe()));
+            loops.spawn(acceptor.clone().run(listener, handle.closing.subscribe()));
         }
         for (address, port) in self.floating {
-            let acceptor = Acceptor { floats: true, ..acceptor.clone() };
-            loops.spawn(acceptor.follow(address, port, door.closing.subscribe()));
+            let acceptor = Acceptor { is_floating: true, ..acceptor.clone() };
+            loops.spawn(acceptor.follow(address, port, handle.closing.subscribe()));
         }
-        IncomingConnections { receiver, door, _loops: loops }
+        IncomingConnections { receiver, handle, _loops: loops }
     }
 }
 
@@ -369,7 +373,7 @@ fn listen_error(purpose: &'static str, address: SocketAddr, source: io::Error) -
 #[derive(Debug)]
 pub struct IncomingConnections {
     receiver: mpsc::Receiver<AcceptedConnection>,
-    door: ListenerHandle,
+    handle: ListenerHandle,
     /// The accept loops, which own the handshakes. Dropping this set aborts them.
     _loops: JoinSet<()>,
 }
@@ -377,7 +381,7 @@ pub struct IncomingConnections {
 impl IncomingConnections {
     /// Returns a handle that can close the ports gracefully before this stream is dropped.
     pub fn door(&self) -> ListenerHandle {
-        self.door.clone()
+        self.handle.clone()
     }
 }
 
@@ -405,39 +409,39 @@ impl ListenerHandle {
     /// is aborted would wait a second before it retries.
     pub async fn close(self) {
         self.closing.send_replace(true);
-        if tokio::time::timeout(COMING_THROUGH, self.closing.closed()).await.is_err() {
+        if tokio::time::timeout(CLOSE_GRACE, self.closing.closed()).await.is_err() {
             tracing::debug!("aborting handshakes that did not finish before the port closed");
         }
         // Give the last connections time to receive the HTTP/2 preface.
-        tokio::time::sleep(GREETING).await;
+        tokio::time::sleep(PREFACE_DELAY).await;
     }
 }
 
 /// The state that all accept loops of a port share.
 #[derive(Clone)]
 struct Acceptor {
-    places: ConnectionSlots,
+    slots: ConnectionSlots,
     signing: Arc<Semaphore>,
     metrics: ConnectionMetrics,
     tls: Option<Arc<ServerConfig>>,
-    side: Option<SideDoor>,
+    for_joiners: Option<JoinAcceptor>,
     /// Whether this loop accepts on a floating address of [`Listeners::also_at`].
-    floats: bool,
+    is_floating: bool,
     purpose: &'static str,
     sender: mpsc::Sender<AcceptedConnection>,
 }
 
 /// The TLS configuration, connection slots and queue for joining nodes.
 #[derive(Clone)]
-struct SideDoor {
+struct JoinAcceptor {
     tls: Arc<ServerConfig>,
-    places: ConnectionSlots,
+    slots: ConnectionSlots,
     sender: mpsc::Sender<AcceptedConnection>,
 }
 
 /// The reaction to a failed `accept`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AfterError {
+enum AcceptErrorAction {
     /// Only that connection failed, so accept the next one.
     Next,
     /// The kernel ran out of a resource, so wait before accepting again.
@@ -445,12 +449,12 @@ enum AfterError {
 }
 
 /// Classifies an error of accept(2). None is fatal: each concerns one connection or is transient.
-fn after(error: &io::Error) -> AfterError {
+fn classify_error(error: &io::Error) -> AcceptErrorAction {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(
             Errno::ECONNABORTED | Errno::ECONNRESET | Errno::EINTR | Errno::EPROTO | Errno::EPERM,
-        ) => AfterError::Next,
-        _ => AfterError::Pause,
+        ) => AcceptErrorAction::Next,
+        _ => AcceptErrorAction::Pause,
     }
 }
 
@@ -465,8 +469,9 @@ impl Acceptor {
         loop {
             let now = *address.borrow_and_update();
             let listener = now.map(|ip| SocketAddr::new(ip, port)).and_then(|at| {
-                let tell = |source| tracing::warn!("{}", listen_error(self.purpose, at, source));
-                listen_on(at, Presence::Later).map_err(tell).ok()
+                let log_error =
+                    |source| tracing::warn!("{}", listen_error(self.purpose, at, source));
+                listen_on(at, Presence::Later).map_err(log_error).ok()
             });
             let (acceptor, mut closing) = (self.clone(), closing.clone());
             let accepts = async move {
@@ -501,14 +506,14 @@ impl Acceptor {
                     // yet.
                     tokio::task::yield_now().await;
                 }
-                Err(error) if after(&error) == AfterError::Next => {}
+                Err(error) if classify_error(&error) == AcceptErrorAction::Next => {}
                 Err(error) => {
                     // Log once per shortage, to avoid flooding the journal of an overloaded host.
                     if !exhausted {
                         tracing::warn!(%error, purpose = self.purpose, "temporarily unable to accept connections");
                     }
                     exhausted = true;
-                    tokio::time::sleep(EXHAUSTED_PAUSE).await;
+                    tokio::time::sleep(EXHAUSTED_BACKOFF).await;
                 }
             }
         }
@@ -518,22 +523,22 @@ impl Acceptor {
 
     fn admit(&self, stream: TcpStream, remote: SocketAddr, handshakes: &mut JoinSet<()>) {
         let now = tokio::time::Instant::now().into_std();
-        let Some(mut place) = self.places.enter(remote.ip(), now) else {
+        let Some(mut slot) = self.slots.enter(remote.ip(), now) else {
             self.refused(remote);
             return;
         };
         let acceptor = self.clone();
         handshakes.spawn(async move {
             let metrics = acceptor.metrics.clone();
-            let pushed_out = place.pushed_out();
-            let shaken = acceptor.establish(stream, remote, place);
+            let evicted = slot.evicted();
+            let handshake = acceptor.establish(stream, remote, slot);
             let failure = tokio::select! {
-                shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, shaken) => match shaken {
+                handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => match handshake {
                     Ok(Ok(())) => return,
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => "timed out".to_owned(),
                 },
-                () = pushed_out => "evicted by newer handshakes".to_owned(),
+                () = evicted => "evicted by newer handshakes".to_owned(),
             };
             metrics.handshakes_failed.inc();
             tracing::debug!(%remote, %failure, "handshake failed");
@@ -555,32 +560,32 @@ impl Acceptor {
         self,
         stream: TcpStream,
         remote: SocketAddr,
-        place: ConnectionSlot,
+        slot: ConnectionSlot,
     ) -> io::Result<()> {
         tune(&stream)?;
         let local = stream.local_addr()?;
         let caller = Caller { remote, local, identity: None, binding: None, is_raw_stream: false };
         let Some(tls) = self.tls.clone() else {
-            return self.hand_over(&self.sender, Io::Plain(stream), caller, place).await;
+            return self.enqueue(&self.sender, Io::Plain(stream), caller, slot).await;
         };
         let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
-        if let Some(side) = &self.side
+        if let Some(for_joiners) = &self.for_joiners
             && wants_to_join(&hello.client_hello())
         {
             // A joining node uses separate slots, so release the one for members.
-            drop(place);
-            return self.establish_newcomer(side, hello, caller).await;
+            drop(slot);
+            return self.establish_joiner(for_joiners, hello, caller).await;
         }
-        if self.floats && self.side.is_some() {
+        if self.is_floating && self.for_joiners.is_some() {
             return Ok(());
         }
-        let stream = self.shake_hands(hello, tls).await?;
+        let stream = self.run_handshake(hello, tls).await?;
         let is_raw_stream = stream.get_ref().1.alpn_protocol() == Some(ALPN_RAW_STREAM);
         let caller = Caller { identity: Some(owner(&stream)?), is_raw_stream, ..caller };
-        self.hand_over(&self.sender, Io::Tls(Box::new(stream)), caller, place).await
+        self.enqueue(&self.sender, Io::Tls(Box::new(stream)), caller, slot).await
     }
 
-    async fn shake_hands(
+    async fn run_handshake(
         &self,
         hello: StartHandshake<TcpStream>,
         tls: Arc<ServerConfig>,
@@ -589,45 +594,45 @@ impl Acceptor {
         blocking_steps(&self.signing, async { hello.into_stream(tls).await }).await
     }
 
-    async fn establish_newcomer(
+    async fn establish_joiner(
         &self,
-        side: &SideDoor,
+        for_joiners: &JoinAcceptor,
         hello: StartHandshake<TcpStream>,
         caller: Caller,
     ) -> io::Result<()> {
         let now = tokio::time::Instant::now().into_std();
-        let Some(mut place) = side.places.enter(caller.remote.ip(), now) else {
+        let Some(mut slot) = for_joiners.slots.enter(caller.remote.ip(), now) else {
             self.refused(caller.remote);
             return Ok(());
         };
         let stream = tokio::select! {
-            stream = self.shake_hands(hello, Arc::clone(&side.tls)) => stream?,
-            () = place.pushed_out() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            stream = self.run_handshake(hello, Arc::clone(&for_joiners.tls)) => stream?,
+            () = slot.evicted() => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
         let binding = ChannelBinding::of(stream.get_ref().1).map_err(io::Error::other)?;
         let caller = Caller { binding: Some(binding), ..caller };
-        self.hand_over(&side.sender, Io::Tls(Box::new(stream)), caller, place).await
+        self.enqueue(&for_joiners.sender, Io::Tls(Box::new(stream)), caller, slot).await
     }
 
-    async fn hand_over(
+    async fn enqueue(
         &self,
         to: &mpsc::Sender<AcceptedConnection>,
         io: Io,
         caller: Caller,
-        mut place: ConnectionSlot,
+        mut slot: ConnectionSlot,
     ) -> io::Result<()> {
-        if !place.established(tokio::time::Instant::now().into_std()) {
+        if !slot.established(tokio::time::Instant::now().into_std()) {
             self.refused(caller.remote);
             return Ok(());
         }
-        let unwanted: PushedOut = Box::pin(place.pushed_out());
+        let eviction: Eviction = Box::pin(slot.evicted());
         self.metrics.accepted.inc();
-        let open = Open { _place: place, gauge: self.metrics.open.clone() };
+        let open = OpenGuard { _slot: slot, gauge: self.metrics.open.clone() };
         open.gauge.inc();
         // The server may have stopped meanwhile; then this connection is dropped.
-        let outbox = Outbox::new(&outbox::PLACES);
-        let connection = AcceptedConnection { io, outbox, info: caller, unwanted, _open: open };
-        let _unwanted = to.send(connection).await.is_err();
+        let outbox = Outbox::new(&outbox::BUFFER_PERMITS);
+        let connection = AcceptedConnection { io, outbox, info: caller, eviction, _open: open };
+        let _server_stopped = to.send(connection).await.is_err();
         Ok(())
     }
 }
@@ -664,19 +669,19 @@ enum Io {
 
 /// A guard that counts an open connection and releases its slot on drop.
 #[derive(Debug)]
-struct Open {
-    _place: ConnectionSlot,
+struct OpenGuard {
+    _slot: ConnectionSlot,
     gauge: prometheus_client::metrics::gauge::Gauge,
 }
 
-impl Drop for Open {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         self.gauge.dec();
     }
 }
 
 /// A future that completes when the connection is evicted.
-type PushedOut = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Eviction = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// An established connection. Flushed writes are sent during the next read, so the server must poll
 /// for reading whenever its task runs, as hyper does.
@@ -684,8 +689,8 @@ pub struct AcceptedConnection {
     io: Io,
     outbox: Outbox,
     info: Caller,
-    unwanted: PushedOut,
-    _open: Open,
+    eviction: Eviction,
+    _open: OpenGuard,
 }
 
 impl fmt::Debug for AcceptedConnection {
@@ -718,9 +723,9 @@ impl AsyncRead for AcceptedConnection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.unwanted.as_mut().poll(cx).is_ready() {
+        if self.eviction.as_mut().poll(cx).is_ready() {
             // A completed future must not be polled again, so replace it with a ready one.
-            self.unwanted = Box::pin(std::future::ready(()));
+            self.eviction = Box::pin(std::future::ready(()));
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let this = &mut *self;

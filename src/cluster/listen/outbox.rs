@@ -12,7 +12,7 @@
 //!
 //! - Buffered bytes that were flushed are sent the next time the connection runs. The [`Outbox`]
 //!   wakes the connection for that.
-//! - [`PLACES`] limits how many connections buffer at once, because no other budget counts these
+//! - [`BUFFER_PERMITS`] limits how many connections buffer at once, because no other budget counts these
 //!   bytes. A connection without a permit writes directly.
 
 use std::io::{self, IoSlice};
@@ -32,31 +32,31 @@ const BYTES_MAX: usize = 64 << 10;
 const FRAME_BYTES: usize = 16 << 10;
 
 /// The permits for buffering, shared by all connections.
-pub(super) static PLACES: Semaphore = Semaphore::const_new(GATHERING_CONNECTIONS_MAX);
+pub(super) static BUFFER_PERMITS: Semaphore = Semaphore::const_new(GATHERING_CONNECTIONS_MAX);
 
 /// The write buffer of one connection.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    places: &'static Semaphore,
+    permits: &'static Semaphore,
     /// The permit, which is held as long as `bytes` is allocated.
-    place: Option<SemaphorePermit<'static>>,
+    permit: Option<SemaphorePermit<'static>>,
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that is already written.
     written: usize,
     is_flush_due: bool,
     /// Whether this connection has already yielded to other tasks since the last flush.
-    has_waited: bool,
+    has_yielded: bool,
 }
 
 impl Outbox {
-    pub(super) const fn new(places: &'static Semaphore) -> Self {
+    pub(super) const fn new(permits: &'static Semaphore) -> Self {
         Self {
-            places,
-            place: None,
+            permits,
+            permit: None,
             bytes: Vec::new(),
             written: 0,
             is_flush_due: false,
-            has_waited: false,
+            has_yielded: false,
         }
     }
 
@@ -68,8 +68,8 @@ impl Outbox {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let is_full_frame = FRAME_BYTES <= slices.iter().map(|slice| slice.len()).sum();
-        if self.bytes.is_empty() && !(is_full_frame && self.has_place()) {
-            ready!(self.poll_turn(cx));
+        if self.bytes.is_empty() && !(is_full_frame && self.has_permit()) {
+            ready!(self.poll_yield(cx));
             return Pin::new(to).poll_write_vectored(cx, slices);
         }
         if BYTES_MAX <= self.bytes.len() {
@@ -87,24 +87,24 @@ impl Outbox {
         self.bytes.reserve_exact(BYTES_MAX - self.bytes.len());
         let before = self.bytes.len();
         for slice in slices {
-            let room = BYTES_MAX - self.bytes.len();
-            self.bytes.extend_from_slice(&slice[..slice.len().min(room)]);
+            let capacity = BYTES_MAX - self.bytes.len();
+            self.bytes.extend_from_slice(&slice[..slice.len().min(capacity)]);
         }
         Poll::Ready(Ok(self.bytes.len() - before))
     }
 
-    fn has_place(&mut self) -> bool {
-        if self.place.is_none() {
-            self.place = self.places.try_acquire().ok();
+    fn has_permit(&mut self) -> bool {
+        if self.permit.is_none() {
+            self.permit = self.permits.try_acquire().ok();
         }
-        self.place.is_some()
+        self.permit.is_some()
     }
 
-    fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if self.has_waited {
+    fn poll_yield(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if self.has_yielded {
             return Poll::Ready(());
         }
-        self.has_waited = true;
+        self.has_yielded = true;
         // A task that wakes itself is queued behind the tasks that are already runnable.
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -120,7 +120,7 @@ impl Outbox {
         if self.bytes.is_empty() {
             ready!(Pin::new(to).poll_flush(cx))?;
             // The next write yields again.
-            self.has_waited = false;
+            self.has_yielded = false;
             return Poll::Ready(Ok(()));
         }
         if !self.is_flush_due {
@@ -140,7 +140,7 @@ impl Outbox {
             self.is_flush_due = false;
             // Free the buffer, because most connections are idle most of the time.
             self.bytes = Vec::new();
-            self.place = None;
+            self.permit = None;
         }
         Ok(())
     }
@@ -183,20 +183,20 @@ mod tests {
 
     use super::*;
 
-    struct World {
+    struct Fixture {
         outbox: Outbox,
         socket: DuplexStream,
         client: DuplexStream,
     }
 
     /// A test connection whose client accepts a limited number of bytes.
-    fn world(room: usize) -> World {
-        let (socket, client) = duplex(room);
-        let places = Box::leak(Box::new(Semaphore::new(1)));
-        World { outbox: Outbox::new(places), socket, client }
+    fn fixture(capacity: usize) -> Fixture {
+        let (socket, client) = duplex(capacity);
+        let permits = Box::leak(Box::new(Semaphore::new(1)));
+        Fixture { outbox: Outbox::new(permits), socket, client }
     }
 
-    impl World {
+    impl Fixture {
         /// Writes a frame header and payload as HTTP/2 does. Returns the number of bytes taken.
         fn send(&mut self, frame: &[u8]) -> usize {
             let cx = &mut Context::from_waker(std::task::Waker::noop());
@@ -229,85 +229,85 @@ mod tests {
 
     #[test]
     fn only_the_first_write_of_a_flush_waits_for_a_turn() {
-        let mut world = world(1 << 20);
+        let mut fixture = fixture(1 << 20);
         for text in ["one", "two"] {
-            assert_eq!(world.send(text.as_bytes()), 0);
-            assert_eq!(world.received(), b"");
-            assert_eq!(world.send(text.as_bytes()), 3);
-            assert_eq!(world.received(), text.as_bytes());
+            assert_eq!(fixture.send(text.as_bytes()), 0);
+            assert_eq!(fixture.received(), b"");
+            assert_eq!(fixture.send(text.as_bytes()), 3);
+            assert_eq!(fixture.received(), text.as_bytes());
         }
     }
 
     #[test]
     fn full_frames_and_what_follows_them_leave_together_in_the_next_turn() {
-        let mut world = world(1 << 20);
+        let mut fixture = fixture(1 << 20);
         let frame = [7; FRAME_BYTES + 9];
         assert_eq!(
-            world.send(&frame) + world.send(&frame) + world.send(b"end"),
+            fixture.send(&frame) + fixture.send(&frame) + fixture.send(b"end"),
             2 * frame.len() + 3
         );
-        assert_eq!(world.received(), b"");
-        world.run();
-        assert_eq!(world.received(), [&frame[..], &frame, b"end"].concat());
-        assert_eq!(world.outbox.bytes.capacity(), 0, "an idle connection keeps no memory");
+        assert_eq!(fixture.received(), b"");
+        fixture.run();
+        assert_eq!(fixture.received(), [&frame[..], &frame, b"end"].concat());
+        assert_eq!(fixture.outbox.bytes.capacity(), 0, "an idle connection keeps no memory");
     }
 
     #[test]
     fn long_answer_leaves_in_large_pieces_and_whole_however_slowly_it_is_read() {
-        for room in [1_000, 50_000, 1 << 20] {
-            let mut world = world(room);
+        for capacity in [1_000, 50_000, 1 << 20] {
+            let mut fixture = fixture(capacity);
             let sent: Vec<Vec<u8>> = (0..20).map(|fill| vec![fill; FRAME_BYTES + 9]).collect();
             let (mut received, mut pieces) = (Vec::new(), 0);
-            let mut receive = |world: &mut World| {
-                let piece = world.received();
+            let mut receive = |fixture: &mut Fixture| {
+                let piece = fixture.received();
                 pieces += usize::from(!piece.is_empty());
                 received.extend(piece);
             };
             for frame in &sent {
                 let mut rest = &frame[..];
                 while !rest.is_empty() {
-                    rest = &rest[world.send(rest)..];
+                    rest = &rest[fixture.send(rest)..];
                     if !rest.is_empty() {
-                        receive(&mut world);
+                        receive(&mut fixture);
                     }
                 }
             }
-            for _ in 0..1 + 2 * BYTES_MAX / room {
-                world.run();
-                receive(&mut world);
+            for _ in 0..1 + 2 * BYTES_MAX / capacity {
+                fixture.run();
+                receive(&mut fixture);
             }
-            assert!(received == sent.concat(), "capacity {room}");
-            assert!(room < BYTES_MAX || pieces == 1, "{pieces} pieces");
+            assert!(received == sent.concat(), "capacity {capacity}");
+            assert!(capacity < BYTES_MAX || pieces == 1, "{pieces} pieces");
         }
     }
 
     #[test]
     fn without_a_place_full_frames_are_written_directly() {
         let frame = [7; FRAME_BYTES + 9];
-        let mut world = world(1 << 20);
-        let place = world.outbox.places.try_acquire().unwrap();
-        assert_eq!(world.send(&frame), 0, "the first write yields, as for a short response");
-        assert_eq!(world.send(&frame), frame.len());
-        assert_eq!(world.received(), frame);
-        drop(place);
-        assert_eq!(world.send(&frame), frame.len());
-        assert_eq!(world.received(), b"", "gathered");
-        assert!(world.outbox.places.try_acquire().is_err());
-        world.run();
-        assert_eq!(world.received(), frame);
-        assert!(world.outbox.places.try_acquire().is_ok());
+        let mut fixture = fixture(1 << 20);
+        let permit = fixture.outbox.permits.try_acquire().unwrap();
+        assert_eq!(fixture.send(&frame), 0, "the first write yields, as for a short response");
+        assert_eq!(fixture.send(&frame), frame.len());
+        assert_eq!(fixture.received(), frame);
+        drop(permit);
+        assert_eq!(fixture.send(&frame), frame.len());
+        assert_eq!(fixture.received(), b"", "gathered");
+        assert!(fixture.outbox.permits.try_acquire().is_err());
+        fixture.run();
+        assert_eq!(fixture.received(), frame);
+        assert!(fixture.outbox.permits.try_acquire().is_ok());
     }
 
     #[test]
     fn client_that_reads_slowly_is_seen_to_read() {
-        let mut world = world(1_000);
+        let mut fixture = fixture(1_000);
         let frame = vec![7; 2 * BYTES_MAX];
-        let mut taken = world.send(&frame);
+        let mut taken = fixture.send(&frame);
         assert_eq!(taken, BYTES_MAX);
         let mut read = 0;
         while taken == BYTES_MAX {
-            read += world.received().len();
-            taken += world.send(&frame[taken..]);
+            read += fixture.received().len();
+            taken += fixture.send(&frame[taken..]);
         }
         assert!(
             read <= FRAME_BYTES + 1_000,
@@ -317,10 +317,10 @@ mod tests {
 
     #[test]
     fn everything_is_written_before_the_end() {
-        let mut world = world(1 << 20);
-        assert_eq!(world.send(&[7; FRAME_BYTES]), FRAME_BYTES);
+        let mut fixture = fixture(1 << 20);
+        assert_eq!(fixture.send(&[7; FRAME_BYTES]), FRAME_BYTES);
         let cx = &mut Context::from_waker(std::task::Waker::noop());
-        assert!(world.outbox.poll_all(&mut world.socket, cx).is_ready());
-        assert_eq!(world.received(), [7; FRAME_BYTES]);
+        assert!(fixture.outbox.poll_all(&mut fixture.socket, cx).is_ready());
+        assert_eq!(fixture.received(), [7; FRAME_BYTES]);
     }
 }

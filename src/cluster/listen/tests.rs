@@ -20,7 +20,7 @@ const CAPS: Caps = Caps {
     per_address: 100,
     handshakes: 100,
     handshakes_per_address: 100,
-    yields_after: None,
+    evictable_after: None,
 };
 
 fn metrics() -> Metrics {
@@ -186,7 +186,7 @@ async fn closing_door_lets_those_through_who_are_in_the_middle_of_it() {
     let (address, mut incoming) = listen(security, CAPS, &metrics()).await;
     let connector = TlsConnector::from(pki.call_server().unwrap());
     let name = || ServerName::try_from("localhost").unwrap();
-    let in_the_middle = TcpStream::connect(address).await.unwrap();
+    let in_progress = TcpStream::connect(address).await.unwrap();
     // Connections are accepted in order, so once this one is established, the first was accepted.
     let stream = TcpStream::connect(address).await.unwrap();
     let (_second, accepted) = tokio::join!(connector.connect(name(), stream), incoming.next());
@@ -196,8 +196,7 @@ async fn closing_door_lets_those_through_who_are_in_the_middle_of_it() {
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;
     }
-    let (client, accepted) =
-        tokio::join!(connector.connect(name(), in_the_middle), incoming.next());
+    let (client, accepted) = tokio::join!(connector.connect(name(), in_progress), incoming.next());
 
     client.unwrap();
     accepted.unwrap().unwrap();
@@ -221,12 +220,12 @@ async fn port_keeps_as_many_callers_as_come_back_at_once_after_a_restart() {
 
 #[test]
 fn only_errors_of_one_connection_go_on_at_once() {
-    let of = |errno: Errno| after(&io::Error::from_raw_os_error(errno as i32));
-    assert_eq!(of(Errno::ECONNABORTED), AfterError::Next);
-    assert_eq!(of(Errno::EMFILE), AfterError::Pause);
-    assert_eq!(of(Errno::ENFILE), AfterError::Pause);
-    assert_eq!(of(Errno::ENOMEM), AfterError::Pause);
-    assert_eq!(after(&io::Error::other("anything else")), AfterError::Pause);
+    let of = |errno: Errno| classify_error(&io::Error::from_raw_os_error(errno as i32));
+    assert_eq!(of(Errno::ECONNABORTED), AcceptErrorAction::Next);
+    assert_eq!(of(Errno::EMFILE), AcceptErrorAction::Pause);
+    assert_eq!(of(Errno::ENFILE), AcceptErrorAction::Pause);
+    assert_eq!(of(Errno::ENOMEM), AcceptErrorAction::Pause);
+    assert_eq!(classify_error(&io::Error::other("anything else")), AcceptErrorAction::Pause);
 }
 
 /// The test reruns itself in a child process with a low descriptor limit, so that it does not

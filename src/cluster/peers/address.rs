@@ -25,7 +25,7 @@ const CANDIDATES_MAX: usize = 12;
 const LEARNED_MAX: usize = 8;
 
 /// The maximum number of remembered addresses at which a different node responded.
-const STRANGERS_MAX: usize = 32;
+const WRONG_SERVERS_MAX: usize = 32;
 
 /// The maximum length of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
@@ -101,7 +101,7 @@ impl fmt::Display for Location {
 }
 
 /// Returns the locations in a member's peer URLs.
-pub(super) fn places(member: &Member) -> Vec<Location> {
+pub(super) fn locations(member: &Member) -> Vec<Location> {
     let urls = member.peer_urls.iter().take(CANDIDATES_MAX);
     urls.filter_map(|url| Location::of_url(url)).collect()
 }
@@ -118,19 +118,19 @@ pub struct AddressBook {
     /// The source IP of the node's last connection, combined with its listening port.
     called_from: Option<SocketAddr>,
     /// The addresses at which a different node responded, each with a description of that node.
-    strangers: Vec<(SocketAddr, String)>,
+    wrong_servers: Vec<(SocketAddr, String)>,
 }
 
 impl AddressBook {
     /// Stores the node's name and peer URLs from the membership. Returns whether they changed.
     pub fn record(&mut self, member: &Member) -> bool {
-        let places = places(member);
-        if self.name == member.name && places == self.recorded {
+        let locations = locations(member);
+        if self.name == member.name && locations == self.recorded {
             return false;
         }
         self.name.clone_from(&member.name);
-        self.recorded = places;
-        self.believe_again();
+        self.recorded = locations;
+        self.clear_wrong_servers();
         true
     }
 
@@ -148,7 +148,7 @@ impl AddressBook {
             return false;
         }
         self.learned = learned;
-        self.believe_again();
+        self.clear_wrong_servers();
         true
     }
 
@@ -169,9 +169,9 @@ impl AddressBook {
     }
 
     /// Records a successful connection to the node at this address.
-    pub fn found(&mut self, address: SocketAddr) {
+    pub fn record_success(&mut self, address: SocketAddr) {
         self.good = Some(address);
-        self.strangers.retain(|(known, _)| *known != address);
+        self.wrong_servers.retain(|(known, _)| *known != address);
     }
 
     /// Records the source IP of the node's connection, combined with its listening port.
@@ -187,18 +187,18 @@ impl AddressBook {
     }
 
     /// Records that a different node responded at this address. Returns whether that is new.
-    pub fn stranger(&mut self, address: SocketAddr, who: &str) -> bool {
+    pub fn record_wrong_server(&mut self, address: SocketAddr, who: &str) -> bool {
         if self.good == Some(address) {
             self.good = None;
         }
-        if self.strangers.iter().any(|(known, name)| *known == address && name == who) {
+        if self.wrong_servers.iter().any(|(known, name)| *known == address && name == who) {
             return false;
         }
-        self.strangers.retain(|(known, _)| *known != address);
-        if self.strangers.len() == STRANGERS_MAX {
-            self.strangers.remove(0);
+        self.wrong_servers.retain(|(known, _)| *known != address);
+        if self.wrong_servers.len() == WRONG_SERVERS_MAX {
+            self.wrong_servers.remove(0);
         }
-        self.strangers.push((address, who.to_owned()));
+        self.wrong_servers.push((address, who.to_owned()));
         true
     }
 
@@ -211,7 +211,7 @@ impl AddressBook {
         let all = all.chain(self.hints.iter().cloned()).chain(names.into_iter().flatten());
         let (mut likely, mut unlikely) = (Vec::new(), Vec::new());
         for location in all {
-            let list = if self.is_strange(&location) { &mut unlikely } else { &mut likely };
+            let list = if self.is_wrong_server(&location) { &mut unlikely } else { &mut likely };
             if !list.contains(&location) {
                 list.push(location);
             }
@@ -221,15 +221,15 @@ impl AddressBook {
         likely
     }
 
-    fn is_strange(&self, location: &Location) -> bool {
+    fn is_wrong_server(&self, location: &Location) -> bool {
         matches!(location, Location::Address(address)
-            if self.strangers.iter().any(|(known, _)| known == address))
+            if self.wrong_servers.iter().any(|(known, _)| known == address))
     }
 
     /// Forgets where other nodes responded. A change of one address suggests that addresses were
     /// swapped.
-    fn believe_again(&mut self) {
-        self.strangers.clear();
+    fn clear_wrong_servers(&mut self) {
+        self.wrong_servers.clear();
     }
 }
 
@@ -255,8 +255,8 @@ mod tests {
         }
     }
 
-    fn shown(book: &AddressBook) -> Vec<String> {
-        book.candidates().iter().map(ToString::to_string).collect()
+    fn shown(address_book: &AddressBook) -> Vec<String> {
+        address_book.candidates().iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -301,11 +301,11 @@ mod tests {
 
     #[test]
     fn the_last_good_place_is_first_and_names_are_last() {
-        let mut book = AddressBook::default();
-        assert!(book.record(&member(&["https://10.0.0.1:2381", "https://[fd00::1]:2381"])));
-        assert!(book.learn([at("10.0.0.2:2381")]));
-        book.hint(&[at("10.0.0.9:2380")]);
-        book.found(address("10.0.0.3:2381"));
+        let mut address_book = AddressBook::default();
+        assert!(address_book.record(&member(&["https://10.0.0.1:2381", "https://[fd00::1]:2381"])));
+        assert!(address_book.learn([at("10.0.0.2:2381")]));
+        address_book.hint(&[at("10.0.0.9:2380")]);
+        address_book.record_success(address("10.0.0.3:2381"));
 
         let expected = [
             "10.0.0.3:2381",
@@ -316,53 +316,54 @@ mod tests {
             "pi-7:2381",
             "pi-7.local:2381",
         ];
-        assert_eq!(shown(&book), expected);
+        assert_eq!(shown(&address_book), expected);
     }
 
     #[test]
     fn the_newest_address_of_a_node_comes_before_older_ones() {
-        let mut book = AddressBook::default();
-        assert!(book.learn([at("10.0.0.1")]));
-        assert!(book.learn([at("10.0.0.2")]));
-        assert!(!book.learn([at("10.0.0.2")]));
-        assert!(book.learn([at("10.0.0.1")]));
-        assert_eq!(shown(&book), ["10.0.0.1:2380", "10.0.0.2:2380"]);
+        let mut address_book = AddressBook::default();
+        assert!(address_book.learn([at("10.0.0.1")]));
+        assert!(address_book.learn([at("10.0.0.2")]));
+        assert!(!address_book.learn([at("10.0.0.2")]));
+        assert!(address_book.learn([at("10.0.0.1")]));
+        assert_eq!(shown(&address_book), ["10.0.0.1:2380", "10.0.0.2:2380"]);
     }
 
     #[test]
     fn a_place_with_another_node_is_tried_last_until_there_is_news() {
-        let mut book = AddressBook::default();
-        book.record(&member(&["https://10.0.0.1", "https://10.0.0.2"]));
-        book.found(address("10.0.0.1:2380"));
-        assert!(book.stranger(address("10.0.0.1:2380"), "node 8"));
+        let mut address_book = AddressBook::default();
+        address_book.record(&member(&["https://10.0.0.1", "https://10.0.0.2"]));
+        address_book.record_success(address("10.0.0.1:2380"));
+        assert!(address_book.record_wrong_server(address("10.0.0.1:2380"), "node 8"));
         assert!(
-            !book.stranger(address("10.0.0.1:2380"), "node 8"),
+            !address_book.record_wrong_server(address("10.0.0.1:2380"), "node 8"),
             "the same server is reported only once"
         );
         assert!(
-            book.stranger(address("10.0.0.1:2380"), "node 9"),
+            address_book.record_wrong_server(address("10.0.0.1:2380"), "node 9"),
             "a different server is reported"
         );
-        assert_eq!(shown(&book)[0], "10.0.0.2:2380");
-        assert_eq!(shown(&book).last().unwrap(), "10.0.0.1:2380");
+        assert_eq!(shown(&address_book)[0], "10.0.0.2:2380");
+        assert_eq!(shown(&address_book).last().unwrap(), "10.0.0.1:2380");
 
-        book.learn([at("10.0.0.1")]);
-        assert_eq!(shown(&book)[0], "10.0.0.1:2380");
+        address_book.learn([at("10.0.0.1")]);
+        assert_eq!(shown(&address_book)[0], "10.0.0.1:2380");
     }
 
     #[test]
     fn a_node_cannot_fill_the_book() {
-        let mut book = AddressBook::default();
+        let mut address_book = AddressBook::default();
         for number in 0..100 {
-            book.learn((0..100).map(|host| at(&format!("10.0.{number}.{host}"))));
-            book.stranger(SocketAddr::from(([10, 1, 1, number], 2380)), "node 8");
+            address_book.learn((0..100).map(|host| at(&format!("10.0.{number}.{host}"))));
+            address_book
+                .record_wrong_server(SocketAddr::from(([10, 1, 1, number], 2380)), "node 8");
         }
         let many: Vec<String> = (0..100).map(|n| format!("https://10.2.0.{n}")).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        book.record(&member(&many));
-        assert_eq!(book.learned.len(), LEARNED_MAX);
-        assert_eq!(book.candidates().len(), CANDIDATES_MAX);
-        assert!(book.strangers.len() <= STRANGERS_MAX);
-        assert!(!book.record(&member(&many)), "the same locations are not a change");
+        address_book.record(&member(&many));
+        assert_eq!(address_book.learned.len(), LEARNED_MAX);
+        assert_eq!(address_book.candidates().len(), CANDIDATES_MAX);
+        assert!(address_book.wrong_servers.len() <= WRONG_SERVERS_MAX);
+        assert!(!address_book.record(&member(&many)), "the same locations are not a change");
     }
 }

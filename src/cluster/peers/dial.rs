@@ -32,7 +32,7 @@ use tonic::{Extensions, Request, Status};
 
 use super::call_metadata::CallMetadata;
 use super::envelope::{self, ENVELOPE_BYTES_MAX};
-use super::tracked::{Leash, Tracked};
+use super::tracked::{CloseGuard, Tracked};
 use super::traffic::{Connected, Traffic};
 use crate::pki::WrongIdentity;
 use k3s_server_base::proto::node::peers_client::PeersClient;
@@ -78,14 +78,14 @@ async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     let timeout = u32::try_from(USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     setsockopt(&stream, sockopt::TcpUserTimeout, &timeout)?;
-    repeat_often(&stream)?;
+    retransmit_linearly(&stream)?;
     Ok(stream)
 }
 
 /// Makes the kernel retransmit lost segments every 200 ms for a while, instead of backing off
 /// exponentially. After a switch restarts, heartbeats then arrive before the followers' election
 /// timeout.
-fn repeat_often(stream: &TcpStream) -> io::Result<()> {
+fn retransmit_linearly(stream: &TcpStream) -> io::Result<()> {
     // With BBR, which may be the default, the kernel would ignore the option.
     let control = |name| setsockopt(stream, sockopt::TcpCongestion, &OsString::from(name));
     control("cubic").or_else(|_not_allowed| control("reno"))?;
@@ -105,19 +105,19 @@ where
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let stream = Mutex::new(Some(TokioIo::new(stream)));
-    endpoint.connect_with_connector(Once(Arc::new(stream))).await
+    endpoint.connect_with_connector(SingleUseConnector(Arc::new(stream))).await
 }
 
 /// The error for a call that was made after the connection had closed, and so was never sent.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection is closed")]
-struct Ended;
+struct ConnectionClosed;
 
 /// Returns whether a failed call certainly never left this process.
 pub(super) fn was_not_sent(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
-        if error.is::<Ended>() {
+        if error.is::<ConnectionClosed>() {
             return true;
         }
         source = error.source();
@@ -140,45 +140,45 @@ pub(super) fn reason(status: &Status) -> String {
 }
 
 /// A connector that yields its stream once and fails afterwards.
-struct Once<S>(Arc<Mutex<Option<TokioIo<S>>>>);
+struct SingleUseConnector<S>(Arc<Mutex<Option<TokioIo<S>>>>);
 
-impl<S> Service<Uri> for Once<S> {
+impl<S> Service<Uri> for SingleUseConnector<S> {
     type Response = TokioIo<S>;
-    type Error = Ended;
-    type Future = Ready<Result<TokioIo<S>, Ended>>;
+    type Error = ConnectionClosed;
+    type Future = Ready<Result<TokioIo<S>, ConnectionClosed>>;
 
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), ConnectionClosed>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _uri: Uri) -> Self::Future {
-        ready(self.0.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or(Ended))
+        ready(self.0.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or(ConnectionClosed))
     }
 }
 
 /// The reason why connecting to one address failed.
 #[derive(Debug)]
-pub(super) enum Miss {
+pub(super) enum DialError {
     /// The connection failed, was interrupted or timed out.
     Failed(String),
     /// A different server responded. Holds its description, and its id if it belongs to the
     /// cluster.
-    Stranger(String, Option<NodeId>),
+    WrongServer(String, Option<NodeId>),
     /// The expected node responded and rejected this one.
     Refused(Refused),
 }
 
-impl fmt::Display for Miss {
+impl fmt::Display for DialError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Failed(text) => f.write_str(text),
-            Self::Stranger(who, _) => write!(f, "a different server responded ({who})"),
+            Self::WrongServer(who, _) => write!(f, "a different server responded ({who})"),
             Self::Refused(refused) => refused.fmt(f),
         }
     }
 }
 
-impl Miss {
+impl DialError {
     /// Classifies a connection error, and extracts the other server's identity from a certificate
     /// error.
     fn of(error: &io::Error) -> Self {
@@ -187,16 +187,16 @@ impl Miss {
             Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) => {
                 match other.0.downcast_ref::<WrongIdentity>() {
                     Some(WrongIdentity::Other { found, .. }) => {
-                        Self::Stranger(found.to_string(), Some(found.node))
+                        Self::WrongServer(found.to_string(), Some(found.node))
                     }
                     Some(WrongIdentity::Unnamed(_)) | None => {
-                        Self::Stranger(other.to_string(), None)
+                        Self::WrongServer(other.to_string(), None)
                     }
                 }
             }
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
-            )) => Self::Stranger("not a member of this cluster".to_owned(), None),
+            )) => Self::WrongServer("not a member of this cluster".to_owned(), None),
             _ => Self::Failed(error.to_string()),
         }
     }
@@ -205,7 +205,7 @@ impl Miss {
 /// The metadata that this node sends with every call, and the addresses that it announces in
 /// greetings.
 #[derive(Clone, Debug)]
-pub(super) struct Own {
+pub(super) struct LocalInfo {
     pub(super) call_metadata: CallMetadata,
     pub(super) headers: MetadataMap,
     /// This node's encoded `Member` message.
@@ -216,7 +216,7 @@ pub(super) struct Own {
 #[derive(Debug)]
 pub(super) struct Link {
     client: PeersClient<Channel>,
-    leash: Mutex<Option<Leash>>,
+    guard: Mutex<Option<CloseGuard>>,
     pub(super) address: SocketAddr,
     /// The negotiated protocol version.
     pub(super) version: u32,
@@ -229,22 +229,22 @@ pub(super) struct Link {
 impl Link {
     /// Returns whether the connection is closed.
     pub(super) fn has_ended(&self) -> bool {
-        let leash = self.leash.lock().unwrap_or_else(PoisonError::into_inner);
-        leash.as_ref().is_none_or(Leash::has_ended)
+        let guard = self.guard.lock().unwrap_or_else(PoisonError::into_inner);
+        guard.as_ref().is_none_or(CloseGuard::has_ended)
     }
 
     /// Completes when the connection is closed.
     pub(super) async fn ended(&self) {
         let end =
-            self.leash.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(Leash::end);
+            self.guard.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(CloseGuard::end);
         if let Some(end) = end {
-            end.comes().await;
+            end.wait().await;
         }
     }
 
     /// Closes the connection and aborts all calls and streams on it.
     pub(super) fn cut(&self) {
-        drop(self.leash.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.guard.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 
     pub(super) fn client(&self) -> PeersClient<Channel> {
@@ -253,7 +253,7 @@ impl Link {
 
     /// Repeats the greeting, which announces this node's current addresses. Returns the round-trip
     /// time.
-    pub(super) async fn greet(&self, own: &Own) -> Result<Duration, Miss> {
+    pub(super) async fn greet(&self, own: &LocalInfo) -> Result<Duration, DialError> {
         greet(&self.client, own).await.map(|greeted| greeted.took)
     }
 }
@@ -270,26 +270,26 @@ struct Greeted {
 
 /// Exchanges call metadata with the peer, checks its compatibility, and measures the round-trip
 /// time.
-async fn greet(client: &PeersClient<Channel>, own: &Own) -> Result<Greeted, Miss> {
+async fn greet(client: &PeersClient<Channel>, own: &LocalInfo) -> Result<Greeted, DialError> {
     let greeting = envelope::open(0, 0, own.announcement.clone());
     let started = Instant::now();
     let reply = client.clone().call(request(own, greeting)).await;
     let took = started.elapsed();
-    let reply = reply.map_err(|status| Miss::Failed(reason(&status)))?;
+    let reply = reply.map_err(|status| DialError::Failed(reason(&status)))?;
     let (headers, reply, _) = reply.into_parts();
-    match envelope::answered(reply) {
+    match envelope::parse_response(reply) {
         Ok(_) => {}
-        Err(CallError::Refused(refused)) => return Err(Miss::Refused(refused)),
-        Err(other) => return Err(Miss::Failed(other.to_string())),
+        Err(CallError::Refused(refused)) => return Err(DialError::Refused(refused)),
+        Err(other) => return Err(DialError::Failed(other.to_string())),
     }
-    let theirs = CallMetadata::read(&headers).map_err(Miss::Refused)?;
-    let version = own.call_metadata.check(&theirs).map_err(Miss::Refused)?;
+    let theirs = CallMetadata::read(&headers).map_err(DialError::Refused)?;
+    let version = own.call_metadata.check(&theirs).map_err(DialError::Refused)?;
     let offers_raw_streams = headers.contains_key(RAW_STREAM_OFFER);
     Ok(Greeted { took, version, incarnation: theirs.incarnation, offers_raw_streams })
 }
 
 /// Builds a request that carries this node's metadata headers.
-pub(super) fn request<T>(own: &Own, message: T) -> Request<T> {
+pub(super) fn request<T>(own: &LocalInfo, message: T) -> Request<T> {
     Request::from_parts(own.headers.clone(), Extensions::new(), message)
 }
 
@@ -297,24 +297,24 @@ pub(super) fn request<T>(own: &Own, message: T) -> Request<T> {
 pub(super) async fn connect(
     address: SocketAddr,
     config: Arc<ClientConfig>,
-    own: &Own,
+    own: &LocalInfo,
     traffic: &Arc<Traffic>,
-) -> Result<Link, Miss> {
+) -> Result<Link, DialError> {
     let connecting = async {
-        let stream = tls(address, config).await.map_err(|error| Miss::of(&error))?;
-        let (stream, leash) = Tracked::new(stream);
-        let channel = http2(stream).await.map_err(|error| Miss::Failed(error.to_string()))?;
+        let stream = tls(address, config).await.map_err(|error| DialError::of(&error))?;
+        let (stream, guard) = Tracked::new(stream);
+        let channel = http2(stream).await.map_err(|error| DialError::Failed(error.to_string()))?;
         let client = PeersClient::new(channel)
             .max_decoding_message_size(ENVELOPE_BYTES_MAX)
             .max_encoding_message_size(ENVELOPE_BYTES_MAX);
         let Greeted { took, version, incarnation, offers_raw_streams } =
             greet(&client, own).await?;
         traffic.round_trip(took);
-        let leash = Mutex::new(Some(leash));
+        let guard = Mutex::new(Some(guard));
         let _connected = traffic.connected();
-        Ok(Link { client, leash, address, version, incarnation, offers_raw_streams, _connected })
+        Ok(Link { client, guard, address, version, incarnation, offers_raw_streams, _connected })
     };
-    let late = || Err(Miss::Failed("timed out".to_owned()));
+    let late = || Err(DialError::Failed("timed out".to_owned()));
     tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| late())
 }
 

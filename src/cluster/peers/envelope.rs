@@ -27,7 +27,7 @@ pub(super) fn last() -> Envelope {
 }
 
 /// Encodes a response or a refusal.
-pub(super) fn answer(result: Result<Bytes, Refused>) -> Envelope {
+pub(super) fn response(result: Result<Bytes, Refused>) -> Envelope {
     match result {
         Ok(body) => message(body),
         Err(refused) => Envelope { refusal: Some(refusal(refused)), ..Envelope::default() },
@@ -35,7 +35,7 @@ pub(super) fn answer(result: Result<Bytes, Refused>) -> Envelope {
 }
 
 /// Decodes a response or a refusal.
-pub(super) fn answered(envelope: Envelope) -> Result<Bytes, CallError> {
+pub(super) fn parse_response(envelope: Envelope) -> Result<Bytes, CallError> {
     match envelope.refusal {
         None => Ok(envelope.body),
         Some(refusal) => Err(refused(refusal)),
@@ -99,7 +99,7 @@ mod tests {
             Refused::NotLeader(Some(NodeId::new(7))),
             Refused::Duplicate(text()),
         ] {
-            let back = answered(answer(Err(refused.clone())));
+            let back = parse_response(response(Err(refused.clone())));
             assert_eq!(back, Err(CallError::Refused(refused)));
         }
     }
@@ -107,12 +107,12 @@ mod tests {
     #[test]
     fn a_refusal_of_a_later_release_is_still_a_refusal() {
         let refusal = Refusal { reason: 99, detail: "new".to_owned(), leader: 0 };
-        let error = answered(Envelope { refusal: Some(refusal), ..Envelope::default() });
+        let error = parse_response(Envelope { refusal: Some(refusal), ..Envelope::default() });
         assert!(matches!(error, Err(CallError::Refused(Refused::NotReady(_)))), "{error:?}");
     }
 
     #[test]
     fn an_empty_answer_is_an_answer() {
-        assert_eq!(answered(answer(Ok(Bytes::new()))), Ok(Bytes::new()));
+        assert_eq!(parse_response(response(Ok(Bytes::new()))), Ok(Bytes::new()));
     }
 }

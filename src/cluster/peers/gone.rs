@@ -22,7 +22,7 @@ use k3s_server_base::types::NodeId;
 
 /// The delays before successive probes. An exiting process closes its connections one by one, and
 /// its listening socket at some point in between.
-const PAUSES: [Duration; 7] = [
+const PROBE_DELAYS: [Duration; 7] = [
     Duration::ZERO,
     Duration::from_millis(5),
     Duration::from_millis(10),
@@ -33,34 +33,34 @@ const PAUSES: [Duration; 7] = [
 ];
 
 /// The timeout of a probe. A running host accepts or refuses at once.
-const ANSWER_MAX: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The start times of the probes of a host that may be off. There are several, because the kernel
 /// only retransmits a SYN after a second, so only a new probe gets through a link that has just
 /// recovered.
-const KNOCKS: [Duration; 3] =
+const PROBE_OFFSETS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(100), Duration::from_millis(190)];
 
 /// The result of a TCP probe of one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Knock {
+enum ProbeResult {
     /// The host is up, but no process listens.
     Refused,
     Opened,
     /// The host did not respond, which proves nothing.
-    Silence,
+    NoResponse,
 }
 
 /// A function that returns a node's verified addresses, or `None` for an unknown node.
-type Places<'a> = dyn Fn() -> Option<Vec<SocketAddr>> + Send + Sync + 'a;
+type AddressLookup<'a> = dyn Fn() -> Option<Vec<SocketAddr>> + Send + Sync + 'a;
 
 /// Completes when the process of `node` has ended.
-pub(super) async fn gone(doors: &Inbound, node: NodeId, places: &Places<'_>) {
-    let mut arrivals = doors.arrivals();
-    let mut has_called = doors.knows(node);
+pub(super) async fn gone(inbound: &Inbound, node: NodeId, addresses: &AddressLookup<'_>) {
+    let mut arrivals = inbound.arrivals();
+    let mut has_called = inbound.knows(node);
     loop {
-        if let Some(end) = doors.open(node) {
-            end.comes().await;
+        if let Some(end) = inbound.open(node) {
+            end.wait().await;
         } else if !has_called {
             if arrivals.changed().await.is_err() {
                 return std::future::pending().await;
@@ -68,21 +68,22 @@ pub(super) async fn gone(doors: &Inbound, node: NodeId, places: &Places<'_>) {
             continue;
         }
         has_called = false;
-        if has_ended(doors, node, places).await {
+        if has_ended(inbound, node, addresses).await {
             return;
         }
     }
 }
 
-async fn has_ended(doors: &Inbound, node: NodeId, places: &Places<'_>) -> bool {
-    for pause in PAUSES {
-        sleep(pause).await;
-        if doors.open(node).is_some() {
+async fn has_ended(inbound: &Inbound, node: NodeId, addresses: &AddressLookup<'_>) -> bool {
+    for delay in PROBE_DELAYS {
+        sleep(delay).await;
+        if inbound.open(node).is_some() {
             continue;
         }
-        let Some(places) = places() else { return false };
-        let knocks = join_all(places.into_iter().map(|place| knock(place, ANSWER_MAX))).await;
-        if is_proof(&knocks) {
+        let Some(addresses) = addresses() else { return false };
+        let probes =
+            join_all(addresses.into_iter().map(|target| probe(target, PROBE_TIMEOUT))).await;
+        if proves_exit(&probes) {
             return true;
         }
     }
@@ -91,28 +92,30 @@ async fn has_ended(doors: &Inbound, node: NodeId, places: &Places<'_>) -> bool {
 
 /// Returns whether a node's host appears to be off, because none of these addresses responds to a
 /// probe.
-pub(super) async fn is_off(places: Vec<SocketAddr>) -> bool {
-    let knocks = places.iter().flat_map(|place| KNOCKS.map(|when| (*place, when)));
-    let knocks = knocks.map(|(place, when)| async move {
+pub(super) async fn is_off(addresses: Vec<SocketAddr>) -> bool {
+    let probes = addresses.iter().flat_map(|target| PROBE_OFFSETS.map(|when| (*target, when)));
+    let probes = probes.map(|(target, when)| async move {
         sleep(when).await;
-        knock(place, ANSWER_MAX.saturating_sub(when)).await
+        probe(target, PROBE_TIMEOUT.saturating_sub(when)).await
     });
-    let knocks = join_all(knocks).await;
-    !knocks.is_empty() && knocks.iter().all(|knock| *knock == Knock::Silence)
+    let probes = join_all(probes).await;
+    !probes.is_empty() && probes.iter().all(|probe| *probe == ProbeResult::NoResponse)
 }
 
-async fn knock(address: SocketAddr, patience: Duration) -> Knock {
-    match timeout(patience, TcpStream::connect(address)).await {
-        Ok(Ok(_opened)) => Knock::Opened,
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => Knock::Refused,
-        Ok(Err(_)) | Err(_) => Knock::Silence,
+async fn probe(address: SocketAddr, limit: Duration) -> ProbeResult {
+    match timeout(limit, TcpStream::connect(address)).await {
+        Ok(Ok(_opened)) => ProbeResult::Opened,
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+            ProbeResult::Refused
+        }
+        Ok(Err(_)) | Err(_) => ProbeResult::NoResponse,
     }
 }
 
 /// Returns whether the probes prove that the process has ended. Timeouts are ignored, because one
 /// address may be outdated.
-fn is_proof(knocks: &[Knock]) -> bool {
-    knocks.contains(&Knock::Refused) && !knocks.contains(&Knock::Opened)
+fn proves_exit(probes: &[ProbeResult]) -> bool {
+    probes.contains(&ProbeResult::Refused) && !probes.contains(&ProbeResult::Opened)
 }
 
 #[cfg(test)]
@@ -121,16 +124,16 @@ mod tests {
 
     #[test]
     fn only_a_refusal_without_an_answer_elsewhere_is_proof() {
-        use Knock::{Opened, Refused, Silence};
-        for (knocks, expected) in [
+        use ProbeResult::{NoResponse, Opened, Refused};
+        for (probes, expected) in [
             (&[][..], false),
             (&[Refused], true),
-            (&[Refused, Silence], true),
+            (&[Refused, NoResponse], true),
             (&[Refused, Opened], false),
-            (&[Silence], false),
+            (&[NoResponse], false),
             (&[Opened], false),
         ] {
-            assert_eq!(is_proof(knocks), expected, "{knocks:?}");
+            assert_eq!(proves_exit(probes), expected, "{probes:?}");
         }
     }
 }

@@ -6,34 +6,34 @@ use std::sync::Mutex;
 use tokio::sync::watch;
 
 use super::lane::lock;
-use super::tracked::{End, Leash};
+use super::tracked::{CloseGuard, EndWatcher};
 use k3s_server_base::types::NodeId;
 
 /// The inbound connections, by the node that opened them.
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
-    leashes: Mutex<HashMap<NodeId, Vec<Leash>>>,
+    guards: Mutex<HashMap<NodeId, Vec<CloseGuard>>>,
     /// Notifies its receivers when a connection opens.
     arrivals: watch::Sender<()>,
 }
 
 impl Inbound {
     /// Registers a new connection from `node`.
-    pub(super) fn opened(&self, node: NodeId, leash: Leash) {
-        let mut doors = lock(&self.leashes);
+    pub(super) fn opened(&self, node: NodeId, guard: CloseGuard) {
+        let mut inbound = lock(&self.guards);
         // Closed connections are pruned here, so the port's caps bound the map.
-        doors.retain(|_, leashes| {
-            leashes.retain(|leash| !leash.has_ended());
-            !leashes.is_empty()
+        inbound.retain(|_, guards| {
+            guards.retain(|guard| !guard.has_ended());
+            !guards.is_empty()
         });
-        doors.entry(node).or_default().push(leash);
-        drop(doors);
+        inbound.entry(node).or_default().push(guard);
+        drop(inbound);
         self.arrivals.send_replace(());
     }
 
     /// Closes all connections from `node`.
     pub(super) fn cut(&self, node: NodeId) {
-        drop(lock(&self.leashes).remove(&node));
+        drop(lock(&self.guards).remove(&node));
     }
 
     /// Returns a receiver that is notified whenever a node connects.
@@ -42,13 +42,13 @@ impl Inbound {
     }
 
     /// Returns a handle for awaiting the end of an open connection from `node`, if there is one.
-    pub(super) fn open(&self, node: NodeId) -> Option<End> {
-        let doors = lock(&self.leashes);
-        doors.get(&node)?.iter().find(|leash| !leash.has_ended()).map(Leash::end)
+    pub(super) fn open(&self, node: NodeId) -> Option<EndWatcher> {
+        let inbound = lock(&self.guards);
+        inbound.get(&node)?.iter().find(|guard| !guard.has_ended()).map(CloseGuard::end)
     }
 
     /// Returns whether `node` has a connection, or had one that is not pruned yet.
     pub(super) fn knows(&self, node: NodeId) -> bool {
-        lock(&self.leashes).contains_key(&node)
+        lock(&self.guards).contains_key(&node)
     }
 }

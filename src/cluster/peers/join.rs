@@ -31,7 +31,7 @@ pub struct JoinConnection {
     pub binding: ChannelBinding,
 }
 
-/// Connects to the join service at `address`, without checking which server answers.
+/// Connects to the join service at `address`, without verifying the server's identity.
 pub async fn connect(address: SocketAddr) -> io::Result<JoinConnection> {
     let connecting = async {
         let config = pki::call_stranger().map_err(io::Error::other)?;

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::address::{AddressBook, Location};
-use super::dial::{self, Link, Miss, Own};
+use super::dial::{self, DialError, Link, LocalInfo};
 use super::names;
 use super::traffic::Traffic;
 use crate::pki::Pki;
@@ -40,9 +40,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of addresses used from one host name.
 const ADDRESSES_PER_NAME_MAX: usize = 4;
 
-/// The initial backoff after a failure. It doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The initial backoff after a failure. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The interval between greetings, which measure the round-trip time and announce address changes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
@@ -50,7 +50,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// The purpose of a connection. Bulk transfers have their own, so that they never delay a
 /// heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum LanePurpose {
     /// The connection for calls, and for streams that do not use a raw stream.
     Calls,
     /// The connection for snapshots.
@@ -61,7 +61,7 @@ pub(super) enum Use {
 pub(super) struct Dialer {
     pub(super) pki: Pki,
     pub(super) entropy: Arc<dyn Entropy>,
-    pub(super) own: Mutex<Arc<Own>>,
+    pub(super) own: Mutex<Arc<LocalInfo>>,
     /// Limits concurrent name lookups, because a hanging lookup cannot be cancelled.
     pub(super) resolving: Arc<Semaphore>,
     /// The addresses at which nodes responded while a different node was being dialled. DHCP may
@@ -75,7 +75,7 @@ const SIGHTINGS_MAX: usize = 256;
 
 impl Dialer {
     /// Returns this node's current call metadata and announcement.
-    pub(super) fn own(&self) -> Arc<Own> {
+    pub(super) fn own(&self) -> Arc<LocalInfo> {
         Arc::clone(&lock(&self.own))
     }
 
@@ -90,13 +90,13 @@ impl Dialer {
 /// Another node, with its addresses, connections and traffic counters.
 pub(super) struct Peer {
     pub(super) node: NodeId,
-    pub(super) book: Mutex<AddressBook>,
+    pub(super) address_book: Mutex<AddressBook>,
     pub(super) traffic: Arc<Traffic>,
     dialer: Arc<Dialer>,
     calls: Mutex<Lane>,
     bulk: Mutex<Lane>,
     /// Notified when the node's addresses change, to end a backoff early.
-    news: Notify,
+    wakeup: Notify,
 }
 
 type Dialing = SharedFuture<BoxFuture<'static, Result<Arc<Link>, CallError>>>;
@@ -108,7 +108,7 @@ struct Lane {
     failures: u32,
     /// Whether the node has connected to this one since the last attempt, which skips the next
     /// backoff.
-    is_there: bool,
+    was_contacted: bool,
 }
 
 #[derive(Default)]
@@ -129,16 +129,16 @@ impl Peer {
     pub(super) fn new(node: NodeId, dialer: Arc<Dialer>) -> Self {
         Self {
             node,
-            book: Mutex::default(),
+            address_book: Mutex::default(),
             traffic: Arc::default(),
             dialer,
             calls: Mutex::default(),
             bulk: Mutex::default(),
-            news: Notify::new(),
+            wakeup: Notify::new(),
         }
     }
 
-    pub(super) fn own(&self) -> Arc<Own> {
+    pub(super) fn own(&self) -> Arc<LocalInfo> {
         self.dialer.own()
     }
 
@@ -147,15 +147,18 @@ impl Peer {
         self.dialer.pki.call_peer(self.node).map_err(|error| self.unreachable(&error.to_string()))
     }
 
-    fn lane(&self, purpose: Use) -> MutexGuard<'_, Lane> {
+    fn lane(&self, purpose: LanePurpose) -> MutexGuard<'_, Lane> {
         lock(match purpose {
-            Use::Calls => &self.calls,
-            Use::Bulk => &self.bulk,
+            LanePurpose::Calls => &self.calls,
+            LanePurpose::Bulk => &self.bulk,
         })
     }
 
     /// Returns the open connection for `purpose`, connecting first if there is none.
-    pub(super) async fn link(self: &Arc<Self>, purpose: Use) -> Result<Arc<Link>, CallError> {
+    pub(super) async fn link(
+        self: &Arc<Self>,
+        purpose: LanePurpose,
+    ) -> Result<Arc<Link>, CallError> {
         let dialing = {
             let mut lane = self.lane(purpose);
             match &lane.state {
@@ -165,8 +168,9 @@ impl Peer {
                 }
                 State::Dialing(dialing) => dialing.clone(),
                 State::Up(_) | State::Down => {
-                    let is_there = std::mem::take(&mut lane.is_there);
-                    let dialing = self.start(purpose, if is_there { 0 } else { lane.failures });
+                    let was_contacted = std::mem::take(&mut lane.was_contacted);
+                    let dialing =
+                        self.start(purpose, if was_contacted { 0 } else { lane.failures });
                     lane.state = State::Dialing(dialing.clone());
                     dialing
                 }
@@ -177,28 +181,28 @@ impl Peer {
 
     /// Returns whether the node was removed from the cluster.
     pub(super) fn is_forgotten(&self) -> bool {
-        matches!(self.lane(Use::Calls).state, State::Forgotten)
+        matches!(self.lane(LanePurpose::Calls).state, State::Forgotten)
     }
 
     /// Returns whether the connection for calls is open.
     pub(super) fn is_connected(&self) -> bool {
-        matches!(&self.lane(Use::Calls).state, State::Up(link) if !link.has_ended())
+        matches!(&self.lane(LanePurpose::Calls).state, State::Up(link) if !link.has_ended())
     }
 
     /// Returns whether the last connection attempt failed.
     pub(super) fn is_lost(&self) -> bool {
-        let lane = self.lane(Use::Calls);
+        let lane = self.lane(LanePurpose::Calls);
         0 < lane.failures && !matches!(lane.state, State::Forgotten)
     }
 
     /// Ends any backoff, so that a pending connection attempt starts now.
     pub(super) fn wake(&self) {
-        self.news.notify_waiters();
+        self.wakeup.notify_waiters();
     }
 
     /// Sends a greeting if the connection for calls is open.
     pub(super) async fn greet(&self) {
-        let link = match &self.lane(Use::Calls).state {
+        let link = match &self.lane(LanePurpose::Calls).state {
             State::Up(link) if !link.has_ended() => Arc::clone(link),
             State::Up(_) | State::Down | State::Dialing(_) | State::Forgotten => return,
         };
@@ -215,15 +219,15 @@ impl Peer {
 
     /// Records that the node connected to this one, and ends any backoff.
     pub(super) fn has_called(&self) {
-        for purpose in [Use::Calls, Use::Bulk] {
-            self.lane(purpose).is_there = true;
+        for purpose in [LanePurpose::Calls, LanePurpose::Bulk] {
+            self.lane(purpose).was_contacted = true;
         }
         self.wake();
     }
 
     /// Closes the open connections. The next call reconnects.
     pub(super) fn hang_up(&self) {
-        for purpose in [Use::Calls, Use::Bulk] {
+        for purpose in [LanePurpose::Calls, LanePurpose::Bulk] {
             if let State::Up(link) = &self.lane(purpose).state {
                 link.cut();
             }
@@ -232,7 +236,7 @@ impl Peer {
 
     /// Closes the connections and prevents new ones.
     pub(super) fn forget(&self) {
-        for purpose in [Use::Calls, Use::Bulk] {
+        for purpose in [LanePurpose::Calls, LanePurpose::Bulk] {
             // Hold the lock throughout, so that no call can reconnect in between.
             let mut lane = self.lane(purpose);
             if let State::Up(link) = std::mem::replace(&mut lane.state, State::Forgotten) {
@@ -242,13 +246,13 @@ impl Peer {
         self.wake();
     }
 
-    fn start(self: &Arc<Self>, purpose: Use, failures: u32) -> Dialing {
+    fn start(self: &Arc<Self>, purpose: LanePurpose, failures: u32) -> Dialing {
         let peer = Arc::clone(self);
         let pause = pause(failures, self.dialer.entropy.next_u64());
         let task = tokio::spawn(async move {
             tokio::select! {
                 () = sleep(pause) => {}
-                () = peer.news.notified() => {}
+                () = peer.wakeup.notified() => {}
             }
             let dialed = timeout(ATTEMPT_MAX, peer.dial()).await;
             let dialed = dialed.unwrap_or_else(|_| Err(peer.unreachable("timed out")));
@@ -261,7 +265,7 @@ impl Peer {
     /// Stores the result of a connection attempt in the lane, and logs it.
     fn finished(
         self: &Arc<Self>,
-        purpose: Use,
+        purpose: LanePurpose,
         dialed: Result<Link, CallError>,
     ) -> Result<Arc<Link>, CallError> {
         let mut lane = self.lane(purpose);
@@ -272,7 +276,7 @@ impl Peer {
             Ok(link) => {
                 let (link, failures) = (Arc::new(link), std::mem::take(&mut lane.failures));
                 lane.state = State::Up(Arc::clone(&link));
-                if purpose == Use::Calls {
+                if purpose == LanePurpose::Calls {
                     let (name, address, version) = (self.name(), link.address, link.version);
                     tracing::info!(node = %self.node, %address, failures, version, "connected to {name}");
                     tokio::spawn(probe(Arc::downgrade(self), Arc::downgrade(&link)));
@@ -284,7 +288,7 @@ impl Peer {
                 lane.state = State::Down;
                 // Warn once per outage. Further attempts fail for the same reason every two
                 // seconds.
-                if lane.failures == 1 && purpose == Use::Calls {
+                if lane.failures == 1 && purpose == LanePurpose::Calls {
                     tracing::warn!(
                         { fields::CODE } = "peer-unreachable",
                         node = %self.node,
@@ -301,7 +305,7 @@ impl Peer {
     }
 
     fn name(&self) -> String {
-        let name = lock(&self.book).name().to_owned();
+        let name = lock(&self.address_book).name().to_owned();
         if name.is_empty() { format!("node {}", self.node) } else { name }
     }
 
@@ -315,11 +319,11 @@ impl Peer {
         let config = self.tls()?;
         let own = self.own();
         if let Some(address) = lock(&self.dialer.sightings).remove(&self.node) {
-            lock(&self.book).learn([Location::Address(address)]);
+            lock(&self.address_book).learn([Location::Address(address)]);
         }
-        let mut waiting: VecDeque<Location> = lock(&self.book).candidates().into();
+        let mut waiting: VecDeque<Location> = lock(&self.address_book).candidates().into();
         let (mut racing, mut tried) = (FuturesUnordered::new(), HashSet::new());
-        let mut misses = Vec::new();
+        let mut failed_attempts = Vec::new();
         let mut next_start = Instant::now();
         loop {
             tokio::select! {
@@ -333,45 +337,45 @@ impl Peer {
                     racing.push(self.try_one(location, config, own));
                 }
                 Some(outcome) = racing.next(), if !racing.is_empty() => match outcome {
-                    Tried::Reached(link) => {
-                        lock(&self.book).found(link.address);
+                    DialOutcome::Reached(link) => {
+                        lock(&self.address_book).record_success(link.address);
                         return Ok(link);
                     }
-                    Tried::Resolved(addresses) => {
+                    DialOutcome::Resolved(addresses) => {
                         next_start = Instant::now();
                         for address in addresses.into_iter().rev() {
                             waiting.push_front(Location::Address(address));
                         }
                     }
-                    Tried::Missed(_, Miss::Refused(refused)) => return Err(refused.into()),
-                    Tried::Missed(location, miss) => {
+                    DialOutcome::Failed(_, DialError::Refused(refused)) => return Err(refused.into()),
+                    DialOutcome::Failed(location, miss) => {
                         next_start = Instant::now();
                         self.note(&location, &miss);
-                        misses.push(format!("{location}: {miss}"));
+                        failed_attempts.push(format!("{location}: {miss}"));
                     }
                 },
                 else => break,
             }
         }
-        if misses.is_empty() {
-            misses.push("no address is known".to_owned());
+        if failed_attempts.is_empty() {
+            failed_attempts.push("no address is known".to_owned());
         }
-        Err(self.unreachable(&misses.join("; ")))
+        Err(self.unreachable(&failed_attempts.join("; ")))
     }
 
     /// Returns whether the node's process with this incarnation responds at one of the locations.
-    pub(super) async fn runs_at(&self, places: HashSet<Location>, incarnation: u64) -> bool {
+    pub(super) async fn runs_at(&self, locations: HashSet<Location>, incarnation: u64) -> bool {
         let Ok(config) = self.tls() else { return false };
         let own = self.own();
-        let ask = |place| self.try_one(place, Arc::clone(&config), Arc::clone(&own));
-        let mut asked: FuturesUnordered<_> = places.into_iter().map(ask).collect();
-        while let Some(outcome) = asked.next().await {
+        let attempt = |location| self.try_one(location, Arc::clone(&config), Arc::clone(&own));
+        let mut attempts: FuturesUnordered<_> = locations.into_iter().map(attempt).collect();
+        while let Some(outcome) = attempts.next().await {
             match outcome {
-                Tried::Reached(link) if link.incarnation == incarnation => return true,
-                Tried::Resolved(found) => {
-                    asked.extend(found.into_iter().map(Location::Address).map(ask));
+                DialOutcome::Reached(link) if link.incarnation == incarnation => return true,
+                DialOutcome::Resolved(found) => {
+                    attempts.extend(found.into_iter().map(Location::Address).map(attempt));
                 }
-                Tried::Reached(_) | Tried::Missed(..) => {}
+                DialOutcome::Reached(_) | DialOutcome::Failed(..) => {}
             }
         }
         false
@@ -381,18 +385,18 @@ impl Peer {
         &self,
         location: Location,
         config: Arc<rustls::ClientConfig>,
-        own: Arc<Own>,
-    ) -> Tried {
+        own: Arc<LocalInfo>,
+    ) -> DialOutcome {
         match location {
             Location::Address(address) => {
                 match dial::connect(address, config, &own, &self.traffic).await {
-                    Ok(link) => Tried::Reached(link),
-                    Err(miss) => Tried::Missed(location, miss),
+                    Ok(link) => DialOutcome::Reached(link),
+                    Err(miss) => DialOutcome::Failed(location, miss),
                 }
             }
             Location::Name(ref host, port) => match self.resolve(host, port).await {
-                Ok(addresses) => Tried::Resolved(addresses),
-                Err(error) => Tried::Missed(location, Miss::Failed(error)),
+                Ok(addresses) => DialOutcome::Resolved(addresses),
+                Err(error) => DialOutcome::Failed(location, DialError::Failed(error)),
             },
         }
     }
@@ -420,13 +424,13 @@ impl Peer {
     }
 
     /// Records that a different node responded at an address, and logs this once.
-    fn note(&self, location: &Location, miss: &Miss) {
-        if let (Location::Address(address), Miss::Stranger(who, node)) = (location, miss) {
-            self.traffic.stranger();
+    fn note(&self, location: &Location, miss: &DialError) {
+        if let (Location::Address(address), DialError::WrongServer(who, node)) = (location, miss) {
+            self.traffic.wrong_server();
             if let Some(node) = node {
                 self.dialer.sighted(*node, *address);
             }
-            if lock(&self.book).stranger(*address, who) {
+            if lock(&self.address_book).record_wrong_server(*address, who) {
                 let name = self.name();
                 tracing::info!(node = %self.node, %address, "{name} is not at {address}: a different server responded ({who})");
             }
@@ -435,10 +439,10 @@ impl Peer {
 }
 
 /// The result of trying one location.
-enum Tried {
+enum DialOutcome {
     Reached(Link),
     Resolved(Vec<SocketAddr>),
-    Missed(Location, Miss),
+    Failed(Location, DialError),
 }
 
 /// Sends a greeting every [`PROBE_INTERVAL`] until the connection closes.
@@ -455,12 +459,12 @@ async fn probe(peer: Weak<Peer>, link: Weak<Link>) {
 
 /// Returns the backoff after a number of failures. It doubles with each failure and has 50 %
 /// jitter, so that nodes that lost contact at the same moment do not retry in lockstep.
-fn pause(failures: u32, chance: u64) -> Duration {
+fn pause(failures: u32, random: u64) -> Duration {
     let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };
-    let whole = PAUSE_MIN.saturating_mul(1_u32.checked_shl(doublings).unwrap_or(u32::MAX));
-    let half = whole.min(PAUSE_MAX) / 2;
+    let whole = BACKOFF_MIN.saturating_mul(1_u32.checked_shl(doublings).unwrap_or(u32::MAX));
+    let half = whole.min(BACKOFF_MAX) / 2;
     let micros = u64::try_from(half.as_micros()).unwrap_or(u64::MAX);
-    half + Duration::from_micros(chance % micros.saturating_add(1))
+    half + Duration::from_micros(random % micros.saturating_add(1))
 }
 
 #[cfg(test)]

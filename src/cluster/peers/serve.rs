@@ -53,25 +53,25 @@ const JOIN_WINDOW_BYTES: u32 = 64 << 10;
 pub async fn serve<IO>(
     peers: &Peers,
     answer: Arc<dyn Answer>,
-    standings: Arc<dyn PeerStatuses>,
+    statuses: Arc<dyn PeerStatuses>,
     incoming: impl Stream<Item = io::Result<IO>>,
 ) -> Result<(), tonic::transport::Error>
 where
     IO: AsyncRead + AsyncWrite + Connected<ConnectInfo = Caller> + Unpin + Send + 'static,
 {
     let shared = Arc::clone(&peers.0);
-    let service = Arc::new(Service { shared: Arc::clone(&shared), answer, standings });
+    let service = Arc::new(Service { shared: Arc::clone(&shared), answer, statuses });
     let grpc = PeersServer::from_arc(Arc::clone(&service))
         .max_decoding_message_size(ENVELOPE_BYTES_MAX)
         .max_encoding_message_size(ENVELOPE_BYTES_MAX);
     let incoming = incoming.try_filter_map(move |connection| {
         let caller = connection.connect_info();
-        let (connection, leash) = Tracked::new(connection);
+        let (connection, guard) = Tracked::new(connection);
         if let Some(identity) = caller.identity {
-            shared.doors.opened(identity.node, leash);
+            shared.inbound.opened(identity.node, guard);
         }
         if caller.is_raw_stream {
-            tokio::spawn(raw_stream::callee::answer(Arc::clone(&service), caller, connection));
+            tokio::spawn(raw_stream::callee::serve(Arc::clone(&service), caller, connection));
             return future::ok(None);
         }
         future::ok(Some(connection))
@@ -110,15 +110,15 @@ where
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         .initial_stream_window_size(JOIN_WINDOW_BYTES)
         .initial_connection_window_size(JOIN_WINDOW_BYTES)
-        .serve_with_incoming_shutdown(Small(routes.prepare()), incoming, shutdown)
+        .serve_with_incoming_shutdown(SizeLimit(routes.prepare()), incoming, shutdown)
         .await
 }
 
 /// A middleware that rejects oversized join requests before they are buffered.
 #[derive(Clone)]
-struct Small<S>(S);
+struct SizeLimit<S>(S);
 
-impl<S> TowerService<Request<Body>> for Small<S>
+impl<S> TowerService<Request<Body>> for SizeLimit<S>
 where
     S: TowerService<Request<Body>, Response = Response<Body>>,
 {
@@ -133,17 +133,17 @@ where
     fn call(&mut self, request: Request<Body>) -> S::Future {
         // gRPC prefixes each message with a header of five bytes.
         let left = JOIN_BYTES_MAX + 5;
-        self.0.call(request.map(|body| Body::new(Bounded { body, left })))
+        self.0.call(request.map(|body| Body::new(LimitedBody { body, left })))
     }
 }
 
 /// A request body that fails once it exceeds a size limit.
-struct Bounded {
+struct LimitedBody {
     body: Body,
     left: usize,
 }
 
-impl HttpBody for Bounded {
+impl HttpBody for LimitedBody {
     type Data = Bytes;
     type Error = tonic::Status;
 

@@ -61,21 +61,21 @@ pub enum PeerStatus {
 /// A source of the membership status of callers.
 pub trait PeerStatuses: Send + Sync + 'static {
     /// Returns the status of a caller. This runs for every call and stream, so it must not do I/O.
-    fn standing(&self, visitor: &CallingPeer) -> PeerStatus;
+    fn standing(&self, calling_peer: &CallingPeer) -> PeerStatus;
 
     /// Reports a request that the caller's status does not allow, which shows that the caller still
     /// considers itself a member.
-    fn turned_away(&self, _visitor: &CallingPeer, _why: &Refused) {}
+    fn turned_away(&self, _calling_peer: &CallingPeer, _why: &Refused) {}
 }
 
 impl<F: Fn(&CallingPeer) -> PeerStatus + Send + Sync + 'static> PeerStatuses for F {
-    fn standing(&self, visitor: &CallingPeer) -> PeerStatus {
-        self(visitor)
+    fn standing(&self, calling_peer: &CallingPeer) -> PeerStatus {
+        self(calling_peer)
     }
 }
 
 /// Checks that a caller with this status may use `method`.
-fn admit(standing: PeerStatus, method: Method) -> Result<(), Refused> {
+fn admit(peer_status: PeerStatus, method: Method) -> Result<(), Refused> {
     let is_open_to_all = match method {
         Method::Hello | Method::Admit => true,
         Method::Append
@@ -89,12 +89,12 @@ fn admit(standing: PeerStatus, method: Method) -> Result<(), Refused> {
         | Method::Ping
         | Method::Report => false,
     };
-    if is_open_to_all { Ok(()) } else { admit_to_all(standing) }
+    if is_open_to_all { Ok(()) } else { require_member(peer_status) }
 }
 
 /// Checks that a caller with this status may use the methods that are reserved for members.
-fn admit_to_all(standing: PeerStatus) -> Result<(), Refused> {
-    match standing {
+fn require_member(peer_status: PeerStatus) -> Result<(), Refused> {
+    match peer_status {
         PeerStatus::Member => Ok(()),
         PeerStatus::Stranger => Err(Refused::NotAMember),
         PeerStatus::Removed(why) => Err(Refused::Removed(why)),
@@ -111,16 +111,20 @@ type Replies = BoxStream<Result<Bytes, Refused>>;
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
     pub(super) answer: Arc<dyn Answer>,
-    pub(super) standings: Arc<dyn PeerStatuses>,
+    pub(super) statuses: Arc<dyn PeerStatuses>,
 }
 
 impl Service {
     /// Identifies the caller of a gRPC request.
-    fn visitor_of<T>(&self, request: &Request<T>) -> Result<Result<CallingPeer, Refused>, Status> {
+    fn calling_peer_of<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<Result<CallingPeer, Refused>, Status> {
         let caller = request.extensions().get::<Caller>().ok_or_else(no_certificate)?;
         let node = self.node_of(caller)?;
         let call_metadata = CallMetadata::read(request.metadata());
-        Ok(call_metadata.and_then(|call_metadata| self.visitor(node, caller.remote, call_metadata)))
+        Ok(call_metadata
+            .and_then(|call_metadata| self.calling_peer(node, caller.remote, call_metadata)))
     }
 
     /// Returns the node id from the caller's peer certificate. The TLS handshake already requires
@@ -135,7 +139,7 @@ impl Service {
 
     /// Checks the caller's cluster id and versions, and logs an incompatible release once per
     /// process.
-    pub(super) fn visitor(
+    pub(super) fn calling_peer(
         &self,
         node: NodeId,
         remote: SocketAddr,
@@ -161,25 +165,30 @@ impl Service {
         self.shared.own().call_metadata.reads(version.max(1))
     }
 
-    async fn answer(&self, visitor: CallingPeer, envelope: Envelope) -> Result<Bytes, Refused> {
-        let standing = self.standings.standing(&visitor);
+    async fn handle_call(
+        &self,
+        calling_peer: CallingPeer,
+        envelope: Envelope,
+    ) -> Result<Bytes, Refused> {
+        let peer_status = self.statuses.standing(&calling_peer);
         if envelope.method == 0 {
             // Ignore the addresses that a removed node or a duplicate announces.
-            if matches!(standing, PeerStatus::Member | PeerStatus::Stranger) {
-                let from = visitor.remote.ip();
-                self.shared.greeted(visitor.node, from, &envelope.body);
+            if matches!(peer_status, PeerStatus::Member | PeerStatus::Stranger) {
+                let from = calling_peer.remote.ip();
+                self.shared.greeted(calling_peer.node, from, &envelope.body);
             }
             return Ok(Bytes::new());
         }
         self.reads(envelope.wire_version)?;
         let method = Method::of_number(envelope.method);
         let method = method.ok_or_else(|| unknown(envelope.method))?;
-        admit(standing, method).inspect_err(|why| self.standings.turned_away(&visitor, why))?;
-        let peer = self.shared.peer(visitor.node);
+        admit(peer_status, method)
+            .inspect_err(|why| self.statuses.turned_away(&calling_peer, why))?;
+        let peer = self.shared.peer(calling_peer.node);
         if let Some(peer) = &peer {
             peer.traffic.received(envelope.body.len());
         }
-        let reply = self.answer.answer(visitor.node, method, envelope.body).await?;
+        let reply = self.answer.answer(calling_peer.node, method, envelope.body).await?;
         if let Some(peer) = &peer {
             peer.traffic.sent(reply.len());
         }
@@ -189,16 +198,16 @@ impl Service {
     /// Starts the stream that the envelope `opening` requests, if the caller may use it.
     pub(super) fn start(
         &self,
-        visitor: &CallingPeer,
+        calling_peer: &CallingPeer,
         opening: &Envelope,
         requests: impl Stream<Item = Arrived> + Send + Unpin + 'static,
     ) -> Result<Replies, Refused> {
         self.reads(opening.wire_version)?;
         let method = StreamMethod::of_number(opening.method);
         let method = method.ok_or_else(|| unknown(opening.method))?;
-        admit_to_all(self.standings.standing(visitor))
-            .inspect_err(|why| self.standings.turned_away(visitor, why))?;
-        let traffic = self.shared.peer(visitor.node).map(|peer| Arc::clone(&peer.traffic));
+        require_member(self.statuses.standing(calling_peer))
+            .inspect_err(|why| self.statuses.turned_away(calling_peer, why))?;
+        let traffic = self.shared.peer(calling_peer.node).map(|peer| Arc::clone(&peer.traffic));
         let incoming = Incoming { requests: Some(requests), traffic: traffic.clone() };
         let requests: BoxStream<_> = match method {
             // This stream lasts for the leader's whole term, so shutdown must end it. The others
@@ -206,7 +215,7 @@ impl Service {
             StreamMethod::Append => Box::pin(incoming.take_until(self.shared.closed())),
             StreamMethod::Snapshot | StreamMethod::Propose => Box::pin(incoming),
         };
-        let replies = self.answer.answer_stream(visitor.node, method, requests);
+        let replies = self.answer.answer_stream(calling_peer.node, method, requests);
         Ok(Box::pin(replies.inspect(move |reply| {
             if let (Ok(body), Some(traffic)) = (reply, &traffic) {
                 traffic.sent(body.len());
@@ -236,11 +245,11 @@ pub(super) async fn opening(
 pub(super) fn enveloped(started: Result<Replies, Refused>) -> impl Stream<Item = Envelope> {
     let first = started.as_ref().map(|_| Bytes::new()).map_err(Refused::clone);
     let replies = started.unwrap_or_else(|_| Box::pin(stream::empty()));
-    stream::iter([first]).chain(replies).map(envelope::answer)
+    stream::iter([first]).chain(replies).map(envelope::response)
 }
 
 /// Drains a stream that is no longer needed, for at most [`GONE_TIMEOUT`].
-pub(super) async fn run_out(rest: impl Stream) {
+pub(super) async fn drain(rest: impl Stream) {
     if tokio::time::timeout(GONE_TIMEOUT, rest.count()).await.is_err() {
         tracing::debug!("dropped an unfinished stream after its caller disconnected");
     }
@@ -248,7 +257,7 @@ pub(super) async fn run_out(rest: impl Stream) {
 
 /// Runs a reply stream in its own task. gRPC drops the response stream when the caller disconnects,
 /// and the separate task gives the handler time to see the error in its requests and clean up.
-fn apart(mut replies: Replies) -> Replies {
+fn spawn_replies(mut replies: Replies) -> Replies {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {
@@ -261,7 +270,7 @@ fn apart(mut replies: Replies) -> Replies {
                 break;
             }
         }
-        run_out(replies).await;
+        drain(replies).await;
     });
     Box::pin(ReceiverStream::new(receiver))
 }
@@ -275,14 +284,14 @@ impl PeersService for Service {
     type StreamStream = BoxStream<Result<Envelope, Status>>;
 
     async fn call(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        let visitor = self.visitor_of(&request)?;
+        let calling_peer = self.calling_peer_of(&request)?;
         let envelope = request.into_inner();
         let is_greeting = envelope.method == 0;
-        let result = match visitor {
-            Ok(visitor) => self.answer(visitor, envelope).await,
+        let result = match calling_peer {
+            Ok(calling_peer) => self.handle_call(calling_peer, envelope).await,
             Err(refused) => Err(refused),
         };
-        let mut response = Response::new(envelope::answer(result));
+        let mut response = Response::new(envelope::response(result));
         if is_greeting {
             *response.metadata_mut() = self.shared.own().headers.clone();
             response.metadata_mut().insert(dial::RAW_STREAM_OFFER, 1.into());
@@ -294,12 +303,12 @@ impl PeersService for Service {
         &self,
         request: Request<Streaming<Envelope>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let visitor = self.visitor_of(&request)?;
+        let calling_peer = self.calling_peer_of(&request)?;
         let mut requests = request.into_inner().map_err(|status| dial::reason(&status));
         let start = async {
-            let visitor = visitor?;
+            let calling_peer = calling_peer?;
             let opening = opening(&mut requests).await?;
-            self.start(&visitor, &opening, requests).map(apart)
+            self.start(&calling_peer, &opening, requests).map(spawn_replies)
         };
         Ok(Response::new(Box::pin(enveloped(start.await).map(Ok))))
     }
@@ -349,13 +358,13 @@ mod tests {
             (PeerStatus::Removed("retired".to_owned()), Refused::Removed("retired".to_owned())),
             (PeerStatus::Duplicate("pi-2".to_owned()), Refused::Duplicate("pi-2".to_owned())),
         ];
-        for (standing, refused) in out {
+        for (peer_status, refused) in out {
             for method in Method::ALL {
                 let is_open = [Method::Hello, Method::Admit].contains(method);
                 let expected = if is_open { Ok(()) } else { Err(refused.clone()) };
-                assert_eq!(admit(standing.clone(), *method), expected, "{method:?}");
+                assert_eq!(admit(peer_status.clone(), *method), expected, "{method:?}");
             }
-            assert_eq!(admit_to_all(standing), Err(refused));
+            assert_eq!(require_member(peer_status), Err(refused));
         }
         for method in Method::ALL {
             assert_eq!(admit(PeerStatus::Member, *method), Ok(()));

@@ -10,64 +10,64 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{oneshot, watch};
 use tonic::transport::server::Connected;
 
-/// A byte stream that fails once its [`Leash`] is dropped.
+/// A byte stream that fails once its [`CloseGuard`] is dropped.
 #[derive(Debug)]
 pub(super) struct Tracked<S> {
     io: S,
     cut: oneshot::Receiver<Infallible>,
-    was_cut: bool,
-    /// A sender that is dropped with the stream, which notifies every [`End`].
+    was_closed: bool,
+    /// A sender that is dropped with the stream, which notifies every [`EndWatcher`].
     _open: watch::Sender<()>,
 }
 
 /// A guard that closes its [`Tracked`] stream on drop.
 #[derive(Debug)]
 #[must_use = "the connection is closed when this is dropped"]
-pub(super) struct Leash {
+pub(super) struct CloseGuard {
     _cut: oneshot::Sender<Infallible>,
-    end: End,
+    end: EndWatcher,
 }
 
 /// A handle for awaiting the end of a stream. It does not keep the stream open.
 #[derive(Clone, Debug)]
-pub(super) struct End(watch::Receiver<()>);
+pub(super) struct EndWatcher(watch::Receiver<()>);
 
-impl End {
+impl EndWatcher {
     /// Returns whether the stream was closed.
-    pub(super) fn has_come(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         self.0.has_changed().is_err()
     }
 
     /// Completes when the stream is closed.
-    pub(super) async fn comes(mut self) {
+    pub(super) async fn wait(mut self) {
         while self.0.changed().await.is_ok() {}
     }
 }
 
-impl Leash {
+impl CloseGuard {
     /// Returns whether the stream was closed.
     pub(super) fn has_ended(&self) -> bool {
-        self.end.has_come()
+        self.end.has_ended()
     }
 
     /// Returns a handle for awaiting the end of the stream.
-    pub(super) fn end(&self) -> End {
+    pub(super) fn end(&self) -> EndWatcher {
         self.end.clone()
     }
 }
 
 impl<S> Tracked<S> {
-    pub(super) fn new(io: S) -> (Self, Leash) {
+    pub(super) fn new(io: S) -> (Self, CloseGuard) {
         let (sender, cut) = oneshot::channel();
         let (open, end) = watch::channel(());
-        let leash = Leash { _cut: sender, end: End(end) };
-        (Self { io, cut, was_cut: false, _open: open }, leash)
+        let guard = CloseGuard { _cut: sender, end: EndWatcher(end) };
+        (Self { io, cut, was_closed: false, _open: open }, guard)
     }
 
     /// Fails if the guard was dropped. Otherwise registers the waker for that event.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        self.was_cut = self.was_cut || Pin::new(&mut self.cut).poll(cx).is_ready();
-        if self.was_cut {
+        self.was_closed = self.was_closed || Pin::new(&mut self.cut).poll(cx).is_ready();
+        if self.was_closed {
             return Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
                 "the connection was closed locally",
@@ -94,7 +94,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.was_cut {
+        if self.was_closed {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Pin::new(&mut self.io).poll_write(cx, bytes)
@@ -105,7 +105,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.was_cut {
+        if self.was_closed {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Pin::new(&mut self.io).poll_write_vectored(cx, slices)
@@ -141,17 +141,17 @@ mod tests {
     #[tokio::test]
     async fn dropping_the_leash_cuts_a_stream_that_waits_for_bytes() {
         let (near, mut far) = tokio::io::duplex(64);
-        let (mut tracked, leash) = Tracked::new(near);
+        let (mut tracked, guard) = Tracked::new(near);
         far.write_all(b"x").await.unwrap();
         assert_eq!(tracked.read_u8().await.unwrap(), b'x');
         let reading = tokio::spawn(async move { tracked.read_u8().await });
         tokio::task::yield_now().await;
-        assert!(!leash.has_ended());
+        assert!(!guard.has_ended());
 
-        let end = leash.end();
-        drop(leash);
+        let end = guard.end();
+        drop(guard);
         let error = reading.await.unwrap().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
-        end.comes().await;
+        end.wait().await;
     }
 }

@@ -19,7 +19,7 @@ pub(super) struct Traffic {
     sent_failures: AtomicU64,
     received_failures: AtomicU64,
     connects: AtomicU64,
-    strangers: AtomicU64,
+    wrong_servers: AtomicU64,
     connections: AtomicU64,
     round_trips: Histogram,
 }
@@ -33,7 +33,7 @@ impl Default for Traffic {
             sent_failures: zero(),
             received_failures: zero(),
             connects: zero(),
-            strangers: zero(),
+            wrong_servers: zero(),
             connections: zero(),
             round_trips: Histogram::new(&MICROS),
         }
@@ -60,8 +60,8 @@ impl Traffic {
     }
 
     /// Counts a connection attempt at which a different server responded.
-    pub(super) fn stranger(&self) {
-        self.strangers.fetch_add(1, Relaxed);
+    pub(super) fn wrong_server(&self) {
+        self.wrong_servers.fetch_add(1, Relaxed);
     }
 
     pub(super) fn round_trip(&self, took: Duration) {
@@ -119,7 +119,7 @@ pub(super) fn write(
     page.counters_by(name, help, &rows("To", |traffic| &traffic.connects))?;
     let name = "k3s_server_peer_strangers";
     let help = "The number of times that a different server responded at a peer's address";
-    page.counters_by(name, help, &rows("To", |traffic| &traffic.strangers))?;
+    page.counters_by(name, help, &rows("To", |traffic| &traffic.wrong_servers))?;
 
     let active: Vec<_> = nodes
         .iter()

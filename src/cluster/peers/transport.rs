@@ -20,11 +20,11 @@ use tonic::metadata::MetadataMap;
 
 use super::address::{self, Location};
 use super::call_metadata::CallMetadata;
-use super::dial::{self, Link, Own};
+use super::dial::{self, Link, LocalInfo};
 use super::envelope;
 use super::gone;
 use super::inbound::Inbound;
-use super::lane::{Dialer, Peer, Use, lock};
+use super::lane::{Dialer, LanePurpose, Peer, lock};
 use super::raw_stream;
 use super::traffic;
 use crate::pki::{CertificateRole, Pki};
@@ -65,7 +65,7 @@ pub(super) struct Shared {
     peers: Mutex<HashMap<NodeId, Arc<Peer>>>,
     hints: Mutex<Vec<Location>>,
     /// The inbound connections from peers.
-    pub(super) doors: Inbound,
+    pub(super) inbound: Inbound,
     greetings: broadcast::Sender<NodeId>,
     /// Whether this node has stopped serving peers.
     closed: watch::Sender<bool>,
@@ -91,7 +91,7 @@ impl Peers {
         let node = pki.identity(CertificateRole::Peer).node;
         let mut headers = MetadataMap::new();
         call_metadata.write(&mut headers);
-        let own = Own { call_metadata, headers, announcement: announcement(member) };
+        let own = LocalInfo { call_metadata, headers, announcement: announcement(member) };
         let own = Mutex::new(Arc::new(own));
         let resolving = Arc::new(Semaphore::new(LOOKUPS_MAX));
         Self(Arc::new(Shared {
@@ -99,7 +99,7 @@ impl Peers {
             node,
             peers: Mutex::default(),
             hints: Mutex::default(),
-            doors: Inbound::default(),
+            inbound: Inbound::default(),
             greetings: broadcast::Sender::new(GREETINGS),
             closed: watch::Sender::default(),
             refused: Mutex::default(),
@@ -115,7 +115,7 @@ impl Peers {
     /// seconds, before the membership change is committed.
     pub fn announce(&self, member: &Member) {
         let mut own = lock(&self.0.dialer.own);
-        *own = Arc::new(Own { announcement: announcement(member), ..Own::clone(&own) });
+        *own = Arc::new(LocalInfo { announcement: announcement(member), ..LocalInfo::clone(&own) });
     }
 
     /// Makes [`super::serve`] return. The node then receives no more entries from the leader, so
@@ -137,7 +137,7 @@ impl Peers {
     /// through.
     pub fn hint(&self, hints: Vec<Location>) {
         for peer in lock(&self.0.peers).values() {
-            lock(&peer.book).hint(&hints);
+            lock(&peer.address_book).hint(&hints);
             peer.wake();
         }
         *lock(&self.0.hints) = hints;
@@ -146,7 +146,7 @@ impl Peers {
     /// Adds locations of `node` that were learned from a source other than its greeting.
     pub fn learn(&self, node: NodeId, locations: impl IntoIterator<Item = Location>) {
         if let Some(peer) = self.0.peer(node)
-            && lock(&peer.book).learn(locations)
+            && lock(&peer.address_book).learn(locations)
         {
             peer.wake();
         }
@@ -160,7 +160,7 @@ impl Peers {
             peer.forget();
         }
         lock(&self.0.dialer.sightings).remove(&node);
-        self.0.doors.cut(node);
+        self.0.inbound.cut(node);
     }
 
     /// Returns whether the last attempt to connect to `node` failed.
@@ -200,22 +200,22 @@ impl Shared {
             return None;
         }
         let peer = Arc::new(Peer::new(node, Arc::clone(&self.dialer)));
-        lock(&peer.book).hint(&lock(&self.hints));
+        lock(&peer.address_book).hint(&lock(&self.hints));
         peers.insert(node, Arc::clone(&peer));
         Some(peer)
     }
 
     fn member(&self, to: &Member) -> Result<Arc<Peer>, CallError> {
-        let nobody =
+        let not_a_peer =
             || CallError::Unreachable(format!("node {} is not a peer of this node", to.id));
-        let peer = self.peer(to.id).ok_or_else(nobody)?;
-        if lock(&peer.book).record(to) {
+        let peer = self.peer(to.id).ok_or_else(not_a_peer)?;
+        if lock(&peer.address_book).record(to) {
             peer.wake();
         }
         Ok(peer)
     }
 
-    pub(super) fn own(&self) -> Arc<Own> {
+    pub(super) fn own(&self) -> Arc<LocalInfo> {
         self.dialer.own()
     }
 
@@ -228,15 +228,15 @@ impl Shared {
     pub(super) fn greeted(&self, node: NodeId, from: IpAddr, announcement: &[u8]) {
         let Ok(member) = wire::Member::decode(announcement) else { return };
         let Some(peer) = self.peer(node) else { return };
-        let said = member.peer_urls.iter().filter_map(|url| Location::of_url(url));
-        let mut locations: Vec<_> = said.take(4).collect();
-        let mut book = lock(&peer.book);
-        let port = locations.first().map_or_else(|| book.port(), Location::port);
+        let announced = member.peer_urls.iter().filter_map(|url| Location::of_url(url));
+        let mut locations: Vec<_> = announced.take(4).collect();
+        let mut address_book = lock(&peer.address_book);
+        let port = locations.first().map_or_else(|| address_book.port(), Location::port);
         let called_from = SocketAddr::new(from.to_canonical(), port);
-        book.called_from(called_from);
+        address_book.called_from(called_from);
         locations.push(Location::Address(called_from));
-        book.learn(locations);
-        drop(book);
+        address_book.learn(locations);
+        drop(address_book);
         peer.has_called();
         // There may be no receiver.
         drop(self.greetings.send(node));
@@ -317,24 +317,25 @@ impl Transport for Peers {
     fn gone(&self, node: NodeId) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.0);
         Box::pin(async move {
-            let places = || shared.peer(node).map(|peer| lock(&peer.book).proven());
-            gone::gone(&shared.doors, node, &places).await;
+            let locations = || shared.peer(node).map(|peer| lock(&peer.address_book).proven());
+            gone::gone(&shared.inbound, node, &locations).await;
         })
     }
 
     fn is_off(&self, node: NodeId) -> BoxFuture<'static, bool> {
-        let places = self.0.peer(node).map(|peer| lock(&peer.book).proven());
-        Box::pin(gone::is_off(places.unwrap_or_default()))
+        let locations = self.0.peer(node).map(|peer| lock(&peer.address_book).proven());
+        Box::pin(gone::is_off(locations.unwrap_or_default()))
     }
 
     fn runs(&self, member: &Member, incarnation: u64) -> BoxFuture<'static, bool> {
-        let (peer, places) = (self.0.peer(member.id), address::places(member));
+        let (peer, locations) = (self.0.peer(member.id), address::locations(member));
         Box::pin(async move {
             match peer {
                 Some(peer) => {
-                    let proven = lock(&peer.book).proven().into_iter().map(Location::Address);
-                    let places = places.into_iter().chain(proven).collect();
-                    peer.runs_at(places, incarnation).await
+                    let proven =
+                        lock(&peer.address_book).proven().into_iter().map(Location::Address);
+                    let locations = locations.into_iter().chain(proven).collect();
+                    peer.runs_at(locations, incarnation).await
                 }
                 None => false,
             }
@@ -371,7 +372,8 @@ async fn call(
     }
     loop {
         let late = || CallError::Unreachable(format!("timed out connecting to node {}", peer.node));
-        let link = timeout_at(deadline, peer.link(Use::Calls)).await.map_err(|_| late())??;
+        let link =
+            timeout_at(deadline, peer.link(LanePurpose::Calls)).await.map_err(|_| late())??;
         let envelope = envelope::open(method.number(), link.version, body.clone());
         let mut request = dial::request(&peer.own(), envelope);
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -379,7 +381,7 @@ async fn call(
         match timeout_at(deadline, client.call(request)).await {
             Ok(Ok(reply)) => {
                 peer.traffic.sent(body.len());
-                let reply = envelope::answered(reply.into_inner())?;
+                let reply = envelope::parse_response(reply.into_inner())?;
                 peer.traffic.received(reply.len());
                 return Ok(reply);
             }
@@ -403,13 +405,13 @@ async fn lasting_stream(
     method: StreamMethod,
     requests: BoxStream<Bytes>,
 ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
-    let link = peer.link(Use::Calls).await?;
+    let link = peer.link(LanePurpose::Calls).await?;
     if link.offers_raw_streams {
         let opened =
             timeout(RAW_STREAM_TIMEOUT, raw_stream::caller::open(peer, &link, method)).await;
         match opened.unwrap_or_else(|late| Err(late.into())) {
             Ok((raw_stream, first)) => {
-                envelope::answered(first)?;
+                envelope::parse_response(first)?;
                 return Ok(raw_stream.carry(requests, link, Arc::clone(&peer.traffic)));
             }
             Err(error) => {
@@ -426,12 +428,12 @@ async fn stream(
     requests: BoxStream<Bytes>,
 ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
     let purpose = match method {
-        StreamMethod::Append | StreamMethod::Propose => Use::Calls,
-        StreamMethod::Snapshot => Use::Bulk,
+        StreamMethod::Append | StreamMethod::Propose => LanePurpose::Calls,
+        StreamMethod::Snapshot => LanePurpose::Bulk,
     };
     let link = peer.link(purpose).await?;
     let (accept, accepted) = oneshot::channel();
-    let (leash, unwanted) = oneshot::channel();
+    let (guard, unwanted) = oneshot::channel();
     let outgoing = Outgoing {
         stage: Stage::Opening(method.number(), link.version),
         accepted,
@@ -452,7 +454,7 @@ async fn stream(
         })?;
         let replies_stream = replies.get_mut();
         match replies_stream.message().await {
-            Ok(Some(first)) => envelope::answered(first)?,
+            Ok(Some(first)) => envelope::parse_response(first)?,
             Ok(None) => {
                 return Err(unreachable("the stream was closed before it was accepted".to_owned()));
             }
@@ -465,7 +467,7 @@ async fn stream(
     let replies = timeout(STREAM_TIMEOUT, opening).await.unwrap_or_else(|_| late())?;
     // The receiver is only gone if the connection closed, which the replies then report.
     accept.send(()).ok();
-    Ok(Box::pin(Replies { replies: Some((replies, leash)), peer: Arc::clone(peer), _link: link }))
+    Ok(Box::pin(Replies { replies: Some((replies, guard)), peer: Arc::clone(peer), _link: link }))
 }
 
 enum Stage {
@@ -545,7 +547,7 @@ impl Stream for Replies {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Some((replies, _)) = &mut self.replies else { return Poll::Ready(None) };
         let item = match ready!(Pin::new(replies).poll_next(cx)) {
-            Some(Ok(envelope)) => envelope::answered(envelope),
+            Some(Ok(envelope)) => envelope::parse_response(envelope),
             Some(Err(status)) => {
                 self.peer.traffic.sending_failed();
                 Err(CallError::Interrupted(dial::reason(&status)))

@@ -28,7 +28,7 @@ pub fn call_stranger() -> Result<Arc<ClientConfig>, Error> {
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(KeyOnly { algorithms }))
+        .with_custom_certificate_verifier(Arc::new(KeyOnlyVerifier { algorithms }))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_JOIN.to_vec()];
     config.resumption = Resumption::disabled();
@@ -66,11 +66,11 @@ pub fn introduced(
 
 /// A verifier that only checks that the server holds the key of its certificate.
 #[derive(Debug)]
-struct KeyOnly {
+struct KeyOnlyVerifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for KeyOnly {
+impl ServerCertVerifier for KeyOnlyVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -44,14 +44,14 @@ impl Names {
         if !is_host(name) {
             return Err(NamesError::Invalid(name.to_owned()));
         }
-        self.room()?;
+        self.check_capacity()?;
         self.hosts.insert(name.to_ascii_lowercase());
         Ok(())
     }
 
     /// Adds an address of this node.
     pub fn add_address(&mut self, address: IpAddr) -> Result<(), NamesError> {
-        self.room()?;
+        self.check_capacity()?;
         self.addresses.insert(address);
         Ok(())
     }
@@ -71,7 +71,7 @@ impl Names {
         Self { hosts, addresses }
     }
 
-    fn room(&self) -> Result<(), NamesError> {
+    fn check_capacity(&self) -> Result<(), NamesError> {
         if self.hosts.len() + self.addresses.len() < NAMES_MAX {
             Ok(())
         } else {

@@ -116,12 +116,12 @@ impl ResolvesServerCert for LiveCertificate {
 /// A certificate resolver that appends the CA certificate, which a joining node compares with the
 /// hash in its token.
 #[derive(Debug)]
-struct Introduced {
+struct ResolverWithAuthority {
     live: Arc<LiveCertificate>,
     authority: CertificateDer<'static>,
 }
 
-impl ResolvesServerCert for Introduced {
+impl ResolvesServerCert for ResolverWithAuthority {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut certified = CertifiedKey::clone(&self.live.current());
         certified.cert.push(self.authority.clone());
@@ -249,7 +249,7 @@ impl Tls {
         match port {
             Port::Clients => self.server.clone(),
             Port::Peers => self.peer.clone(),
-            Port::Join => Arc::new(Introduced {
+            Port::Join => Arc::new(ResolverWithAuthority {
                 live: Arc::clone(&self.peer),
                 authority: self.authority.clone(),
             }),

@@ -42,14 +42,14 @@ use k3s_server_raft::Leaving;
 
 /// The resets and restores that a node's data has on record.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Past {
+pub struct ResetHistory {
     /// The records, oldest first.
     pub resets: Vec<Reset>,
     /// The nodes that these resets have retired.
     pub left_behind: BTreeSet<NodeId>,
 }
 
-impl Past {
+impl ResetHistory {
     /// Collects the history from the records of a state.
     pub fn new(resets: Vec<Reset>, nodes: &[(NodeId, NodeRecord)]) -> Self {
         let retired = nodes.iter().filter(|(_, one)| Leaving::was_reset(&one.retired_reason));
@@ -73,7 +73,7 @@ pub struct LocalState {
     /// The latest epoch of every present or former member on record.
     pub known: BTreeMap<NodeId, u64>,
     /// The resets and restores on record.
-    pub past: Past,
+    pub reset_history: ResetHistory,
     /// Whether the node is not admitted yet. No member remembers such a node, so one response is
     /// enough.
     pub joining: bool,
@@ -91,7 +91,7 @@ pub struct PeerResponse {
     /// The highest vote of this node that the peer knows.
     pub vote: Option<Vote>,
     /// The highest entry that this node has acknowledged to the peer.
-    pub kept: Option<LogId>,
+    pub acknowledged: Option<LogId>,
     /// The reason for this node's removal, if it was removed.
     pub retired: Option<String>,
     /// The name and address of another running process with this node's id.
@@ -324,7 +324,7 @@ pub fn decide(own: &LocalState, responses: &BTreeMap<NodeId, PeerResponse>) -> S
         }
     }
     for (who, response) in responses {
-        if let Some(what) = forgotten(own, response) {
+        if let Some(what) = lost_state(own, response) {
             return StartupDecision::Amnesia { what, who: *who };
         }
     }
@@ -355,7 +355,7 @@ pub fn decide(own: &LocalState, responses: &BTreeMap<NodeId, PeerResponse>) -> S
 }
 
 /// Returns the state that this node has lost, according to one peer.
-fn forgotten(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
+fn lost_state(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
     if own.epoch <= response.epoch {
         return Some(LostState::Epoch { here: own.epoch, known: response.epoch });
     }
@@ -366,13 +366,13 @@ fn forgotten(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
     {
         return Some(LostState::Vote { here: own.vote, known });
     }
-    if let Some(known) = response.kept
+    if let Some(known) = response.acknowledged
         && own.last < Some(known)
         && voted <= Some((known.term, known.leader))
     {
         return Some(LostState::Entry { here: own.last, known });
     }
-    own.forgot_member(&response.voters)
+    own.lost_member(&response.voters)
 }
 
 impl LocalState {
@@ -383,7 +383,7 @@ impl LocalState {
 
     /// Returns a member of a peer's membership `shown` that this node must have agreed to add, but
     /// no longer knows.
-    fn forgot_member(&self, shown: &Voters) -> Option<LostState> {
+    fn lost_member(&self, shown: &Voters) -> Option<LostState> {
         let met = |node| self.has_met(node);
         if self.joining
             || history::read(self.node, &self.voters, shown, &met) != MembershipEvidence::Forgotten
@@ -400,7 +400,7 @@ impl LocalState {
         if self.epoch < response.epoch {
             return Some(LostState::Epoch { here: self.epoch, known: response.epoch });
         }
-        self.forgot_member(&response.voters)
+        self.lost_member(&response.voters)
     }
 }
 
@@ -413,9 +413,10 @@ fn have_met(own: &LocalState, response: &PeerResponse) -> bool {
 /// leader and flags are ignored.
 fn is_outdated(own: &LocalState, who: NodeId, response: &PeerResponse) -> bool {
     let recorded = own.known.get(&who).copied().unwrap_or_default();
-    let forgot_a_start = response.own_epoch.is_some_and(|epoch| epoch < recorded);
-    let before_us = !own.joining && !have_met(own, response) && !response.voters.members.is_empty();
-    forgot_a_start || before_us && !history::could_change_without(who, &response.voters)
+    let lost_a_start = response.own_epoch.is_some_and(|epoch| epoch < recorded);
+    let predates_this_node =
+        !own.joining && !have_met(own, response) && !response.voters.members.is_empty();
+    lost_a_start || predates_this_node && !history::could_change_without(who, &response.voters)
 }
 
 fn is_compatible(own: &LocalState, response: &PeerResponse) -> bool {
@@ -463,16 +464,16 @@ fn check_quorum(
     usable: &BTreeMap<NodeId, &PeerResponse>,
 ) -> StartupDecision {
     let voters = newest(own, usable);
-    let mut answered: BTreeSet<NodeId> =
+    let mut responded: BTreeSet<NodeId> =
         usable.iter().filter(|(_, response)| !response.earlier).map(|(who, _)| *who).collect();
     let enough = if own.joining {
-        !answered.is_empty()
+        !responded.is_empty()
     } else {
-        answered.insert(own.node);
-        voters.have_majority(&answered)
+        responded.insert(own.node);
+        voters.have_majority(&responded)
     };
     if enough {
-        let silent = leaders_without_answer(own, responses);
+        let silent = leaders_without_response(own, responses);
         return if silent.is_empty() {
             StartupDecision::Welcome
         } else {
@@ -486,9 +487,9 @@ fn check_quorum(
         .map(|(who, _)| *who)
         .collect();
     let missing: BTreeSet<NodeId> =
-        voters.all().difference(&answered).copied().filter(|voter| *voter != own.node).collect();
+        voters.all().difference(&responded).copied().filter(|voter| *voter != own.node).collect();
     let waiting_helps = voters.have_majority(
-        &answered.union(&missing).copied().filter(|voter| !incompatible.contains(voter)).collect(),
+        &responded.union(&missing).copied().filter(|voter| !incompatible.contains(voter)).collect(),
     );
     if let Some(who) = incompatible.first().copied()
         && (!waiting_helps || own.joining)
@@ -501,7 +502,7 @@ fn check_quorum(
 
 /// Returns the current leaders that have not responded. A joining node has acknowledged nothing, so
 /// it waits for none.
-fn leaders_without_answer(
+fn leaders_without_response(
     own: &LocalState,
     responses: &BTreeMap<NodeId, PeerResponse>,
 ) -> BTreeSet<NodeId> {

@@ -30,7 +30,7 @@ fn own() -> LocalState {
         last: Some(id(3, 2, 100)),
         voters: voters(1, &[ME, B, C]),
         known: BTreeMap::from([(ME, 4), (B, 7), (C, 7)]),
-        past: Past::default(),
+        reset_history: ResetHistory::default(),
         joining: false,
         wire_versions: 1..=1,
         format: 1,
@@ -42,7 +42,7 @@ fn response() -> PeerResponse {
     PeerResponse {
         epoch: 4,
         vote: Some(vote(3, 2)),
-        kept: Some(id(3, 2, 100)),
+        acknowledged: Some(id(3, 2, 100)),
         voters: voters(1, &[ME, B, C]),
         last: Some(id(3, 2, 100)),
         wire_versions: Some(1..=1),
@@ -146,7 +146,7 @@ fn forgotten_entry_is_amnesia() {
     let known = id(3, 2, 101);
     let what = LostState::Entry { here: own().last, known };
     assert_eq!(
-        one(PeerResponse { kept: Some(known), ..response() }),
+        one(PeerResponse { acknowledged: Some(known), ..response() }),
         StartupDecision::Amnesia { what, who: B }
     );
     let empty = LocalState { last: None, ..own() };
@@ -157,7 +157,7 @@ fn forgotten_entry_is_amnesia() {
 /// The leader of term 3 truncated an entry that the leader of term 2 had sent and never committed.
 #[test]
 fn entry_that_a_later_leader_cut_off_is_not_forgotten() {
-    let replaced = PeerResponse { kept: Some(id(2, 3, 140)), ..response() };
+    let replaced = PeerResponse { acknowledged: Some(id(2, 3, 140)), ..response() };
     assert_eq!(one(replaced.clone()), StartupDecision::Welcome);
     // The power failed between the truncation and the first new entry.
     let cut = LocalState { last: Some(id(2, 3, 90)), ..own() };
@@ -249,8 +249,13 @@ fn joiner_needs_one_answer() {
         voters: voters(1, &[B, C]),
         ..own()
     };
-    let fresh =
-        PeerResponse { epoch: 0, vote: None, kept: None, voters: voters(1, &[B, C]), ..response() };
+    let fresh = PeerResponse {
+        epoch: 0,
+        vote: None,
+        acknowledged: None,
+        voters: voters(1, &[B, C]),
+        ..response()
+    };
     assert_eq!(decide(&joiner, &by([(C, fresh.clone())])), StartupDecision::Welcome);
     assert!(matches!(decide(&joiner, &by([])), StartupDecision::Wait { .. }));
     let retired = PeerResponse { retired: Some("stuck".to_owned()), ..fresh };
@@ -260,27 +265,27 @@ fn joiner_needs_one_answer() {
 /// The first server is alone, and its first membership is not durable yet.
 #[test]
 fn first_server_without_a_membership_takes_part() {
-    let founder =
+    let first_server =
         LocalState { epoch: 1, vote: None, last: None, voters: Voters::default(), ..own() };
-    assert_eq!(decide(&founder, &by([])), StartupDecision::Welcome);
+    assert_eq!(decide(&first_server, &by([])), StartupDecision::Welcome);
 }
 
 /// All three cards lose power and return in any order, so each node responds while it is checking.
 #[test]
 fn whole_cluster_that_lost_power_comes_back() {
     // The peers have restarted too, and remember only the epoch.
-    let forgetful = PeerResponse { vote: None, kept: None, ..response() };
-    assert_eq!(one(forgetful), StartupDecision::Welcome);
+    let outdated = PeerResponse { vote: None, acknowledged: None, ..response() };
+    assert_eq!(one(outdated), StartupDecision::Welcome);
 }
 
 /// The first server's card was imaged before the others joined. The image is alone in its
 /// membership, and serves.
 #[test]
 fn response_of_an_old_image_is_ignored() {
-    let before_us = PeerResponse {
+    let predates_this_node = PeerResponse {
         epoch: 0,
         vote: None,
-        kept: None,
+        acknowledged: None,
         // The image has advanced its term while it ran alone.
         voters: Voters { log_id: Some(id(90, 2, 900)), ..voters(900, &[B]) },
         last: Some(id(90, 2, 950)),
@@ -289,8 +294,11 @@ fn response_of_an_old_image_is_ignored() {
         ..response()
     };
     let missing = BTreeSet::from([B, C]);
-    assert_eq!(one(before_us.clone()), StartupDecision::Wait { missing });
-    assert_eq!(decide(&own(), &by([(B, before_us), (C, response())])), StartupDecision::Welcome);
+    assert_eq!(one(predates_this_node.clone()), StartupDecision::Wait { missing });
+    assert_eq!(
+        decide(&own(), &by([(B, predates_this_node), (C, response())])),
+        StartupDecision::Welcome
+    );
     // The peer's card has fewer starts than this node has on record.
     let older = PeerResponse { own_epoch: Some(6), ..response() };
     assert!(matches!(one(older), StartupDecision::Wait { .. }));
@@ -304,7 +312,7 @@ fn lagging_node_counts_towards_the_quorum() {
     let replaced = LocalState { voters: voters(50, &[ME, C]), ..own() };
     let behind =
         PeerResponse { epoch: 0, voters: voters(1, &[B, C, NodeId::new(4)]), ..response() };
-    let behind = PeerResponse { vote: None, kept: None, ..behind };
+    let behind = PeerResponse { vote: None, acknowledged: None, ..behind };
     assert_eq!(decide(&replaced, &by([(C, behind)])), StartupDecision::Welcome);
 }
 
@@ -319,7 +327,7 @@ fn image_from_before_a_member_came_is_amnesia() {
     let later = PeerResponse {
         epoch: 0,
         vote: None,
-        kept: None,
+        acknowledged: None,
         voters: voters(9, &[ME, B, d]),
         ..response()
     };

@@ -50,9 +50,9 @@ impl Finder {
 
     /// Returns the responses of the members that respond under their own identity.
     pub async fn answers(&self, members: &[Member]) -> Vec<(NodeId, HelloReply)> {
-        let asked = members.iter().filter(|member| member.id != self.node);
-        let asked = asked.map(|member| async { Some((member.id, self.probe(member).await?)) });
-        futures_util::future::join_all(asked).await.into_iter().flatten().collect()
+        let probes = members.iter().filter(|member| member.id != self.node);
+        let probes = probes.map(|member| async { Some((member.id, self.probe(member).await?)) });
+        futures_util::future::join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Notifies the server `to` that a backup is about to be restored on the server named `on`, and
@@ -87,7 +87,7 @@ impl Finder {
         timeout: Duration,
     ) -> Option<HelloReply> {
         let request = request.encode_to_vec().into();
-        let answer = self.transport.call(to, Method::Hello, request, timeout).await;
-        HelloReply::decode(answer.ok()?).ok()
+        let result = self.transport.call(to, Method::Hello, request, timeout).await;
+        HelloReply::decode(result.ok()?).ok()
     }
 }

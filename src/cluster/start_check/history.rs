@@ -37,9 +37,9 @@ impl Voters {
         self.configs.iter().flatten().copied().collect()
     }
 
-    pub(super) fn have_majority(&self, answered: &BTreeSet<NodeId>) -> bool {
+    pub(super) fn have_majority(&self, responded: &BTreeSet<NodeId>) -> bool {
         self.configs.iter().all(|config| {
-            let found = config.iter().filter(|voter| answered.contains(*voter)).count();
+            let found = config.iter().filter(|voter| responded.contains(*voter)).count();
             config.len() / 2 < found
         })
     }
@@ -66,8 +66,8 @@ pub fn read(
     shown: &Voters,
     knows: &dyn Fn(NodeId) -> bool,
 ) -> MembershipEvidence {
-    let news = shown.members.iter().any(|member| *member != node && !knows(*member));
-    if !news {
+    let has_unknown_member = shown.members.iter().any(|member| *member != node && !knows(*member));
+    if !has_unknown_member {
         MembershipEvidence::Known
     } else if !shown.members.contains(&node) {
         MembershipEvidence::Without

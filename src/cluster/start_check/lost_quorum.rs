@@ -20,14 +20,16 @@ use k3s_server_raft::majority;
 /// theirs.
 pub fn stranded(
     members: &[Member],
-    forgot: &BTreeSet<NodeId>,
-    there: &BTreeSet<NodeId>,
+    lost_data: &BTreeSet<NodeId>,
+    responding: &BTreeSet<NodeId>,
 ) -> Option<String> {
     let voters: Vec<&Member> = members.iter().filter(|member| !member.learner).collect();
     let needed = majority(voters.len());
-    let intact = |voter: &&&Member| there.contains(&voter.id) && !forgot.contains(&voter.id);
-    let gone = |voter: &&&Member| forgot.contains(&voter.id);
-    let missing = |voter: &&&Member| !there.contains(&voter.id) && !forgot.contains(&voter.id);
+    let intact =
+        |voter: &&&Member| responding.contains(&voter.id) && !lost_data.contains(&voter.id);
+    let gone = |voter: &&&Member| lost_data.contains(&voter.id);
+    let missing =
+        |voter: &&&Member| !responding.contains(&voter.id) && !lost_data.contains(&voter.id);
     if !voters.iter().any(|voter| gone(&voter)) || needed <= voters.iter().filter(intact).count() {
         return None;
     }
@@ -85,13 +87,13 @@ mod tests {
         ids.iter().copied().map(NodeId::new).collect()
     }
 
-    fn told(voters: u64, forgot: &[u64], there: &[u64]) -> Option<String> {
-        stranded(&members(voters, 2), &ids(forgot), &ids(there))
+    fn message(voters: u64, lost_data: &[u64], responding: &[u64]) -> Option<String> {
+        stranded(&members(voters, 2), &ids(lost_data), &ids(responding))
     }
 
     #[test]
     fn cluster_is_stranded_only_if_the_others_are_no_majority_without_those_who_forgot() {
-        for (voters, forgot, there, expected) in [
+        for (voters, lost_data, responding, expected) in [
             (3, &[3][..], &[1, 2][..], false),
             (3, &[3], &[1], true),
             (3, &[2, 3], &[1], true),
@@ -104,16 +106,16 @@ mod tests {
             (3, &[4], &[1], false),
             (3, &[3], &[1, 4, 9], true),
         ] {
-            let text = told(voters, forgot, there);
-            assert_eq!(text.is_some(), expected, "{voters} {forgot:?} {there:?}: {text:?}");
+            let text = message(voters, lost_data, responding);
+            assert_eq!(text.is_some(), expected, "{voters} {lost_data:?} {responding:?}: {text:?}");
         }
     }
 
     #[test]
     fn message_names_the_missing_servers_and_the_fix() {
         expect!["no quorum: 2 of 3 voting servers are needed; servers that have lost data: pi-2, pi-3; intact servers: pi-1. Put the newest card of pi-2 or pi-3 back in, if it still exists. Otherwise, on pi-1: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again. The servers that have lost data then resync from it"]
-            .assert_eq(&told(3, &[2, 3], &[1]).unwrap());
+            .assert_eq(&message(3, &[2, 3], &[1]).unwrap());
         expect!["no quorum: 2 of 3 voting servers are needed; servers that have lost data: pi-3; servers that do not respond: pi-1, pi-2. Start pi-1, pi-2. If that is not possible: Put the newest card of pi-3 back in, if it still exists. Otherwise, on the server with the newest data: stop k3s-server, remove `server` from its configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start it again. The servers that have lost data then resync from it"]
-            .assert_eq(&told(3, &[3], &[]).unwrap());
+            .assert_eq(&message(3, &[3], &[]).unwrap());
     }
 }

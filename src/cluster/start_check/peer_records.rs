@@ -33,13 +33,13 @@ pub struct PeerRecord {
     /// The highest vote that the peer has granted to this node.
     pub vote: Option<Vote>,
     /// The highest entry that the peer has acknowledged to this node.
-    pub kept: Option<LogId>,
+    pub acknowledged: Option<LogId>,
     /// The highest epoch that the peer has reported.
     pub epoch: u64,
     /// The peer's latest incarnation.
     pub incarnation: Option<Incarnation>,
     /// The addresses that the peer has reported since that incarnation was recorded.
-    pub place: Option<Member>,
+    pub announced: Option<Member>,
 }
 
 /// A shortage of disk space that keeps a node from joining.
@@ -72,7 +72,7 @@ pub struct PeerRecords {
     /// The shortage of space that keeps this node from joining.
     lack: Mutex<Option<LackOfSpace>>,
     /// The newest membership with this node in it that a peer has reported.
-    told: Mutex<Option<StoredMembership>>,
+    reported: Mutex<Option<StoredMembership>>,
     /// The peers to query about this node: unknown callers, starting nodes, and peers that have
     /// refused it.
     callers: watch::Sender<BTreeSet<NodeId>>,
@@ -88,16 +88,16 @@ impl PeerRecords {
     }
 
     /// Records that a peer has acknowledged an entry as durable.
-    pub fn note_kept(&self, node: NodeId, upto: LogId) {
-        let mut book = self.lock();
-        let known = book.entry(node).or_default();
-        known.kept = known.kept.max(Some(upto));
+    pub fn note_acknowledged(&self, node: NodeId, upto: LogId) {
+        let mut records = self.lock();
+        let known = records.entry(node).or_default();
+        known.acknowledged = known.acknowledged.max(Some(upto));
     }
 
     /// Records that a peer has granted a vote.
     pub fn note_vote(&self, node: NodeId, vote: Vote) {
-        let mut book = self.lock();
-        let known = book.entry(node).or_default();
+        let mut records = self.lock();
+        let known = records.entry(node).or_default();
         if later(known.vote, vote) {
             known.vote = Some(vote);
         }
@@ -105,17 +105,17 @@ impl PeerRecords {
 
     /// Records a peer's incarnation and epoch.
     pub fn note_incarnation(&self, node: NodeId, epoch: u64, incarnation: Incarnation) {
-        let mut book = self.lock();
-        let known = book.entry(node).or_default();
+        let mut records = self.lock();
+        let known = records.entry(node).or_default();
         known.epoch = known.epoch.max(epoch);
         known.incarnation = Some(incarnation);
-        known.place = None;
+        known.announced = None;
     }
 
     /// Records a peer's current addresses.
-    pub fn note_place(&self, leader: Member) {
+    pub fn note_addresses(&self, leader: Member) {
         let id = leader.id;
-        self.lock().entry(id).or_default().place = Some(leader);
+        self.lock().entry(id).or_default().announced = Some(leader);
     }
 
     /// Records that a peer has contacted this node as its leader.
@@ -168,9 +168,9 @@ impl PeerRecords {
     /// Records that a member of another cluster looks for this server and knows its token.
     pub fn note_former(&self, former: PreviousMember) {
         self.former.send_if_modified(|known| {
-            let is_news = known.as_ref() != Some(&former);
+            let has_changed = known.as_ref() != Some(&former);
             *known = Some(former);
-            is_news
+            has_changed
         });
     }
 
@@ -197,7 +197,7 @@ impl PeerRecords {
         self.serves.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_lack(&self, lack: Option<LackOfSpace>) {
+    pub(super) fn note_lack_of_space(&self, lack: Option<LackOfSpace>) {
         *self.lack.lock().unwrap_or_else(PoisonError::into_inner) = lack;
     }
 
@@ -207,17 +207,17 @@ impl PeerRecords {
     }
 
     /// Records a membership with this node in it that a peer has reported.
-    pub fn note_told(&self, membership: &StoredMembership) {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn note_reported_membership(&self, membership: &StoredMembership) {
+        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let at = |stored: &StoredMembership| stored.log_id.as_ref().map(wire::log_id);
-        if told.as_ref().and_then(at) < at(membership) {
-            *told = Some(membership.clone());
+        if reported.as_ref().and_then(at) < at(membership) {
+            *reported = Some(membership.clone());
         }
     }
 
     /// Returns the newest membership that a peer has reported.
     pub fn told(&self) -> Option<StoredMembership> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns whether `node` is a known member. A node that knows no members yet accepts every
@@ -245,12 +245,12 @@ impl PeerRecords {
     /// Returns all peers that have been in contact with this node, with the addresses that they
     /// reported.
     pub fn seen(&self) -> Vec<Member> {
-        let book = self.lock();
-        let place = |known: &PeerRecord| {
+        let records = self.lock();
+        let announced = |known: &PeerRecord| {
             let incarnation = known.incarnation.as_ref().map(|incarnation| &incarnation.member);
-            known.place.as_ref().or(incarnation).cloned()
+            known.announced.as_ref().or(incarnation).cloned()
         };
-        book.values().filter_map(place).collect()
+        records.values().filter_map(announced).collect()
     }
 
     /// Drops the record of a removed node.

@@ -98,7 +98,7 @@ fn note_appended(book: &PeerRecords, node: NodeId, reply: &Bytes) {
         AppendReply::decode(reply.clone())
         && let Some(upto) = appended.upto
     {
-        book.note_kept(node, wire::log_id(&upto));
+        book.note_acknowledged(node, wire::log_id(&upto));
     }
 }
 

@@ -21,7 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
 use super::decision::{
-    LocalState, LostState, Past, PeerResponse, Restored, StartupDecision, decide,
+    LocalState, LostState, PeerResponse, ResetHistory, Restored, StartupDecision, decide,
 };
 use super::find::Finder;
 use super::peer_records::{Incarnation, LackOfSpace, PeerRecords};
@@ -133,7 +133,7 @@ fn request(
 
 impl StartupCheck {
     /// Reads the local state. The error describes what could not be read.
-    pub fn new(asked: StartupCheckParts<'_>) -> Result<Self, String> {
+    pub fn new(parts: StartupCheckParts<'_>) -> Result<Self, String> {
         let StartupCheckParts {
             env,
             transport,
@@ -144,19 +144,19 @@ impl StartupCheck {
             store,
             wal,
             ..
-        } = asked;
+        } = parts;
         let view = store.read().map_err(|error| error.to_string())?;
         let tail = stored::tail(&view, wal)?;
-        let membership = match (tail.membership.log_id, asked.contacts) {
+        let membership = match (tail.membership.log_id, parts.contacts) {
             (None, Some(contacts)) => contacts,
             (_, _) => tail.membership,
         };
         let mut known = tail.epochs;
         let nodes = apply::nodes(&view).map_err(|error| error.to_string())?;
-        let mut past = Past::new(tail.resets, &nodes);
+        let mut reset_history = ResetHistory::new(tail.resets, &nodes);
         // A new reset is only in the log until this start applies it.
         let left = tail.retired.iter().filter(|(_, reason)| Leaving::was_reset(reason));
-        past.left_behind.extend(left.map(|(node, _)| *node));
+        reset_history.left_behind.extend(left.map(|(node, _)| *node));
         for (node, record) in nodes {
             let epoch = known.entry(node).or_default();
             *epoch = record.epoch.max(*epoch);
@@ -168,20 +168,21 @@ impl StartupCheck {
             last: stored::end(&view, wal),
             voters: wire::voters(&membership),
             known,
-            past,
+            reset_history,
             joining: identity.phase.joins(),
             wire_versions: versions::own().wire.clone(),
             format: versions::own().format,
         };
         let request = request(identity, incarnation, member, &own);
         if !own.joining {
-            let known = own.known.keys().filter(|node| !own.past.left_behind.contains(node));
+            let known =
+                own.known.keys().filter(|node| !own.reset_history.left_behind.contains(node));
             book.meet(own.voters.members.iter().chain(known).copied());
         }
         book.note_own(member);
         let others = wire::others(&membership, identity.node);
         let (env, request) = (env.clone(), request.encode_to_vec().into());
-        let (compare, responses, successors) = (asked.compare, BTreeMap::new(), BTreeMap::new());
+        let (compare, responses, successors) = (parts.compare, BTreeMap::new(), BTreeMap::new());
         let is_voter = own.voters.all().contains(&identity.node);
         let member = Member { learner: !is_voter, ..member.clone() };
         let (cluster, node) = (identity.cluster, identity.node);
@@ -211,7 +212,7 @@ impl StartupCheck {
     /// Repeats the check until there is a decision other than [`StartupDecision::Wait`].
     pub async fn run(mut self) -> StartupDecision {
         let mut pause = BACKOFF_MIN;
-        let (mut rounds, mut welcome, mut told) = (0u32, None, None);
+        let (mut rounds, mut grace_end, mut last_logged) = (0u32, None, None);
         loop {
             if let Some(order) = self.book.order() {
                 if let Some(restored) = self.find_target(&order).await {
@@ -229,7 +230,7 @@ impl StartupCheck {
                 // After a power cut all servers start at once, and the one that remembers most may
                 // be the last to open its port.
                 let now = self.env.clock.now();
-                if now < *welcome.get_or_insert(now + GRACE) {
+                if now < *grace_end.get_or_insert(now + GRACE) {
                     self.env.clock.sleep(BACKOFF_MIN).await;
                     continue;
                 }
@@ -240,10 +241,11 @@ impl StartupCheck {
             if rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
                 self.log_missing(missing);
                 // In the first round, the peers may still be starting.
-                let text = self.stranded().filter(|text| 0 < rounds && told.as_ref() != Some(text));
+                let text =
+                    self.stranded().filter(|text| 0 < rounds && last_logged.as_ref() != Some(text));
                 if let Some(text) = text {
                     announce!(EventId::MajorityForgot, "{text}");
-                    told = Some(text);
+                    last_logged = Some(text);
                 }
             }
             rounds = rounds.saturating_add(1);
@@ -274,7 +276,7 @@ impl StartupCheck {
         let needed = self.lacking_bytes + SPARE_BYTES;
         let free = self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX);
         let lacks = self.own.joining && 0 < self.lacking_bytes && free < needed;
-        self.book.note_lack(lacks.then_some(LackOfSpace { needed, free }));
+        self.book.note_lack_of_space(lacks.then_some(LackOfSpace { needed, free }));
         lacks
     }
 
@@ -296,7 +298,7 @@ impl StartupCheck {
                 return decision;
             }
         }
-        self.book.note_told(membership);
+        self.book.note_reported_membership(membership);
         StartupDecision::Amnesia { what: LostState::Member { known: member.id }, who }
     }
 
@@ -322,22 +324,22 @@ impl StartupCheck {
         if self.own.joining {
             return None;
         }
-        let answers =
+        let has_responded =
             |id: NodeId| self.responses.get(&id).is_some_and(|response| !response.earlier);
         let mut members = self.others.clone();
         members.push(self.member.clone());
         let is_member = |id: NodeId| members.iter().any(|member| member.id == id);
         let mut seen = self.book.seen();
-        seen.retain(|seen| answers(seen.id) && !is_member(seen.id));
-        let (mut forgot, mut there) = (BTreeSet::new(), BTreeSet::from([self.own.node]));
+        seen.retain(|seen| has_responded(seen.id) && !is_member(seen.id));
+        let (mut lost_data, mut responding) = (BTreeSet::new(), BTreeSet::from([self.own.node]));
         for other in &self.others {
-            if answers(other.id) {
-                there.insert(other.id);
+            if has_responded(other.id) {
+                responding.insert(other.id);
             } else if seen.iter().any(|seen| seen.name == other.name) {
-                forgot.insert(other.id);
+                lost_data.insert(other.id);
             }
         }
-        stranded(&members, &forgot, &there)
+        stranded(&members, &lost_data, &responding)
     }
 
     /// Queries every known node once, and returns the decision. The responses from earlier rounds
@@ -363,15 +365,15 @@ impl StartupCheck {
             } else if grace.is_none() {
                 grace = Some(self.env.clock.sleep(GRACE));
             }
-            let answered = match &mut grace {
+            let responded = match &mut grace {
                 None => calls.next().await,
                 Some(over) => tokio::select! {
                     biased;
-                    answered = calls.next() => answered,
+                    responded = calls.next() => responded,
                     () = over => None,
                 },
             };
-            let Some((other, result)) = answered else { return decision };
+            let Some((other, result)) = responded else { return decision };
             self.note(&other, result);
             decision = decide(&self.own, &self.responses);
             if !decision.may_change() {
@@ -408,7 +410,7 @@ impl StartupCheck {
             }
             if !self.own.joining {
                 self.book.meet(members.iter().copied());
-                self.book.note_told(membership);
+                self.book.note_reported_membership(membership);
             }
             let known = self.responses.values().map(|response| response.voters.log_id);
             if known.fold(self.own.voters.log_id, Option::max) < wire::voters(membership).log_id {

@@ -127,7 +127,7 @@ impl CheckResponder {
                 FollowingRequest::decode(request.clone())
             && leader.id == from.get()
         {
-            self.book.note_place(wire::member(&leader, false));
+            self.book.note_addresses(wire::member(&leader, false));
         }
         Ok(())
     }
@@ -190,7 +190,7 @@ impl CheckResponder {
         };
         log_if_incompatible(&caller, request, &reply);
         if request.ask_back {
-            self.book.note_place(wire::member(&caller, false));
+            self.book.note_addresses(wire::member(&caller, false));
         }
         if !request.probe || request.ask_back {
             self.book.note_caller(from);
@@ -250,7 +250,7 @@ impl CheckResponder {
             release: versions::own().name.to_owned(),
             epoch_known: record.epoch.max(in_log),
             vote_known: self.vote_known(from, known, state.vote).map(wire::wire_vote),
-            kept_known: known.kept.map(wire::wire_log_id),
+            kept_known: known.acknowledged.map(wire::wire_log_id),
             retired: record.retired,
             retired_reason: record.retired_reason,
             duplicate,
@@ -287,8 +287,8 @@ impl CheckResponder {
     /// timeout.
     fn leader(&self, vote: Vote) -> Option<NodeId> {
         let follows = vote.committed && vote.node != self.node;
-        let heard = self.book.led_by(vote.node).filter(|_| follows)?;
-        let silence = self.env.clock.now().saturating_duration_since(heard);
+        let last_contact = self.book.led_by(vote.node).filter(|_| follows)?;
+        let silence = self.env.clock.now().saturating_duration_since(last_contact);
         (silence <= self.leader_silent_max).then_some(vote.node)
     }
 

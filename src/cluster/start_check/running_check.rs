@@ -27,7 +27,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::decision::{LocalState, LostState, Past};
+use super::decision::{LocalState, LostState, ResetHistory};
 use super::history::{self, MembershipEvidence};
 use super::peer_records::PeerRecords;
 use super::sides::{self, Side};
@@ -102,7 +102,7 @@ struct CallSchedule {
     /// The time of the next call to the servers that were left behind.
     next_call: Instant,
     /// The time at which each unknown node may be queried again.
-    strangers: BTreeMap<NodeId, Instant>,
+    unknown_nodes: BTreeMap<NodeId, Instant>,
     /// The serving nodes that were already prompted to query this one.
     prompted: BTreeSet<NodeId>,
 }
@@ -127,10 +127,10 @@ impl RunningCheck {
     async fn poll_peers(mut self, node: &Node) -> OutdatedData {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
         let (mut callers, mut status) = (self.book.callers(), node.watch_status());
-        let (mut leader, mut unasked, began) = (None, BTreeSet::new(), clock.now());
+        let (mut leader, mut unchecked, began) = (None, BTreeSet::new(), clock.now());
         let (mut next, mut all_again) = (began, began);
-        let (strangers, prompted) = Default::default();
-        let mut schedule = CallSchedule { began, next_call: began, strangers, prompted };
+        let (unknown_nodes, prompted) = Default::default();
+        let mut schedule = CallSchedule { began, next_call: began, unknown_nodes, prompted };
         let timings = Timings::of_process();
         loop {
             let now = status.borrow_and_update().clone();
@@ -139,8 +139,8 @@ impl RunningCheck {
             self.book.note_serves(votes && has_quorum(node));
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
-                self.refresh_past(node);
-                unasked = members.iter().copied().filter(|id| *id != self.own.node).collect();
+                self.refresh_reset_history(node);
+                unchecked = members.iter().copied().filter(|id| *id != self.own.node).collect();
                 next = clock.now();
                 all_again = next + timings.pause(MEMBER_POLL_INTERVAL);
             }
@@ -149,17 +149,17 @@ impl RunningCheck {
             if members.contains(&self.own.node) {
                 self.book.meet(members);
             }
-            let strangers = self.due_strangers(&now, &mut schedule, clock.now());
+            let unknown_nodes = self.due_unknown_nodes(&now, &mut schedule, clock.now());
             let callers_now = self.book.take_callers();
-            for who in callers_now.union(&strangers) {
+            for who in callers_now.union(&unknown_nodes) {
                 let has_called = callers_now.contains(who);
-                if let Some(finding) = self.ask(node, (*who, has_called), &mut schedule).await {
+                if let Some(finding) = self.query(node, (*who, has_called), &mut schedule).await {
                     return finding;
                 }
             }
             // The status changes with every write, so the retries need their own timer.
-            if !unasked.is_empty() && next <= clock.now() {
-                self.find_splits(node, &mut unasked).await;
+            if !unchecked.is_empty() && next <= clock.now() {
+                self.find_splits(node, &mut unchecked).await;
                 next = clock.now() + timings.pause(RETRY_INTERVAL);
             }
             let calls_again = self.call_left_behind(node, &now, &mut schedule).await;
@@ -178,13 +178,13 @@ impl RunningCheck {
     }
 
     /// Returns the unknown nodes and the servers on other sides that are due to be queried.
-    fn due_strangers(
+    fn due_unknown_nodes(
         &self,
         status: &Status,
         schedule: &mut CallSchedule,
         now: Instant,
     ) -> BTreeSet<NodeId> {
-        schedule.strangers.retain(|_, again| now < *again);
+        schedule.unknown_nodes.retain(|_, again| now < *again);
         let mut due = BTreeSet::from_iter(self.transport.strangers());
         due.retain(|id| status.member(*id).is_none());
         for Split { server, .. } in self.book.splits.all(now) {
@@ -194,9 +194,9 @@ impl RunningCheck {
                 due.insert(server.id);
             }
         }
-        due.retain(|id| !schedule.strangers.contains_key(id));
+        due.retain(|id| !schedule.unknown_nodes.contains_key(id));
         let again = now + Timings::of_process().pause(RETRY_INTERVAL);
-        schedule.strangers.extend(due.iter().map(|id| (*id, again)));
+        schedule.unknown_nodes.extend(due.iter().map(|id| (*id, again)));
         due
     }
 
@@ -209,16 +209,17 @@ impl RunningCheck {
         schedule: &mut CallSchedule,
     ) -> Option<Duration> {
         let clock = &node.env().clock;
-        let left = self.own.past.resets.last().filter(|_| status.leader == Some(status.node))?;
+        let left =
+            self.own.reset_history.resets.last().filter(|_| status.leader == Some(status.node))?;
         let mut left: Vec<Member> = left.left.iter().cloned().map(raft::member_from_wire).collect();
         left.retain(|one| status.members.iter().all(|member| member.name != one.name));
         if left.is_empty() {
             return None;
         }
         if schedule.next_call <= clock.now() {
-            let answers =
+            let replies =
                 left.iter().map(|one| async move { Some((one, self.prompt(one).await?)) });
-            for (one, reply) in join_all(answers).await.into_iter().flatten() {
+            for (one, reply) in join_all(replies).await.into_iter().flatten() {
                 self.side(node, one, &reply);
             }
             let pause = clock.now().saturating_duration_since(schedule.began) / 10;
@@ -228,25 +229,26 @@ impl RunningCheck {
         Some(schedule.next_call.saturating_duration_since(clock.now()))
     }
 
-    fn side(&self, node: &Node, place: &Member, reply: &HelloReply) -> Side {
+    fn side(&self, node: &Node, announced: &Member, reply: &HelloReply) -> Side {
         let joining = self.own.joining && node.status().member(self.own.node).is_none();
-        let side = sides::compare(&self.own, joining, place.id, reply);
-        self.book.splits.record(place, reply, &side, node.env().clock.now());
+        let side = sides::compare(&self.own, joining, announced.id, reply);
+        self.book.splits.record(announced, reply, &side, node.env().clock.now());
         side
     }
 
-    /// Checks whether members are on another side, and removes those that respond from `unasked`.
-    async fn find_splits(&self, node: &Node, unasked: &mut BTreeSet<NodeId>) {
+    /// Checks whether members are on another side, and removes those that respond from `unchecked`.
+    async fn find_splits(&self, node: &Node, unchecked: &mut BTreeSet<NodeId>) {
         let members = node.status().members;
-        let asked = members.iter().filter(|member| unasked.contains(&member.id));
-        let answers = asked.map(|member| async move { Some((member, self.hello(member).await?)) });
-        for (member, reply) in join_all(answers).await.into_iter().flatten() {
-            unasked.remove(&member.id);
+        let pending = members.iter().filter(|member| unchecked.contains(&member.id));
+        let replies =
+            pending.map(|member| async move { Some((member, self.hello(member).await?)) });
+        for (member, reply) in join_all(replies).await.into_iter().flatten() {
+            unchecked.remove(&member.id);
             if self.side(node, member, &reply) != Side::Same {
                 self.book.note_caller(member.id);
             }
         }
-        unasked.retain(|id| members.iter().any(|member| member.id == *id));
+        unchecked.retain(|id| members.iter().any(|member| member.id == *id));
     }
 
     async fn hello(&self, to: &Member) -> Option<HelloReply> {
@@ -259,43 +261,45 @@ impl RunningCheck {
     }
 
     async fn call(&self, to: &Member, hello: Bytes) -> Option<HelloReply> {
-        let answer = self.transport.call(to, Method::Hello, hello, RESPONSE_TIMEOUT).await;
-        HelloReply::decode(answer.ok()?).ok()
+        let result = self.transport.call(to, Method::Hello, hello, RESPONSE_TIMEOUT).await;
+        HelloReply::decode(result.ok()?).ok()
     }
 
-    async fn ask(
+    async fn query(
         &mut self,
         node: &Node,
         (who, has_called): (NodeId, bool),
         schedule: &mut CallSchedule,
     ) -> Option<OutdatedData> {
         let known = self.book.known(who);
-        let place = known.place.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
+        let announced =
+            known.announced.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
         let mut splits = self.book.splits.all(node.env().clock.now()).into_iter();
-        let place = place.or_else(|| Some(splits.find(|split| split.server.id == who)?.server));
-        let place = place.unwrap_or_else(|| Member { id: who, ..Member::default() });
-        let reply = self.hello(&place).await?;
+        let announced =
+            announced.or_else(|| Some(splits.find(|split| split.server.id == who)?.server));
+        let announced = announced.unwrap_or_else(|| Member { id: who, ..Member::default() });
+        let reply = self.hello(&announced).await?;
         self.refresh(node);
-        self.refresh_past(node);
-        match self.side(node, &place, &reply) {
+        self.refresh_reset_history(node);
+        match self.side(node, &announced, &reply) {
             Side::Same if has_called => return self.compare(node, who, reply).await,
             // The peer may be an old image with a retired id, which no member calls.
             Side::Same => {
                 if self.book.serves() && reply.serves {
-                    self.prompt(&place).await;
+                    self.prompt(&announced).await;
                 }
                 return None;
             }
             // The peer may not know this side's addresses. It does not prompt back, because it does
             // not serve.
             Side::Other(_) if self.book.serves() && !reply.serves => {
-                self.prompt(&place).await;
+                self.prompt(&announced).await;
             }
             Side::Other(_) | Side::Retired(_) => {}
         }
         // Prompt only once, or the two nodes would query each other for ever.
         if self.book.serves() && reply.serves && schedule.prompted.insert(who) {
-            self.prompt(&place).await;
+            self.prompt(&announced).await;
         }
         None
     }
@@ -309,14 +313,14 @@ impl RunningCheck {
         reply: HelloReply,
     ) -> Option<OutdatedData> {
         let response = wire::response(&reply, None);
-        let mut forgot = self.own.forgot_while_running(&response);
-        if forgot.is_some() {
+        let mut lost = self.own.forgot_while_running(&response);
+        if lost.is_some() {
             // A member may have just joined, and be in this node's log but not yet in its status.
             node.env().clock.sleep(PAUSE).await;
             self.refresh(node);
-            forgot = self.own.forgot_while_running(&response);
+            lost = self.own.forgot_while_running(&response);
         }
-        if let Some(what) = forgot {
+        if let Some(what) = lost {
             let membership = reply.membership.unwrap_or_default();
             return Some(OutdatedData { what, who: caller, membership });
         }
@@ -344,11 +348,12 @@ impl RunningCheck {
     }
 
     /// Reloads the resets, which a node that joined in this run has received from the leader.
-    fn refresh_past(&mut self, node: &Node) {
+    fn refresh_reset_history(&mut self, node: &Node) {
         let Ok(view) = node.store().read() else { return };
         let resets = apply::resets(&view).unwrap_or_default();
-        if self.own.past.resets.len() <= resets.len() {
-            self.own.past = Past::new(resets, &apply::nodes(&view).unwrap_or_default());
+        if self.own.reset_history.resets.len() <= resets.len() {
+            self.own.reset_history =
+                ResetHistory::new(resets, &apply::nodes(&view).unwrap_or_default());
         }
     }
 

@@ -63,8 +63,8 @@ pub fn has_side(reply: &HelloReply) -> bool {
 /// Compares this node with the peer that sent `reply`. `joining` means that this node is not a
 /// member yet.
 pub(super) fn compare(own: &LocalState, joining: bool, peer: NodeId, reply: &HelloReply) -> Side {
-    let only_here = missing(&own.past.resets, resets(reply));
-    let only_there = missing(resets(reply), &own.past.resets);
+    let only_here = missing(&own.reset_history.resets, resets(reply));
+    let only_there = missing(resets(reply), &own.reset_history.resets);
     let members = reply.membership.as_ref().map(wire::voters).unwrap_or_default().members;
     let is_member = own.voters.members.contains(&peer);
     let reason = &reply.retired_reason;
@@ -89,10 +89,11 @@ pub(super) fn compare(own: &LocalState, joining: bool, peer: NodeId, reply: &Hel
     let is_left_behind = if is_member {
         lacks_records && !may_lag(peer, &only_here)
     } else {
-        lacks_records || members.iter().chain([&peer]).any(|one| own.past.left_behind.contains(one))
+        lacks_records
+            || members.iter().chain([&peer]).any(|one| own.reset_history.left_behind.contains(one))
     };
     if is_left_behind && !is_planted(Mutant::LeftBehindHeard) {
-        return Side::Other(describe(own.past.resets.last()));
+        return Side::Other(describe(own.reset_history.resets.last()));
     }
     Side::Same
 }

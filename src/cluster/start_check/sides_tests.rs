@@ -8,7 +8,7 @@ use k3s_server_base::proto::node::{
 
 use super::*;
 use crate::start_check::Voters;
-use crate::start_check::decision::Past;
+use crate::start_check::decision::ResetHistory;
 
 /// A node's id, its members, and the ids of its resets.
 type Node<'a> = (u64, &'a [u64], &'a [u64]);
@@ -32,7 +32,7 @@ fn local((node, members, resets): Node<'_>) -> LocalState {
         last: None,
         voters: Voters { log_id: None, configs: vec![ids(members)], members: ids(members) },
         known: BTreeMap::new(),
-        past: Past { resets: records(resets), ..Past::default() },
+        reset_history: ResetHistory { resets: records(resets), ..ResetHistory::default() },
         joining: !members.contains(&node),
         wire_versions: 1..=1,
         format: 1,
@@ -134,7 +134,7 @@ fn empty_server_has_a_side_only_if_it_reports_another_one() {
 #[test]
 fn retirements_decide_for_a_release_without_records_of_resets() {
     let mut own = local((1, &[1, 5, 6], &[4]));
-    own.past.left_behind = ids(&[2]);
+    own.reset_history.left_behind = ids(&[2]);
     let unrecorded = |members| HelloReply { resets: None, ..reply((7, members, &[])) };
     assert_eq!(side(&own, &unrecorded(&[1, 5, 7])), "same", "joined while this node was off");
     assert_eq!(side(&own, &unrecorded(&[1, 2, 7])), "other");

@@ -32,12 +32,12 @@ const NODES: [u64; 3] = [1, 2, 3];
 
 /// The reachable nodes, by address.
 #[derive(Default)]
-struct Wires(Mutex<BTreeMap<String, Arc<CheckResponder>>>);
+struct FakeNetwork(Mutex<BTreeMap<String, Arc<CheckResponder>>>);
 
 /// One node's transport.
 struct Connected {
     from: NodeId,
-    wires: Arc<Wires>,
+    network: Arc<FakeNetwork>,
 }
 
 impl Transport for Connected {
@@ -50,12 +50,12 @@ impl Transport for Connected {
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         assert_eq!(method, Method::Hello);
         let found =
-            to.peer_urls.first().and_then(|url| self.wires.0.lock().unwrap().get(url).cloned());
+            to.peer_urls.first().and_then(|url| self.network.0.lock().unwrap().get(url).cloned());
         let from = self.from;
         Box::pin(async move {
-            let answerer =
+            let responder =
                 found.ok_or_else(|| CallError::Unreachable("connection refused".to_owned()))?;
-            answerer.answer(from, &request).await.map_err(CallError::Refused)
+            responder.answer(from, &request).await.map_err(CallError::Refused)
         })
     }
 
@@ -168,7 +168,7 @@ impl Card {
     }
 
     /// Starts to respond at an address.
-    fn answer(&self, wires: &Arc<Wires>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
+    fn answer(&self, network: &Arc<FakeNetwork>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
         let book = Arc::clone(&self.book);
         let parts = responder::ResponderParts {
             cluster: CLUSTER,
@@ -178,28 +178,34 @@ impl Card {
             store: self.store.clone(),
             wal: self.wal.clone(),
             book: Arc::clone(&book),
-            transport: self.transport(wires),
+            transport: self.transport(network),
             env: self.env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
                 limits::ELECTION_MIN,
             )),
         };
-        let answerer = Arc::new(CheckResponder::new(parts).unwrap());
-        wires.0.lock().unwrap().insert(url.to_owned(), answerer);
+        let responder = Arc::new(CheckResponder::new(parts).unwrap());
+        network.0.lock().unwrap().insert(url.to_owned(), responder);
         book
     }
 
-    fn transport(&self, wires: &Arc<Wires>) -> Arc<dyn Transport> {
-        Arc::new(Connected { from: NodeId::new(self.id), wires: Arc::clone(wires) })
+    fn transport(&self, network: &Arc<FakeNetwork>) -> Arc<dyn Transport> {
+        Arc::new(Connected { from: NodeId::new(self.id), network: Arc::clone(network) })
     }
 
-    fn hello(&self, wires: &Arc<Wires>, url: &str, epoch: u64, incarnation: u64) -> StartupCheck {
-        self.hello_as(wires, url, epoch, incarnation, MembershipPhase::Member, None)
+    fn hello(
+        &self,
+        network: &Arc<FakeNetwork>,
+        url: &str,
+        epoch: u64,
+        incarnation: u64,
+    ) -> StartupCheck {
+        self.hello_as(network, url, epoch, incarnation, MembershipPhase::Member, None)
     }
 
     fn hello_as(
         &self,
-        wires: &Arc<Wires>,
+        network: &Arc<FakeNetwork>,
         url: &str,
         epoch: u64,
         incarnation: u64,
@@ -209,7 +215,7 @@ impl Card {
         let node = NodeId::new(self.id);
         let asked = StartupCheckParts {
             env: &self.env,
-            transport: self.transport(wires),
+            transport: self.transport(network),
             book: Arc::clone(&self.book),
             identity: Identity { cluster: CLUSTER, node, epoch, phase },
             incarnation,
@@ -232,12 +238,12 @@ async fn cards() -> [Card; 3] {
 #[tokio::test(start_paused = true)]
 async fn whole_cluster_that_lost_power_comes_back_whatever_the_order() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-        let (cards, wires) = (cards().await, Arc::new(Wires::default()));
+        let (cards, network) = (cards().await, Arc::new(FakeNetwork::default()));
         let mut starting = Vec::new();
         for index in order {
             let card = &cards[index];
-            card.answer(&wires, &url(card.id), 0x100 + card.id);
-            let hello = card.hello(&wires, &url(card.id), 5, 0x100 + card.id);
+            card.answer(&network, &url(card.id), 0x100 + card.id);
+            let hello = card.hello(&network, &url(card.id), 5, 0x100 + card.id);
             starting.push(tokio::spawn(hello.run()));
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
@@ -249,11 +255,11 @@ async fn whole_cluster_that_lost_power_comes_back_whatever_the_order() {
 
 #[tokio::test(start_paused = true)]
 async fn one_of_three_waits_and_two_are_enough() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
-    let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
+    let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert!(!waiting.is_finished(), "accepted without a quorum");
-    b.answer(&wires, &url(2), 0x102);
+    b.answer(&network, &url(2), 0x102);
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
@@ -261,26 +267,26 @@ async fn one_of_three_waits_and_two_are_enough() {
 /// waits for a quorum that cannot form.
 #[tokio::test(start_paused = true)]
 async fn majority_with_lost_data_is_reported() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
-    let mut hello = a.hello(&wires, &url(1), 5, 0x101);
-    b.answer(&wires, &url(2), 0x102);
-    a.answer(&wires, &url(1), 0x101);
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
+    let mut hello = a.hello(&network, &url(1), 5, 0x101);
+    b.answer(&network, &url(2), 0x102);
+    a.answer(&network, &url(1), 0x101);
     let [second, third] = [Card::new(12).await, Card::new(13).await];
-    third.answer(&wires, &url(13), 0x10d);
+    third.answer(&network, &url(13), 0x10d);
     let place = Member { id: NodeId::new(13), ..member(3, url(13)) };
     a.book.note_incarnation(place.id, 1, Incarnation { number: 13, member: place });
     assert_eq!(hello.round().await, StartupDecision::Welcome);
     assert_eq!(hello.stranded(), None, "two of three are running");
 
-    wires.0.lock().unwrap().remove(&url(2));
+    network.0.lock().unwrap().remove(&url(2));
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
     let text = hello.stranded().unwrap();
     assert!(text.contains("lost data: pi-3; servers that do not respond"), "{text}");
     // The name is only in the peer's response.
     let place = Member { id: NodeId::new(12), ..member(2, url(12)) };
     second.book.note_own(&place);
-    second.answer(&wires, &url(12), 0x10c);
-    a.book.note_place(Member { name: String::new(), ..place });
+    second.answer(&network, &url(12), 0x10c);
+    a.book.note_addresses(Member { name: String::new(), ..place });
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
     let text = hello.stranded().unwrap();
     assert!(text.contains("lost data: pi-2, pi-3; intact servers: pi-1"), "{text}");
@@ -290,12 +296,12 @@ async fn majority_with_lost_data_is_reported() {
 /// leader calls.
 #[tokio::test(start_paused = true)]
 async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
-    let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let [moved_b, moved_c] = [12, 13].map(url);
-    b.answer(&wires, &moved_b, 0x102);
-    c.answer(&wires, &moved_c, 0x103);
-    a.answer(&wires, &url(1), 0x101);
-    let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
+    b.answer(&network, &moved_b, 0x102);
+    c.answer(&network, &moved_c, 0x103);
+    a.answer(&network, &url(1), 0x101);
+    let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a quorum");
 
@@ -303,11 +309,11 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
     let request =
         wire::FollowingRequest { vote: None, leader: Some(leader), room: true, resigns: false }
             .encode_to_vec();
-    let answerer = wires.0.lock().unwrap()[&url(1)].clone();
-    answerer.hears(NodeId::new(3), Method::Following, &request.clone().into()).unwrap();
+    let responder = network.0.lock().unwrap()[&url(1)].clone();
+    responder.hears(NodeId::new(3), Method::Following, &request.clone().into()).unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "the decision used another peer's response");
-    answerer.hears(NodeId::new(2), Method::Following, &request.into()).unwrap();
+    responder.hears(NodeId::new(2), Method::Following, &request.into()).unwrap();
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
@@ -315,38 +321,38 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
 /// card has lost.
 #[tokio::test(start_paused = true)]
 async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
-    let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let leads = |id| LogRecord::Vote(Vote { committed: true, ..vote(1, id) });
     for card in [&a, &b, &c] {
         card.append(vec![leads(3)]);
     }
-    b.answer(&wires, &url(2), 0x102);
-    let leader_speaks = {
-        let wires = Arc::clone(&wires);
+    b.answer(&network, &url(2), 0x102);
+    let leader_contacts = {
+        let network = Arc::clone(&network);
         tokio::spawn(async move {
             loop {
-                let follower = wires.0.lock().unwrap().get(&url(2)).cloned().unwrap();
+                let follower = network.0.lock().unwrap().get(&url(2)).cloned().unwrap();
                 follower.hears(NodeId::new(3), Method::Append, &Bytes::new()).unwrap();
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         })
     };
-    let hello = a.hello(&wires, &url(1), 5, 0x101);
+    let hello = a.hello(&network, &url(1), 5, 0x101);
     let waiting = tokio::spawn(hello.run());
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
-    c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
+    c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40));
     let decision = waiting.await.unwrap();
     assert!(
         matches!(decision, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }),
         "{decision:?}"
     );
 
-    wires.0.lock().unwrap().remove(&url(3));
-    let waiting = tokio::spawn(a.hello(&wires, &url(1), 6, 0x105).run());
+    network.0.lock().unwrap().remove(&url(3));
+    let waiting = tokio::spawn(a.hello(&network, &url(1), 6, 0x105).run());
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
-    leader_speaks.abort();
+    leader_contacts.abort();
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
@@ -354,19 +360,19 @@ async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
 /// a while.
 #[tokio::test(start_paused = true)]
 async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
-    let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     for card in [&a, &b, &c] {
         card.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(1, 3) })]);
     }
-    b.answer(&wires, &url(2), 0x102);
-    let follower = wires.0.lock().unwrap()[&url(2)].clone();
+    b.answer(&network, &url(2), 0x102);
+    let follower = network.0.lock().unwrap()[&url(2)].clone();
     follower.hears(NodeId::new(3), Method::Append, &Bytes::new()).unwrap();
-    let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
+    let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_millis(50)).await;
-    wires.0.lock().unwrap().clear();
+    network.0.lock().unwrap().clear();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
-    c.answer(&wires, &url(3), 0x103).note_kept(NodeId::new(1), log_id(1, 3, 40));
+    c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40));
     let decision = waiting.await.unwrap();
     assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
 }
@@ -374,34 +380,34 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
 /// Simulated seed 80: while this node was away, every member it knew was replaced.
 #[tokio::test(start_paused = true)]
 async fn members_are_found_that_came_while_this_node_was_away() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let newer = |ids: &[u64], index| StoredMembership {
         log_id: Some(wire::LogId { term: 1, leader: 1, index }),
         ..membership(ids)
     };
-    let told = |card: &Card, ids: &[u64], index| {
+    let reported = |card: &Card, ids: &[u64], index| {
         let bytes = newer(ids, index).encode_to_vec();
         card.store.write(|txn| txn.set_membership(&bytes)).unwrap();
     };
     // The second one knows the fourth, the fourth one the fifth.
     let [fourth, fifth] = [Card::new(4).await, Card::new(5).await];
-    told(&b, &[1, 2, 4], 20);
-    told(&fourth, &[1, 4, 5], 30);
-    told(&fifth, &[1, 4, 5], 30);
-    b.answer(&wires, &url(2), 0x102);
-    let waiting = tokio::spawn(a.hello(&wires, &url(1), 5, 0x101).run());
-    fifth.answer(&wires, &url(5), 0x105);
-    fourth.answer(&wires, &url(4), 0x104);
+    reported(&b, &[1, 2, 4], 20);
+    reported(&fourth, &[1, 4, 5], 30);
+    reported(&fifth, &[1, 4, 5], 30);
+    b.answer(&network, &url(2), 0x102);
+    let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
+    fifth.answer(&network, &url(5), 0x105);
+    fourth.answer(&network, &url(4), 0x104);
     assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
 }
 
 #[tokio::test(start_paused = true)]
 async fn old_image_is_noticed_by_its_epoch() {
-    let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     for card in [&b, &c] {
-        card.answer(&wires, &url(card.id), 0x100);
+        card.answer(&network, &url(card.id), 0x100);
     }
-    let decision = a.hello(&wires, &url(1), 3, 0x101).run().await;
+    let decision = a.hello(&network, &url(1), 3, 0x101).run().await;
     let what = LostState::Epoch { here: 3, known: 4 };
     assert!(
         matches!(decision, StartupDecision::Amnesia { what: found, .. } if found == what),
@@ -412,13 +418,13 @@ async fn old_image_is_noticed_by_its_epoch() {
 /// The record of a start may be in the log only: the state's last checkpoint is minutes old.
 #[tokio::test(start_paused = true)]
 async fn start_that_only_the_log_knows_is_remembered() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let change =
         ClusterChange { change: Some(Change::Boot(Boot { node: 1, epoch: 9, ..Boot::default() })) };
     let payload = Command::Cluster(change).encode().bytes().clone();
     b.append(vec![LogRecord::Entry { id: log_id(1, 1, 10), payload }]);
-    b.answer(&wires, &url(2), 0x102);
-    let decision = a.hello(&wires, &url(1), 7, 0x101).run().await;
+    b.answer(&network, &url(2), 0x102);
+    let decision = a.hello(&network, &url(1), 7, 0x101).run().await;
     let what = LostState::Epoch { here: 7, known: 9 };
     assert!(
         matches!(decision, StartupDecision::Amnesia { what: found, .. } if found == what),
@@ -428,18 +434,18 @@ async fn start_that_only_the_log_knows_is_remembered() {
 
 #[tokio::test(start_paused = true)]
 async fn peers_detect_lost_votes_and_acknowledgements() {
-    for (kept, granted) in [(Some(log_id(1, 1, 20)), None), (None, Some(vote(4, 2)))] {
-        let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
-        let book = b.answer(&wires, &url(2), 0x102);
-        let witness = RecordingTransport::new(b.transport(&wires), Arc::clone(&book));
+    for (acknowledged, granted) in [(Some(log_id(1, 1, 20)), None), (None, Some(vote(4, 2)))] {
+        let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
+        let book = b.answer(&network, &url(2), 0x102);
+        let witness = RecordingTransport::new(b.transport(&network), Arc::clone(&book));
         drop(witness);
-        if let Some(kept) = kept {
-            book.note_kept(NodeId::new(1), kept);
+        if let Some(acknowledged) = acknowledged {
+            book.note_acknowledged(NodeId::new(1), acknowledged);
         }
         if let Some(granted) = granted {
             book.note_vote(NodeId::new(1), granted);
         }
-        let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
+        let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
         assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
     }
 }
@@ -447,10 +453,10 @@ async fn peers_detect_lost_votes_and_acknowledgements() {
 /// The leader has lost its vote for itself, which its followers have in their own logs.
 #[tokio::test(start_paused = true)]
 async fn lost_vote_of_a_leader_is_noticed_by_its_followers() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     b.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(6, 1) })]);
-    b.answer(&wires, &url(2), 0x102);
-    let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
+    b.answer(&network, &url(2), 0x102);
+    let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
     assert!(
         matches!(decision, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }),
         "{decision:?}"
@@ -460,23 +466,23 @@ async fn lost_vote_of_a_leader_is_noticed_by_its_followers() {
 /// The original responds at its address while its copy starts at another one.
 #[tokio::test(start_paused = true)]
 async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
-    b.answer(&wires, &url(2), 0x102);
-    a.answer(&wires, &url(1), 0x101);
-    assert_eq!(a.hello(&wires, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
+    b.answer(&network, &url(2), 0x102);
+    a.answer(&network, &url(1), 0x101);
+    assert_eq!(a.hello(&network, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
 
-    let copy = a.hello(&wires, "https://10.0.0.77:2380", 6, 0x777).run().await;
+    let copy = a.hello(&network, "https://10.0.0.77:2380", 6, 0x777).run().await;
     let StartupDecision::Duplicate { found, .. } = copy else { panic!("{copy:?}") };
     assert!(found.contains("pi-1") && found.contains("10.0.0.1"), "{found}");
 
     // The original restarts, first at its old address and then at a new one. Its old incarnation is
     // gone.
-    a.answer(&wires, &url(1), 0x105);
-    assert_eq!(a.hello(&wires, &url(1), 7, 0x105).run().await, StartupDecision::Welcome);
-    wires.0.lock().unwrap().remove(&url(1));
-    a.answer(&wires, "https://10.0.0.9:2380", 0x106);
+    a.answer(&network, &url(1), 0x105);
+    assert_eq!(a.hello(&network, &url(1), 7, 0x105).run().await, StartupDecision::Welcome);
+    network.0.lock().unwrap().remove(&url(1));
+    a.answer(&network, "https://10.0.0.9:2380", 0x106);
     assert_eq!(
-        a.hello(&wires, "https://10.0.0.9:2380", 8, 0x106).run().await,
+        a.hello(&network, "https://10.0.0.9:2380", 8, 0x106).run().await,
         StartupDecision::Welcome
     );
 }
@@ -484,66 +490,66 @@ async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
 /// A server that has restarted since knows the starts of the original, but not where it runs.
 #[tokio::test(start_paused = true)]
 async fn copy_is_known_even_if_only_one_server_has_heard_the_original() {
-    let ([a, b, c], wires) = (cards().await, Arc::new(Wires::default()));
-    c.answer(&wires, &url(3), 0x103);
-    a.answer(&wires, &url(1), 0x101);
-    b.answer(&wires, &url(2), 0x102);
-    assert_eq!(a.hello(&wires, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
+    let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
+    c.answer(&network, &url(3), 0x103);
+    a.answer(&network, &url(1), 0x101);
+    b.answer(&network, &url(2), 0x102);
+    assert_eq!(a.hello(&network, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
     for card in [&b, &c] {
         card.change(Change::Boot(Boot { node: 1, epoch: 5, ..Boot::default() }));
     }
 
     b.book.forget(NodeId::new(1));
-    let copy = a.hello(&wires, "https://10.0.0.77:2380", 5, 0x777).run().await;
+    let copy = a.hello(&network, "https://10.0.0.77:2380", 5, 0x777).run().await;
     let StartupDecision::Duplicate { who, .. } = copy else { panic!("{copy:?}") };
     assert_eq!(who, NodeId::new(3));
 }
 
 #[tokio::test(start_paused = true)]
 async fn removed_node_learns_which_peer_reported_it() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     b.change(Change::Retire(Retire { node: 1, reason: "removed by an operator".to_owned() }));
-    b.answer(&wires, &url(2), 0x102);
-    let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
+    b.answer(&network, &url(2), 0x102);
+    let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
     let reason = "removed by an operator".to_owned();
     assert_eq!(decision, StartupDecision::Retired { reason, who: NodeId::new(2) });
 }
 
 #[tokio::test(start_paused = true)]
 async fn differing_flags_are_reported() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     b.change(Change::RecordFlags(wire::RecordFlags { flags: Bytes::from_static(b"theirs") }));
-    b.answer(&wires, &url(2), 0x102);
-    let decision = a.hello(&wires, &url(1), 5, 0x101).run().await;
+    b.answer(&network, &url(2), 0x102);
+    let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
     assert!(matches!(decision, StartupDecision::FlagsDiffer { .. }), "{decision:?}");
 }
 
 /// A joining node has no state, and finds the members through the contacts that it was given.
 #[tokio::test(start_paused = true)]
 async fn joiner_finds_the_members_by_its_contacts() {
-    let (cards, wires) = (cards().await, Arc::new(Wires::default()));
-    cards[1].answer(&wires, &url(2), 0x102);
+    let (cards, network) = (cards().await, Arc::new(FakeNetwork::default()));
+    cards[1].answer(&network, &url(2), 0x102);
     let mut joiner = Card::new(9).await;
     let dir = tempfile::tempdir().unwrap();
     let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     joiner.store = Store::open(&joiner.env, &dir.path().join("state.redb"), &options).unwrap();
     let phase = MembershipPhase::Joining { replaces: None };
     let contacts = Some(membership(&NODES));
-    let hello = joiner.hello_as(&wires, &url(9), 1, 0x109, phase, contacts);
+    let hello = joiner.hello_as(&network, &url(9), 1, 0x109, phase, contacts);
     assert_eq!(hello.run().await, StartupDecision::Welcome);
 }
 
 #[tokio::test]
 async fn another_clusters_and_malformed_hellos_are_refused() {
-    let ([a, b, _c], wires) = (cards().await, Arc::new(Wires::default()));
-    b.answer(&wires, &url(2), 0x102);
+    let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
+    b.answer(&network, &url(2), 0x102);
     let to = member(2, url(2));
     let hello = |cluster, id| wire::HelloRequest {
         cluster,
         self_: Some(wire::Member { id, ..wire::Member::default() }),
         ..wire::HelloRequest::default()
     };
-    let transport = a.transport(&wires);
+    let transport = a.transport(&network);
     let call = |request: Bytes| transport.call(&to, Method::Hello, request, Duration::from_secs(1));
     let foreign = call(hello(0xbad, 1).encode_to_vec().into()).await;
     assert!(matches!(foreign, Err(CallError::Refused(Refused::WrongCluster(_)))), "{foreign:?}");
@@ -555,9 +561,9 @@ async fn another_clusters_and_malformed_hellos_are_refused() {
 }
 
 /// A transport that responds to everything with the same bytes.
-struct Says(Bytes);
+struct FixedReply(Bytes);
 
-impl Transport for Says {
+impl Transport for FixedReply {
     fn call(
         &self,
         _to: &Member,
@@ -587,7 +593,7 @@ async fn recorder_keeps_only_durable_promises() {
     use wire::append_reply::Result as Appended;
     let appended = |result| Bytes::from(AppendReply { result: Some(result) }.encode_to_vec());
     let id = wire::LogId { term: 3, leader: 1, index: 7 };
-    let kept = appended(Appended::Appended(wire::Appended { upto: Some(id) }));
+    let acknowledged = appended(Appended::Appended(wire::Appended { upto: Some(id) }));
     let conflict = appended(Appended::Conflict(id));
     let voted = |granted| {
         let vote = Some(wire::Vote { term: 5, node: 1, committed: false });
@@ -595,16 +601,17 @@ async fn recorder_keeps_only_durable_promises() {
     };
     let (no, node) = (Bytes::new(), NodeId::new(2));
     for (method, reply, expected) in [
-        (Some(Method::Append), kept.clone(), (Some(log_id(3, 1, 7)), None)),
+        (Some(Method::Append), acknowledged.clone(), (Some(log_id(3, 1, 7)), None)),
         (Some(Method::Append), conflict, (None, None)),
         (Some(Method::Vote), voted(true), (None, Some(vote(5, 1)))),
         (Some(Method::Vote), voted(false), (None, None)),
         (Some(Method::PreVote), voted(true), (None, None)),
-        (None, kept, (Some(log_id(3, 1, 7)), None)),
+        (None, acknowledged, (Some(log_id(3, 1, 7)), None)),
         (Some(Method::Append), Bytes::from_static(&[0xff]), (None, None)),
     ] {
         let book = Arc::new(PeerRecords::default());
-        let witness = RecordingTransport::new(Arc::new(Says(reply.clone())), Arc::clone(&book));
+        let witness =
+            RecordingTransport::new(Arc::new(FixedReply(reply.clone())), Arc::clone(&book));
         let to = member(2, url(2));
         match method {
             Some(method) => {
@@ -619,7 +626,7 @@ async fn recorder_keeps_only_durable_promises() {
             }
         }
         let known = book.known(node);
-        assert_eq!((known.kept, known.vote), expected, "{method:?}");
+        assert_eq!((known.acknowledged, known.vote), expected, "{method:?}");
     }
 }
 
@@ -627,32 +634,32 @@ async fn recorder_keeps_only_durable_promises() {
 fn records_keep_the_highest_values() {
     let (book, node) = (PeerRecords::default(), NodeId::new(2));
     for index in [5, 9, 7] {
-        book.note_kept(node, log_id(1, 1, index));
+        book.note_acknowledged(node, log_id(1, 1, index));
     }
     for term in [2, 4, 3] {
         book.note_vote(node, vote(term, 1));
     }
     let known = book.known(node);
-    assert_eq!((known.kept, known.vote), (Some(log_id(1, 1, 9)), Some(vote(4, 1))));
+    assert_eq!((known.acknowledged, known.vote), (Some(log_id(1, 1, 9)), Some(vote(4, 1))));
     book.forget(node);
     assert_eq!(book.known(node), super::peer_records::PeerRecord::default());
 }
 
 #[tokio::test]
 async fn member_that_moved_is_found_through_one_that_has_heard_from_it() {
-    let wires = Arc::new(Wires::default());
+    let network = Arc::new(FakeNetwork::default());
     let (a, b, c) = (Card::new(1).await, Card::new(2).await, Card::new(3).await);
-    c.answer(&wires, &url(3), 30);
+    c.answer(&network, &url(3), 30);
     // Both have moved, and contact the third node from their new addresses.
     for (card, moved) in [(&a, "https://10.9.9.1:2380"), (&b, "https://10.9.9.2:2380")] {
-        card.answer(&wires, moved, card.id * 10);
-        card.hello(&wires, moved, 5, card.id * 10).run().await;
+        card.answer(&network, moved, card.id * 10);
+        card.hello(&network, moved, 5, card.id * 10).run().await;
     }
     let finder = super::Finder {
         cluster: CLUSTER,
         node: NodeId::new(1),
         incarnation: 10,
-        transport: a.transport(&wires),
+        transport: a.transport(&network),
     };
 
     let seen = finder.ask(&member(3, url(3))).await;

@@ -102,7 +102,7 @@ pub(super) fn response(reply: &HelloReply, flags_differ: Option<String>) -> Peer
     PeerResponse {
         epoch: reply.epoch_known,
         vote: reply.vote_known.as_ref().map(vote),
-        kept: reply.kept_known.as_ref().map(log_id),
+        acknowledged: reply.kept_known.as_ref().map(log_id),
         retired: reply.retired.then(|| reply.retired_reason.clone()),
         duplicate: Some(reply.duplicate.clone()).filter(|found| !found.is_empty()),
         voters: reply.membership.as_ref().map(voters).unwrap_or_default(),

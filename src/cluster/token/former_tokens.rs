@@ -15,7 +15,7 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::layout::FORMER_TOKENS;
 
 /// The prefix of a line that holds a password. It cannot occur in a hexadecimal hash.
-const ITSELF: &str = "password ";
+const PASSWORD_PREFIX: &str = "password ";
 
 /// Durably adds a password to the file, unless it is already there.
 pub async fn add(env: &Env, dir: &Path, password: &str) -> io::Result<()> {
@@ -23,7 +23,7 @@ pub async fn add(env: &Env, dir: &Path, password: &str) -> io::Result<()> {
         return Ok(());
     }
     let mut lines = read(env, dir)?;
-    lines.push_str(&format!("{}\n{ITSELF}{password}\n", hash(password)));
+    lines.push_str(&format!("{}\n{PASSWORD_PREFIX}{password}\n", hash(password)));
     small_file::replace(env, &dir.join(FORMER_TOKENS), lines.as_bytes()).await
 }
 
@@ -37,7 +37,11 @@ pub fn has(env: &Env, dir: &Path, password: &str) -> bool {
 /// Returns the cluster's previous passwords, newest first.
 pub fn all(env: &Env, dir: &Path) -> Vec<String> {
     let lines = read(env, dir).unwrap_or_default();
-    lines.lines().rev().filter_map(|line| Some(line.strip_prefix(ITSELF)?.to_owned())).collect()
+    lines
+        .lines()
+        .rev()
+        .filter_map(|line| Some(line.strip_prefix(PASSWORD_PREFIX)?.to_owned()))
+        .collect()
 }
 
 fn read(env: &Env, dir: &Path) -> io::Result<String> {

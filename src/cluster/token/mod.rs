@@ -47,7 +47,7 @@ const AGENT: &str = "node";
 pub const FILE_WAIT: Duration = Duration::from_secs(240);
 const FILE_POLL: Duration = Duration::from_secs(2);
 /// The interval between log lines while waiting for the token file.
-const FILE_MENTION: Duration = Duration::from_secs(30);
+const FILE_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The SHA-256 hash of `ca.crt`, as it appears in a token. It is not secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -288,9 +288,12 @@ impl Token {
 
     /// Checks that a new cluster may use this token. A token with a CA hash belongs to an existing
     /// cluster, unless the hash is `own_authority`, the CA of an interrupted bootstrap.
-    pub fn check_founding(&self, made: Option<AuthorityHash>) -> Result<(), FoundingToken> {
+    pub fn check_founding(
+        &self,
+        own_authority: Option<AuthorityHash>,
+    ) -> Result<(), FoundingToken> {
         match self.authority {
-            Some(found) if Some(found) != made => Err(FoundingToken { found }),
+            Some(found) if Some(found) != own_authority => Err(FoundingToken { found }),
             Some(_) | None => Ok(()),
         }
     }
@@ -385,7 +388,7 @@ fn obtain_credential(env: &Env, path: &Path) -> Result<Token, ObtainError> {
 
 async fn obtain_file(env: &Env, path: &Path) -> Result<Token, ObtainError> {
     let begun = env.clock.now();
-    let mut mentioned = None;
+    let mut last_logged = None;
     loop {
         if let Some(token) = read(env, path)? {
             return Ok(token);
@@ -394,8 +397,8 @@ async fn obtain_file(env: &Env, path: &Path) -> Result<Token, ObtainError> {
         if FILE_WAIT <= waited {
             return Err(ObtainError::Missing { path: path.to_owned() });
         }
-        if mentioned.is_none_or(|at| FILE_MENTION <= waited.saturating_sub(at)) {
-            mentioned = Some(waited);
+        if last_logged.is_none_or(|at| FILE_LOG_INTERVAL <= waited.saturating_sub(at)) {
+            last_logged = Some(waited);
             tracing::info!("waiting for the token file {}", path.display());
         }
         env.clock.sleep(FILE_POLL).await;
@@ -453,14 +456,14 @@ pub async fn establish(
     configured: Option<&Token>,
     authority: AuthorityHash,
 ) -> Result<Token, EstablishTokenError> {
-    if let Some(kept) = load(env, dir)? {
+    if let Some(stored) = load(env, dir)? {
         return match configured {
-            Some(configured) if !is_or_was(env, dir, configured, &kept) => {
+            Some(configured) if !is_or_was(env, dir, configured, &stored) => {
                 Err(EstablishTokenError::Differs { path: dir.join(TOKEN) })
             }
-            Some(_) | None if kept.authority == Some(authority) => Ok(kept),
+            Some(_) | None if stored.authority == Some(authority) => Ok(stored),
             Some(_) | None => {
-                let token = Token::full(authority, kept.password);
+                let token = Token::full(authority, stored.password);
                 store(env, dir, &token).await?;
                 Ok(token)
             }
@@ -488,8 +491,8 @@ pub fn former(env: &Env, dir: &Path) -> Vec<Password> {
 
 /// Returns whether the configured token is the cluster's current or a previous one. Logs a warning
 /// for a previous one.
-pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, kept: &Token) -> bool {
-    if configured.password.equals(&kept.password) {
+pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, stored: &Token) -> bool {
+    if configured.password.equals(&stored.password) {
         return true;
     }
     let was = former_tokens::has(env, dir, configured.password.expose());

@@ -44,7 +44,7 @@ const SALT_BYTES: usize = 32;
 const PURPOSE: &[u8] = b"k3s-server token";
 
 /// The interval at which servers check for a rotation.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The number of log bytes read at a time.
 const LOG_BYTES: u64 = 1 << 20;
@@ -111,7 +111,7 @@ pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Opt
 /// Returns the password of the last rotation or restore, which a [`Follower`] may not have applied
 /// yet.
 pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreError> {
-    Ok(first_that_opens(&values(view)?, pki))
+    Ok(first_decryptable(&values(view)?, pki))
 }
 
 /// Returns the values that may hold the password, newest first. If a restored backup has no
@@ -122,7 +122,7 @@ fn values(view: &ReadTxn) -> Result<Vec<Bytes>, StoreError> {
     Ok(rotated.into_iter().chain(restored.map(|reset| reset.token)).collect())
 }
 
-fn first_that_opens(values: &[Bytes], pki: &Pki) -> Option<Password> {
+fn first_decryptable(values: &[Bytes], pki: &Pki) -> Option<Password> {
     let key = pki.authority_key_pem().ok()??;
     let authority = AuthorityHash::of(pki.authority_pem().as_bytes());
     values.iter().find_map(|value| open(&key, authority, value))
@@ -160,15 +160,15 @@ pub async fn catch_up(
     (store, wal, pki): (&Store, &Wal, &Pki),
     configured: &Password,
 ) -> Result<(), ObtainError> {
-    let is_other = |kept: &Token| !kept.password.equals(configured);
-    let Some(kept) = super::load(env, dir)?.filter(is_other) else { return Ok(()) };
+    let is_other = |stored: &Token| !stored.password.equals(configured);
+    let Some(stored) = super::load(env, dir)?.filter(is_other) else { return Ok(()) };
     // Read errors are ignored here, because opening the data reports them.
     let newest = store.read().ok().and_then(|view| {
         let values = in_log(&view, wal).into_iter().chain(values(&view).ok()?);
-        first_that_opens(&values.collect::<Vec<_>>(), pki)
+        first_decryptable(&values.collect::<Vec<_>>(), pki)
     });
     match newest.filter(|newest| newest.equals(configured)) {
-        Some(password) => replace(env, dir, &kept.password, Token { password, ..kept }).await,
+        Some(password) => replace(env, dir, &stored.password, Token { password, ..stored }).await,
         None => Ok(()),
     }
 }
@@ -191,11 +191,11 @@ impl Follower {
         let end = status.borrow().last_index;
         // The log's progress does not wake a receiver of the status, so the loop polls it.
         let has_replayed = |now: &Status| end.min(now.last_index) <= now.applied;
-        let (mut looked_at, mut seen) = (None, Vec::new());
+        let (mut checked_index, mut seen) = (None, Vec::new());
         while status.has_changed().is_ok() {
             let applied = status.borrow().applied;
             let is_due = has_replayed(&status.borrow());
-            if is_due && looked_at.replace(applied) != Some(applied) {
+            if is_due && checked_index.replace(applied) != Some(applied) {
                 match node.store().read().and_then(|view| values(&view)) {
                     Ok(found) if found != seen => {
                         self.take(node.env(), &found).await;
@@ -206,11 +206,11 @@ impl Follower {
                         task_health::failed(format_args!(
                             "cannot read the cluster's token from the datastore: {error}"
                         ));
-                        looked_at = None;
+                        checked_index = None;
                     }
                 }
             }
-            task_health::rest(&*clock, Timings::of_process().pause(LOOK_INTERVAL)).await;
+            task_health::rest(&*clock, Timings::of_process().pause(POLL_INTERVAL)).await;
         }
     }
 
@@ -219,7 +219,7 @@ impl Follower {
             return;
         }
         let authority = AuthorityHash::of(self.pki.authority_pem().as_bytes());
-        let Some(password) = first_that_opens(values, &self.pki) else {
+        let Some(password) = first_decryptable(values, &self.pki) else {
             tracing::warn!(
                 "ignoring the token in the datastore, because this cluster's CA key cannot \
                  decrypt it"
@@ -297,9 +297,9 @@ mod tests {
             replace(&env, dir.path(), &first, new).await.unwrap();
         }
 
-        let kept =
+        let stored =
             crate::token::establish(&env, dir.path(), Some(&configured), authority).await.unwrap();
-        assert!(kept.password.equals(&second));
+        assert!(stored.password.equals(&second));
         let wrong = Token { authority: None, password: password("never-the-clusters") };
         assert!(crate::token::establish(&env, dir.path(), Some(&wrong), authority).await.is_err());
     }

@@ -7,7 +7,7 @@ use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
 const HASH: &str = "0123456789abcdef0123456789ABCDEF0123456789abcdef0123456789abcdef";
 const PASSWORD: &str = "correct:horse::battery";
 
-fn world() -> (FaultDisk, ManualClock, Env) {
+fn fixture() -> (FaultDisk, ManualClock, Env) {
     let (disk, clock) = (FaultDisk::with_dir(Path::new("db")), ManualClock::new());
     let env = testkit::env(&disk, &clock, 1);
     (disk, clock, env)
@@ -57,8 +57,8 @@ fn everything_else_is_refused_with_the_reason() {
         let error = Token::parse(&text).expect_err(&text);
         assert_eq!(error, expected, "{text}");
         for secret in [PASSWORD, "SECRET", "elevenchars", "0123456789abcdef", "admin", "horse"] {
-            let said = format!("{error} {error:?} {}", error.remedy());
-            assert!(!said.contains(secret), "{said}");
+            let output = format!("{error} {error:?} {}", error.remedy());
+            assert!(!output.contains(secret), "{output}");
         }
     }
 }
@@ -66,8 +66,8 @@ fn everything_else_is_refused_with_the_reason() {
 #[test]
 fn no_way_of_printing_shows_the_password() {
     let token = Token::parse(&format!("K10{HASH}::server:{PASSWORD}")).unwrap();
-    for said in [format!("{token:?}"), format!("{token:#?}"), format!("{:?}", token.password)] {
-        assert!(!said.contains("horse") && said.contains("****"), "{said}");
+    for output in [format!("{token:?}"), format!("{token:#?}"), format!("{:?}", token.password)] {
+        assert!(!output.contains("horse") && output.contains("****"), "{output}");
     }
 }
 
@@ -82,7 +82,7 @@ fn passwords_are_equal_only_whole() {
 
 #[test]
 fn made_token_has_256_bits_and_the_form_of_k3s() {
-    let (disk, _, env) = world();
+    let (disk, _, env) = fixture();
     let authority = AuthorityHash::of(b"ca");
     let dir = Path::new("db");
 
@@ -101,7 +101,7 @@ fn made_token_has_256_bits_and_the_form_of_k3s() {
 
 #[test]
 fn founder_keeps_the_configured_password_and_refuses_another_later() {
-    let (_, _, env) = world();
+    let (_, _, env) = fixture();
     let (dir, authority) = (Path::new("db"), AuthorityHash::of(b"ca"));
     let configured = Token::parse(PASSWORD).unwrap();
     let token = testkit::wait(establish(&env, dir, Some(&configured), authority)).unwrap();
@@ -115,7 +115,7 @@ fn founder_keeps_the_configured_password_and_refuses_another_later() {
 
 #[test]
 fn cluster_is_not_founded_with_the_token_of_another_one() {
-    let (disk, _, env) = world();
+    let (disk, _, env) = fixture();
     let foreign = Token::parse(&format!("K10{HASH}::server:{PASSWORD}")).unwrap();
     let ours = AuthorityHash::of(b"ca");
     let error = testkit::wait(establish(&env, Path::new("db"), Some(&foreign), ours)).unwrap_err();
@@ -129,7 +129,7 @@ fn cluster_is_not_founded_with_the_token_of_another_one() {
 
 #[tokio::test]
 async fn token_file_is_waited_for_and_trimmed() {
-    let (disk, clock, env) = world();
+    let (disk, clock, env) = fixture();
     let path = Path::new("db").join("given");
     let source = TokenSource::File(path.clone());
     let waiting = tokio::spawn({
@@ -163,7 +163,7 @@ fn a_byte_order_mark_is_no_part_of_the_token() {
 
 #[tokio::test]
 async fn token_file_is_given_up_after_four_minutes() {
-    let (_, clock, env) = world();
+    let (_, clock, env) = fixture();
     let source = TokenSource::File(PathBuf::from("db/never"));
     let begun = env.clock.now();
     let waiting = tokio::spawn({

@@ -62,7 +62,7 @@ impl RawStream<TlsStream<TcpStream>> {
                 Poll::Pending => Err(std::task::ready!(broken.poll_unpin(cx))),
             };
             let reply = match read {
-                Ok(envelope) => (!envelope.last).then(|| envelope::answered(envelope)),
+                Ok(envelope) => (!envelope.last).then(|| envelope::parse_response(envelope)),
                 Err(error) => {
                     traffic.sending_failed();
                     Some(Err(CallError::Interrupted(error.to_string())))

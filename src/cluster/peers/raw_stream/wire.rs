@@ -14,7 +14,7 @@ use k3s_server_base::proto::node::Envelope;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// The size at which a batch of envelopes is written: one full TLS record.
-const GATHERED_BYTES: usize = 16 << 10;
+const BATCH_BYTES: usize = 16 << 10;
 
 fn checked(len: usize) -> io::Result<u32> {
     let fits = u32::try_from(len).ok().filter(|_| len <= ENVELOPE_BYTES_MAX);
@@ -42,7 +42,7 @@ pub(super) async fn send(
     while let Some(first) = envelopes.next().await {
         let mut bytes = Vec::new();
         encode(&first, &mut bytes)?;
-        while bytes.len() < GATHERED_BYTES
+        while bytes.len() < BATCH_BYTES
             && let Some(Some(next)) = future::poll_immediate(envelopes.next()).await
         {
             encode(&next, &mut bytes)?;
