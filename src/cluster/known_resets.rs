@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_names_the_last_restore_and_damage_names_none() {
+    fn last_restore_is_read_unless_the_file_is_damaged() {
         let dir = Path::new("db");
         let disk = FaultDisk::with_dir(dir);
         let env = testkit::env(&disk, &ManualClock::new(), 1);

@@ -236,7 +236,7 @@ mod tests {
     use k3s_server_base::testkit::ManualClock;
 
     #[test]
-    fn outage_names_those_who_are_missing_and_since_when() {
+    fn outage_message_names_the_missing_servers_and_the_start_time() {
         let clock = ManualClock::new();
         let member = |id: u64| Member {
             id: NodeId::new(id),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn barriers_are_told_in_seconds_and_finite() {
+    fn fsync_latency_is_reported_in_seconds_and_is_finite() {
         let barriers = Histogram::new(&MICROS);
         let node_status = |barriers: &Histogram| NodeStatus {
             log: wal::WalStats { barrier_micros: barriers.snapshot(), ..wal::WalStats::default() },

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_told_from_a_card_that_was_carried() {
+    fn copied_data_is_distinguished_from_a_moved_card() {
         let copied =
             || Some(HardwareChange::DataCopied { from: "a".to_owned(), to: "b".to_owned() });
         let card_moved =
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_bears_a_node_is_written_once_and_nonsense_is_no_hint() {
+    fn ids_are_written_only_on_change_and_a_damaged_file_is_ignored() {
         let dir = Path::new("/db");
         let disk = FaultDisk::with_dir(dir);
         let env = testkit::env(&disk, &ManualClock::new(), 1);

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_stored_is_loaded() {
+    async fn identity_round_trips_through_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let env = host::env();
         assert_eq!(Identity::load(&env, dir.path()).unwrap(), None);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_flipped_bit_is_noticed_or_harmless() {
+    async fn every_flipped_bit_is_detected_or_harmless() {
         let dir = tempfile::tempdir().unwrap();
         let env = host::env();
         for identity in phases().map(identity) {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_named() {
+    fn error_for_a_newer_format_names_both_versions() {
         let dir = tempfile::tempdir().unwrap();
         let text = r#"{"format":9,"cluster":"1","node":"2","check":0}"#;
         std::fs::write(dir.path().join(FILE), text).unwrap();
@@ -345,7 +345,7 @@ mod tests {
 
     /// The fixture was written by release 0.1.0.
     #[test]
-    fn format_1_is_read_as_a_founding_to_be_finished() {
+    fn format_1_is_read_as_an_unfinished_bootstrap() {
         let dir = tempfile::tempdir().unwrap();
         let ids = id_bytes(&identity(MembershipPhase::Founding));
         let check = crc32c::crc32c(&ids);

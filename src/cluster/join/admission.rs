@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_is_added_without_a_vote() {
+    fn new_server_is_added_as_a_learner() {
         let Decision::Add(added) = decide(&three(), |_| true, member(4, "pi-4"), None) else {
             panic!()
         };
@@ -287,12 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn asking_again_is_answered_the_same() {
+    fn repeated_admission_request_is_idempotent() {
         assert_eq!(decide(&three(), |_| true, member(2, "pi-2"), None), Decision::AlreadyMember);
     }
 
     #[test]
-    fn the_name_of_a_living_server_is_taken_and_a_dead_ones_place_is_free() {
+    fn name_of_a_live_member_is_refused_and_a_dead_member_is_replaced() {
         let candidate = || member(9, "pi-2");
         let taken = decide(&three(), |_| true, candidate(), None);
         assert!(matches!(&taken, Decision::NameTaken(text) if text.contains("pi-2")), "{taken:?}");
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_forgot_takes_its_own_place_though_its_namesake_seems_alive() {
+    fn resyncing_server_replaces_its_old_id_even_if_that_seems_alive() {
         let back = decide(&three(), |_| true, member(9, "pi-2"), Some(NodeId::new(2)));
         assert!(
             matches!(&back, Decision::Add(one) if one.replaces == Some(NodeId::new(2))),
@@ -313,14 +313,14 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_follows_a_restore_is_known_by_its_former_id() {
+    fn server_that_resyncs_after_a_restore_records_its_previous_id() {
         let former = Some(NodeId::new(2));
         let added = decide(&three()[..1], |_| true, member(9, "pi-2"), former);
         assert!(matches!(&added, Decision::Add(one) if one.replaces == former), "{added:?}");
     }
 
     #[test]
-    fn only_so_many_are_added_at_a_time() {
+    fn number_of_learners_is_limited() {
         let mut members = three();
         for id in 10..10 + limits::LEARNERS_MAX as u64 {
             members.push(Member { learner: true, ..member(id, &format!("pi-{id}")) });

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn one_source_gets_five_at_once_and_then_one_in_two_seconds() {
+    fn source_gets_a_burst_of_five_and_then_one_attempt_every_two_seconds() {
         let mut now = Instant::now();
         let mut attempts = Attempts::<()>::new(now);
         let mut admitted = |now| attempts.admit(now, address(1)).is_ok();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_that_is_told_is_enough() {
+    fn retry_succeeds_after_the_reported_wait() {
         let mut now = Instant::now();
         let mut attempts = Attempts::<()>::new(now);
         for _ in 0..50 {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_source_does_not_shut_out_another() {
+    fn one_source_does_not_lock_out_another() {
         let now = Instant::now();
         let mut attempts = Attempts::<()>::new(now);
         for _ in 0..100_000 {
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_from_everywhere_is_bounded_in_memory_and_rate() {
+    fn distributed_flood_is_bounded_in_memory_and_rate() {
         let begun = Instant::now();
         let mut attempts = Attempts::new(begun);
         let mut admitted = 0;
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn session_is_used_once_and_not_late() {
+    fn session_is_single_use_and_expires() {
         let now = Instant::now();
         let mut attempts = Attempts::new(now);
         for (id, later, from, expected) in [
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn right_attempts_do_not_count() {
+    fn successful_attempts_are_refunded() {
         let now = Instant::now();
         let mut attempts = Attempts::<()>::new(now);
         for _ in 0..100 {
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_mentioned_once_a_second_with_a_count() {
+    fn rejections_are_logged_once_a_second_with_a_count() {
         let now = Instant::now();
         let mut log_limiter = LogLimiter::default();
         assert_eq!(log_limiter.allow(now), Some(0));

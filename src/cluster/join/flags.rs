@@ -198,7 +198,7 @@ mod tests {
     use k3s_server_base::env::host;
 
     #[tokio::test]
-    async fn what_was_seen_is_kept_and_damage_is_not_believed() {
+    async fn cache_file_round_trips_and_is_ignored_if_damaged() {
         let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
         let cluster = |flags: &'static str, urls: &[&str]| SeenCluster {
             flags: flags.into(),

@@ -238,7 +238,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 }
 
 #[test]
-fn whoever_knows_the_token_gets_the_credentials() {
+fn joiner_with_the_token_receives_the_credentials() {
     let server = server(0xc1, PASSWORD);
     for token in [full(&server, PASSWORD), PASSWORD.to_owned()] {
         let fixture = Fixture::default();
@@ -258,7 +258,7 @@ fn whoever_knows_the_token_gets_the_credentials() {
 }
 
 #[test]
-fn wrong_password_is_final_and_says_so() {
+fn wrong_password_is_a_permanent_error() {
     let server = server(0xc1, PASSWORD);
     let error = join(&server, "another-password", &Fixture::default()).unwrap_err();
     assert!(matches!(error, JoinError::WrongPassword { .. }), "{error}");
@@ -266,7 +266,7 @@ fn wrong_password_is_final_and_says_so() {
 }
 
 #[test]
-fn another_authority_than_the_tokens_ends_it_before_anything_is_sent() {
+fn ca_hash_mismatch_aborts_before_the_key_exchange() {
     let (ours, foreign) = (server(0xc1, PASSWORD), server(0xc2, PASSWORD));
     let fixture = Fixture::default();
     let error = join(&foreign, &full(&ours, PASSWORD), &fixture).unwrap_err();
@@ -304,7 +304,7 @@ fn relay(
 }
 
 #[test]
-fn man_in_the_middle_who_shows_the_real_authority_is_an_impostor() {
+fn man_in_the_middle_who_presents_the_real_ca_is_rejected() {
     let (real, middle) = (server(0xc1, PASSWORD), server(0xc2, "his-own-password"));
     for token in [full(&real, PASSWORD), PASSWORD.to_owned()] {
         let fixture = Fixture::default();
@@ -339,7 +339,7 @@ fn man_in_the_middle_who_guesses_wrong_learns_nothing() {
 }
 
 #[test]
-fn own_address_is_noticed_before_connecting() {
+fn own_address_is_detected_before_connecting() {
     let server = server(0xc1, PASSWORD);
     let mut enrolment = enrolment(&server.env, PASSWORD, Vec::new());
     enrolment.is_own =
@@ -351,7 +351,7 @@ fn own_address_is_noticed_before_connecting() {
 
 /// Round-robin DNS is one of the ways to a fixed registration address in K3s.
 #[test]
-fn a_name_that_all_servers_share_leads_past_this_one() {
+fn own_address_is_skipped_for_a_name_that_all_servers_share() {
     struct Shared(PreparedDialer);
 
     impl Dial for Shared {
@@ -380,7 +380,7 @@ fn a_name_that_all_servers_share_leads_past_this_one() {
 }
 
 #[test]
-fn own_addresses_are_those_of_the_port_and_the_host() {
+fn own_address_requires_the_same_host_and_port() {
     let local: [IpAddr; 1] = ["192.168.1.5".parse().unwrap()];
     let all = ["0.0.0.0:2380".parse().unwrap()];
     let one = ["127.0.0.2:2380".parse().unwrap()];
@@ -397,7 +397,7 @@ fn own_addresses_are_those_of_the_port_and_the_host() {
 }
 
 #[tokio::test]
-async fn server_that_is_not_there_yet_is_waited_for() {
+async fn join_retries_until_the_server_is_reachable() {
     let server = tokio::task::spawn_blocking(|| server(0xc1, PASSWORD)).await.unwrap();
     let fixture = Fixture::default();
     // The connections are used in reverse order.
@@ -419,7 +419,7 @@ fn begin(server: &Server, binding: ChannelBinding, exchange: Bytes) -> Result<Be
 }
 
 #[test]
-fn flood_of_bad_requests_is_cheap_and_shuts_out_nobody_for_long() {
+fn flood_of_bad_requests_is_cheap_and_blocks_joins_only_briefly() {
     let server = server(0xc1, PASSWORD);
     let (_, theirs, _) = handshake(&server);
     let wire = RecordingClient::to(&server, theirs, &Fixture::default());
@@ -441,7 +441,7 @@ fn flood_of_bad_requests_is_cheap_and_shuts_out_nobody_for_long() {
 }
 
 #[test]
-fn truncated_and_repeated_messages_get_nothing() {
+fn truncated_and_replayed_messages_are_rejected() {
     let server = server(0xc1, PASSWORD);
     let (_, theirs, _) = handshake(&server);
     for length in [0, 1, 32, 34, 4_000] {
@@ -470,7 +470,7 @@ fn truncated_and_repeated_messages_get_nothing() {
 }
 
 #[test]
-fn connection_of_another_kind_is_refused() {
+fn connection_without_the_join_protocol_is_refused() {
     let server = server(0xc1, PASSWORD);
     let request = BeginRequest { exchange: vec![0x41; 33].into() };
     let status = testkit::wait(server.join_service.begin(Request::new(request))).unwrap_err();
@@ -504,7 +504,7 @@ fn start(env: &Env) -> Option<Identity> {
 }
 
 #[test]
-fn join_cut_at_every_disk_operation_is_finished_or_undone() {
+fn join_is_completed_or_rolled_back_after_a_power_cut_at_any_disk_operation() {
     let server = server(0xc1, PASSWORD);
     let enrolled = join(&server, PASSWORD, &Fixture::default()).unwrap();
     let (dir, flags) = (Path::new("db"), matched());
@@ -558,7 +558,7 @@ fn check_adopted(env: &Env, identity: Identity) {
 }
 
 #[test]
-fn second_power_cut_while_undoing_leaves_nothing_either() {
+fn power_cut_during_a_rollback_leaves_no_files() {
     let server = server(0xc1, PASSWORD);
     let enrolled = join(&server, PASSWORD, &Fixture::default()).unwrap();
     let (dir, flags) = (Path::new("db"), matched());
@@ -580,7 +580,7 @@ fn second_power_cut_while_undoing_leaves_nothing_either() {
 }
 
 #[test]
-fn authority_that_does_not_fit_is_not_adopted() {
+fn invalid_ca_is_not_adopted() {
     let (one, other) = (server(0xc1, PASSWORD), server(0xc2, PASSWORD));
     let good = one.pki.authority_pem().to_owned();
     let (disk, clock) = (FaultDisk::with_dir(Path::new("db")), ManualClock::new());

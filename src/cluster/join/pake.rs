@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn other_password_authority_cluster_or_connection_is_noticed() {
+    fn different_password_ca_cluster_or_connection_fails_to_confirm() {
         let ours = context();
         let other_authority = ExchangeContext { authority: AuthorityHash::of(b"mitm"), ..ours };
         let other_cluster = ExchangeContext { cluster: ClusterId::new(8), ..ours };
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn joiners_confirmation_is_not_the_servers() {
+    fn reflected_confirmation_is_refused() {
         let entropy = SeededEntropy::new(6);
         let word = password("correct-horse");
         let (state, message) = Joiner::begin(&entropy, &word, context());
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_of_what_is_sealed_is_noticed() {
+    fn every_flipped_bit_of_the_ciphertext_is_detected() {
         let entropy = SeededEntropy::new(8);
         let word = password("correct-horse");
         for bit in [0, 7, 40, 88, 200] {

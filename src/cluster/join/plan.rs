@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_disk_is_founded_on_or_joins() {
+    fn server_without_data_bootstraps_or_joins() {
         assert_eq!(plan(None, ""), Ok(StartPlan::Found));
         assert_eq!(
             plan(None, "cluster-init: true\ntoken: abcdefgh12345678\n"),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datastore_on_disk_wins_over_every_argument_and_says_so() {
+    fn existing_datastore_overrides_first_start_arguments_with_a_note() {
         assert_eq!(plan(DISK, ""), Ok(StartPlan::Continue { ignored: Vec::new() }));
         let text = "cluster-init: true\nserver: https://10.0.0.2:6443\n\
             datastore-endpoint: mysql://db\ndatastore-cafile: /ca\n";
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_config_of_a_founder_is_one_note_at_its_second_start() {
+    fn cluster_init_causes_one_note_at_the_second_start() {
         let plan = plan(DISK, "cluster-init: true\ncluster-reset: false\n").unwrap();
         expect![
             "a datastore already exists, so cluster-init (config.yaml:1:15) is ignored, as in K3s"
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_first_start_was_asked_counts_until_it_is_finished() {
+    fn first_start_arguments_apply_until_the_bootstrap_or_join_finishes() {
         let phase = |phase| DISK.map(|disk| Identity { phase, ..disk });
         let join = "server: https://pi-1:6443\ntoken: abcdefgh12345678\n";
         let found = "cluster-init: true\n";
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_put_back_with_and_without_a_datastore() {
+    fn backup_is_restored_with_and_without_a_datastore() {
         for disk in [DISK, None] {
             let planned = plan(disk, "cluster-reset: true\ncluster-reset-restore-path: /b\n");
             assert_eq!(planned, Ok(StartPlan::Reset { restore: Some("/b".into()) }));
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn server_without_a_token_does_not_become_a_new_lone_datastore() {
+    fn server_url_without_a_token_is_refused() {
         refused(
             "server: https://pi-1:6443\n",
             expect![[r#"
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn founding_and_joining_at_once_is_refused() {
+    fn bootstrapping_and_joining_at_once_is_refused() {
         refused(
             "cluster-init: true\nserver: https://pi-1:6443\ntoken: abcdefgh12345678\n",
             expect![[r#"
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn another_datastore_is_refused() {
+    fn external_datastore_is_refused() {
         refused(
             "datastore-endpoint: mysql://user:password@db\n",
             expect![[r#"
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn ones_own_address_is_recognised_in_every_form() {
+    fn own_address_is_recognised_in_every_form() {
         refused(
             "server: https://10.0.0.2:6443\ntoken: abcdefgh12345678\n",
             expect![[r#"
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_wrong_comes_at_once() {
+    fn all_problems_are_reported_together() {
         let text =
             "cluster-init: true\nserver: https://10.0.0.2:6443\ndatastore-endpoint: nats://x\n";
         let lines = plan(None, text).unwrap_err();

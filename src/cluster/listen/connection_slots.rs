@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_cannot_take_every_place() {
+    fn one_address_cannot_take_every_slot() {
         let slots = ConnectionSlots::new(CAPS);
         let taken: Vec<_> = (0..3).map(|_| established_slot(&slots, "10.0.0.1").unwrap()).collect();
         assert!(enter(&slots, "10.0.0.1").is_none());
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_handshake_makes_room_for_the_newest() {
+    async fn oldest_handshake_is_evicted_for_the_newest() {
         let slots = ConnectionSlots::new(CAPS);
         let mut open: Vec<_> = (0..4).map(|_| enter(&slots, "127.0.0.1").unwrap()).collect();
         let newest = enter(&slots, "10.0.0.9").unwrap();
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn open_handshakes_take_no_place_of_established_connections() {
+    fn handshakes_do_not_use_the_slots_of_established_connections() {
         let slots = ConnectionSlots::new(CAPS);
         let stalled: Vec<_> = (0..9).map(|_| enter(&slots, "127.0.0.1").unwrap()).collect();
         let members: Vec<_> =
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handshake_that_ends_when_all_places_are_taken_gets_none() {
+    fn finished_handshake_is_refused_when_all_slots_are_taken() {
         let slots = ConnectionSlots::new(CAPS);
         let mut late = enter(&slots, "127.0.0.1").unwrap();
         let _members: Vec<_> =
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_keeps_failing_has_to_wait_and_one_that_succeeds_does_not() {
+    fn only_failed_handshakes_throttle_an_address() {
         let slots = ConnectionSlots::new(CAPS);
         let mut now = Instant::now();
         for _ in 0..FAILURES_MAX {
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn newcomers_that_stay_make_room_for_new_ones_whoever_holds_most_first() {
+    async fn old_joiners_are_evicted_from_the_busiest_network_first() {
         let caps = Caps { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
         let (slots, start) = (ConnectionSlots::new(caps), Instant::now());
         let one = held(&slots, "10.0.0.1", start).unwrap();
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_from_one_ipv6_network_share_its_places() {
+    fn joiners_from_one_ipv6_network_share_its_slots() {
         let caps = Caps { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
         let (slots, now) = (ConnectionSlots::new(caps), Instant::now());
         let from = |host: u16| format!("2001:db8:1:2::{host:x}");
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_remembered_of_callers_that_left() {
+    fn counts_are_removed_when_callers_disconnect() {
         let slots = ConnectionSlots::new(CAPS);
         for last in 0..=255 {
             drop(enter(&slots, &format!("10.0.0.{last}")).unwrap());
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_from_the_network_leave_places_for_loopback() {
+    fn slots_are_reserved_for_loopback() {
         let (slots, now) = (ConnectionSlots::new(Caps::OBSERVERS), Instant::now());
         let connect = |address: [u8; 4]| {
             let mut slot = slots.enter(address.into(), now)?;

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_write_of_a_flush_waits_for_a_turn() {
+    fn only_the_first_write_of_a_flush_yields() {
         let mut fixture = fixture(1 << 20);
         for text in ["one", "two"] {
             assert_eq!(fixture.send(text.as_bytes()), 0);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn full_frames_and_what_follows_them_leave_together_in_the_next_turn() {
+    fn full_frames_and_later_writes_are_sent_together_at_the_next_poll() {
         let mut fixture = fixture(1 << 20);
         let frame = [7; FRAME_BYTES + 9];
         assert_eq!(
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn long_answer_leaves_in_large_pieces_and_whole_however_slowly_it_is_read() {
+    fn long_response_is_sent_completely_in_large_writes_at_any_read_speed() {
         for capacity in [1_000, 50_000, 1 << 20] {
             let mut fixture = fixture(capacity);
             let sent: Vec<Vec<u8>> = (0..20).map(|fill| vec![fill; FRAME_BYTES + 9]).collect();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_place_full_frames_are_written_directly() {
+    fn without_a_permit_full_frames_are_written_directly() {
         let frame = [7; FRAME_BYTES + 9];
         let mut fixture = fixture(1 << 20);
         let permit = fixture.outbox.permits.try_acquire().unwrap();
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn client_that_reads_slowly_is_seen_to_read() {
+    fn progress_of_a_slow_reader_is_visible_to_the_writer() {
         let mut fixture = fixture(1_000);
         let frame = vec![7; 2 * BYTES_MAX];
         let mut taken = fixture.send(&frame);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_written_before_the_end() {
+    fn buffered_bytes_are_written_before_shutdown() {
         let mut fixture = fixture(1 << 20);
         assert_eq!(fixture.send(&[7; FRAME_BYTES]), FRAME_BYTES);
         let cx = &mut Context::from_waker(std::task::Waker::noop());

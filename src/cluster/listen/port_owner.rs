@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_tables_are_read_as_the_kernel_writes_them() {
+    fn proc_net_tcp_tables_are_parsed() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
             0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000   999        0 23107 1 0 100 0 0 10 0\n   \
             1: 0100007F:094B 0100007F:D2A6 01 00000000:00000000 00:00000000 00000000   999        0 23108 1 0 100 0 0 10 0\n\
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_on_every_address_conflicts_with_each() {
+    fn wildcard_socket_conflicts_with_every_address() {
         let held: SocketAddr = "0.0.0.0:2379".parse().unwrap();
         assert!(conflicts(held, "127.0.0.1:2379".parse().unwrap()));
         assert!(!conflicts(held, "127.0.0.1:2380".parse().unwrap()));

@@ -56,7 +56,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn plain_tcp_is_refused_where_others_could_reach_it() {
+async fn plain_tcp_is_refused_outside_loopback() {
     let exposed: SocketAddr = "0.0.0.0:0".parse().unwrap();
     let error = Listeners::bind(&[loopback(), exposed], Security::PlainLoopback, "the etcd API");
     assert_eq!(
@@ -79,7 +79,7 @@ async fn port_in_use_names_address_and_holder() {
 }
 
 #[tokio::test]
-async fn address_of_another_machine_is_named() {
+async fn binding_a_foreign_address_fails_with_that_address() {
     let foreign: SocketAddr = "192.0.2.1:2379".parse().unwrap();
     let error = Listeners::bind(&[foreign], Security::PlainReadOnly, "metrics").unwrap_err();
     assert!(matches!(error, ListenError::NoSuchAddress { .. }), "{error}");
@@ -112,7 +112,7 @@ async fn tls_connection_carries_the_identity_of_its_certificate() {
 
 /// tokio advances a paused clock whenever all tasks wait, so this test takes no real time.
 #[tokio::test(start_paused = true)]
-async fn stalled_handshake_is_cut_off_after_five_seconds() {
+async fn stalled_handshake_times_out_after_five_seconds() {
     let (_dir, pki) = pki().await;
     let metrics = metrics();
     let security = Security::Tls(pki.accept(Port::Clients).unwrap());
@@ -126,7 +126,7 @@ async fn stalled_handshake_is_cut_off_after_five_seconds() {
 }
 
 #[tokio::test]
-async fn clients_that_stall_in_the_handshake_delay_nobody() {
+async fn stalled_handshakes_do_not_delay_other_clients() {
     let (_dir, pki) = pki().await;
     let security = Security::Tls(pki.accept(Port::Clients).unwrap());
     let (address, mut incoming) = listen(security, CAPS, &metrics()).await;
@@ -142,7 +142,7 @@ async fn clients_that_stall_in_the_handshake_delay_nobody() {
 }
 
 #[tokio::test]
-async fn connections_above_the_cap_are_closed_and_places_come_back() {
+async fn connections_above_the_cap_are_closed_and_slots_are_released() {
     let metrics = metrics();
     let caps = Caps { total: 2, ..CAPS };
     let (address, mut incoming) = listen(Security::PlainLoopback, caps, &metrics).await;
@@ -180,7 +180,7 @@ async fn dropping_the_stream_closes_the_port_and_keeps_established_connections()
 
 /// A Go client whose handshake is aborted waits a second before it retries.
 #[tokio::test]
-async fn closing_door_lets_those_through_who_are_in_the_middle_of_it() {
+async fn graceful_close_lets_handshakes_in_progress_finish() {
     let (_dir, pki) = pki().await;
     let security = Security::Tls(pki.accept(Port::Clients).unwrap());
     let (address, mut incoming) = listen(security, CAPS, &metrics()).await;
@@ -204,7 +204,7 @@ async fn closing_door_lets_those_through_who_are_in_the_middle_of_it() {
 }
 
 #[tokio::test]
-async fn port_keeps_as_many_callers_as_come_back_at_once_after_a_restart() {
+async fn backlog_holds_the_burst_of_reconnections_after_a_restart() {
     let inherited = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = take_over(inherited).unwrap();
     for listener in [taken, listen_on(loopback(), Presence::Now).unwrap()] {
@@ -219,7 +219,7 @@ async fn port_keeps_as_many_callers_as_come_back_at_once_after_a_restart() {
 }
 
 #[test]
-fn only_errors_of_one_connection_go_on_at_once() {
+fn only_per_connection_accept_errors_skip_the_backoff() {
     let of = |errno: Errno| classify_error(&io::Error::from_raw_os_error(errno as i32));
     assert_eq!(of(Errno::ECONNABORTED), AcceptErrorAction::Next);
     assert_eq!(of(Errno::EMFILE), AcceptErrorAction::Pause);

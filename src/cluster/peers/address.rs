@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_of_every_kind_are_read() {
+    fn urls_of_every_kind_are_parsed() {
         for (url, location) in [
             ("https://10.0.0.1:2380", "10.0.0.1:2380"),
             ("https://10.0.0.1", "10.0.0.1:2380"),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_is_left_out() {
+    fn unusable_urls_are_ignored() {
         for url in [
             "",
             "https://",
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_good_place_is_first_and_names_are_last() {
+    fn last_good_address_is_tried_first_and_names_last() {
         let mut address_book = AddressBook::default();
         assert!(address_book.record(&member(&["https://10.0.0.1:2381", "https://[fd00::1]:2381"])));
         assert!(address_book.learn([at("10.0.0.2:2381")]));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_with_another_node_is_tried_last_until_there_is_news() {
+    fn address_of_another_node_is_tried_last_until_addresses_change() {
         let mut address_book = AddressBook::default();
         address_book.record(&member(&["https://10.0.0.1", "https://10.0.0.2"]));
         address_book.record_success(address("10.0.0.1:2380"));
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_cannot_fill_the_book() {
+    fn announced_addresses_are_bounded() {
         let mut address_book = AddressBook::default();
         for number in 0..100 {
             address_book.learn((0..100).map(|host| at(&format!("10.0.{number}.{host}"))));

@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn passport_survives_the_way_through_headers() {
+    fn metadata_round_trips_through_headers() {
         let mut headers = MetadataMap::new();
         call_metadata(1..=2, "0.1.0").write(&mut headers);
         assert_eq!(CallMetadata::read(&headers), Ok(call_metadata(1..=2, "0.1.0")));
     }
 
     #[test]
-    fn every_missing_or_bent_header_is_named() {
+    fn error_names_the_missing_or_invalid_header() {
         for (name, bent) in [
             (CLUSTER, "x1"),
             (WIRE, "2-1"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_meet_are_compatible() {
+    fn overlapping_version_ranges_are_compatible() {
         for (ours, theirs, fits) in [
             (1..=1, 1..=1, Some(1)),
             (1..=2, 2..=3, Some(2)),

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_survives_the_wire() {
+    fn every_refusal_round_trips_through_an_envelope() {
         let text = || "why".to_owned();
         for refused in [
             Refused::NotReady(text()),
@@ -105,14 +105,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_a_later_release_is_still_a_refusal() {
+    fn unknown_reason_code_is_still_a_refusal() {
         let refusal = Refusal { reason: 99, detail: "new".to_owned(), leader: 0 };
         let error = parse_response(Envelope { refusal: Some(refusal), ..Envelope::default() });
         assert!(matches!(error, Err(CallError::Refused(Refused::NotReady(_)))), "{error:?}");
     }
 
     #[test]
-    fn an_empty_answer_is_an_answer() {
+    fn empty_response_is_valid() {
         assert_eq!(parse_response(response(Ok(Bytes::new()))), Ok(Bytes::new()));
     }
 }

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_refusal_without_an_answer_elsewhere_is_proof() {
+    fn exit_is_proven_only_if_one_address_refuses_and_none_accepts() {
         use ProbeResult::{NoResponse, Opened, Refused};
         for (probes, expected) in [
             (&[][..], false),

@@ -472,7 +472,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_two_seconds_and_never_come_in_step() {
+    fn backoff_grows_to_two_seconds_with_jitter() {
         assert_eq!(pause(0, u64::MAX), Duration::ZERO);
         for (failures, whole) in [(1, 100), (2, 200), (5, 1_600), (6, 2_000), (u32::MAX, 2_000)] {
             let whole = Duration::from_millis(whole);

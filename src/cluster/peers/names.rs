@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn address_of_ipv4_is_found_by_itself_and_stands_first() {
+    async fn ipv4_address_is_looked_up_separately_and_listed_first() {
         let own = SocketAddr::from(([127, 0, 0, 1], 2380));
         assert_eq!(ipv4("localhost", 2380), [own]);
         assert!(addresses("localhost", 2380).await.unwrap().contains(&own));

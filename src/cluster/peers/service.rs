@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_hello_and_admit_are_open_to_those_who_are_out() {
+    fn non_members_may_only_call_hello_and_admit() {
         let out = [
             (PeerStatus::Stranger, Refused::NotAMember),
             (PeerStatus::Removed("retired".to_owned()), Refused::Removed("retired".to_owned())),

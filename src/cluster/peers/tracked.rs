@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn dropping_the_leash_cuts_a_stream_that_waits_for_bytes() {
+    async fn dropping_the_guard_aborts_a_pending_read() {
         let (near, mut far) = tokio::io::duplex(64);
         let (mut tracked, guard) = Tracked::new(near);
         far.write_all(b"x").await.unwrap();

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_survives_the_way_through_its_text() {
+    fn identity_round_trips_through_its_uri() {
         assert_eq!(peer().to_string(), "k3s-server://c1/peer/ab");
         assert_eq!("k3s-server://c1/peer/ab".parse(), Ok(peer()));
     }

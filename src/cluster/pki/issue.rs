@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_issued_reads_back_the_same() {
+    fn issued_certificate_has_the_requested_contents() {
         let cluster = ClusterId::new(0xc1);
         let key = new_key().unwrap();
         let ca = der(&authority(&key, cluster, Serial([0xff; 16]), RELEASED).unwrap());

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_addresses_are_told_apart() {
+    fn hosts_and_addresses_are_distinguished() {
         let mut names = Names::loopback();
         for name in ["Pi-1.local", "*.lan", "192.168.1.10", "fd00::10"] {
             names.add(name).unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_neither_is_refused_by_name() {
+    fn invalid_name_is_refused_and_quoted_in_the_error() {
         let long = "a".repeat(64);
         for name in
             ["", "pi 1", "pi..lan", ".lan", "-pi", "192.168.1", "1.2.3.4.5", "a/b", "pié", &long]

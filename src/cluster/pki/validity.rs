@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_begins_120_days_before_the_end() {
+    fn renewal_begins_120_days_before_expiry() {
         let wanted = Names::loopback();
         assert_eq!(due(&facts(RENEWAL_WINDOW), &wanted, FAR, RELEASED), None);
         let soon = due(&facts(RENEWAL_WINDOW - 1), &wanted, FAR, RELEASED);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_names_are_due_at_once() {
+    fn changed_names_cause_an_immediate_renewal() {
         let mut wanted = Names::loopback();
         wanted.add("192.168.1.10").unwrap();
         assert_eq!(due(&facts(LEAF_LIFE), &wanted, FAR, RELEASED), Some(Due::NamesChanged));
@@ -187,7 +187,7 @@ mod tests {
 
     /// Without this rule, a new certificate would be issued every hour during a CA's last months.
     #[test]
-    fn certificate_that_lasts_as_long_as_its_authority_is_left_alone() {
+    fn certificate_that_expires_with_its_ca_is_not_renewed() {
         let wanted = Names::loopback();
         let end = RELEASED + 10 * DAY;
         assert_eq!(due(&facts(10 * DAY), &wanted, end, RELEASED), None);

@@ -63,7 +63,7 @@ fn one(response: PeerResponse) -> StartupDecision {
 }
 
 #[test]
-fn node_that_is_what_the_others_remember_is_welcome() {
+fn node_that_matches_the_peers_records_may_take_part() {
     assert_eq!(one(response()), StartupDecision::Welcome);
     assert_eq!(decide(&own(), &by([(B, response()), (C, response())])), StartupDecision::Welcome);
 }
@@ -101,7 +101,7 @@ fn single_voter_needs_no_response() {
 }
 
 #[test]
-fn while_members_change_both_majorities_are_needed() {
+fn joint_membership_needs_both_majorities() {
     let mut changing = voters(9, &[ME, B, C]);
     let new = [B, C, NodeId::new(4)];
     changing.configs.push(new.into());
@@ -113,7 +113,7 @@ fn while_members_change_both_majorities_are_needed() {
 
 /// Covers a week-old image, and a copied card that is started after its original.
 #[test]
-fn start_that_is_known_already_is_amnesia() {
+fn reused_epoch_is_lost_state() {
     for known in [5, 6, 100] {
         let what = LostState::Epoch { here: 5, known };
         assert_eq!(
@@ -124,7 +124,7 @@ fn start_that_is_known_already_is_amnesia() {
 }
 
 #[test]
-fn forgotten_vote_is_amnesia() {
+fn missing_vote_is_lost_state() {
     for known in [vote(4, 1), vote(3, 3)] {
         let what = LostState::Vote { here: own().vote, known };
         let decision = one(PeerResponse { vote: Some(known), ..response() });
@@ -142,7 +142,7 @@ fn committed_flag_of_a_vote_is_ignored() {
 }
 
 #[test]
-fn forgotten_entry_is_amnesia() {
+fn missing_acknowledged_entry_is_lost_state() {
     let known = id(3, 2, 101);
     let what = LostState::Entry { here: own().last, known };
     assert_eq!(
@@ -156,7 +156,7 @@ fn forgotten_entry_is_amnesia() {
 
 /// The leader of term 3 truncated an entry that the leader of term 2 had sent and never committed.
 #[test]
-fn entry_that_a_later_leader_cut_off_is_not_forgotten() {
+fn entry_that_a_later_leader_truncated_is_not_lost_state() {
     let replaced = PeerResponse { acknowledged: Some(id(2, 3, 140)), ..response() };
     assert_eq!(one(replaced.clone()), StartupDecision::Welcome);
     // The power failed between the truncation and the first new entry.
@@ -186,14 +186,14 @@ fn removal_takes_precedence_over_other_decisions() {
 
 /// The original is running. Its starts are on record too, but the copy must be refused as a copy.
 #[test]
-fn copy_of_a_living_node_is_a_duplicate_not_an_amnesiac() {
+fn copy_of_a_running_node_is_reported_as_a_duplicate() {
     let found = "pi-1 at https://192.168.1.10:2380".to_owned();
     let alive = PeerResponse { duplicate: Some(found.clone()), epoch: 9, ..response() };
     assert_eq!(one(alive), StartupDecision::Duplicate { found, who: B });
 }
 
 #[test]
-fn release_that_a_majority_does_not_understand_is_refused_by_name() {
+fn release_that_is_incompatible_with_a_majority_is_refused() {
     let newer =
         PeerResponse { wire_versions: Some(3..=4), release: "9.0".to_owned(), ..response() };
     let decision = decide(&own(), &by([(B, newer.clone()), (C, newer.clone())]));
@@ -240,7 +240,7 @@ fn flags_are_compared_with_the_peer_that_is_furthest_ahead() {
 
 /// No member remembers a joiner, and it is in no membership.
 #[test]
-fn joiner_needs_one_answer() {
+fn joiner_needs_one_response() {
     let joiner = LocalState {
         epoch: 1,
         vote: None,
@@ -317,7 +317,7 @@ fn lagging_node_counts_towards_the_quorum() {
 }
 
 #[test]
-fn image_from_before_a_member_came_is_amnesia() {
+fn image_from_before_a_member_joined_is_lost_state() {
     let d = NodeId::new(4);
     let own = LocalState {
         voters: voters(1, &[ME, B]),

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_is_joined_where_it_called_from_if_it_answers_there() {
+    fn join_url_prefers_the_source_address_of_the_request() {
         for (address, urls, expected) in [
             ("10.0.0.2", &["https://10.9.0.2:2380", "https://10.0.0.2:2390"][..], "10.0.0.2:2390"),
             ("127.0.0.1", &["https://127.0.9.2:2380"], "127.0.9.2:2380"),

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_tells_an_old_image_from_a_node_that_was_away() {
+    fn membership_distinguishes_an_old_image_from_a_node_that_was_offline() {
         for (what, own, shown, on_record, expected) in [
             (
                 "an image of the first server from before the others joined",
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn while_members_change_a_majority_of_both_sets_is_needed() {
+    fn joint_membership_needs_a_majority_of_both_sets() {
         let node = NodeId::new(1);
         assert!(could_change_without(node, &voters(&[&[1, 2, 3], &[2, 3, 4]])));
         assert!(!could_change_without(node, &voters(&[&[1, 2], &[1, 2, 3]])));

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_is_stranded_only_if_the_others_are_no_majority_without_those_who_forgot() {
+    fn quorum_is_lost_only_if_the_intact_voters_are_no_majority() {
         for (voters, lost_data, responding, expected) in [
             (3, &[3][..], &[1, 2][..], false),
             (3, &[3], &[1], true),

@@ -295,7 +295,7 @@ async fn majority_with_lost_data_is_reported() {
 /// Simulated seed 313: all nodes that this one knows have been replaced meanwhile, and the new
 /// leader calls.
 #[tokio::test(start_paused = true)]
-async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
+async fn unknown_leader_is_queried_once_it_calls() {
     let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let [moved_b, moved_c] = [12, 13].map(url);
     b.answer(&network, &moved_b, 0x102);
@@ -320,7 +320,7 @@ async fn leader_that_this_node_never_heard_of_is_asked_once_it_calls() {
 /// Simulated seed 68. The leader can be reached by the others only; it remembers an entry that this
 /// card has lost.
 #[tokio::test(start_paused = true)]
-async fn leader_that_others_hear_is_waited_for_and_a_silent_one_is_not() {
+async fn leader_is_awaited_only_while_it_contacts_its_followers() {
     let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let leads = |id| LogRecord::Vote(Vote { committed: true, ..vote(1, id) });
     for card in [&a, &b, &c] {
@@ -379,7 +379,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
 
 /// Simulated seed 80: while this node was away, every member it knew was replaced.
 #[tokio::test(start_paused = true)]
-async fn members_are_found_that_came_while_this_node_was_away() {
+async fn members_that_joined_while_this_node_was_offline_are_found() {
     let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let newer = |ids: &[u64], index| StoredMembership {
         log_id: Some(wire::LogId { term: 1, leader: 1, index }),
@@ -402,7 +402,7 @@ async fn members_are_found_that_came_while_this_node_was_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_image_is_noticed_by_its_epoch() {
+async fn old_image_is_detected_by_its_epoch() {
     let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     for card in [&b, &c] {
         card.answer(&network, &url(card.id), 0x100);
@@ -417,7 +417,7 @@ async fn old_image_is_noticed_by_its_epoch() {
 
 /// The record of a start may be in the log only: the state's last checkpoint is minutes old.
 #[tokio::test(start_paused = true)]
-async fn start_that_only_the_log_knows_is_remembered() {
+async fn epoch_that_is_only_in_the_log_is_reported() {
     let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let change =
         ClusterChange { change: Some(Change::Boot(Boot { node: 1, epoch: 9, ..Boot::default() })) };
@@ -452,7 +452,7 @@ async fn peers_detect_lost_votes_and_acknowledgements() {
 
 /// The leader has lost its vote for itself, which its followers have in their own logs.
 #[tokio::test(start_paused = true)]
-async fn lost_vote_of_a_leader_is_noticed_by_its_followers() {
+async fn lost_vote_of_a_leader_is_detected_by_its_followers() {
     let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     b.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(6, 1) })]);
     b.answer(&network, &url(2), 0x102);
@@ -465,7 +465,7 @@ async fn lost_vote_of_a_leader_is_noticed_by_its_followers() {
 
 /// The original responds at its address while its copy starts at another one.
 #[tokio::test(start_paused = true)]
-async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
+async fn copy_is_refused_while_the_original_runs_and_a_restart_is_not() {
     let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     b.answer(&network, &url(2), 0x102);
     a.answer(&network, &url(1), 0x101);
@@ -489,7 +489,7 @@ async fn copy_is_refused_while_the_original_lives_and_a_restart_is_not() {
 
 /// A server that has restarted since knows the starts of the original, but not where it runs.
 #[tokio::test(start_paused = true)]
-async fn copy_is_known_even_if_only_one_server_has_heard_the_original() {
+async fn copy_is_detected_even_if_the_original_has_contacted_only_one_server() {
     let ([a, b, c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     c.answer(&network, &url(3), 0x103);
     a.answer(&network, &url(1), 0x101);
@@ -646,7 +646,7 @@ fn records_keep_the_highest_values() {
 }
 
 #[tokio::test]
-async fn member_that_moved_is_found_through_one_that_has_heard_from_it() {
+async fn member_with_a_new_address_is_found_through_a_third_member() {
     let network = Arc::new(FakeNetwork::default());
     let (a, b, c) = (Card::new(1).await, Card::new(2).await, Card::new(3).await);
     c.answer(&network, &url(3), 30);

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_clusters_own_servers_read_the_password() {
+    fn only_the_clusters_ca_key_decrypts_the_password() {
         let (entropy, authority) = (SeededEntropy::new(1), AuthorityHash::of(b"ca"));
         let wanted = password("a-new-long-random-text");
         let value = seal(&entropy, b"key", authority, &wanted);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn configuration_with_a_former_token_is_still_good() {
+    async fn configuration_with_a_previous_token_is_accepted() {
         let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
         let (first, second) = (password("the-first-password"), password("the-second-password"));
         let authority = AuthorityHash::of(b"ca");

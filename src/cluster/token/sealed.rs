@@ -75,7 +75,7 @@ mod tests {
     use k3s_server_base::env::host;
 
     #[test]
-    fn only_the_password_opens_it_and_only_as_it_was() {
+    fn decryption_needs_the_right_password_and_unmodified_data() {
         let password = |text| Token::parse(text).unwrap().password;
         let right = password("a-password-of-somebody");
         let sealed = seal(&host::env(), &right, b"cluster", b"secret");

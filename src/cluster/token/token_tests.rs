@@ -14,7 +14,7 @@ fn fixture() -> (FaultDisk, ManualClock, Env) {
 }
 
 #[test]
-fn every_form_of_a_server_token_is_read() {
+fn every_form_of_a_server_token_is_parsed() {
     for (text, authority, password) in [
         (format!("K10{HASH}::server:{PASSWORD}"), true, PASSWORD),
         (format!("  K10{HASH}::server:{PASSWORD}\n"), true, PASSWORD),
@@ -33,7 +33,7 @@ fn every_form_of_a_server_token_is_read() {
 }
 
 #[test]
-fn everything_else_is_refused_with_the_reason() {
+fn invalid_tokens_are_refused_with_the_reason() {
     for (text, expected) in [
         (String::new(), TokenError::Empty),
         ("  \n".to_owned(), TokenError::Empty),
@@ -64,7 +64,7 @@ fn everything_else_is_refused_with_the_reason() {
 }
 
 #[test]
-fn no_way_of_printing_shows_the_password() {
+fn formatting_never_reveals_the_password() {
     let token = Token::parse(&format!("K10{HASH}::server:{PASSWORD}")).unwrap();
     for output in [format!("{token:?}"), format!("{token:#?}"), format!("{:?}", token.password)] {
         assert!(!output.contains("horse") && output.contains("****"), "{output}");
@@ -72,7 +72,7 @@ fn no_way_of_printing_shows_the_password() {
 }
 
 #[test]
-fn passwords_are_equal_only_whole() {
+fn password_comparison_covers_the_whole_password() {
     let password = |text: &str| Password::check(text).unwrap();
     assert!(password("correct-horse").equals(&password("correct-horse")));
     for other in ["correct-horsf", "dorrect-horse", "correct-horse-", "correct-hors"] {
@@ -81,7 +81,7 @@ fn passwords_are_equal_only_whole() {
 }
 
 #[test]
-fn made_token_has_256_bits_and_the_form_of_k3s() {
+fn generated_token_has_256_bits_and_the_format_of_k3s() {
     let (disk, _, env) = fixture();
     let authority = AuthorityHash::of(b"ca");
     let dir = Path::new("db");
@@ -100,7 +100,7 @@ fn made_token_has_256_bits_and_the_form_of_k3s() {
 }
 
 #[test]
-fn founder_keeps_the_configured_password_and_refuses_another_later() {
+fn first_server_stores_the_configured_password_and_later_refuses_another() {
     let (_, _, env) = fixture();
     let (dir, authority) = (Path::new("db"), AuthorityHash::of(b"ca"));
     let configured = Token::parse(PASSWORD).unwrap();
@@ -114,7 +114,7 @@ fn founder_keeps_the_configured_password_and_refuses_another_later() {
 }
 
 #[test]
-fn cluster_is_not_founded_with_the_token_of_another_one() {
+fn cluster_is_not_bootstrapped_with_the_token_of_another_one() {
     let (disk, _, env) = fixture();
     let foreign = Token::parse(&format!("K10{HASH}::server:{PASSWORD}")).unwrap();
     let ours = AuthorityHash::of(b"ca");
@@ -152,7 +152,7 @@ async fn token_file_is_waited_for_and_trimmed() {
 
 /// Editors on Windows write a byte order mark, and `echo` on Windows writes UTF-16.
 #[test]
-fn a_byte_order_mark_is_no_part_of_the_token() {
+fn byte_order_mark_is_not_part_of_the_token() {
     let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let marked = format!("\u{feff}{PASSWORD}\r\n");
     for bytes in [marked.as_bytes().to_vec(), wide(&marked)] {
@@ -162,7 +162,7 @@ fn a_byte_order_mark_is_no_part_of_the_token() {
 }
 
 #[tokio::test]
-async fn token_file_is_given_up_after_four_minutes() {
+async fn wait_for_the_token_file_times_out_after_four_minutes() {
     let (_, clock, env) = fixture();
     let source = TokenSource::File(PathBuf::from("db/never"));
     let begun = env.clock.now();

@@ -93,7 +93,7 @@ mod tests {
     use crate::peers::envelope;
 
     #[test]
-    fn envelopes_come_whole_however_the_bytes_arrive() {
+    fn envelopes_are_decoded_from_any_fragmentation() {
         let sent = [Bytes::new(), vec![7; 300].into()].map(envelope::message);
         let mut wire = Vec::new();
         for envelope in &sent {
