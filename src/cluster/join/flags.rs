@@ -95,7 +95,10 @@ pub async fn establish(
     let outcome = node.propose(record_command(&record), deadline).await?;
     if let Ok(Reply::Cluster(response)) = &outcome.reply {
         // A conflict means that another server wrote the record first, and its record applies.
-        tracing::debug!(result = ?response.result(), "proposed this server's critical flags as the cluster's record");
+        tracing::debug!(
+            result = ?response.result(),
+            "proposed this server's critical flags as the cluster's record"
+        );
     }
     compare(own, &node.store().read()?)?.ok_or_else(|| FlagsError::Unrecorded.into())
 }
@@ -178,7 +181,7 @@ fn report(own: &CriticalFlags, before: &[u8], record: &[u8]) {
         Err(FlagsError::Differ(mismatches)) => mismatches.announce_outdated(),
         Err(FlagsError::Unrecorded) => {}
         Err(error @ FlagsError::Record(_)) => {
-            tracing::warn!(%error, "cannot compare this server's critical flags with the cluster's");
+            tracing::warn!(%error, "cannot compare the critical flags with the cluster's");
         }
     }
 }

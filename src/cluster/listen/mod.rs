@@ -510,7 +510,11 @@ impl Acceptor {
                 Err(error) => {
                     // Log once per shortage, to avoid flooding the journal of an overloaded host.
                     if !exhausted {
-                        tracing::warn!(%error, purpose = self.purpose, "temporarily unable to accept connections");
+                        tracing::warn!(
+                            %error,
+                            purpose = self.purpose,
+                            "temporarily unable to accept connections"
+                        );
                     }
                     exhausted = true;
                     tokio::time::sleep(EXHAUSTED_BACKOFF).await;

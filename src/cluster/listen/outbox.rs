@@ -12,8 +12,8 @@
 //!
 //! - Buffered bytes that were flushed are sent the next time the connection runs. The [`Outbox`]
 //!   wakes the connection for that.
-//! - [`BUFFER_PERMITS`] limits how many connections buffer at once, because no other budget counts these
-//!   bytes. A connection without a permit writes directly.
+//! - [`BUFFER_PERMITS`] limits how many connections buffer at once, because no other budget counts
+//!   these bytes. A connection without a permit writes directly.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

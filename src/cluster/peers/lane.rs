@@ -347,7 +347,9 @@ impl Peer {
                             waiting.push_front(Location::Address(address));
                         }
                     }
-                    DialOutcome::Failed(_, DialError::Refused(refused)) => return Err(refused.into()),
+                    DialOutcome::Failed(_, DialError::Refused(refused)) => {
+                        return Err(refused.into());
+                    }
                     DialOutcome::Failed(location, miss) => {
                         next_start = Instant::now();
                         self.note(&location, &miss);
@@ -432,7 +434,11 @@ impl Peer {
             }
             if lock(&self.address_book).record_wrong_server(*address, who) {
                 let name = self.name();
-                tracing::info!(node = %self.node, %address, "{name} is not at {address}: a different server responded ({who})");
+                tracing::info!(
+                    node = %self.node,
+                    %address,
+                    "{name} is not at {address}: a different server responded ({who})"
+                );
             }
         }
     }

@@ -415,7 +415,11 @@ async fn lasting_stream(
                 return Ok(raw_stream.carry(requests, link, Arc::clone(&peer.traffic)));
             }
             Err(error) => {
-                tracing::debug!(node = %peer.node, %error, "cannot open a raw stream; falling back to gRPC")
+                tracing::debug!(
+                    node = %peer.node,
+                    %error,
+                    "cannot open a raw stream; falling back to gRPC"
+                );
             }
         }
     }
