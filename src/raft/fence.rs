@@ -1,15 +1,17 @@
 //! Keeps the writes of one member's Kubernetes API server out of the log.
 //!
-//! A member is fenced for as long as its [`key`] exists. The leader looks before it appends, so the
-//! fence also holds for a member that knows nothing of it, and for writes that were under way when
-//! it was cut off. Such a write waits at its member, as it does while there is no leader.
+//! A member is fenced for as long as its [`key`] exists. The leader checks the fence before it
+//! appends an entry. The fence therefore also applies to a member that does not know about it, and
+//! to writes that were in flight when the member was partitioned. A fenced write waits on its
+//! member, as it would if there were no leader.
 //!
 //! # Invariants
 //!
-//! - A node that has applied the key enforces it: before its own client or watcher hears of it.
-//! - A new leader appends no write of Kubernetes before it has applied the entries of its
-//!   predecessors, among which a fence may be. None could be committed sooner.
-//! - Only Kubernetes' writes are held back. The member's datastore takes part as ever.
+//! - A node that has applied the key enforces the fence before any of its clients or watchers can
+//!   see the key.
+//! - A new leader appends no Kubernetes write until it has applied the entries of earlier leaders,
+//!   which may contain a fence. This adds no delay, because no write could be committed sooner.
+//! - Only Kubernetes writes are blocked. The member's datastore participates in Raft as usual.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,10 +26,10 @@ use k3s_server_store::mvcc::{KeyRange, Store, StoreError, StoreView as _};
 
 const PREFIX: &str = "/k3s-server/fence/";
 
-/// The first key after all that have the prefix.
+/// The exclusive end of the range of fence keys.
 const END: &str = "/k3s-server/fence0";
 
-/// The key that fences a member.
+/// Returns the key whose existence fences a member.
 pub fn key(member: NodeId) -> Bytes {
     format!("{PREFIX}{member}").into()
 }
@@ -37,14 +39,16 @@ fn member_of(key: &[u8]) -> Option<NodeId> {
     u64::from_str_radix(id, 16).ok().map(NodeId::new)
 }
 
-/// An API server writes nothing without comparing the object's revision.
+/// Returns whether a command is a write by a Kubernetes API server. Every such write is a
+/// transaction that compares the revision of a key under `/registry/`.
 pub(crate) fn is_of_kubernetes(encoded: &Encoded) -> bool {
     let Ok(Command::Txn(txn)) = encoded.decode() else { return false };
     txn.compare.iter().any(|compare| compare.key.starts_with(b"/registry/"))
 }
 
 impl Node {
-    /// Whether a command of this member must stay out of this node's log.
+    /// Returns whether a command from `member` must be kept out of this node's log. A new leader
+    /// first waits until it has applied the entries of earlier leaders.
     pub(crate) async fn fences_off(&self, member: NodeId, encoded: &Encoded) -> bool {
         let status = self.status();
         if status.role != Role::Leader {
@@ -64,12 +68,13 @@ impl Node {
     }
 }
 
-/// The fenced members, in memory: a look into the store for every write would cost a commit.
+/// The set of fenced members. It is cached in memory, because reading the store for every write
+/// would force a store commit each time.
 #[derive(Clone)]
 pub(crate) struct Fences {
     store: Store,
     fenced: Arc<Mutex<BTreeSet<NodeId>>>,
-    /// The end of the log when this node was first seen to lead in a term.
+    /// The current term, and the last log index when this node was first seen as its leader.
     inherited: Arc<Mutex<Option<(Term, LogIndex)>>>,
 }
 
@@ -79,7 +84,7 @@ impl Fences {
         Ok(Self { store: store.clone(), fenced, inherited: Arc::default() })
     }
 
-    /// An index that no entry of an earlier leader lies beyond.
+    /// Returns an upper bound for the indexes of the entries that earlier leaders wrote.
     fn inherited(&self, leader: &Status) -> LogIndex {
         let mut known = self.inherited.lock().unwrap_or_else(PoisonError::into_inner);
         known.take_if(|(term, _)| *term != leader.term);
@@ -115,7 +120,7 @@ impl Follow for Fences {
     }
 
     fn restored(&self, _revision: Revision) {
-        // A store that cannot be read stops the node by its own channel.
+        // A read error can be ignored here, because the store's failure channel stops the node.
         if let Ok(fenced) = stored(&self.store) {
             *self.fenced() = fenced;
         }

@@ -1,22 +1,26 @@
-//! The node as the rest of the program sees it: propose, read, ask for its state.
+//! Consensus: a Raft node through which the rest of the program proposes commands, confirms reads
+//! and observes the cluster.
 //!
-//! Only this module knows openraft. Its types stay inside; what crosses the edge are the types
-//! below, and what goes to the card or to peers is written by our own code.
+//! Only this package depends on openraft, and openraft's types do not appear in its interface.
+//! Everything that is written to the card or sent to peers uses our own encodings.
 //!
-//! # Shape
+//! # Structure
 //!
-//! - [`Node`]: the handle. [`node`] puts openraft, the log and the store together.
-//! - [`storage`]: log, state machine and checkpoints. `replication`: messages between nodes, over a
-//!   [`transport`]. [`leadership`]: elections and a leader's duties. `requests`: writes and reads.
-//! - [`change`]: the membership. [`reset`]: the way back when the quorum is lost for good.
-//! - [`fence`]: keeps the writes of one member's Kubernetes out of the log.
+//! - [`node`] assembles openraft, the log and the store behind the handle [`Node`].
+//! - [`storage`] contains the log adapter, the state machine and checkpoints.
+//! - `replication` exchanges Raft's messages over a [`transport`].
+//! - [`leadership`] contains failover and the leader's periodic tasks.
+//! - `requests` serves writes and linearizable reads.
+//! - [`change`] changes the membership, and [`reset`] recovers from a permanent loss of the quorum.
+//! - [`fence`] keeps the writes of one member's Kubernetes API server out of the log.
 //!
 //! # Invariants
 //!
-//! - A leader that restarts is elected again (`enable_leader_restore` off), a constant.
-//! - A proposal that may have entered the log is never offered again.
-//! - The log is purged only up to a checkpoint that is durable.
-//! - No answer promises what a power cut would undo (`promise`).
+//! - A leader that restarts must be elected again. openraft's `enable_leader_restore` is always
+//!   off.
+//! - A proposal that may have entered the log is never retried.
+//! - The log is purged only up to a durable checkpoint.
+//! - No response acknowledges anything that a power cut could undo (`storage::promise`).
 
 pub mod change;
 pub mod fence;
@@ -66,13 +70,13 @@ pub enum ProposeError {
     /// The client's deadline passed; the command may or may not be applied later.
     #[error("request timed out")]
     TimedOut,
-    /// No leader within the deadline; the command did not enter the log.
+    /// No leader was found before the deadline. The command did not enter the log.
     #[error("no leader")]
     NoLeader,
-    /// Leadership changed while it was under way; the outcome is unknown.
+    /// The leader changed while the proposal was in progress. The outcome is unknown.
     #[error("leader changed")]
     LeaderChanged,
-    /// Too much is committed and not yet applied.
+    /// Too many entries are committed but not yet applied.
     #[error("too many requests")]
     TooManyRequests,
     /// This node is stopping.
@@ -83,10 +87,10 @@ pub enum ProposeError {
 /// The reason why a linearizable read cannot be served.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ReadError {
-    /// No quorum confirmed in time.
+    /// No quorum confirmed the read before the deadline.
     #[error("request timed out")]
     TimedOut,
-    /// No leader within the deadline.
+    /// No leader was found before the deadline.
     #[error("no leader")]
     NoLeader,
     /// This node is stopping.
@@ -99,7 +103,7 @@ pub enum ReadError {
 #[derive(Debug)]
 pub struct ReadBarrier(());
 
-/// One member as the cluster knows it.
+/// A member of the cluster, as recorded in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     pub id: NodeId,
@@ -109,29 +113,30 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// The URLs at which clients reach the member.
     pub client_urls: Vec<String>,
-    /// No vote yet.
+    /// Whether the member is a learner, which does not vote.
     pub learner: bool,
-    /// The member whose vote it takes over when it has caught up: its own former self, whose
-    /// promises are lost. After a restore or reset that one is no member any more.
+    /// The member that this one replaces once it has caught up. That is the previous node id of the
+    /// same server, whose data is lost. After a restore or a reset, the previous node is no longer
+    /// a member.
     pub replaces: Option<NodeId>,
 }
 
 /// A node's current Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// Answers proposals.
+    /// The node orders and commits proposals.
     Leader,
-    /// Follows a leader, or looks for one.
+    /// The node is a voter that follows a leader or is waiting for one.
     #[default]
     Follower,
-    /// Asks for votes.
+    /// The node is requesting votes in an election.
     Candidate,
-    /// Follows, without a vote.
+    /// The node receives the log but does not vote.
     Learner,
 }
 
 impl Role {
-    /// One word, for people and for D-Bus.
+    /// Returns the role's lowercase name, as shown in command output and over D-Bus.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -146,27 +151,27 @@ impl Role {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     pub cluster: ClusterId,
-    /// Itself.
+    /// The id of this node.
     pub node: NodeId,
     pub role: Role,
-    /// The newest term it knows.
+    /// The newest term that this node knows of.
     pub term: Term,
-    /// The leader it follows.
+    /// The current leader, if this node knows one.
     pub leader: Option<NodeId>,
-    /// End of its log.
+    /// The index of the last entry in this node's log.
     pub last_index: LogIndex,
-    /// Known to be on a quorum.
+    /// The index of the last entry that this node knows to be committed.
     pub committed: LogIndex,
     /// The index of the last entry that was applied to the store.
     pub applied: LogIndex,
-    /// All members. Shared, because a status is copied for many a request.
+    /// All members. The list is shared, because many requests clone the status.
     pub members: Arc<[Member]>,
-    /// Whether the membership is committed. Else another leader may take it back.
+    /// Whether the membership is committed. If it is not, a new leader may revert it.
     pub settled: bool,
 }
 
 impl Status {
-    /// Whether nothing lies between the two but entries.
+    /// Returns whether the two statuses are equal except for their log indexes.
     pub(crate) fn differs_by_progress_only(&self, other: &Self) -> bool {
         let Self { cluster, node, role, term, leader, members, settled, .. } = self;
         (cluster, node, role, term, leader, settled)
@@ -181,12 +186,12 @@ impl Status {
             && (Arc::ptr_eq(members, &other.members) || members == &other.members)
     }
 
-    /// Whether `id` is a member, and that cannot be taken back.
+    /// Returns whether `id` is a member of a committed membership, which no new leader can revert.
     pub fn has_admitted(&self, id: NodeId) -> bool {
         self.settled && self.member(id).is_some()
     }
 
-    /// A member by its id.
+    /// Returns the member with this id.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
@@ -196,7 +201,7 @@ impl Status {
         self.member(id).map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    /// The name of the leader.
+    /// Returns the leader's name, if a leader is known.
     pub fn leader_name(&self) -> Option<String> {
         self.leader.map(|leader| self.name_of(leader))
     }
@@ -206,8 +211,8 @@ impl Status {
         self.members.iter().filter(|member| !member.learner).count()
     }
 
-    /// Whether an even number votes: it bears the loss of no more than one fewer would, and has one
-    /// more card to lose.
+    /// Returns whether the number of voters is even. Such a cluster tolerates no more failures than
+    /// it would with one voter fewer, and has one more card that can fail.
     pub fn has_even_voters(&self) -> bool {
         let voters = self.voters();
         0 < voters && voters.is_multiple_of(2)
@@ -219,20 +224,21 @@ impl Status {
 pub struct AppliedBatch {
     /// The last entry of the batch.
     pub applied: LogId,
-    /// Events, a revision each, ascending.
+    /// The events of each new revision, in ascending order.
     pub events: Vec<Arc<RevisionEvents>>,
-    /// Changes of leases, in order.
+    /// The changes to leases, in the order in which they were applied.
     pub leases: Vec<LeaseChange>,
-    /// Newest revision after the batch.
+    /// The store's revision after the batch.
     pub revision: Revision,
-    /// History was compacted.
+    /// Whether the batch contained a compaction.
     pub compacted: bool,
 }
 
-/// Follows the store: the watch hub and the lessor. Called on the apply path, so it must not block.
+/// An observer of changes to the store, such as the watch hub or the lessor. Its methods are called
+/// while entries are applied, so they must not block.
 pub trait Follow: Send + Sync + 'static {
     /// Reports a batch of entries that are applied and readable.
     fn applied(&self, batch: &AppliedBatch);
-    /// The store was replaced by a snapshot: read it again.
+    /// Reports that a snapshot has replaced the store, so that the observer must reload its state.
     fn restored(&self, revision: Revision);
 }

@@ -1,4 +1,4 @@
-//! A running Raft participant: openraft, the log and the store put together.
+//! Assembles openraft, the log and the store into a running Raft node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,19 +45,19 @@ use k3s_server_store::apply::{self, KnownNodes, Operations};
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::Wal;
 
-/// Timing of the consensus. The defaults tolerate a card that stalls for seconds.
+/// The timing options of a Raft node. The defaults tolerate a card that stalls for seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeOptions {
     /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// A follower stands for election after a silence of `election_max` and a random time between
-    /// both: openraft gives a leader a lease of `election_max` first.
+    /// The minimum election timeout. A follower starts an election after `election_max`, which is
+    /// openraft's leader lease, plus a random time between `election_min` and `election_max`.
     pub election_min: Duration,
     /// The maximum election timeout. A dead leader is replaced within twice this time, plus one
     /// vote.
     pub election_max: Duration,
-    /// A learner that has not answered for so long is given up: [`limits::LEARNER_SILENT_MAX`],
-    /// unless a test cannot wait.
+    /// The time without a response after which the leader removes a learner. Only tests use a value
+    /// other than [`limits::LEARNER_SILENT_MAX`].
     pub learner_silent_max: Duration,
     /// The policy for making the store durable.
     pub checkpoint: checkpoint::CheckpointPolicy,
@@ -66,39 +66,39 @@ pub struct NodeOptions {
 /// The components from which a node is started.
 #[allow(missing_debug_implementations, reason = "holds trait objects")]
 pub struct NodeParts {
-    /// The world.
+    /// The access to disks, clocks and randomness.
     pub env: Env,
     pub cluster: ClusterId,
-    /// Itself, as its peers shall know it.
+    /// This node's own member record, as its peers will see it.
     pub member: Member,
-    /// The log, open.
+    /// The open write-ahead log.
     pub wal: Wal,
-    /// The state machine's store, open and [settled](Store::settled): the log is purged up to what
-    /// it has.
+    /// The state machine's store. It must be open and [settled](Store::settled), because the log
+    /// may be purged up to its last applied entry.
     pub store: Store,
-    /// The followers of the store.
+    /// The observers that are notified of changes to the store.
     pub followers: Vec<Arc<dyn Follow>>,
-    /// The way to other nodes.
+    /// The transport for messages to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// The last entry that others have of those that this node led to.
+    /// The last entry that this node wrote as a leader, according to its peers' logs.
     pub led_to: Option<LogId>,
 }
 
 /// An error starting a Raft node.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Timing that contradicts itself.
-    #[error("raft timing: {0}")]
+    /// The timing options are inconsistent.
+    #[error("invalid Raft timing options: {0}")]
     Timing(String),
-    /// The log or the store could not be read, or contradict each other.
-    #[error("raft storage: {0}")]
+    /// The log or the store could not be read, or they contradict each other.
+    #[error("Raft storage error: {0}")]
     Storage(String),
     /// The store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// A running Raft participant.
+/// A handle to a running Raft node. Clones refer to the same node.
 #[derive(Clone)]
 pub struct Node {
     shared: Arc<Shared>,
@@ -112,7 +112,7 @@ pub(crate) struct Shared {
     env: Env,
     id: NodeId,
     status: watch::Receiver<Status>,
-    /// Set when the node cannot go on; says why.
+    /// The reason for the node's fatal failure, once one has occurred.
     failure: watch::Receiver<Option<String>>,
     fail: watch::Sender<Option<String>>,
     counters: Arc<Counters>,
@@ -130,8 +130,9 @@ pub(crate) struct Shared {
     silences: Silences,
     failover: Failover,
     link_check: LinkCheck,
-    /// A reader for each write under way here as the leader; the writer hands over. What is under
-    /// way when another one is elected has an unknown outcome.
+    /// Each write that this leader has accepted holds a read guard, and a leadership transfer takes
+    /// the write guard. This lets accepted writes finish first, because their outcome would be
+    /// unknown if another leader were elected.
     offers: Arc<RwLock<()>>,
     /// Whether the node is about to stop.
     stopping: AtomicBool,
@@ -152,7 +153,7 @@ impl fmt::Debug for Node {
     }
 }
 
-/// openraft's parameters that are not ours to choose at run time.
+/// Builds openraft's configuration from the timing options and fixed settings.
 fn raft_config(
     cluster: ClusterId,
     options: &NodeOptions,
@@ -166,22 +167,24 @@ fn raft_config(
         heartbeat_interval: millis(options.heartbeat),
         election_timeout_min: millis(options.election_min),
         election_timeout_max: election_max,
-        // A leader that restarts must be elected again. With openraft's default it resumes in the
-        // same term and gives the log ids of entries it lost before its own flush to other
-        // commands: two members then hold different commands under one log id, for ever.
+        // A leader that restarts must be elected again. With openraft's default, it resumes the
+        // same term and reuses the log ids of entries that it lost before its own fsync. Two
+        // members would then permanently hold different commands under one log id.
         enable_leader_restore: Some(is_planted(Mutant::LeaderRestored)),
-        // A node that was cut off must not depose a healthy leader when it comes back.
+        // A node that returns from a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
-        // Followers get an entry before the leader's own card has it.
+        // Send entries to the followers before they are durable on the leader's card.
         broadcast_submitted_on_append: Some(true),
-        // Ours begins later: see `check_quorum`.
+        // `check_quorum` replaces this mechanism, with a longer timeout.
         quorum_loss_probe_interval: None,
         allow_log_reversion: Some(false),
-        // Checkpoints are ours to time; the log is purged by bytes, not by entries.
+        // The checkpointer schedules checkpoints, and purges the log by size instead of by the
+        // number of entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         max_payload_entries: 128,
-        // openraft's default channels hold 65,536 messages each: memory a Pi does not have.
+        // openraft's default channels hold 65,536 messages each, which needs too much memory for a
+        // Pi.
         api_channel_size: Some(4096),
         notification_channel_size: Some(4096),
         state_machine_channel_size: Some(1024),
@@ -207,7 +210,7 @@ fn counters(
 }
 
 impl Node {
-    /// Starts taking part. Replays the log into the store before it returns.
+    /// Starts the node. Replays the log into the store before returning.
     pub async fn start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
         let NodeParts { env, cluster, member, wal, store, mut followers, transport, led_to } =
             parts;
@@ -296,11 +299,11 @@ impl Node {
         tokio::spawn(lead::run(node, clock, options.learner_silent_max));
     }
 
-    /// Makes this node the only voter of a new cluster, if that has not happened yet, and has it
-    /// elected.
+    /// Bootstraps a new cluster with this node as its only voter, unless the node is already
+    /// initialized.
     ///
-    /// Safe to repeat after a crash at any point: a node whose first membership is already in its
-    /// log skips straight to the election.
+    /// The call can be repeated after a crash at any point. If the first membership is already in
+    /// the log, only the election remains to be done.
     pub async fn found(&self, member: &Member) -> Result<(), StartError> {
         let raft = &self.shared.raft;
         let storage = |error: String| StartError::Storage(error);
@@ -311,13 +314,15 @@ impl Node {
         Ok(())
     }
 
-    /// Stands for election at once if this node is the only voter: there is no peer to ask.
+    /// Starts an election immediately if this node is the only voter, instead of waiting for the
+    /// election timeout.
     pub async fn elect_if_alone(&self) -> Result<(), StartError> {
         let raft = &self.shared.raft;
         let id = self.shared.id.get();
         let stopped =
             |error: openraft::errors::Fatal<TypeConfig>| StartError::Storage(error.to_string());
-        // Not by the metrics: they know no members before openraft has first published them.
+        // The metrics cannot be used here, because they list no members until openraft first
+        // publishes them.
         let alone = raft.with_raft_state(move |state| {
             let members = state.membership_state.effective();
             members.membership().voter_ids().eq([id])
@@ -328,7 +333,7 @@ impl Node {
         Ok(())
     }
 
-    /// The local store.
+    /// Returns the local store.
     pub fn store(&self) -> &Store {
         &self.shared.store
     }
@@ -345,9 +350,9 @@ impl Node {
         &self.shared.offers
     }
 
-    /// The end of its log, or of its state if that is later.
+    /// Returns the id of the last log entry, or of the last applied entry if that is later.
     pub(crate) fn end(&self) -> Option<LogId> {
-        // A store that cannot be read stops the node by its own channel.
+        // A read error can be ignored here, because the store's failure channel stops the node.
         let view = self.store().read().ok();
         view.map_or(self.wal().hard_state().last, |view| stored::end(&view, self.wal()))
     }
@@ -368,12 +373,12 @@ impl Node {
         &self.shared.counters
     }
 
-    /// Looks whether a power cut now would break a promise that is about to leave. If so the node
-    /// stops, and nothing leaves.
+    /// Checks that everything that a response is about to acknowledge is durable. If it is not,
+    /// stops the node and returns an error, so that the response is not sent.
     pub(crate) fn keep(&self, promise: Promise) -> Result<(), Refused> {
         if let Some(breach) = self.breach(promise) {
             let reason = format!("persist before reply: {breach}");
-            tracing::error!(%reason, "the node would have promised what is not durable, and stops");
+            tracing::error!(%reason, "stopping, because this node was about to acknowledge data that is not durable");
             first_reason(&self.shared.fail, reason);
             let raft = self.shared.raft.clone();
             tokio::spawn(async move { drop(raft.shutdown().await) });
@@ -385,12 +390,12 @@ impl Node {
         promise::breach(promise, &self.shared.wal.durable(), self.shared.mark.durable())
     }
 
-    /// Whether all that is promised is durable.
+    /// Returns whether everything in `promise` is durable.
     pub(crate) fn has(&self, promise: Promise) -> bool {
         self.breach(promise).is_none()
     }
 
-    /// Refuses once the node cannot go on: nothing is acknowledged from then on.
+    /// Returns an error if the node has failed. A failed node acknowledges nothing.
     pub(crate) fn ready(&self) -> Result<(), Refused> {
         match &*self.shared.failure.borrow() {
             Some(reason) => Err(Refused::NotReady(reason.clone())),
@@ -398,12 +403,10 @@ impl Node {
         }
     }
 
-    /// The way to other nodes.
     pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
         &self.shared.transport
     }
 
-    /// The way of a write to the leader.
     pub(crate) fn relay(&self) -> &Relay {
         &self.shared.relay
     }
@@ -412,7 +415,6 @@ impl Node {
         &self.shared.askers
     }
 
-    /// Itself.
     pub(crate) fn id(&self) -> NodeId {
         self.shared.id
     }
@@ -425,12 +427,14 @@ impl Node {
         &self.shared.room
     }
 
-    /// Whether the writes of a member's Kubernetes are held back, as far as this node has applied.
+    /// Returns whether the member's Kubernetes writes are blocked, according to the entries that
+    /// this node has applied.
     pub fn is_fenced(&self, member: NodeId) -> bool {
         self.shared.fences.has(member)
     }
 
-    /// Whether the host of a member answers nothing, not even with a refusal. Takes up to 250 ms.
+    /// Returns whether the member's host does not respond at all, not even by refusing a
+    /// connection. Takes up to 250 ms.
     pub async fn is_off(&self, member: NodeId) -> bool {
         self.shared.transport.is_off(member).await
     }
@@ -455,18 +459,18 @@ impl Node {
         &self.shared.silences
     }
 
-    /// The log.
+    /// Returns the write-ahead log.
     pub fn wal(&self) -> &Wal {
         &self.shared.wal
     }
 
-    /// The format in which the cluster's data is written, as far as this node knows: never too
-    /// high. So a relaxed load will do, which at worst sees the one before.
+    /// Returns the cluster's data format, as far as this node has applied it. The result may be out
+    /// of date but is never too high, so a relaxed load is sufficient.
     pub fn format(&self) -> u32 {
         self.shared.counters.format.load(Relaxed)
     }
 
-    /// The node's state now.
+    /// Returns the node's current status.
     pub fn status(&self) -> Status {
         self.shared.status.borrow().clone()
     }
@@ -477,42 +481,43 @@ impl Node {
         self.shared.counters.snapshot(checkpoint)
     }
 
-    /// Counts operations that were served from the store, without an entry; for [`Node::stats`].
+    /// Adds operations that were served from the store without a log entry to [`Node::stats`].
     pub fn count(&self, done: Operations) {
         self.shared.counters.count(done);
     }
 
-    /// The node's state. Wakes when anything but the progress of its log changes: with every write,
-    /// that would be half a dozen tasks between the write and its answer.
+    /// Subscribes to the node's status. A change of only the log indexes does not notify receivers,
+    /// because every write would then wake half a dozen tasks before its response is sent.
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.shared.status.clone()
     }
 
-    /// Entries that are committed and not applied.
+    /// Returns the number of entries that are committed but not yet applied.
     pub(crate) fn backlog(&self) -> u64 {
-        // The status hears of what is applied a moment later.
+        // The counter is more current than the applied index in the status.
         let applied = *self.counters().applied.borrow();
         self.shared.status.borrow().committed.get().saturating_sub(applied.get())
     }
 
-    /// Becomes `Some(reason)` when the node cannot go on. Nothing is acknowledged from then on.
+    /// Subscribes to the node's fatal failure. The value becomes `Some(reason)` when the node
+    /// fails, after which it acknowledges nothing.
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.shared.failure.clone()
     }
 
-    /// Makes the store durable now, and returns when it is.
+    /// Starts a checkpoint, and returns once the store is durable.
     pub async fn checkpoint(&self) -> Result<(), StoreError> {
         let (done, durable) = oneshot::channel();
         if self.shared.checkpoint_requests.send(CheckpointRequest(done)).is_err() {
             return Err(StoreError::Stopping);
         }
-        // One that is under way goes first.
+        // Speed up a checkpoint that is already running, because it must finish first.
         self.shared.store.hurry();
         durable.await.unwrap_or(Err(StoreError::Stopping))
     }
 
-    /// Leaves: let another voter lead, checkpoint, stop openraft, close the log. The last act of a
-    /// node.
+    /// Shuts the node down gracefully: transfers leadership, makes a checkpoint, stops openraft and
+    /// closes the log. The node cannot be used afterwards.
     pub async fn stop(&self) -> Result<(), StopError> {
         self.leave_leadership().await;
         self.checkpoint().await?;
@@ -521,24 +526,24 @@ impl Node {
         Ok(())
     }
 
-    /// Whether Raft's own loop answers. The watchdog hangs on it.
+    /// Returns whether openraft's main loop responds. The systemd watchdog depends on this check.
     pub async fn is_alive(&self) -> bool {
         self.shared.raft.with_raft_state(|_| ()).await.is_ok()
     }
 
-    /// Hangs Raft's own loop for good, and with it the thread it runs on. For the test of the
-    /// watchdog.
+    /// Blocks openraft's main loop and its thread forever, in order to test the watchdog.
     pub async fn hang(&self) {
         let hung = self.shared.raft.with_raft_state(|_| {
             loop {
                 std::thread::park();
             }
         });
-        // Raft no longer answers.
+        // This completes only if Raft has already stopped.
         drop(hung.await);
     }
 
-    /// Rewrites the store's file without its free pages. Applying waits; readers and the log go on.
+    /// Rewrites the store's file without its free pages. No entries are applied meanwhile, but
+    /// reads and log writes continue.
     pub async fn defragment(&self) -> Result<(), StoreError> {
         if self.shared.wal.flush().await.is_err() {
             return Err(StoreError::Stopping);
@@ -547,14 +552,14 @@ impl Node {
         done.await.unwrap_or(Err(StoreError::Stopping))
     }
 
-    /// The environment the node runs in.
+    /// Returns the environment in which the node runs.
     pub fn env(&self) -> &Env {
         &self.shared.env
     }
 }
 
-/// Has openraft send to a node that is there again, instead of ending a pause first that grew while
-/// the node was away.
+/// Resets openraft's backoff for each peer that reconnects, so that replication resumes without
+/// waiting for a backoff that grew while the peer was unreachable.
 async fn welcome(node: Weak<Shared>, mut greetings: BoxStream<NodeId>) {
     while let Some(from) = greetings.next().await {
         let Some(shared) = node.upgrade() else { return };
@@ -569,9 +574,9 @@ async fn welcome(node: Weak<Shared>, mut greetings: BoxStream<NodeId>) {
 #[derive(Debug, Error)]
 pub enum StopError {
     /// The last checkpoint failed.
-    #[error("last checkpoint: {0}")]
+    #[error("the final checkpoint failed: {0}")]
     Store(#[from] StoreError),
-    /// openraft's task ended badly.
+    /// openraft's task failed.
     #[error("raft: {0}")]
     Raft(String),
     /// The log's last frame could not be written.
@@ -582,11 +587,12 @@ pub enum StopError {
 /// The values that [`follow_metrics`] keeps up to date.
 struct Followed {
     status: watch::Receiver<Status>,
-    /// A part of `status`, for tasks that wait for nothing else.
+    /// The leader from `status`, for tasks that should wake only when the leader changes.
     leader: watch::Receiver<Option<NodeId>>,
 }
 
-/// Translates openraft's metrics into [`Status`], and notices when it died.
+/// Spawns a task that translates openraft's metrics into [`Status`], and reports openraft's fatal
+/// errors to `fail`.
 fn follow_metrics(
     raft: &Raft,
     cluster: ClusterId,
@@ -625,7 +631,8 @@ fn follow_metrics(
     (Followed { status, leader }, task)
 }
 
-/// The members as they were translated last: entries come by the thousand, memberships hardly ever.
+/// A cache of the members converted from openraft's membership. The metrics change with every
+/// entry, but the membership rarely does.
 #[derive(Default)]
 struct Roster {
     of: Option<Arc<StoredMembership>>,
@@ -642,7 +649,8 @@ impl Roster {
     }
 }
 
-/// The first reason stays: what follows are its consequences.
+/// Records a fatal failure unless one is already recorded. Later failures are usually consequences
+/// of the first.
 fn first_reason(fail: &watch::Sender<Option<String>>, reason: String) {
     fail.send_if_modified(|failure| {
         let first = failure.is_none();
@@ -664,7 +672,7 @@ fn status_of(
     let role = match metrics.state {
         ServerState::Leader => Role::Leader,
         ServerState::Candidate => Role::Candidate,
-        // What openraft says of every node before it has looked into its log.
+        // openraft reports every node as a learner until it has read the log.
         ServerState::Learner if metrics.membership_config.voter_ids().next().is_none() => {
             Role::Follower
         }

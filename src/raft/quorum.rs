@@ -1,9 +1,10 @@
-//! Counts votes: whether a quorum has said yes, and whether one is left after a change of members.
+//! Counts votes, to decide whether a quorum has agreed and whether a quorum remains after a
+//! membership change.
 //!
 //! # Invariants
 //!
-//! - While the members change there are two sets of voters, and a majority of each is needed.
-//! - An answer counts once, and only from a voter.
+//! - A joint membership has two sets of voters, and a quorum needs a majority of each.
+//! - Each voter's response counts once, and responses from other nodes are ignored.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,15 +20,15 @@ pub const fn majority(voters: usize) -> usize {
 /// The state of a poll of all voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The members that have not answered yet decide.
+    /// The result depends on voters that have not responded yet.
     Open,
-    /// A majority of each set said yes.
+    /// A majority of each voter set has agreed.
     Won,
-    /// No quorum can say yes any more.
+    /// Too many voters have refused for a quorum to agree.
     Lost,
 }
 
-/// The answers to one question.
+/// The responses of the voters to one poll.
 #[derive(Clone, Debug)]
 pub(crate) struct Tally {
     sets: Vec<BTreeSet<NodeId>>,
@@ -36,17 +37,17 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// No voter has answered yet.
+    /// Creates an empty tally for these voter sets.
     pub(crate) const fn new(sets: Vec<BTreeSet<NodeId>>) -> Self {
         Self { sets, yes: BTreeSet::new(), no: BTreeSet::new() }
     }
 
-    /// All members that are asked.
+    /// Returns the voters of all sets.
     pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
         self.sets.iter().flatten().copied().collect()
     }
 
-    /// `from` answered, or will not.
+    /// Records the response of `from`. A failed call is recorded as a refusal.
     pub(crate) fn heard(&mut self, from: NodeId, yes: bool) {
         if yes {
             self.yes.insert(from);
@@ -76,13 +77,13 @@ impl Tally {
 /// The voter counts before and after a membership change, which explain why it is refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuorumNumbers {
-    /// The change, in words: `removing pi-2`.
+    /// A description of the change, such as `removing pi-2`.
     pub change: String,
-    /// Voters now.
+    /// The number of voters before the change.
     pub voters: usize,
     /// The number of current voters that respond.
     pub alive: usize,
-    /// Voters after the change.
+    /// The number of voters after the change.
     pub voters_left: usize,
     /// The number of remaining voters that respond.
     pub alive_left: usize,
@@ -110,7 +111,7 @@ impl QuorumNumbers {
         majority(self.voters_left)
     }
 
-    /// Whether the cluster goes on after the change.
+    /// Returns whether a quorum of responsive voters remains after the change.
     pub const fn keeps_quorum(&self) -> bool {
         0 < self.voters_left && self.needed() <= self.alive_left
     }

@@ -1,18 +1,20 @@
-//! Makes a stopped node the only member of its cluster (`cluster-reset`): the way back when a
-//! majority of the cards is lost.
+//! Makes a stopped node the only member of its cluster (`cluster-reset`), to recover from the loss
+//! of a majority of the cards.
 //!
-//! Raft cannot do this, and must not: whatever the lost cards acknowledged after this node last
-//! heard of them is gone. What is done instead is written as what a leader of a new term would have
-//! written: a vote, and at the log's end a membership of one, then the retirement of all other
-//! members. The next start elects itself and commits all of it.
+//! Raft deliberately cannot do this, because it loses every write that the other servers
+//! acknowledged after their last contact with this node. The reset writes the records that the
+//! leader of a new term would have written: a vote, a membership with only this node, and the
+//! retirement of all other members. At its next start, the node elects itself and commits these
+//! entries.
 //!
 //! # Invariants
 //!
-//! - Entries at the log's end that were not known to be committed are kept. They may have been
-//!   acknowledged; the nodes that could tell are gone.
-//! - One batch of the log, durable when [`only_member`] returns: a crash leaves all of it or none.
-//! - The other nodes' ids never come back: a card that was believed lost is told that it was left
-//!   behind.
+//! - Entries at the end of the log that are not known to be committed are kept. They may have been
+//!   acknowledged, and the nodes that would know are gone.
+//! - The records are one batch, which is durable when [`only_member`] returns. A crash leaves all
+//!   of them or none.
+//! - The ids of the other nodes are never accepted again. If a card that was believed lost returns,
+//!   its node learns that the reset excluded it.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -33,7 +35,7 @@ use k3s_server_store::wal::{AppendRefused, Failed, LogRecord, Urgency, Wal};
 /// The reason why a node cannot become the only member.
 #[derive(Debug, Error)]
 pub enum ResetError {
-    /// There is nothing to keep.
+    /// The data directory contains no cluster.
     #[error("there is no cluster in this data directory to reset")]
     Empty,
     /// The node is not a voter, so its data may be incomplete.
@@ -41,7 +43,7 @@ pub enum ResetError {
         "this server is not a voting member ({found}): its data may be incomplete, and a reset would make it the cluster's"
     )]
     NotAVoter {
-        /// The voters.
+        /// The names and ids of the voters, for the message.
         found: String,
     },
     /// The state cannot be read.
@@ -50,16 +52,16 @@ pub enum ResetError {
     /// The log or the membership in it cannot be read.
     #[error("{0}")]
     Unreadable(String),
-    /// The log did not take it.
+    /// The log refused the reset's records.
     #[error(transparent)]
     Refused(#[from] AppendRefused),
-    /// The log failed.
+    /// Writing the log failed.
     #[error(transparent)]
     Failed(#[from] Failed),
 }
 
-/// Writes the log's end again, so that the next start is alone. The node must not be running.
-/// Returns the members that were left behind.
+/// Appends the records that make `member` the only member at its next start. The node must not be
+/// running. Returns the members that the reset excludes.
 pub async fn only_member(
     wal: &Wal,
     store: &Store,
@@ -87,7 +89,7 @@ pub async fn only_member(
     Ok(left)
 }
 
-/// Servers that the reset before has left behind, and that have not joined again, still are.
+/// Adds to `left` the servers that the previous reset excluded and that have not rejoined since.
 fn with_those_not_back(mut left: Vec<Member>, before: Option<&Reset>, own: &Member) -> Vec<Member> {
     for earlier in before.into_iter().flat_map(|reset| reset.left.clone()) {
         if left.iter().chain([own]).all(|known| known.name != earlier.name) {
@@ -97,7 +99,8 @@ fn with_those_not_back(mut left: Vec<Member>, before: Option<&Reset>, own: &Memb
     left
 }
 
-/// Tells a reset from every other one: a node writes into a term at one place only.
+/// Derives the id of a reset. It is unique, because a node starts a given term at only one log
+/// position.
 fn number(node: NodeId, term: Term, after: LogId) -> u64 {
     let parts = [node.get(), term.get(), after.index.get()].map(u64::to_be_bytes);
     Sha256::digest(parts.concat()).first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
@@ -143,7 +146,8 @@ fn records(
     Ok(records)
 }
 
-/// The record of a reset on `server`. `reset` has its number and its kind.
+/// Completes the record of a reset with the server on which it ran and the members that it
+/// excludes. `reset` supplies the id and the kind.
 pub fn on(server: &Member, left: &[Member], reset: Reset) -> Reset {
     let left = left.iter().map(types::wire_member).collect();
     Reset { node: server.id.get(), name: server.name.clone(), left, ..reset }
@@ -155,13 +159,13 @@ pub fn reason(reset: &Reset) -> String {
     Leaving::by_reset(&Member { id, name, ..Member::default() })
 }
 
-/// Leaves a node behind.
+/// Returns the command that records a node as retired.
 pub fn retire(node: NodeId, reason: String) -> Command {
     let change = Change::Retire(Retire { node: node.get(), reason });
     Command::Cluster(ClusterChange { change: Some(change) })
 }
 
-/// Puts a reset on record.
+/// Returns the command that records a reset.
 pub fn record(reset: Reset) -> Command {
     Command::Cluster(ClusterChange { change: Some(Change::RecordReset(reset)) })
 }
@@ -189,8 +193,8 @@ mod tests {
         Member { id: NodeId::new(id), name: format!("pi-{id}"), ..Member::default() }
     }
 
-    /// What a follower of three has when the others are lost: entries, the last ones not known to
-    /// be committed.
+    /// Writes the log of a follower whose two peers are lost. Its last entries are not known to be
+    /// committed.
     fn follower(wal: &Wal, voters: &[u64]) {
         let members: BTreeMap<u64, Contact> =
             [1, 2, 3].map(|id| (id, Contact::of(&member(id)))).into();
@@ -238,7 +242,7 @@ mod tests {
         let (wal, store) = open_as(dir.path(), NodeId::new(1)).await;
         follower(&wal, &[1, 2, 3]);
         for _ in 0..2 {
-            // A second time, as after a crash before the flag was written: the same in the end.
+            // A second reset, as after a crash before the flag was written, has the same result.
             only_member(&wal, &store, &member(1), SystemTime::UNIX_EPOCH).await.unwrap();
         }
         wal.close().await.unwrap();

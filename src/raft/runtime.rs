@@ -1,8 +1,7 @@
-//! The runtime openraft runs on: tokio's, with randomness that a test can fix.
+//! openraft's async runtime: tokio, with a random number generator that tests can seed.
 //!
-//! openraft draws its election timeouts from its runtime's generator. A simulation that is to
-//! repeat itself from one seed calls [`seed_this_thread`]; otherwise the numbers come from the
-//! kernel.
+//! openraft draws its election timeouts from the runtime's generator. A simulation that must be
+//! reproducible calls [`seed_this_thread`]. Otherwise the numbers come from the kernel.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -15,7 +14,7 @@ use openraft::rt::AsyncRuntime;
 use rand_core::TryRng;
 
 thread_local! {
-    /// The state of this thread's generator, once it was seeded.
+    /// The state of this thread's generator, or `None` if the thread is not seeded.
     static SEEDED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
@@ -30,7 +29,7 @@ pub fn seed_this_thread(seed: u64) {
 pub struct Chance;
 
 impl Chance {
-    /// splitmix64 on a seeded thread, the kernel elsewhere.
+    /// Returns a random number, from splitmix64 on a seeded thread and from the kernel otherwise.
     fn draw() -> u64 {
         if let Some(state) = SEEDED.get() {
             let state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -41,7 +40,7 @@ impl Chance {
         }
         match getrandom::u64() {
             Ok(number) => number,
-            Err(error) => unreachable!("the kernel has no random numbers: {error}"),
+            Err(error) => unreachable!("failed to get random numbers from the kernel: {error}"),
         }
     }
 }
@@ -66,7 +65,7 @@ impl TryRng for Chance {
     }
 }
 
-/// tokio's runtime for openraft, with randomness that a test can fix.
+/// The tokio runtime for openraft, with a random number generator that tests can seed.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 

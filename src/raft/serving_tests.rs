@@ -1,5 +1,5 @@
-//! Three nodes serve as one, in simulated time: real logs and stores on simulated cards, messages
-//! in memory. This file has the cluster, and each module the tests of one subject.
+//! Tests of a serving cluster in simulated time, with real logs and stores on simulated cards and
+//! an in-memory network. This file contains the test cluster, and each submodule tests one subject.
 
 mod fences;
 mod leaders;
@@ -48,7 +48,7 @@ const OPTIONS: NodeOptions = NodeOptions {
     },
 };
 
-/// The runtime's time, which stands still while a task works.
+/// Returns the runtime's simulated time, which does not advance while a task runs.
 #[derive(Debug)]
 struct RuntimeClock;
 
@@ -94,7 +94,7 @@ fn put(key: &str, value: &str) -> Command {
     })
 }
 
-/// A board: its card, below which path that hangs, and the process on it.
+/// A simulated board: its card, the path below which the card hangs, and its node.
 struct Board {
     hangs: watch::Sender<Option<PathBuf>>,
     node: Node,
@@ -105,7 +105,7 @@ struct Cluster {
     boards: BTreeMap<NodeId, Board>,
 }
 
-/// A card whose fsyncs take 5 ms, and for ever while it hangs.
+/// Returns a card whose fsyncs take 5 ms, and block while the card hangs.
 fn card(hangs: &watch::Sender<Option<PathBuf>>) -> FaultDisk {
     let disk = FaultDisk::with_dir(Path::new(DIR));
     let hangs = hangs.subscribe();
@@ -138,7 +138,8 @@ async fn open(env: &Env, node: NodeId) -> (Wal, Store) {
 }
 
 impl Cluster {
-    /// A cluster of so many voters. The first bootstraps it, the others are promoted by the leader.
+    /// Starts a cluster with this many voters. The first node bootstraps it, and the leader
+    /// promotes the others.
     async fn of(voters: u64, seed: u64) -> Self {
         seed_this_thread(seed);
         let mut cluster = Self { network: TestNetwork::new(seed), boards: BTreeMap::new() };
@@ -188,14 +189,14 @@ impl Cluster {
         self.boards[&id].hangs.send_replace(hangs.then(|| DIR.into()));
     }
 
-    /// Cuts a node off from all others, both ways.
+    /// Partitions a node from all others, in both directions.
     fn isolate(&self, id: NodeId) {
         for other in self.boards.keys().filter(|other| **other != id) {
             self.network.separate(id, *other);
         }
     }
 
-    /// The leader of the newest term that any node knows.
+    /// Returns the leader of the newest term that any node knows.
     fn leader(&self) -> Option<NodeId> {
         let newest = self.nodes().map(|node| node.status().term).max();
         let leaders = self.nodes().filter(|node| node.status().role == Role::Leader);
@@ -229,7 +230,7 @@ impl Cluster {
         }
     }
 
-    /// Two others than this one.
+    /// Returns the ids of the other nodes.
     fn others(&self, than: NodeId) -> Vec<NodeId> {
         self.boards.keys().copied().filter(|id| *id != than).collect()
     }
@@ -263,8 +264,8 @@ async fn read(node: &Node, key: &str) -> Result<Option<Bytes>, ReadError> {
     Ok(stored(node, key).map(|(value, _)| value))
 }
 
-/// Writes 50 times a second through a follower while `during` goes on; returns the longest gap
-/// between two answers.
+/// Writes 50 times a second through a follower for the time `during`. Returns the longest gap
+/// between two responses.
 async fn longest_gap(cluster: &Cluster, through: NodeId, during: Duration) -> Duration {
     let node = &cluster.boards[&through].node;
     let (end, mut last, mut longest) = (deadline(during), now(), Duration::ZERO);

@@ -1,8 +1,7 @@
-//! Counts what the node does: proposals, reads, apply, checkpoints.
+//! The node's metrics for proposals, reads, applied entries, checkpoints and snapshots.
 //!
-//! Plain atomics: the task that does the work adds, `/metrics` reads, nothing waits. Everything
-//! counts from the start of the process; what the start replays from the log is applied once more
-//! and counts as applied.
+//! The counters are atomics, so neither the working tasks nor `/metrics` wait for a lock. They
+//! count from the start of the process. Entries that are replayed at the start count as applied.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,56 +15,57 @@ use k3s_server_base::types::LogIndex;
 use k3s_server_base::versions;
 use k3s_server_store::apply::Operations;
 
-/// etcd calls an apply slow from here on.
+/// The duration above which applying a batch counts as slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// The counters of a Raft node since its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStats {
-    /// Proposals not yet answered.
+    /// The number of proposals in progress.
     pub proposals_pending: u64,
-    /// Proposals that ended without an outcome.
+    /// The number of proposals that failed or whose outcome is unknown.
     pub proposals_failed: u64,
-    /// Times that this node learned of a leader, itself included.
+    /// The number of times that this node learned of a new leader, including itself.
     pub leader_changes: u64,
-    /// Linearizable reads that were confirmed, but later than an election takes.
+    /// The number of linearizable reads whose confirmation took longer than the minimum election
+    /// timeout.
     pub reads_slow: u64,
-    /// Linearizable reads that no quorum confirmed.
+    /// The number of linearizable reads that could not be confirmed.
     pub reads_failed: u64,
-    /// Entries of the log that the start applied again.
+    /// The number of log entries that were replayed at the start.
     pub replayed_entries: u64,
-    /// Batches whose apply took longer than 100 ms.
+    /// The number of batches that took longer than 100 ms to apply.
     pub slow_applies: u64,
-    /// Entries per batch.
+    /// The histogram of the number of entries in each applied batch.
     pub apply_entries: Observations,
-    /// Microseconds to apply a batch and show it to followers.
+    /// The histogram of the microseconds taken to apply a batch and notify the store's observers.
     pub apply_micros: Observations,
-    /// Microseconds of a checkpoint, from its commit until it was durable.
+    /// The histogram of the microseconds from a checkpoint's commit until it was durable.
     pub checkpoint_micros: Observations,
-    /// Checkpoints that failed.
+    /// The number of checkpoints that failed.
     pub checkpoints_failed: u64,
-    /// The last entry that a checkpoint covers.
+    /// The index of the last entry that a durable checkpoint covers.
     pub checkpoint_index: LogIndex,
-    /// Operations on keys, applied or read.
+    /// The numbers of key operations that were applied or read.
     pub operations: Operations,
-    /// Snapshots that a follower has installed from here.
+    /// The number of snapshots that this node has sent and a follower has installed.
     pub snapshots_sent: u64,
-    /// Snapshots that this node has installed.
+    /// The number of snapshots that this node has received and installed.
     pub snapshots_received: u64,
-    /// The snapshot that is being sent, or the last of several.
+    /// The progress of the snapshot that is being sent, or of the newest one if there are several.
     pub sending: Option<SnapshotProgress>,
-    /// The snapshot that is being received.
+    /// The progress of the snapshot that is being received.
     pub receiving: Option<SnapshotProgress>,
 }
 
 /// The progress of a snapshot transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotProgress {
-    /// Records carried.
+    /// The number of records transferred so far.
     pub records: u64,
-    /// About how many there are.
+    /// The estimated total number of records.
     pub records_estimate: u64,
-    /// Bytes carried, compressed.
+    /// The number of compressed bytes transferred so far.
     pub bytes: u64,
     /// The time since the transfer began.
     pub elapsed: Duration,
@@ -79,13 +79,13 @@ impl SnapshotProgress {
         percent.unwrap_or(0).min(99)
     }
 
-    /// Bytes per second so far.
+    /// Returns the average transfer rate so far.
     pub fn bytes_per_second(&self) -> u64 {
         let millis = u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
         self.bytes.saturating_mul(1000) / millis
     }
 
-    /// About how long the rest takes.
+    /// Estimates the remaining time, or returns `None` if no record has been transferred yet.
     pub fn remaining(&self) -> Option<Duration> {
         let left = self.records_estimate.saturating_sub(self.records);
         let millis = u64::try_from(self.elapsed.as_millis()).ok()?;
@@ -93,8 +93,8 @@ impl SnapshotProgress {
     }
 }
 
-/// A snapshot under way, shared by the tasks that move it. It is over when the last of them lets
-/// go.
+/// A handle for reporting the progress of a snapshot transfer. The transfer ends when the last
+/// clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Moving(Arc<Move>);
 
@@ -110,10 +110,11 @@ enum Direction {
     In,
 }
 
-/// The newest snapshot in one direction.
+/// The state of the newest snapshot transfer in one direction.
 #[derive(Debug, Default)]
 struct Current {
-    /// Counts snapshots, so that one that ends does not end the next.
+    /// The sequence number of the transfer, so that the end of an older transfer does not clear a
+    /// newer one.
     number: u64,
     under_way: Option<(Instant, SnapshotProgress)>,
 }
@@ -130,7 +131,7 @@ impl Moving {
         Self(Arc::new(Move { counters: Arc::clone(counters), direction, number }))
     }
 
-    /// So many bytes more, and so many records in all.
+    /// Adds `bytes` to the bytes transferred, and sets the total number of records transferred.
     pub(crate) fn moved(&self, bytes: u64, records: u64) {
         let mut current = self.0.counters.current(self.0.direction);
         if current.number == self.0.number
@@ -165,11 +166,11 @@ impl Drop for Move {
 pub(crate) struct Counters {
     clock: Arc<dyn Clock>,
     slow_read: Duration,
-    /// Entries before this one were in the log at the start.
+    /// The first index that was not in the log at the start. Earlier entries count as replayed.
     replay_end: LogIndex,
-    /// The last entry in the store.
+    /// The index of the last entry that was applied to the store.
     pub(crate) applied: watch::Sender<LogIndex>,
-    /// The format in which the cluster's data is written, as far as it is applied here.
+    /// The cluster's data format, as far as this node has applied it.
     pub(crate) format: AtomicU32,
     pub(crate) leader_changes: AtomicU64,
     pub(crate) checkpoints_failed: AtomicU64,
@@ -192,7 +193,8 @@ pub(crate) struct Counters {
     receiving: Mutex<Current>,
 }
 
-/// A proposal under way. A client that goes away drops it, which is no failure.
+/// A guard that counts a proposal as pending. Dropping it because the client disconnected does not
+/// count as a failure.
 pub(crate) struct Proposal<'a>(&'a Counters);
 
 impl Drop for Proposal<'_> {
@@ -202,7 +204,8 @@ impl Drop for Proposal<'_> {
 }
 
 impl Counters {
-    /// Starts at zero. `replay_end` is the first index that the log did not have.
+    /// Creates counters that start at zero. `replay_end` is the first index that is not in the log
+    /// yet.
     pub(crate) fn new(clock: Arc<dyn Clock>, slow_read: Duration, replay_end: LogIndex) -> Self {
         Self {
             clock,
@@ -232,12 +235,12 @@ impl Counters {
         }
     }
 
-    /// A snapshot is on its way to a follower until what this returns is dropped.
+    /// Starts tracking an outgoing snapshot, until the returned handle is dropped.
     pub(crate) fn sends_snapshot(self: &Arc<Self>, records_estimate: u64) -> Moving {
         Moving::begin(self, Direction::Out, records_estimate)
     }
 
-    /// A snapshot is on its way here until what this returns is dropped.
+    /// Starts tracking an incoming snapshot, until the returned handle is dropped.
     pub(crate) fn receives_snapshot(self: &Arc<Self>, records_estimate: u64) -> Moving {
         Moving::begin(self, Direction::In, records_estimate)
     }
@@ -264,20 +267,20 @@ impl Counters {
         self.now().saturating_duration_since(start)
     }
 
-    /// A proposal is under way until what this returns is dropped.
+    /// Counts a proposal as pending until the returned guard is dropped.
     pub(crate) fn proposal(&self) -> Proposal<'_> {
         self.proposals_pending.fetch_add(1, Relaxed);
         Proposal(self)
     }
 
-    /// A proposal ended.
+    /// Records the result of a proposal.
     pub(crate) fn proposed<T, E>(&self, result: &Result<T, E>) {
         if result.is_err() {
             self.proposals_failed.fetch_add(1, Relaxed);
         }
     }
 
-    /// A linearizable read that began at `start` ended.
+    /// Records the result of a linearizable read that began at `start`.
     pub(crate) fn confirmed<T, E>(&self, start: Instant, result: &Result<T, E>) {
         if result.is_err() {
             self.reads_failed.fetch_add(1, Relaxed);
@@ -286,7 +289,7 @@ impl Counters {
         }
     }
 
-    /// A batch of consecutive entries that ends at `last` was applied.
+    /// Records that a batch of consecutive entries that ends at `last` was applied.
     pub(crate) fn applied(&self, start: Instant, last: LogIndex, entries: u64) {
         let took = self.since(start);
         self.apply_entries.observe(entries);
@@ -301,12 +304,12 @@ impl Counters {
         }
     }
 
-    /// A checkpoint that began at `start` is durable.
+    /// Records that a checkpoint that began at `start` is durable.
     pub(crate) fn checkpointed(&self, start: Instant) {
         self.checkpoint_micros.observe_micros(self.since(start));
     }
 
-    /// Keys were read or changed.
+    /// Adds operations on keys to the counters.
     pub(crate) fn count(&self, done: Operations) {
         for (counter, count) in [
             (&self.puts, done.puts),
@@ -320,7 +323,7 @@ impl Counters {
         }
     }
 
-    /// Everything so far. `checkpoint_index` is kept elsewhere.
+    /// Returns the current values of all counters, with the given `checkpoint_index`.
     pub(crate) fn snapshot(&self, checkpoint_index: LogIndex) -> NodeStats {
         NodeStats {
             proposals_pending: self.proposals_pending.load(Relaxed),

@@ -1,14 +1,14 @@
-//! A network in memory: per direction it can be cut, slow, or lose messages, and one seed gives one
-//! run.
+//! A deterministic in-memory network for tests. Each direction of a link can be cut, delayed or
+//! lossy, and the same seed gives the same run.
 //!
-//! Carries [`Transport`] between nodes of one process. A call over a cut link is lost, and the
-//! caller waits until its time is up, as it would on a real network. A message of a stream is late
-//! instead of lost, as over TCP: it arrives when the link is whole again.
+//! The network implements [`Transport`] between nodes in one process. A call over a cut link is
+//! lost, and the caller waits for its timeout, as on a real network. A message of a stream is
+//! delayed instead, as with TCP, and arrives when the link is restored.
 //!
 //! # Invariants
 //!
-//! - Messages of one stream arrive in order, each at most once.
-//! - A node that has left, or whose connections were broken, gets nothing more over them.
+//! - The messages of a stream arrive in order, each at most once.
+//! - A connection delivers nothing after it was broken or its node has left.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,10 +29,10 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::testkit::Random;
 use k3s_server_base::types::NodeId;
 
-/// One direction between two nodes.
+/// The properties of one direction of the link between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TestLink {
-    /// Messages arrive.
+    /// Whether the link delivers messages.
     pub open: bool,
     /// The minimum latency of a message.
     pub delay: Duration,
@@ -49,17 +49,17 @@ impl Default for TestLink {
     }
 }
 
-/// The network. Clones share it.
+/// An in-memory network between test nodes. Clones refer to the same network.
 #[derive(Clone)]
 pub struct TestNetwork(Arc<Shared>);
 
 struct Shared {
     wires: Mutex<Wires>,
-    /// Told when a link changes.
+    /// Notifies receivers when a link changes.
     changed: watch::Sender<()>,
 }
 
-/// Told of every message that a node sends: from, to, its size.
+/// A callback that receives the sender, the receiver and the size of every message.
 type Tap = Arc<dyn Fn(NodeId, NodeId, usize) + Send + Sync>;
 
 struct Wires {
@@ -67,7 +67,7 @@ struct Wires {
     tap: Option<Tap>,
     answers: BTreeMap<NodeId, Arc<dyn Answer>>,
     links: BTreeMap<(NodeId, NodeId), TestLink>,
-    /// The carriers of messages between pairs of nodes.
+    /// The tasks that deliver messages between pairs of nodes.
     carriers: Vec<Carrier>,
 }
 
@@ -85,7 +85,7 @@ impl fmt::Debug for TestNetwork {
 }
 
 impl TestNetwork {
-    /// A network without any node.
+    /// Creates a network without nodes.
     pub fn new(seed: u64) -> Self {
         let wires = Wires {
             random: Random::new(seed),
@@ -97,7 +97,7 @@ impl TestNetwork {
         Self(Arc::new(Shared { wires: Mutex::new(wires), changed: watch::Sender::new(()) }))
     }
 
-    /// The way from one node to all others.
+    /// Returns the transport through which the node `from` reaches the other nodes.
     pub fn transport(&self, from: NodeId) -> Arc<dyn Transport> {
         Arc::new(Way { network: self.clone(), from })
     }
@@ -107,15 +107,15 @@ impl TestNetwork {
         self.lock().answers.insert(node, answer);
     }
 
-    /// The node is gone: nothing answers for it, and everything under way from or to it is lost.
+    /// Removes a node. Calls to it fail, and all messages in flight from or to it are lost.
     pub fn leave(&self, node: NodeId) {
         let gone = self.lock().answers.remove(&node);
-        // It may own this network; it is dropped without the lock.
+        // The handler may own this network, so it must be dropped outside the lock.
         drop(gone);
         self.break_connections(|from, to| from == node || to == node);
     }
 
-    /// Breaks what is under way between these nodes, as a reset of the connection does.
+    /// Breaks the connections for which `between` returns true, like a TCP reset.
     pub fn break_connections(&self, between: impl Fn(NodeId, NodeId) -> bool) {
         let mut wires = self.lock();
         for carrier in wires.carriers.extract_if(.., |carrier| between(carrier.from, carrier.to)) {
@@ -129,18 +129,18 @@ impl TestNetwork {
         self.lock().link(from, to)
     }
 
-    /// Changes how messages go in one direction.
+    /// Sets the properties of the link in one direction.
     pub fn set_link(&self, from: NodeId, to: NodeId, link: TestLink) {
         self.lock().links.insert((from, to), link);
         self.0.changed.send_replace(());
     }
 
-    /// Cuts one direction.
+    /// Cuts the link in one direction.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.set_link(from, to, TestLink { open: false, ..self.link(from, to) });
     }
 
-    /// Cuts both directions.
+    /// Cuts the link in both directions.
     pub fn separate(&self, one: NodeId, other: NodeId) {
         self.cut(one, other);
         self.cut(other, one);
@@ -158,7 +158,7 @@ impl TestNetwork {
         }
     }
 
-    /// All links are as they were at the beginning.
+    /// Restores all links to their default properties.
     pub fn heal(&self) {
         self.lock().links.clear();
         self.0.changed.send_replace(());
@@ -183,7 +183,7 @@ impl TestNetwork {
         (OwnTask(task), broken)
     }
 
-    /// Carries one message of a call. False if it is lost.
+    /// Waits for the latency of one message of a call. Returns false if the message is lost.
     async fn deliver(&self, from: NodeId, to: NodeId) -> bool {
         let (delay, lost) = {
             let mut wires = self.lock();
@@ -227,7 +227,7 @@ impl Wires {
     }
 }
 
-/// A task that ends with its owner.
+/// A task handle that aborts the task when it is dropped.
 struct OwnTask<T>(JoinHandle<T>);
 
 impl<T> Drop for OwnTask<T> {
@@ -236,7 +236,7 @@ impl<T> Drop for OwnTask<T> {
     }
 }
 
-/// The way from one node to all others.
+/// The transport of one node in the test network.
 struct Way {
     network: TestNetwork,
     from: NodeId,
@@ -264,12 +264,12 @@ impl Transport for Way {
                 }
                 answer.map_err(CallError::Refused)
             };
-            // A task: what was asked is done, whether or not the caller waits for the answer.
+            // The call runs in its own task, so that breaking the connection can abort it.
             let (mut task, _) = carrier.spawn(from, to, tokio::time::timeout(timeout, call));
             let interrupted = |what: String| Err(CallError::Interrupted(what));
             match (&mut task.0).await {
                 Ok(Ok(answer)) => answer,
-                Ok(Err(_elapsed)) => interrupted(format!("no answer for {timeout:?}")),
+                Ok(Err(_elapsed)) => interrupted(format!("no response for {timeout:?}")),
                 Err(_aborted) => interrupted("the connection broke".to_owned()),
             }
         })
@@ -293,7 +293,7 @@ impl Transport for Way {
             let (sent, asked) = there.lay(Box::pin(requests));
             let asked = asked.map(|message| match message {
                 Some(message) => Ok(message),
-                None => Err(CallError::Interrupted("the caller is gone".to_owned())),
+                None => Err(CallError::Interrupted("the caller has disconnected".to_owned())),
             });
             let (answering, answers) =
                 back.lay(answer.answer_stream(from, method, Box::pin(asked)));
@@ -322,7 +322,8 @@ struct Pipe {
 type InPipe<T> = Option<(Instant, T)>;
 
 impl Pipe {
-    /// Carries a stream. What arrives ends with `None` if the connection broke.
+    /// Delivers a stream over the link. The delivered stream yields a final `None` item if the
+    /// connection breaks.
     fn lay<T: Send + 'static>(
         self,
         mut source: BoxStream<T>,
@@ -345,7 +346,7 @@ impl Pipe {
                     return;
                 }
                 if ended {
-                    // The connection may still break before all of it has arrived.
+                    // The connection may still break before all messages have arrived.
                     return sender.closed().await;
                 }
             }
@@ -363,7 +364,7 @@ impl Pipe {
                 biased;
                 _ = &mut ended => Some((None, None)),
                 message = arrived => match message? {
-                    // The task is told to end, but may not have noticed yet.
+                    // The task has been aborted, but may not have ended yet.
                     _ if broken.load(Relaxed) => Some((None, None)),
                     message => Some((Some(message), Some((receiver, ended, broken, network)))),
                 },
@@ -381,7 +382,7 @@ mod tests {
     const ONE: NodeId = NodeId::new(1);
     const TWO: NodeId = NodeId::new(2);
 
-    /// Answers with what it was asked.
+    /// A handler that echoes each request.
     struct Echo;
 
     impl Answer for Echo {

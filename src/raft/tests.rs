@@ -1,5 +1,5 @@
-//! The node on a real disk: openraft's own conformance suite on our log and store, and the life of
-//! one voter.
+//! Tests of a node on a real disk: openraft's conformance suite for the log and the store, and the
+//! life cycle of a single voter.
 
 mod cluster;
 mod wire;
@@ -68,7 +68,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (wal, store) = open(dir.path()).await;
-        // The suite purges what no checkpoint covers; a real node does not.
+        // The suite purges entries that no checkpoint covers, which a real node never does.
         let everything = LogId {
             term: Term::new(u64::MAX),
             leader: NodeId::new(u64::MAX),
@@ -147,7 +147,7 @@ async fn what_no_checkpoint_covers_is_replayed_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     node.propose(put("a", "1"), deadline()).await.unwrap();
-    // What a crash leaves: the files as they are at this moment.
+    // Simulate a crash by copying the files as they are now.
     let image = tempfile::tempdir().unwrap();
     std::fs::create_dir(image.path().join("wal")).unwrap();
     for part in [".", "wal"] {

@@ -1,16 +1,16 @@
-//! The transport that Raft needs: calls and streams to other nodes.
+//! The interface through which Raft makes calls and opens streams to other nodes.
 //!
-//! What a message says is encoded and decoded here (`wire`), so every carrier carries the same
-//! bytes: `peers` over mutual TLS, the simulator in memory. A carrier knows addresses and
-//! connections, and nothing of Raft.
+//! This package encodes and decodes the messages (`replication::wire`), so every transport carries
+//! the same bytes: `peers` over mutual TLS, and the simulator in memory. A transport manages
+//! addresses and connections, and knows nothing about Raft.
 //!
 //! # Invariants
 //!
-//! - A carrier proves the caller's identity: `from` in [`Answer`] comes from the caller's
-//!   certificate, not from the message.
-//! - `Unreachable` means that the callee did not see the message. A carrier that is not sure says
-//!   `Interrupted`.
-//! - Messages of one stream arrive in order, each at most once, or the stream ends.
+//! - A transport authenticates the caller. The `from` argument of [`Answer`] comes from the
+//!   caller's certificate and not from the message.
+//! - `Unreachable` guarantees that the peer did not receive the message. If that is uncertain, the
+//!   transport returns `Interrupted`.
+//! - The messages of a stream arrive in order, each at most once, until the stream ends.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -23,13 +23,13 @@ use super::Member;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 
-/// A stream that is owned and sent between tasks.
+/// An owned stream that can be sent between tasks.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
-/// A stream that is being opened: it comes to the replies.
+/// A future that opens a stream and resolves to the stream's responses.
 pub type Opening = BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>>;
 
-/// Largest message, either way: a chunk of a snapshot.
+/// The maximum size of a request or a response. The largest messages are the chunks of a snapshot.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
 macro_rules! numbered {
@@ -41,15 +41,15 @@ macro_rules! numbered {
         }
 
         impl $type {
-            /// All of them.
+            /// All methods of this kind.
             pub const ALL: &'static [Self] = &[$(Self::$name),+];
 
-            /// The number on the wire, for ever.
+            /// Returns the method's number on the wire, which must never change.
             pub const fn number(self) -> u32 {
                 match self { $(Self::$name => $number,)+ }
             }
 
-            /// The one with this number.
+            /// Returns the method with this number, or `None` if the number is unknown.
             pub fn of_number(number: u32) -> Option<Self> {
                 Self::ALL.iter().copied().find(|one| one.number() == number)
             }
@@ -60,29 +60,32 @@ macro_rules! numbered {
 numbered! {
     /// A method with one request and one response.
     Method {
-        /// Entries or a heartbeat, outside a stream: `AppendRequest`.
+        /// Sends entries or a heartbeat outside a stream (`AppendRequest`).
         Append = 1,
-        /// `VoteRequest`.
+        /// Requests a vote in an election (`VoteRequest`).
         Vote = 2,
-        /// `VoteRequest`: would you?
+        /// Checks whether the peer would grant a vote, without changing its term (`VoteRequest`).
         PreVote = 3,
-        /// `TransferLeaderRequest`.
+        /// Announces a leadership transfer (`TransferLeaderRequest`).
         TransferLeader = 4,
-        /// `FollowingRequest`: the quorum check of a linearizable read.
+        /// Checks that the peer still follows this leader, for linearizable reads and health probes
+        /// (`FollowingRequest`).
         Following = 5,
-        /// Nothing in; `ReadIndexReply`: a follower's linearizable read.
+        /// Requests the index for a follower's linearizable read. The request is empty, and the
+        /// response is a `ReadIndexReply`.
         ReadIndex = 6,
-        /// `ChangeMembersRequest`: a follower's client wants other members.
+        /// Forwards a membership change to the leader (`ChangeMembersRequest`).
         ChangeMembers = 7,
-        /// `HelloRequest`: a node that starts asks what others remember of it.
+        /// Performs the startup check, in which a starting node fetches its peers' records of it
+        /// (`HelloRequest`).
         Hello = 8,
-        /// `AdmitRequest`: a node that has the credentials wants to be a member.
+        /// Requests membership for a node that has the cluster's credentials (`AdmitRequest`).
         Admit = 9,
-        /// `LeaseRequest`: a follower's client asks about a lease.
+        /// Forwards a client's lease request to the leader (`LeaseRequest`).
         Lease = 10,
-        /// Nothing in, nothing out: a follower checks that it reaches its leader.
+        /// Checks that a follower can reach its leader. The request and the response are empty.
         Ping = 11,
-        /// The caller's report of its board in, the callee's out.
+        /// Exchanges the board reports of the caller and the peer.
         Report = 12,
     }
 }
@@ -90,11 +93,13 @@ numbered! {
 numbered! {
     /// A streaming method.
     StreamMethod {
-        /// `AppendRequest`s in, `AppendReply`s out in the same order.
+        /// Replicates entries. Each `AppendRequest` gets an `AppendReply`, in the same order.
         Append = 100,
-        /// `SnapshotHeader`, then the state in chunks; one `SnapshotReply`.
+        /// Sends a `SnapshotHeader` and then the state in chunks. The responses are `SnapshotReply`
+        /// messages.
         Snapshot = 101,
-        /// `ProposeRequest`s in, `ProposeReply`s out: a follower's clients want writes.
+        /// Forwards the writes of a follower's clients to the leader (`ProposeRequest` and
+        /// `ProposeReply`).
         Propose = 102,
     }
 }
@@ -105,50 +110,51 @@ pub enum Refused {
     /// The peer is starting or stopping.
     #[error("not ready: {0}")]
     NotReady(String),
-    /// The caller is not a member, as far as the callee knows.
+    /// The caller is not a member, according to the peer's membership.
     #[error("the caller is not a member")]
     NotAMember,
-    /// The caller was removed, for ever.
+    /// The caller was permanently removed from the cluster, for the given reason.
     #[error("the caller was removed from the cluster: {0}")]
     Removed(String),
-    /// The callee belongs to another cluster.
+    /// The peer belongs to another cluster.
     #[error("another cluster: {0}")]
     WrongCluster(String),
-    /// The callee speaks other versions.
+    /// The peer supports none of the caller's protocol or data format versions.
     #[error("incompatible versions: {0}")]
     Incompatible(String),
-    /// The callee cannot read the request.
+    /// The peer cannot decode the request, or the request is invalid.
     #[error("malformed request: {0}")]
     Malformed(String),
-    /// The callee has too much to do.
+    /// The peer is too busy to handle the request.
     #[error("busy")]
     Busy,
-    /// The callee does not lead.
+    /// The peer is not the leader. Holds the leader's id if the peer knows it.
     #[error("not the leader")]
     NotLeader(Option<NodeId>),
-    /// Another incarnation of the caller is alive.
-    #[error("another incarnation of the caller is alive: {0}")]
+    /// Another process is running with the caller's node id.
+    #[error("another process is running with the caller's node id: {0}")]
     Duplicate(String),
 }
 
 /// An error calling a peer.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CallError {
-    /// The callee did not get the message.
+    /// The peer did not receive the request.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The callee may or may not have got and done it: the connection ended, or time ran out.
+    /// The connection ended or the call timed out. The peer may or may not have executed the
+    /// request.
     #[error("interrupted: {0}")]
     Interrupted(String),
-    /// The callee said no, and did nothing.
+    /// The peer refused the request and did not execute it.
     #[error(transparent)]
     Refused(#[from] Refused),
 }
 
 /// Carries messages to other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// Asks one question. `to` carries the addresses as the cluster knows them; the carrier may
-    /// know newer ones.
+    /// Sends one request, and returns the response. `to` contains the addresses from the
+    /// membership, but the transport may know newer ones.
     fn call(
         &self,
         to: &Member,
@@ -157,8 +163,8 @@ pub trait Transport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
-    /// Opens a stream. It ends when either side drops its end; how long it may be silent is the
-    /// caller's business.
+    /// Opens a stream, which ends when either side drops its end. The caller is responsible for any
+    /// idle timeout.
     fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening;
 
     /// Opens a long-lived, high-volume stream. It may take a second longer to open than other
@@ -172,46 +178,47 @@ pub trait Transport: Send + Sync + 'static {
         self.stream(to, method, requests)
     }
 
-    /// Nodes that say that they are there, each time: they may have been away.
+    /// Returns a stream that yields a peer's id each time the peer announces itself, for example
+    /// after it was unreachable.
     fn greetings(&self) -> BoxStream<NodeId> {
         Box::pin(stream::pending())
     }
 
-    /// Completes when the process of that node has ended. Never, if that cannot be told: silence is
-    /// no proof, nor is a connection that broke. In odd networks it may be wrong: that may cost an
-    /// election, and nothing else may hang on it.
+    /// Completes when the node's process has exited, and never if that cannot be determined.
+    /// Neither silence nor a broken connection is proof of an exit. The result can be wrong on
+    /// unusual networks, so it may trigger an election but nothing else may depend on it.
     fn gone(&self, _node: NodeId) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 
-    /// Whether the host of that node answers nothing at all, not even with a refusal: it is off, or
-    /// nothing gets through. Asks more than once, so it takes a moment. It may be wrong, like
-    /// [`Self::gone`].
+    /// Returns whether the node's host does not respond at all, not even by refusing a connection,
+    /// because it is down or unreachable. The host is probed several times, which takes a moment.
+    /// The result can be wrong, like that of [`Self::gone`].
     fn is_off(&self, _node: NodeId) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
 
-    /// Whether this run of that node's process answers, at one of the member's addresses or where
-    /// the node was found before. More than one process may say that it is the node: a card was
-    /// copied. Then [`Self::call`] reaches any.
+    /// Returns whether the process with this incarnation number responds, at one of the member's
+    /// addresses or at the node's last known address. If a card was cloned, several processes may
+    /// claim the same node id, and [`Self::call`] may reach any of them.
     fn runs(&self, _member: &Member, _incarnation: u64) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
 
-    /// Ends the connections to that node: calls that wait for its answers hear at once that there
-    /// will be none.
+    /// Closes the connections to a node, so that pending calls to it fail immediately.
     fn hang_up(&self, _node: NodeId) {}
 
-    /// Nodes of this cluster that have answered where another one was expected. [`Self::call`]
-    /// reaches them by their ids.
+    /// Returns the nodes of this cluster that responded at an address where another node was
+    /// expected. [`Self::call`] can reach them by their ids.
     fn strangers(&self) -> Vec<NodeId> {
         Vec::new()
     }
 }
 
-/// Answers other nodes. [`super::Node`] answers its own methods; the assembly adds the rest.
+/// A handler for requests from other nodes. [`super::Node`] handles Raft's methods, and the server
+/// adds the others.
 pub trait Answer: Send + Sync + 'static {
-    /// Answers one question of a caller whose certificate says that it is `from`.
+    /// Handles one request from the node `from`, which is identified by its certificate.
     fn answer(
         &self,
         from: NodeId,
@@ -219,7 +226,8 @@ pub trait Answer: Send + Sync + 'static {
         request: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Refused>>;
 
-    /// Answers a stream. An `Err` in `requests` says that the caller is gone and ends it.
+    /// Handles a stream of requests. An `Err` in `requests` means that the caller has disconnected,
+    /// and is the last item.
     fn answer_stream(
         &self,
         from: NodeId,
@@ -228,7 +236,7 @@ pub trait Answer: Send + Sync + 'static {
     ) -> BoxStream<Result<Bytes, Refused>>;
 }
 
-/// A transport without a peer at the other end: a cluster of one, before others join.
+/// A transport on which every peer is unreachable, for a cluster with a single node.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoPeers;
 

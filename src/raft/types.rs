@@ -1,5 +1,5 @@
-//! openraft's types with our parameters, and the conversions to ours. The only file that spells
-//! them out.
+//! openraft's types with this project's type parameters, and their conversions to and from the
+//! project's own types and protobuf messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +20,7 @@ use k3s_server_base::types::{LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server_store::apply::Outcome;
 use k3s_server_store::command::Encoded;
 
-/// openraft, for this project.
+/// The type parameters with which this project instantiates openraft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -60,7 +60,8 @@ pub(crate) type Written = openraft::raft::ClientWriteResult<TypeConfig>;
 /// The number of a proposal and its result, which is `None` if openraft stopped first.
 pub(crate) type Told<T> = (u64, Option<T>);
 
-/// The caller that waits for an entry. It may have gone away: then the outcome is dropped.
+/// The channel to the caller that waits for an entry's outcome. The outcome is dropped if the
+/// caller has been cancelled.
 #[derive(Debug)]
 pub enum Waiter<T> {
     /// A channel for one proposal.
@@ -150,7 +151,7 @@ impl Contact {
     }
 }
 
-/// All members, as the rest of the program knows them.
+/// Returns the members of an openraft membership.
 pub(crate) fn members(membership: &Membership) -> Vec<Member> {
     membership
         .nodes()
@@ -196,12 +197,12 @@ pub(crate) fn raft_vote(vote: Vote) -> RaftVote {
     }
 }
 
-/// The leader of a term, as openraft names it.
+/// Returns openraft's id for the leader of a term.
 pub(crate) fn leadership(term: Term, leader: NodeId) -> CommittedLeaderIdOf<TypeConfig> {
     CommittedLeaderIdOf::<TypeConfig>::new(term.get(), leader.get())
 }
 
-/// A member as it is sent and kept.
+/// Converts a member to the protobuf message in which it is sent and stored.
 pub fn wire_member(member: &Member) -> wire::Member {
     wire::Member {
         id: member.id.get(),
@@ -212,7 +213,8 @@ pub fn wire_member(member: &Member) -> wire::Member {
     }
 }
 
-/// A member on its way: whether it votes is not its own to say.
+/// Converts a protobuf message to a member. The result is always a learner, because only the
+/// membership determines whether a member votes.
 pub fn member_from_wire(member: wire::Member) -> Member {
     Member {
         id: NodeId::new(member.id),
@@ -274,16 +276,16 @@ pub(crate) fn membership_from_wire(wire: wire::Membership) -> Result<Membership,
     Membership::new(configs, members).map_err(|error| error.to_string())
 }
 
-/// The first byte of an entry's payload tells what it is. A command's first byte is its format
-/// version, so a command stands in the log exactly as it was encoded, without a copy. Numbers are
-/// for ever.
+/// The first byte of an entry's payload, which identifies the kind of entry. The first byte of a
+/// command is its format version, so a command is logged exactly as it was encoded, without a copy.
+/// These values must never change.
 mod first_byte {
     pub(crate) const BLANK: u8 = 0;
     pub(crate) const COMMAND_VERSIONS: std::ops::RangeInclusive<u8> = 1..=0x7f;
     pub(crate) const MEMBERSHIP: u8 = 0x80;
 }
 
-/// An entry's payload as it stands in the log.
+/// Encodes an entry's payload as it is stored in the log.
 pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
     match payload {
         Payload::Blank => Bytes::from_static(&[first_byte::BLANK]),
@@ -296,13 +298,13 @@ pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
     }
 }
 
-/// The reverse of [`encode_payload`], for bytes whose checksum was right.
+/// Decodes a payload that [`encode_payload`] has encoded and whose checksum has been verified.
 pub(crate) fn decode_payload(bytes: &Bytes) -> Result<Payload, String> {
     match bytes.first() {
         Some(&first_byte::BLANK) => Ok(Payload::Blank),
         Some(&first_byte::MEMBERSHIP) => {
             let wire = wire::Membership::decode(bytes.slice(1..))
-                .map_err(|error| format!("membership entry: {error}"))?;
+                .map_err(|error| format!("cannot decode a membership entry: {error}"))?;
             Ok(Payload::Membership(membership_from_wire(wire)?))
         }
         Some(version) if first_byte::COMMAND_VERSIONS.contains(version) => {

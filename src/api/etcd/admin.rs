@@ -1,13 +1,13 @@
-//! The Admin service: the RPCs that our own commands need and etcd's API lacks.
+//! The Admin service, with the RPCs that k3s-server's own commands need and etcd's API lacks.
 //!
-//! On port 2379, so every caller has a client certificate of the cluster and may read and write
-//! everything anyway.
+//! The service runs on port 2379, so every caller has a client certificate of the cluster and can
+//! already read and write all data.
 //!
 //! # Invariants
 //!
-//! - A changed flag is one compare-and-set in the log: two operators at once do not undo each
-//!   other.
-//! - Every change, and every refused one, is said in the journal with the client that asked for it.
+//! - A flag is changed by a single compare-and-set in the log, so concurrent changes do not
+//!   overwrite each other.
+//! - Every change of a flag, including a refused one, is logged with the client that requested it.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -39,10 +39,11 @@ use k3s_server_settings::critical_flags::{ChangeRefused, Changed, ClusterFlags, 
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
 
-/// Others may change flags at the same moment; so many conflicts in a row do not occur in practice.
+/// The number of attempts to change a flag while other clients change flags concurrently. This many
+/// consecutive conflicts do not occur in practice.
 const ATTEMPTS: usize = 8;
 
-/// Answers the RPCs of our own commands.
+/// The gRPC service for k3s-server's own commands.
 #[derive(Debug)]
 pub(super) struct AdminService(pub(super) Api);
 
@@ -114,12 +115,15 @@ impl AdminService {
                 return Ok(changed);
             }
         }
-        Err(Status::aborted("the flags are being changed by another client; look and try again"))
+        Err(Status::aborted(
+            "another client is changing the critical flags at the same time; check their \
+             current values and try again",
+        ))
     }
 }
 
-/// A change is said at the place where it was asked for. That it happened is in every server's
-/// record.
+/// Logs a flag change, or its refusal, on the server that received the request. A successful change
+/// is also part of the replicated record on every server.
 fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<Changed, Status>) {
     match result {
         Ok(changed) => announce!(
@@ -138,7 +142,7 @@ fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<Chan
             { fields::BY } = by,
             { fields::ADDRESS } = from,
             { fields::REASON } = status.message(),
-            "a change of {:?} by {by}, from {from}, was refused: {}",
+            "refused to change {:?} for {by} at {from}: {}",
             request.flag,
             status.message()
         ),

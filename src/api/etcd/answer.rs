@@ -1,21 +1,22 @@
-//! Answers whose bytes are accounted for, from the store to the socket.
+//! Responses whose memory is accounted for, from the store to the socket.
 //!
-//! tonic encodes a message when its connection asks for it, into a buffer that doubles as it grows
-//! and that a stream keeps for good. Where size matters we encode ourselves: once, into exactly the
-//! room that was reserved, and the room is given back when HTTP/2 drops the last reference to these
-//! bytes, because they were written or because the call was cancelled.
+//! tonic encodes a message when the connection polls for it, into a buffer that doubles as it grows
+//! and that a stream never releases. Large responses are therefore encoded here instead, once, into
+//! a buffer of exactly the reserved size. The reservation is released when HTTP/2 drops the last
+//! reference to the bytes, because they were written or the call was cancelled.
 //!
-//! # Shape
+//! # Structure
 //!
-//! A [`Meter`] is a [`Permit`] that an answer in the making grows ([`ResponseBudget`]). [`Held`] is
-//! an answer with its room; [`Held::respond`] and [`stream`] make tonic responses whose message is
-//! empty and whose real bytes are in an extension; [`unwrap_body`], which runs outside of tonic's
-//! services, puts them in place. Long lists come encoded from the store: [`super::list`].
+//! A [`Meter`] grows a [`Permit`] while a response is built ([`ResponseBudget`]). [`Held`] is a
+//! response together with its permit. [`Held::respond`] and [`stream`] create tonic responses with
+//! an empty message, and store the encoded bytes in an extension. [`unwrap_body`] runs outside
+//! tonic's services, and makes those bytes the body. The store encodes long lists itself
+//! ([`super::list`]).
 //!
 //! # Invariants
 //!
-//! - The bytes of a frame and its permit live and die together.
-//! - A body ends with trailers that carry its status, as gRPC wants.
+//! - A frame's permit lives exactly as long as its bytes.
+//! - Every body ends with trailers that contain its status, as gRPC requires.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,20 +38,21 @@ use k3s_server_store::apply::ResponseBudget;
 /// The size of the prefix of each gRPC message: a flag and a length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// Growing takes a lock, so it is done by at least this much.
+/// The minimum amount by which a permit grows, because growing takes a lock.
 const STEP_BYTES: u64 = 64 << 10;
 
-/// Counts what an answer takes while it is made.
+/// Counts the memory that a response uses while it is built, and grows its permit as needed.
 #[derive(Debug)]
 pub(super) struct Meter {
     permit: Mutex<Permit>,
-    /// Only grows, under `permit`. A relaxed load that sees an older value takes that lock.
+    /// The size of the permit. It only grows, while `permit` is locked. A stale relaxed load merely
+    /// causes that lock to be taken.
     granted: AtomicU64,
     used: AtomicU64,
 }
 
 impl Meter {
-    /// `granted` is what the permit was reserved with.
+    /// Creates a meter for a permit that was reserved for `granted` bytes.
     pub(super) const fn new(permit: Permit, granted: u64) -> Self {
         let (granted, used) = (AtomicU64::new(granted), AtomicU64::new(0));
         Self { permit: Mutex::new(permit), granted, used }
@@ -61,7 +63,8 @@ impl Meter {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Whether it is more than any client could take, and more than a small machine has.
+    /// Returns whether the response exceeds the absolute size limit. No client would accept it, and
+    /// a small machine could not hold it.
     pub(super) fn is_absurd(&self) -> bool {
         limits::ANSWER_BYTES_LARGEST < self.used()
     }
@@ -85,7 +88,7 @@ impl ResponseBudget for Meter {
         if used <= self.granted.load(Ordering::Relaxed) {
             return true;
         }
-        // Not so generous that the one large place is taken for nothing.
+        // Reserve ahead, but not so far that the only slot for large responses is taken needlessly.
         let share = limits::ANSWER_BYTES_PER_CONNECTION_MAX;
         let generous = (used + STEP_BYTES.max(used / 4)).min(share.max(used));
         let granted = [generous, used].into_iter().find(|bytes| permit.grow(*bytes));
@@ -96,7 +99,7 @@ impl ResponseBudget for Meter {
     }
 }
 
-/// An answer, and the room it takes. Answers of a few bytes take none.
+/// A response together with the permit for its memory. A response of a few bytes has no permit.
 #[derive(Debug)]
 pub(super) struct Held<T> {
     pub(super) answer: T,
@@ -108,14 +111,15 @@ impl<T> Held<T> {
         Self { answer, permit: Some(permit) }
     }
 
-    /// Makes another answer of it, no larger than this one.
+    /// Transforms the response and keeps the permit. The result must not be larger than the
+    /// original.
     pub(super) fn map<U>(self, change: impl FnOnce(T) -> U) -> Held<U> {
         Held { answer: change(self.answer), permit: self.permit }
     }
 }
 
 impl<T: Message + Default> Held<T> {
-    /// The response of a unary call.
+    /// Converts this into the tonic response of a unary call.
     pub(super) fn respond(self) -> Response<T> {
         let Some(permit) = self.permit else { return Response::new(self.answer) };
         let frame = frame(vec![self.answer], permit);
@@ -123,8 +127,8 @@ impl<T: Message + Default> Held<T> {
     }
 }
 
-/// Encoded messages, one after the other, that give their room back when the last reference to them
-/// is dropped.
+/// Encodes messages into one buffer of gRPC frames. The permit is released when the last reference
+/// to the buffer is dropped.
 pub(super) fn frame<T: Message>(messages: Vec<T>, mut permit: Permit) -> Bytes {
     let lengths = messages.iter().map(Message::encoded_len);
     let mut bytes = Vec::with_capacity(lengths.map(|length| PREFIX_BYTES + length).sum());
@@ -138,7 +142,7 @@ pub(super) fn frame<T: Message>(messages: Vec<T>, mut permit: Permit) -> Bytes {
 
 /// Returns the gRPC prefix for a message of this length.
 pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
-    // The meter stops far below 4 GiB, and so does the log.
+    // Neither the meter nor the log allows a message anywhere near 4 GiB.
     let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
     [0, a, b, c, d]
 }
@@ -164,10 +168,10 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
-/// The type of a streaming method's messages here: none, because the frames go another way.
+/// The empty message stream of a streaming method whose frames are sent pre-encoded.
 pub(super) type NoMessages<T> = stream::Empty<Result<T, Status>>;
 
-/// The response of a streaming call, of frames made by [`frame`].
+/// Creates the tonic response of a streaming call from buffers that [`frame`] has encoded.
 pub(super) fn stream<T>(
     frames: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<NoMessages<T>> {
@@ -187,7 +191,7 @@ pub(super) fn stand_in<T>(message: T, frames: Frames) -> Response<T> {
     response
 }
 
-/// Puts the real body in place.
+/// Replaces the body of a response by the pre-encoded frames in its extension, if it has any.
 pub(super) fn unwrap_body(response: http::Response<Body>) -> http::Response<Body> {
     let (mut parts, body) = response.into_parts();
     let stand_in = parts.extensions.remove::<StandIn>();
@@ -200,7 +204,7 @@ pub(super) fn unwrap_body(response: http::Response<Body>) -> http::Response<Body
     http::Response::from_parts(parts, body)
 }
 
-/// A gRPC body of ready frames.
+/// A gRPC body that consists of pre-encoded frames.
 struct FrameBody {
     frames: Frames,
     ended: bool,
@@ -233,7 +237,8 @@ impl hyper::body::Body for FrameBody {
     }
 }
 
-/// A body that is accounted for as a whole, in advance: for services whose code is not ours.
+/// Ties a permit that was reserved in advance to a whole response body. This is for third-party
+/// services, which do not account for their memory.
 pub(super) fn charge_body(response: http::Response<Body>, permit: Permit) -> http::Response<Body> {
     response.map(|body| Body::new(ChargedBody { body, permit: Arc::new(permit) }))
 }
@@ -380,7 +385,8 @@ mod tests {
         assert_eq!(budget.used(), 1_000);
         assert!(meter.keep(1));
         assert_eq!(budget.used(), 1_001 + STEP_BYTES);
-        // Nearly all of the connection's room, and not the place for large answers.
+        // The permit covers nearly all of the connection's share, but does not take the slot for
+        // large responses.
         let share = usize::try_from(limits::ANSWER_BYTES_PER_CONNECTION_MAX).unwrap();
         assert!(meter.keep(share - 2_000));
         assert_eq!(budget.used(), share as u64);

@@ -1,4 +1,5 @@
-//! What every service needs: deadlines, read barriers, response headers and proposals.
+//! The state and helpers that all services share: deadlines, read barriers, response headers and
+//! proposals.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,21 +27,22 @@ use k3s_server_store::apply::{Outcome, QueryError, Refusal, Reply};
 use k3s_server_store::command::{Class, Command};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
-/// Scans of many keys that run at once, of all connections.
+/// The maximum number of concurrent reads of many keys, across all connections.
 const SCANS_MAX: usize = 8;
 
-/// Reads of a few keys that run at once. Several do only if they wait, each on a thread.
+/// The maximum number of concurrent reads of a few keys. Such reads overlap only when they wait for
+/// the card, and each then occupies a thread.
 const LOOKUPS_MAX: usize = 48;
 
-/// Backups under way: each holds a thread, and a moment of the store whose later changes cannot
-/// reuse its pages.
+/// The maximum number of concurrent backups. Each occupies a thread, and holds a view of the store
+/// whose pages later writes cannot reuse.
 const BACKUPS_MAX: usize = 4;
 
 /// The initial memory reservation for the response to a single-key read.
 const FIRST_BYTES_ONE_KEY: u64 = 4 << 10;
 const FIRST_BYTES_MANY_KEYS: u64 = limits::ANSWER_BYTES_PER_CONNECTION_MIN;
 
-/// The services' common ground. Clones are the same one.
+/// The state that all etcd services share. Clones refer to the same state.
 #[derive(Clone)]
 pub struct Api {
     parts: Arc<ApiParts>,
@@ -54,7 +56,7 @@ pub struct Api {
     compacting: Arc<Mutex<()>>,
 }
 
-/// The caller, and until when the answer is of use.
+/// The deadlines and the memory account of one client request.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) deadline: Instant,
@@ -78,21 +80,22 @@ fn applied(outcome: Result<Outcome, raft::ProposeError>) -> Result<Applied, Stat
 /// The size class of a read, by how much of the store it may touch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Extent {
-    /// So little that it is read at once.
+    /// A read that is small enough to run directly in the request's task.
     FewKeys,
-    /// So much that it is read away from the threads that serve all clients.
+    /// A read that may be large, and runs on a blocking thread so that it does not delay other
+    /// clients.
     ManyKeys,
 }
 
 /// The result of a read, its revision, and the permit for its memory.
 pub(super) type Read<T> = (T, Revision, Permit);
 
-/// Whether a read may show old data.
+/// The consistency level of a read.
 #[derive(Debug)]
 pub(super) enum Freshness {
-    /// Everything acknowledged before the read barrier shows.
+    /// The read sees every write that was acknowledged before the read barrier.
     Linearizable(ReadBarrier),
-    /// Whatever this node has; the client said that this is enough.
+    /// The read sees this node's local state, which may be stale. The client has requested this.
     Serializable,
 }
 
@@ -106,7 +109,7 @@ impl fmt::Debug for Api {
 }
 
 impl Api {
-    /// Takes the parts.
+    /// Creates the shared state of the services from its components.
     pub fn new(parts: ApiParts) -> Self {
         let status = parts.node.watch_status();
         let budget = Budget::new(Arc::clone(&parts.env.clock));
@@ -118,8 +121,8 @@ impl Api {
         Self { parts, status, scans, lookups, backups, budget, intake, counts, compacting }
     }
 
-    /// Ends what would never end by itself, now and later: watches, renewals, waits for locks and
-    /// for room.
+    /// Ends all current and future operations that have no end of their own: watches, lease
+    /// keep-alives, and waits for locks or memory.
     pub(super) fn stop(&self) {
         self.parts.hub.close();
         self.budget.close();
@@ -144,12 +147,13 @@ impl Api {
         &self.counts
     }
 
-    /// Held while history is compacted through this server.
+    /// Returns the lock that is held while this server runs a compaction.
     pub(super) fn compacting(&self) -> &Mutex<()> {
         &self.compacting
     }
 
-    /// The caller. A request that came over no connection of ours has an account of its own.
+    /// Returns the deadlines and the memory account of a request. A request that did not arrive on
+    /// an accepted connection gets a new account.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Call {
         let account = request.extensions().get::<Account>().cloned();
         let asked = asked_timeout(request.metadata().as_ref()).unwrap_or_default();
@@ -161,7 +165,8 @@ impl Api {
         }
     }
 
-    /// A request of ours on behalf of a caller.
+    /// Returns the context for a request that the server makes on behalf of a client, charged to
+    /// that client's account.
     pub(super) fn own_call(&self, caller: &Account) -> Call {
         let deadline = self.own_deadline();
         Call { deadline, latest: deadline, account: caller.clone() }
@@ -175,7 +180,7 @@ impl Api {
         &self.parts.settings
     }
 
-    /// The node's state. Do not hold it across an await.
+    /// Borrows the node's status. The guard must not be held across an await.
     pub(super) fn status(&self) -> watch::Ref<'_, raft::Status> {
         self.status.borrow()
     }
@@ -184,7 +189,7 @@ impl Api {
         self.status.clone()
     }
 
-    /// Now, by the node's clock.
+    /// Returns the current time of the node's monotonic clock.
     pub fn now(&self) -> Instant {
         self.parts.env.clock.now()
     }
@@ -200,7 +205,7 @@ impl Api {
         self.now() + asked_timeout(metadata.as_ref()).unwrap_or(limit).min(limit)
     }
 
-    /// A header with everything but the revision.
+    /// Returns a response header whose revision is zero.
     pub(super) fn header(&self) -> pb::ResponseHeader {
         let status = self.status();
         pb::ResponseHeader {
@@ -211,22 +216,22 @@ impl Api {
         }
     }
 
-    /// A complete header.
+    /// Returns a response header with the given revision.
     pub(super) fn header_at(&self, revision: Revision) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader { revision: revision.get(), ..self.header() })
     }
 
-    /// A complete header, with the store's revision now.
+    /// Returns a response header with the store's current revision.
     pub(super) fn header_now(&self) -> Result<Option<pb::ResponseHeader>, Status> {
         Ok(self.header_at(self.revision()?))
     }
 
-    /// The store's revision now.
+    /// Returns the store's current revision.
     pub(super) fn revision(&self) -> Result<Revision, Status> {
         Ok(self.local_view()?.revision())
     }
 
-    /// Replicates a command.
+    /// Replicates a command, and returns its reply and the revision after it.
     pub(super) async fn propose(
         &self,
         command: Command,
@@ -236,14 +241,15 @@ impl Api {
         applied(self.parts.node.propose(command, deadline).await)
     }
 
-    /// Replicates a client's write, which outlasts a pause of the cards if the client does.
+    /// Replicates a client's write. If the cards of a quorum are stalled, the write waits beyond
+    /// the normal timeout, up to the client's own deadline.
     pub(super) async fn write(&self, command: Command, call: &Call) -> Result<Applied, Status> {
         let class = command.class();
         note_batching(class);
         applied(self.parts.node.propose_until(command, class, call.deadline, call.latest).await)
     }
 
-    /// Confirms with a quorum that a local read shows everything acknowledged.
+    /// Confirms with a quorum that a local read will see every acknowledged write.
     pub(super) async fn barrier(&self, deadline: Instant) -> Result<Freshness, Status> {
         let barrier = self.parts.node.read_barrier(deadline).await.map_err(EtcdError::from)?;
         Ok(Freshness::Linearizable(barrier))
@@ -258,7 +264,8 @@ impl Api {
         if serializable { Ok(Freshness::Serializable) } else { self.barrier(deadline).await }
     }
 
-    /// The store as it is now.
+    /// Returns a view of the store. The `Freshness` argument proves that any required read barrier
+    /// has been passed.
     pub(super) fn view(&self, _freshness: &Freshness) -> Result<ReadTxn, Status> {
         self.local_view()
     }
@@ -267,9 +274,9 @@ impl Api {
         self.parts.node.store().read().map_err(|error| store_failed(&error))
     }
 
-    /// Reads what may be much, as soon as there is room for it. When the room that was free proves
-    /// too small, what was read is dropped and read again when there is more: no call waits for
-    /// room while holding some.
+    /// Runs a read whose result may be large, once memory for it is reserved. If the reservation
+    /// cannot grow enough, the partial result is dropped and the read is repeated with a larger
+    /// one, so that no call waits for memory while holding some.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         call: &Call,
@@ -287,8 +294,8 @@ impl Api {
         loop {
             let permit = call.account.reserve(bytes, Some(call.deadline)).await?;
             let meter = Meter::new(permit, bytes);
-            // Taken late, a view shows more than the read barrier asks for, and keeps less of the
-            // past alive.
+            // Open the view as late as possible. It then satisfies the read barrier all the same,
+            // and pins fewer old pages.
             let (found, revision, meter) = match extent {
                 Extent::FewKeys => {
                     let read = read.clone();
@@ -314,13 +321,14 @@ impl Api {
         }
     }
 
-    /// Reads a few keys, in this task.
+    /// Runs a read of a few keys in the current task.
     pub(super) async fn look_up<T>(&self, read: impl FnOnce() -> T) -> T {
         let _turn = self.lookups.acquire().await;
         self.parts.node.store().beside_writer(|| io_priority::for_client(read))
     }
 
-    /// Reads much for an answer of a few bytes.
+    /// Runs a read that scans many keys but has a small result, such as a hash, on a blocking
+    /// thread.
     pub(super) async fn digest<T: Send + 'static>(
         &self,
         call: &Call,
@@ -331,8 +339,8 @@ impl Api {
         scan(slot, move || read(&view)).await?.map_err(|error| store_failed(&error))
     }
 
-    /// The right to scan. One connection gets fewer than there are, so that it cannot keep others
-    /// from theirs.
+    /// Waits for a slot to scan many keys. One connection can hold only some of the slots, so that
+    /// it cannot starve the others.
     pub(super) async fn scan_slot(&self, call: &Call) -> Result<ScanSlot, EtcdError> {
         let acquire = |semaphore: Arc<Semaphore>| async {
             semaphore.acquire_owned().await.map_err(|_closed| EtcdError::Stopped)
@@ -343,12 +351,13 @@ impl Api {
         })
     }
 
-    /// The right to make a backup, now or not at all.
+    /// Takes a slot for making a backup, or fails immediately if none is free.
     pub(super) fn backup_slot(&self) -> Result<OwnedSemaphorePermit, EtcdError> {
         Arc::clone(&self.backups).try_acquire_owned().map_err(|_full| EtcdError::TooManyRequests)
     }
 
-    /// A learner answers only serializable ranges, its status and snapshots.
+    /// Returns an error if this node is a learner. A learner serves only serializable ranges, its
+    /// status and snapshots.
     pub(super) fn refuse_on_learner(&self) -> Result<(), EtcdError> {
         match self.status().role {
             raft::Role::Learner => Err(EtcdError::NotSupportedForLearner),
@@ -356,11 +365,12 @@ impl Api {
         }
     }
 
-    /// Refuses what would not fit, and then raises the alarm, once.
+    /// Rejects a request that would exceed the quota or the free space. Exceeding the quota also
+    /// raises the NOSPACE alarm, unless it is already active.
     pub(super) async fn check_quota(&self, request: &impl Cost) -> Result<(), Status> {
         let cost = request.cost();
-        // The alarm says so too, but only when it has been through the log; until then puts would
-        // wait for a card that cannot take them.
+        // The alarm has the same effect, but only after it has been replicated. Until then, puts
+        // would wait for a card that cannot store them.
         if 0 < cost && self.parts.node.is_short_of_room() {
             return Err(EtcdError::NoSpace.into());
         }
@@ -378,16 +388,17 @@ impl Api {
                 member_id: member.get(),
                 alarm: no_space.into(),
             };
-            // As in etcd, the answer is the same whether or not the alarm could be raised.
+            // As in etcd, the response is the same whether or not the alarm could be raised.
             if let Err(status) = self.propose(Command::Alarm(alarm), self.own_deadline()).await {
-                tracing::warn!(reason = status.message(), "the NOSPACE alarm was not raised");
+                tracing::warn!(reason = status.message(), "failed to raise the NOSPACE alarm");
             }
         }
         Err(EtcdError::NoSpace.into())
     }
 }
 
-/// The right to read many keys.
+/// A permit to run one scan of many keys, which counts against the connection's limit and the
+/// global limit.
 #[derive(Debug)]
 pub(super) struct ScanSlot {
     _of_account: OwnedSemaphorePermit,
@@ -400,7 +411,7 @@ fn answer_too_large() -> Status {
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({max})"))
 }
 
-/// Runs away from the threads that serve all clients.
+/// Runs a scan on a blocking thread, so that it does not delay other clients.
 pub(super) async fn scan<T: Send + 'static>(
     slot: ScanSlot,
     read: impl FnOnce() -> T + Send + 'static,
@@ -413,9 +424,9 @@ pub(super) async fn scan<T: Send + 'static>(
     scan.await.map_err(|_| EtcdError::Stopped.into())
 }
 
-/// A reply that does not belong to the command that was proposed: a bug, but not one worth the
-/// process.
+/// Logs and returns the error for a reply that does not match the proposed command. This is a bug,
+/// but does not justify stopping the process.
 pub(super) fn wrong_reply(reply: &Reply) -> Status {
-    tracing::error!(?reply, "the state machine answered another command");
-    Status::internal("etcdserver: the state machine answered another command")
+    tracing::error!(?reply, "the state machine's reply does not match the proposed command");
+    Status::internal("etcdserver: the state machine's reply does not match the proposed command")
 }

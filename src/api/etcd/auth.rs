@@ -1,8 +1,8 @@
-//! The Auth service of a server that has no users: access is decided by client certificates.
+//! The Auth service of a server that has no users, because client certificates control access.
 //!
-//! Half of etcd's access control would be worse than none, so it is off and stays off, and the
-//! answers are those etcd gives while it is off and has no users or roles. Making one is
-//! UNIMPLEMENTED.
+//! A partial implementation of etcd's access control would be worse than none, so authentication
+//! cannot be enabled. The responses are those of an etcd with authentication disabled and without
+//! users or roles. Creating a user or a role fails with UNIMPLEMENTED.
 
 use tonic::{Request, Response, Status};
 
@@ -11,10 +11,10 @@ use super::error::EtcdError;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::auth_server::Auth;
 
-/// The revision of etcd's auth store before anything was ever changed in it.
+/// The revision of etcd's auth store before its first change.
 const AUTH_REVISION: u64 = 1;
 
-/// Answers etcd's Auth RPCs as a server without users does.
+/// The gRPC service for etcd's Auth API, which behaves like an etcd without users.
 #[derive(Debug)]
 pub(super) struct AuthService(pub(super) Api);
 
@@ -24,7 +24,7 @@ fn not_supported() -> Status {
     )
 }
 
-/// Unless the name is empty, which etcd says first.
+/// Returns the error for creating a user or a role. As in etcd, an empty name is reported first.
 fn refuse_new(name: &str, empty: EtcdError) -> Status {
     if name.is_empty() { empty.into() } else { not_supported() }
 }

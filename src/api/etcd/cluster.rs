@@ -1,7 +1,8 @@
-//! The Cluster service: lists and changes the members.
+//! The Cluster service, which lists and changes the members.
 //!
-//! What can be seen in the member list is refused here, in etcd's words; the change itself is the
-//! assembly's ([`super::Membership`]), which also knows which member is healthy.
+//! Requests that the member list shows to be invalid are rejected here, with etcd's errors. The
+//! server's implementation of [`super::Membership`] makes the change, and also checks the health of
+//! the members.
 
 use std::time::Instant;
 
@@ -15,7 +16,7 @@ use k3s_server_base::proto::etcdserverpb::cluster_server::Cluster;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::Member;
 
-/// Answers etcd's RPCs on members.
+/// The gRPC service for etcd's Cluster API.
 #[derive(Debug)]
 pub(super) struct ClusterService(pub(super) Api);
 
@@ -47,7 +48,8 @@ fn member(member: &Member) -> pb::Member {
     }
 }
 
-/// etcd wants at least one URL, each `scheme://host:port` and nothing after it.
+/// Checks peer URLs as etcd does. There must be at least one, and each must have the form
+/// `scheme://host:port` without a path.
 fn check_urls(urls: &[String]) -> Result<(), EtcdError> {
     let good = !urls.is_empty() && urls.iter().all(|url| is_peer_url(url));
     if good { Ok(()) } else { Err(EtcdError::MemberBadUrls) }
@@ -66,14 +68,14 @@ fn is_peer_url(url: &str) -> bool {
     }
 }
 
-/// Whether another member has one of the URLs.
+/// Checks that no member other than `except` has one of the URLs.
 fn check_unused(members: &[Member], urls: &[String], except: NodeId) -> Result<(), EtcdError> {
     let others = members.iter().filter(|member| member.id != except);
     let taken = others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url));
     if taken { Err(EtcdError::PeerUrlExists) } else { Ok(()) }
 }
 
-/// The last voter cannot go: no voter would be left to agree to it.
+/// Checks that the member exists and is not the last voter, whose removal no voter could commit.
 fn check_removal(members: &[Member], id: NodeId) -> Result<(), EtcdError> {
     let leaving = find(members, id)?;
     let voters = members.iter().filter(|member| !member.learner).count();
@@ -90,7 +92,7 @@ impl Api {
         self.status().members.iter().map(member).collect()
     }
 
-    /// A member answer's header has no revision.
+    /// Returns the header for a membership response, which has no revision.
     fn member_header(&self) -> Option<pb::ResponseHeader> {
         Some(self.header())
     }

@@ -1,14 +1,15 @@
-//! Compacts in steps, so that writes between them do not wait.
+//! Compacts the history in small steps, so that writes can be applied between them.
 //!
-//! A compaction reads every page from which it takes something, and no entry is applied meanwhile.
-//! For a few thousand old revisions on a card that is a second. So this server reads ahead for a
-//! moment, proposes a compaction to the revision that it came to, and goes on from there. After
-//! each step every server reads ahead for the next one.
+//! A compaction reads every page from which it removes a revision, and no other entry is applied
+//! meanwhile. For a few thousand old revisions on an SD card, that takes a second. This server
+//! therefore reads ahead for a short time, proposes a compaction up to the revision that it has
+//! reached, and repeats. After each step, every server reads ahead for the next one.
 //!
 //! # Invariants
 //!
-//! - Nothing above the asked revision is compacted, and nothing at all if the request is refused.
-//! - It goes on when the caller stops waiting.
+//! - Nothing above the requested revision is compacted, and nothing at all if the request is
+//!   refused.
+//! - A compaction continues if the caller stops waiting.
 
 use std::time::Duration;
 
@@ -28,23 +29,25 @@ pub const COMPACTION_STEP: Duration = Duration::from_millis(1);
 /// The read-ahead time for one step while no other client writes.
 const STEP_ALONE: Duration = Duration::from_millis(10);
 
-/// A client that does not ask for the end waits no longer, if there is a beginning. etcd's tool
-/// gives up after 5 s.
+/// The time after which the client gets its response, provided that the first step has committed
+/// and the request does not set `physical`. etcdctl times out after 5 s.
 const ANSWER: Duration = Duration::from_secs(4);
 
-/// A look ahead that comes less far finds its pages on the card. Then the card is left to others
-/// for a while: the kernel reads more than it is asked for, and fsyncs wait for that.
+/// A read-ahead that covers fewer revisions than this must have read its pages from the card. The
+/// compaction then pauses to leave the card to other work, because the kernel reads more than was
+/// requested and fsyncs have to wait for it.
 const REVISIONS_IN_MEMORY: i64 = 256;
 const REST: Duration = Duration::from_millis(50);
 
 impl Api {
-    /// Compacts. A client that wants to know when all of it is done says so, as with etcd.
+    /// Compacts the history up to the requested revision. As with etcd, the response may be sent
+    /// before the compaction is complete, unless the request sets `physical`.
     pub(super) async fn compact(
         &self,
         request: pb::CompactionRequest,
         patience: Option<Duration>,
     ) -> Result<pb::CompactionResponse, Status> {
-        // The pauses between the steps are planned.
+        // The pauses between the steps are intentional, so keep them out of the latency metrics.
         k3s_server_base::metrics::grpc::mark_batched();
         let (api, (begun, begins)) = (self.clone(), oneshot::channel());
         let compacting = tokio::spawn(async move { api.compact_in_steps(request, begun).await });
@@ -63,8 +66,8 @@ impl Api {
         Ok(pb::CompactionResponse { header: self.header_at(done) })
     }
 
-    /// Returns the newest revision. Says when the first step is done: from then on it goes on to
-    /// the end.
+    /// Runs all steps of a compaction, and returns the store's newest revision. Signals `begun`
+    /// after the first step, from which point the request can no longer be refused.
     pub(super) async fn compact_in_steps(
         &self,
         request: pb::CompactionRequest,
@@ -78,7 +81,7 @@ impl Api {
             let view = self.view(&freshness)?;
             (view.compacted(), view.revision())
         };
-        // What is refused is refused whole.
+        // An invalid request is proposed as a single step, so that it is refused as a whole.
         let has_steps = reached < to && to <= newest;
         let (mut begun, mut others_write, mut time) = (Some(begun), false, COMPACTION_STEP);
         loop {
@@ -93,12 +96,12 @@ impl Api {
             let outcome =
                 self.parts().node.propose_as(Command::Compact(step), class, deadline).await;
             let outcome = outcome.map_err(|error| {
-                tracing::warn!(%error, revision = from.get(), wanted = to.get(), "history is compacted only in part");
+                tracing::warn!(%error, revision = from.get(), wanted = to.get(), "a compaction step failed, so the history is only partly compacted");
                 EtcdError::from(error)
             })?;
             match outcome.reply {
                 Ok(Reply::Compact(_)) => {
-                    // The caller may be gone.
+                    // The caller may have been cancelled.
                     begun.take().map(|begun| begun.send(()).ok());
                 }
                 Ok(other) => return Err(wrong_reply(&other)),

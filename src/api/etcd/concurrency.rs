@@ -1,8 +1,9 @@
-//! Queues of keys: what locks and elections have in common.
+//! The queues of keys on which the Lock and Election services are built.
 //!
-//! A client that wants the lock or the leadership puts a key `name/<lease in hex>`; the one with
-//! the smallest create revision has it, the others wait until those before them are gone.
-//! Everything is ordinary keys, so etcd's client libraries and these services may share a queue.
+//! A client that wants a lock or the leadership puts the key `name/<lease in hex>`. The client
+//! whose key has the lowest create revision is the holder, and each other client waits until the
+//! keys before its own are deleted. A queue consists of ordinary keys, so etcd's client libraries
+//! and these services can share it.
 
 use std::time::Duration;
 
@@ -22,23 +23,24 @@ use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_store::mvcc::KeyRange;
 use k3s_server_store::watch::{Body, Create, Part, WatchStream, WatcherOptions};
 
-/// Time of a lease made for a caller that brought none: etcd's session default.
+/// The TTL of the lease that is granted if the caller supplies none. This is etcd's default for
+/// sessions.
 const SESSION_TTL_SECS: i64 = 60;
 
-/// Pause before a failed clean-up is tried again.
+/// The delay before a failed cleanup is retried.
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
 
 /// The number of cleanup attempts. The lease removes the entry in any case.
 const CLEAN_UP_TRIES: usize = 5;
 
-/// All keys below `name/`.
+/// The queue of a lock or an election, which consists of all keys with the prefix `name/`.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
     prefix: Bytes,
     end: Bytes,
 }
 
-/// One's own key in a queue.
+/// A client's key in a queue, with its create revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) key: Bytes,
@@ -62,7 +64,7 @@ impl Queue {
         key.into()
     }
 
-    /// The first in the queue.
+    /// Returns the request that reads the first key in the queue.
     pub(super) fn first(&self) -> pb::RangeRequest {
         pb::RangeRequest {
             key: self.prefix.clone(),
@@ -74,7 +76,8 @@ impl Queue {
         }
     }
 
-    /// The last of those that came at or before a create revision.
+    /// Returns the request that reads the last key that was created at or before revision
+    /// `created`.
     fn last_until(&self, created: i64) -> pb::RangeRequest {
         pb::RangeRequest {
             key: self.prefix.clone(),
@@ -92,7 +95,7 @@ impl Queue {
     }
 }
 
-/// Go prints a negative number in hexadecimal with its sign.
+/// Formats a lease id in hexadecimal as Go does, with a sign if it is negative.
 fn hex(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
@@ -118,7 +121,8 @@ pub(super) fn put(key: &Bytes, value: Bytes, lease: i64) -> pb::RequestOp {
     op(Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() }))
 }
 
-/// "The key was created at this revision"; 0 for "does not exist".
+/// Returns a comparison that holds if the key has this create revision. Revision 0 means that the
+/// key does not exist.
 pub(super) fn created_at(key: &Bytes, created: i64) -> pb::Compare {
     pb::Compare {
         target: CompareTarget::Create.into(),
@@ -128,7 +132,7 @@ pub(super) fn created_at(key: &Bytes, created: i64) -> pb::Compare {
     }
 }
 
-/// The key-values of one of a transaction's ranges.
+/// Returns the key-values of the range response at `index` in a transaction's response.
 pub(super) fn kvs(response: &pb::TxnResponse, index: usize) -> &[KeyValue] {
     match response.responses.get(index).and_then(|op| op.response.as_ref()) {
         Some(Response::ResponseRange(range)) => &range.kvs,
@@ -144,7 +148,7 @@ pub(super) fn revision_of(header: Option<&pb::ResponseHeader>) -> i64 {
 }
 
 impl Api {
-    /// The caller's lease, or a new one.
+    /// Returns `lease`, or grants a new lease if it is 0.
     pub(super) async fn session(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
@@ -164,7 +168,7 @@ impl Api {
             let last = self.range(queue.last_until(created), &self.own_call(caller)).await?.answer;
             let Some(before) = last.kvs.first() else { return Ok(()) };
             let (key, since) = (before.key.clone(), revision_of(last.header.as_ref()));
-            // It may be long, and what was read is not needed for it.
+            // Release the response's memory before a wait that may be long.
             drop(last);
             self.wait_for_delete(key, since + 1, caller).await?;
         }
@@ -182,7 +186,7 @@ impl Api {
         Ok(())
     }
 
-    /// Watches keys from a revision on.
+    /// Starts watching a range of keys from the revision `start`.
     pub(super) fn follow(
         &self,
         range: KeyRange,
@@ -194,7 +198,7 @@ impl Api {
         Ok(stream)
     }
 
-    /// Takes an entry out of its queue when the call that made it was abandoned or failed.
+    /// Deletes an entry from its queue, after the call that created it was cancelled or failed.
     pub(super) async fn leave(&self, entry: Entry, caller: &Account) {
         for _ in 0..CLEAN_UP_TRIES {
             let request = pb::TxnRequest {
@@ -205,7 +209,10 @@ impl Api {
             match self.txn(request, &self.own_call(caller)).await {
                 Ok(_) => return,
                 Err(status) => {
-                    tracing::debug!(reason = status.message(), "leaving a queue will be retried");
+                    tracing::debug!(
+                        reason = status.message(),
+                        "failed to delete an abandoned lock or election key; will retry"
+                    );
                     self.parts().env.clock.sleep(CLEAN_UP_PAUSE).await;
                 }
             }
@@ -213,7 +220,8 @@ impl Api {
     }
 }
 
-/// The next events and their room; none when the messages were about something else.
+/// Waits for the next messages of a watch, and returns their events with the memory permit. The
+/// list is empty if the messages contained no events.
 pub(super) async fn next_events(
     stream: &WatchStream<k3s_server_store::mvcc::Store>,
     caller: &Account,
@@ -232,8 +240,8 @@ pub(super) async fn next_events(
     Ok((events, permit))
 }
 
-/// Leaves the queue unless told that the caller has what it waited for: a client that hangs up
-/// while it waits must not block those behind it.
+/// A guard that deletes a queue entry when it is dropped before the wait has succeeded. A client
+/// that disconnects while waiting must not block the clients behind it.
 #[derive(Debug)]
 pub(super) struct Waiting {
     api: Api,
@@ -246,7 +254,7 @@ impl Waiting {
         Self { api, caller, entry: Some(entry) }
     }
 
-    /// The turn has come: the entry stays.
+    /// Disarms the guard, because the entry has reached the front of the queue.
     pub(super) fn succeeded(mut self) {
         self.entry = None;
     }

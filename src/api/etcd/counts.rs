@@ -1,14 +1,14 @@
-//! Remembers how many keys ranges had, so that they are not counted again for every list.
+//! Caches the number of keys in ranges, so that they are not counted again for every list request.
 //!
-//! Kubernetes lists 500 objects at a time and asks each time how many there are, and counts all of
-//! every kind once a minute. With a walk through the whole range each time a list of 500,000 took
-//! as long as 500 lists.
+//! Kubernetes lists 500 objects at a time, and each page reports the total count. It also counts
+//! the objects of every kind once a minute. If every page scanned the whole range, listing 500,000
+//! objects would take as long as 500 complete lists.
 //!
 //! # Invariants
 //!
-//! - What existed at a revision never changes, so a count is never wrong, however old it is. What
-//!   changed since then is looked up in the history: [`Counting::Since`].
-//! - The memory is small. A list that finds nothing in it counts.
+//! - The keys that existed at a revision never change, so a cached count is never wrong, however
+//!   old it is. Later changes are looked up in the history ([`Counting::Since`]).
+//! - The cache is small. On a miss, the request counts the whole range.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,13 +20,13 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::Revision;
 use k3s_server_store::apply::{Counted, Counting, List, has_filters, has_natural_order};
 
-/// Ranges remembered, the last pages of lists among them.
+/// The maximum number of cached ranges, including the remainders of paginated lists.
 const RANGES_MAX: usize = 256;
 
-/// Fewer keys are counted faster than they are looked up.
+/// The minimum count that is cached. Counting fewer keys is faster than looking up their changes.
 const KEYS_MIN: i64 = 100;
 
-/// Ranges with longer bounds are not remembered. Those of Kubernetes are shorter.
+/// The maximum length of the bounds of a cached range. The bounds that Kubernetes uses are shorter.
 const BOUND_BYTES_MAX: usize = 1_024;
 
 #[derive(Debug)]
@@ -60,7 +60,8 @@ impl Counts {
         Counting::Since(counted)
     }
 
-    /// Remembers what the answer to this request tells. `revision` is the store's when it was read.
+    /// Caches the counts that follow from a request's result. `revision` is the store's revision at
+    /// the time of the read.
     pub(super) fn note(&self, request: &pb::RangeRequest, list: &List, revision: Revision) {
         if request.range_end.is_empty() {
             return;
@@ -82,14 +83,14 @@ impl Counts {
             return;
         }
         let mut ranges = self.lock();
-        // An older count is of use only to a call that asks for the past.
+        // Drop older counts of this range, which are useful only for reads at past revisions.
         ranges.retain(|known| {
             known.start != start || known.end != end || counted.revision < known.counted.revision
         });
         if ranges.len() == RANGES_MAX {
             ranges.pop_front();
         }
-        // A request's fields keep its whole message alive.
+        // Copy the bounds, because a slice would keep the request's whole buffer alive.
         let [start, end] = [start, end].map(Bytes::copy_from_slice);
         ranges.push_back(Known { start, end, counted });
     }
@@ -99,7 +100,7 @@ impl Counts {
     }
 }
 
-/// Whether the answer is the beginning of the range, in the order of keys.
+/// Returns whether the response contains a prefix of the range in key order.
 fn is_beginning(request: &pb::RangeRequest) -> bool {
     let by_key = request.sort_target == SortTarget::Key as i32;
     0 < request.limit && by_key && has_natural_order(request) && !has_filters(request)
@@ -121,7 +122,7 @@ mod tests {
         }
     }
 
-    /// A page that ends with this key.
+    /// Returns a page that ends with this key.
     fn page(last: &'static str, count: i64) -> List {
         List { pieces: Vec::new(), keys: 2, last: last.into(), more: true, is_cut: false, count }
     }

@@ -1,5 +1,5 @@
-//! The Election service: the leader is the first in a queue of keys, and its key's value is what it
-//! proclaims.
+//! The Election service. The leader is the client whose key is first in a queue, and the key's
+//! value is the value that the leader proclaims.
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -25,7 +25,7 @@ use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{KeyRange, Store};
 use k3s_server_store::watch::{WatchStream, WatcherOptions};
 
-/// Answers etcd's Election RPCs.
+/// The gRPC service for etcd's Election API.
 #[derive(Debug)]
 pub(super) struct ElectionService(pub(super) Api);
 
@@ -62,7 +62,7 @@ impl ElectionService {
         Ok(CampaignResponse { header: joined.header, leader })
     }
 
-    /// Changes the value of an entry that is still there.
+    /// Sets the value of a candidate's key. Fails if the key has been deleted or recreated.
     async fn announce(
         &self,
         entry: &Entry,
@@ -124,7 +124,8 @@ impl ElectionService {
     }
 }
 
-/// Follows the leadership: each leader's key from the value it had when found until it is deleted.
+/// The state of an `Observe` stream. It reports the values of each leader's key in turn, from when
+/// the key is found until it is deleted.
 struct Observer {
     api: Api,
     caller: Account,
@@ -133,7 +134,7 @@ struct Observer {
 }
 
 impl Observer {
-    /// The next leaders or values, one message or several.
+    /// Waits for the next leader or value, and returns the encoded responses.
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, Status> {
         loop {
             let Some(stream) = &self.following else {
@@ -148,7 +149,8 @@ impl Observer {
         }
     }
 
-    /// The leader now, or the first one to come.
+    /// Returns the encoded response for the current leader, or waits for the first one if there is
+    /// none. Starts watching that leader's key.
     async fn find(&mut self) -> Result<Bytes, Status> {
         let first = self.queue.first();
         let first = self.api.range(first, &self.api.own_call(&self.caller)).await?;

@@ -1,13 +1,13 @@
-//! The one place where our errors become etcd's gRPC statuses, byte for byte.
+//! Converts all errors to etcd's gRPC statuses, with exactly etcd's codes and texts.
 //!
-//! The Go client maps an error by its text first and by its code second, and retries by what it
-//! finds: a wrong word makes Kubernetes treat a definite refusal as a lost connection, or the other
-//! way round.
+//! The Go client classifies an error by its text first and by its code second, and retries
+//! accordingly. A wrong word would make Kubernetes treat a definite refusal as a lost connection,
+//! or the reverse.
 //!
 //! # Invariants
 //!
-//! - UNAVAILABLE is used only where the outcome may be unknown or another member may do better: the
-//!   client repeats reads on it.
+//! - UNAVAILABLE is used only if the outcome may be unknown or another member may succeed, because
+//!   the client retries reads after it.
 //! - Every text is in the golden table of the tests.
 
 use tonic::{Code, Status};
@@ -16,9 +16,9 @@ use k3s_server_raft::{ProposeError, ReadError};
 use k3s_server_store::apply::Refusal;
 use k3s_server_store::mvcc::{RevisionError, StoreError};
 
-/// An answer that etcd gives instead of a reply.
+/// An error of etcd's API. [`EtcdError::code_and_text`] gives its status code and text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the text beside each says what it means")]
+#[allow(missing_docs, reason = "each variant is described by its error text")]
 pub enum EtcdError {
     EmptyKey,
     KeyNotFound,
@@ -74,12 +74,12 @@ pub enum EtcdError {
 }
 
 impl EtcdError {
-    /// etcd's status code and text.
+    /// Returns etcd's status code and text for this error.
     ///
-    /// Two codes differ from etcd's own error table on purpose: `MemberNotEnoughStarted` and
-    /// `TooManyRequests` leave its server as client-side errors, which gRPC turns into UNKNOWN on
-    /// the wire.
-    #[allow(clippy::too_many_lines, reason = "a table, one line an error")]
+    /// Two codes intentionally differ from etcd's error table. etcd's server returns
+    /// `MemberNotEnoughStarted` and `TooManyRequests` as client-side errors, which gRPC sends as
+    /// UNKNOWN.
+    #[allow(clippy::too_many_lines, reason = "a table with one row for each error")]
     pub const fn code_and_text(self) -> (Code, &'static str) {
         use Code::{
             Cancelled, DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange,
@@ -172,7 +172,7 @@ impl EtcdError {
         }
     }
 
-    /// etcd's text.
+    /// Returns etcd's text for this error.
     pub const fn text(self) -> &'static str {
         self.code_and_text().1
     }
@@ -196,7 +196,8 @@ impl From<Refusal> for EtcdError {
             Refusal::NoSpace => Self::NoSpace,
             Refusal::LeaseTtlTooLarge => Self::LeaseTtlTooLarge,
             Refusal::Corrupt => Self::Corrupt,
-            // A bug of ours; `kv` asks before it reads.
+            // This would be a bug, because `kv` checks that a transaction is read-only before it
+            // runs it as a read.
             Refusal::WriteInReadOnly => Self::UnknownMethod,
         }
     }
@@ -207,7 +208,8 @@ impl From<ProposeError> for EtcdError {
         match error {
             ProposeError::TimedOut => Self::TimedOut,
             ProposeError::NoLeader => Self::NoLeader,
-            // Clients take "leader changed" for "had no effect": etcd says it of reads only.
+            // Clients assume that a request that failed with "leader changed" had no effect,
+            // because etcd returns that error only for reads.
             ProposeError::LeaderChanged => Self::LeaderFailed,
             ProposeError::TooManyRequests => Self::TooManyRequests,
             ProposeError::Stopped => Self::Stopped,
@@ -234,8 +236,8 @@ impl From<RevisionError> for EtcdError {
     }
 }
 
-/// The state machine failed underneath a read. Not the client's fault, and another member may do
-/// better, but nothing that waiting helps: INTERNAL, with the reason.
+/// Returns the status for a store error during a read. It is INTERNAL with the reason, because the
+/// client is not at fault and waiting does not help, although another member may succeed.
 pub(super) fn store_failed(error: &StoreError) -> Status {
     Status::internal(format!("etcdserver: the store failed: {error}"))
 }
@@ -250,7 +252,8 @@ pub(super) fn through_own_client(status: &Status) -> Status {
 mod tests {
     use super::*;
 
-    /// etcd's numbers and words, written down from its own table and servers.
+    /// The expected codes and texts were copied from etcd's error table and from running etcd
+    /// servers.
     const GOLDEN: &[(EtcdError, i32, &str)] = &[
         (EtcdError::EmptyKey, 3, "etcdserver: key is not provided"),
         (EtcdError::KeyNotFound, 3, "etcdserver: key not found"),

@@ -1,34 +1,37 @@
-//! Runs the lease clocks: feeds the lessor with what is applied, and proposes what it finds due.
+//! Runs the lease timers. This module passes applied changes to the lessor, and proposes the
+//! revocations and checkpoints that are due.
 //!
-//! # Why no lease ends early
+//! # Why no lease expires early
 //!
-//! Renewals are not in the log: only the leader of a term knows of those it answered. So whether a
-//! lease has run out can only be decided by the leader of a term, and only for that term. Let A
-//! lead in term T.
+//! Renewals are not written to the log, so only the leader of a term knows about the renewals that
+//! it has served. Only that leader can therefore decide that a lease has expired, and only during
+//! that term. Let A be the leader of term T, and B the next leader.
 //!
-//! - *What A decides enters the log in T, from A, or not at all.* [`Node::propose_in_term`] checks
-//!   the term where the entry is appended. A plain proposal would be carried to the node that leads
-//!   by then, which may have renewed the lease. An entry of A in T that is committed at all stands
-//!   in the log of every later leader before that one's first own entry.
-//! - *A renewal is answered only by the leader of a term that was confirmed after it was asked*
-//!   ([`Node::leads_in`], which also waits until everything committed before is applied). So a
-//!   later leader's renewal comes after any revocation that A got into the log: the lease is gone
-//!   then, and the answer is 0. And A's renewal comes before the election of the next leader, B.
-//! - *B starts every clock when it has been elected*, with the lease's full time or that of its
-//!   last checkpoint, and an election timeout more for clients that were looking for a leader. The
-//!   client of A's last renewal counted from before it was asked, which was before B was elected;
-//!   so B's clock ends after the client's.
-//! - *A checkpoint shortens what B starts with*, so it too enters the log in T from A only, and A
-//!   renews no lease whose checkpoint is on its way or in the log; it clears it there first.
+//! - *A's decisions enter the log from A in T, or not at all.* [`Node::propose_in_term`] checks the
+//!   term when the entry is appended. An ordinary proposal would be forwarded to the current
+//!   leader, which may have renewed the lease. If A's entry is ever committed, it precedes every
+//!   later leader's first entry in the log.
+//! - *A leader serves a renewal only after its term was confirmed following the request*
+//!   ([`Node::leads_in`], which also waits until all earlier commits are applied). A renewal by a
+//!   later leader therefore follows any revocation that A has logged, in which case the lease is
+//!   gone and the response is 0. Every renewal by A precedes the election of B.
+//! - *B restarts every timer when it is elected*, with the lease's full TTL or that of its last
+//!   checkpoint, plus one election timeout for clients that were looking for the leader. The client
+//!   of A's last renewal started counting before its request, and thus before B's election, so B's
+//!   timer expires after the client's.
+//! - *A checkpoint shortens the time with which B starts*, so it too enters the log only from A in
+//!   T. A does not renew a lease whose checkpoint is in flight or in the log, but clears the
+//!   checkpoint first.
 //!
-//! Whether this node leads is learnt with a delay, and that does no harm: late to start, leases end
-//! late; late to stop, what it proposes is refused, and what it would renew is not confirmed.
+//! This module learns of leadership changes with a delay, which is harmless. If it starts the
+//! timers late, leases expire late. If it stops them late, its proposals are refused and its
+//! renewals are not confirmed.
 //!
 //! # Invariants
 //!
-//! - Only a leader that has just confirmed its leadership proposes an expiry, and only in the term
-//!   in which it found it.
-//! - At most [`REVOCATIONS_MAX`] revocations are under way, and one per lease.
+//! - An expiry is proposed only by a leader that has just confirmed its leadership, and only in the
+//!   term in which it detected the expiry.
+//! - At most [`REVOCATIONS_MAX`] revocations are in flight, and at most one for each lease.
 
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
@@ -50,22 +53,25 @@ use k3s_server_store::command::{Class, Command};
 use k3s_server_store::lease::{self, Lease, Lessor, RenewError};
 use k3s_server_store::mvcc::{Store, StoreError};
 
-/// Revocations under way at a time: enough to share fsyncs, few enough to leave clients their turn.
+/// The maximum number of revocations in flight. It is large enough for them to share fsyncs, and
+/// small enough not to delay clients.
 const REVOCATIONS_MAX: usize = 16;
 
-/// Checkpoints in one log entry.
+/// The maximum number of lease checkpoints in one log entry.
 const CHECKPOINTS_MAX: usize = 1_000;
 
-/// Sleep when nothing is scheduled. Every change wakes the task, so this is only a net under it.
+/// The longest time that the expiry task sleeps. Every change wakes the task, so this is only a
+/// fallback.
 const IDLE: Duration = Duration::from_secs(60);
 
 /// The node operations that lease expiry needs. [`Node`] implements this, and so does a test fake.
 pub(super) trait Leadership: Clone + Send + Sync + 'static {
-    /// The node's state, which may lag behind.
+    /// Subscribes to the node's status, which may be slightly out of date.
     fn watch_status(&self) -> watch::Receiver<Status>;
-    /// Whether this node led in this term at some moment after the call, as a quorum confirms.
+    /// Returns whether a quorum confirms that this node was the leader of `term` at some moment
+    /// after the call.
     fn leads_in(&self, term: Term, deadline: Instant) -> impl Future<Output = bool> + Send;
-    /// Writes a command to the log as the leader of this term, or not at all.
+    /// Proposes a command only if this node is the leader of `term`.
     fn propose_in_term(
         &self,
         command: Command,
@@ -95,18 +101,18 @@ impl Leadership for Node {
     }
 }
 
-/// The node's leases. The apply path feeds it; it never blocks.
+/// The node's lease timers. The apply path updates them, and is never blocked by them.
 pub struct Leases {
     lessor: Mutex<Led>,
     clock: Arc<dyn Clock>,
     /// Wakes the expiry task.
     due: Notify,
-    /// Tells the calls that wait for the end of a revocation.
+    /// Notifies the calls that wait for a revocation or a checkpoint to finish.
     changes: watch::Sender<()>,
     counters: Counters,
 }
 
-/// The lessor, and the term in which its clocks run.
+/// The lessor, and the term in which its timers run if this node is the leader.
 #[derive(Debug)]
 struct Led {
     lessor: Lessor,
@@ -135,18 +141,18 @@ struct Counters {
     expired: AtomicU64,
 }
 
-/// Sizes for metrics, and what happened since the start.
+/// The number of leases, and the lease counters since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseStatistics {
-    /// Leases alive.
+    /// The number of leases that currently exist.
     pub alive: usize,
-    /// Grants applied.
+    /// The number of lease grants that were applied.
     pub granted: u64,
-    /// Revocations applied, those of expired leases included.
+    /// The number of revocations that were applied, including those of expired leases.
     pub revoked: u64,
-    /// Renewals answered by this node as leader.
+    /// The number of renewals that this node has served as the leader.
     pub renewed: u64,
-    /// Leases that ran out while this node led.
+    /// The number of leases that expired while this node was the leader.
     pub expired: u64,
 }
 
@@ -157,7 +163,7 @@ impl std::fmt::Debug for Leases {
 }
 
 impl Leases {
-    /// Starts with what the store says, as a follower.
+    /// Loads the leases from the store. The timers do not run until this node becomes the leader.
     pub fn new(clock: Arc<dyn Clock>, store: &Store) -> Result<Self, StoreError> {
         let leases = Self {
             lessor: Mutex::new(Led {
@@ -199,7 +205,7 @@ impl Leases {
         self.wake();
     }
 
-    /// The store was replaced.
+    /// Reloads the leases after a snapshot has replaced the store.
     pub fn restored(&self, store: &Store) -> Result<(), StoreError> {
         let records = store.read()?.leases()?;
         let records = records.into_iter().map(|record| lease::ReplicatedLease {
@@ -224,7 +230,8 @@ impl Leases {
         }
     }
 
-    /// Renews a lease whose clock runs in this term, which must have been confirmed.
+    /// Renews a lease, and returns its TTL. Fails unless the timers run in `term`, whose leadership
+    /// the caller must have confirmed.
     pub(super) fn renew(&self, id: LeaseId, term: Term) -> Result<i64, RenewError> {
         let now = self.clock.now();
         let mut led = self.lock();
@@ -239,7 +246,7 @@ impl Leases {
         renewed
     }
 
-    /// A lease whose clock runs in this term; `Err` if none does.
+    /// Returns a lease, if it exists. Fails unless the timers run in `term`.
     pub(super) fn lease(&self, id: LeaseId, term: Term) -> Result<Option<Lease>, RenewError> {
         let now = self.clock.now();
         let led = self.lock();
@@ -249,7 +256,7 @@ impl Leases {
         Ok(led.lease(now, id))
     }
 
-    /// The term in which the clocks run; `None` where this node does not lead.
+    /// Returns the term in which the timers run, or `None` if this node is not the leader.
     pub(super) fn term(&self) -> Option<Term> {
         self.lock().term
     }
@@ -267,12 +274,14 @@ impl Leases {
         self.changes.send_replace(());
     }
 
-    /// The lessor is changed by whole calls, so it is consistent even after a panic elsewhere.
+    /// Locks the lessor, ignoring poisoning. Each call leaves the lessor consistent, so a panic
+    /// elsewhere cannot corrupt it.
     fn lock(&self) -> MutexGuard<'_, Led> {
         self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Follows leadership and proposes what is due, until `stop`.
+    /// Runs the timers while this node is the leader, and proposes the revocations and checkpoints
+    /// that are due, until `stop` completes.
     pub async fn run(
         self: Arc<Self>,
         node: Node,
@@ -325,7 +334,7 @@ struct ExpiryTask<L> {
 }
 
 impl<L: Leadership> ExpiryTask<L> {
-    /// Starts the clocks when leadership comes and stops them when it goes.
+    /// Starts or stops the timers, depending on whether this node is the leader.
     fn follow(&mut self) {
         let leads = {
             let status = self.status.borrow_and_update();
@@ -334,7 +343,8 @@ impl<L: Leadership> ExpiryTask<L> {
         self.lead(leads);
     }
 
-    /// The clocks start over with each term, also where this node led in the one before.
+    /// Restarts the timers for `term`, or stops them if it is `None`. They restart in every term,
+    /// even if this node also led the previous one.
     fn lead(&self, term: Option<Term>) {
         let now = self.leases.clock.now();
         let mut led = self.leases.lock();
@@ -354,7 +364,8 @@ impl<L: Leadership> ExpiryTask<L> {
         let now = self.leases.clock.now();
         let at = self.leases.lock().wake_at();
         let wait = at.map_or(IDLE, |at| at.saturating_duration_since(now));
-        // With all hands busy, the next revocation waits for one to finish, not for its time.
+        // At the limit of revocations, the next one waits for another to finish instead of for its
+        // due time.
         if self.revocations.len() < REVOCATIONS_MAX { wait.min(IDLE) } else { IDLE }
     }
 
@@ -370,13 +381,13 @@ impl<L: Leadership> ExpiryTask<L> {
         if expired.is_empty() && checkpoints.is_empty() {
             return;
         }
-        // A leader that lost its quorum would only fill its log with what is thrown away.
+        // A leader without a quorum would only fill its log with entries that will be discarded.
         if !self.node.leads_in(term, self.deadline()).await {
             let ids = checkpoints.iter().map(|(id, _)| *id);
             self.leases.lock().checkpoints_ended(ids, true);
             return;
         }
-        // No client waits for the end of a lease: it is urgent only if more are due than may be
+        // No client waits for an expiry, so it is urgent only if more leases are due than can be
         // revoked at once.
         let class = if expired.len() < room { Class::Lease } else { Class::Urgent };
         for id in expired {
@@ -424,7 +435,7 @@ impl<L: Leadership> Decided<L> {
                 tracing::debug!(lease = %id.get(), "lease expired");
             }
             Err(error) => {
-                tracing::debug!(lease = %id.get(), %error, "the expiry of a lease will be tried again");
+                tracing::debug!(lease = %id.get(), %error, "failed to revoke an expired lease; will retry");
                 let now = self.leases.clock.now();
                 self.leases.lock().revoke_failed(now, id);
                 self.leases.due.notify_one();
@@ -432,7 +443,8 @@ impl<L: Leadership> Decided<L> {
         }
     }
 
-    /// A lost checkpoint costs nothing but time given to the lease after a change of leader.
+    /// Writes the remaining TTLs of leases to the log. A lost checkpoint only gives the lease more
+    /// time after a leader change.
     async fn checkpoint(self, remaining: Vec<(LeaseId, i64)>) {
         let ids: Vec<_> = remaining.iter().map(|(id, _)| *id).collect();
         let checkpoints = remaining
@@ -442,9 +454,9 @@ impl<L: Leadership> Decided<L> {
         let command = Command::LeaseCheckpoint(pb::LeaseCheckpointRequest { checkpoints });
         let written = self.propose(command, Class::Lease).await;
         if let Err(error) = &written {
-            tracing::debug!(%error, "lease checkpoint was not written");
+            tracing::debug!(%error, "failed to write a lease checkpoint");
         }
-        // What surely entered no log is as good as settled.
+        // A checkpoint that has certainly entered no log is settled too.
         let settled = matches!(written, Ok(_) | Err(ProposeError::NoLeader));
         self.leases.lock().checkpoints_ended(ids, settled);
         self.leases.wake();

@@ -1,4 +1,5 @@
-//! Two members' lease clocks on one log, through changes of leader that one of them hears of late.
+//! Tests of the lease timers of two members that share a log, with leader changes that one member
+//! learns of late.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +29,7 @@ struct Cluster {
     clock: ManualClock,
     members: Vec<Arc<Leases>>,
     statuses: Vec<watch::Sender<Status>>,
-    /// Closed, what a member proposes is held up on its way into the log.
+    /// While a member's gate is closed, its proposals are delayed before they enter the log.
     gates: Vec<watch::Sender<bool>>,
     _dirs: Vec<TempDir>,
 }
@@ -45,7 +46,7 @@ fn store(dir: &Path) -> Store {
 }
 
 impl Cluster {
-    /// Two members whose clocks are run.
+    /// Starts two members with running lease timers.
     async fn start() -> Arc<Self> {
         let clock = ManualClock::new();
         let dirs: Vec<_> = (0..2).map(|_| tempfile::tempdir().unwrap()).collect();
@@ -73,7 +74,7 @@ impl Cluster {
         self.log.lock().unwrap()
     }
 
-    /// Everything that can happen without time passing has happened.
+    /// Runs all tasks that can make progress without time passing.
     async fn settle(&self) {
         for _ in 0..200 {
             tokio::task::yield_now().await;
@@ -85,7 +86,7 @@ impl Cluster {
         self.settle().await;
     }
 
-    /// A member leads from now on. The former leader is told later, or never.
+    /// Makes a member the leader. The former leader is notified later, or never.
     async fn elect(&self, number: usize, term: u64) {
         self.log().leader = Some((number, Term::new(term)));
         let status = Status { role: Role::Leader, term: Term::new(term), ..Status::default() };
@@ -127,7 +128,7 @@ impl Leadership for MemberNode {
         self.cluster.statuses[self.number].subscribe()
     }
 
-    /// Confirmed too soon: what it says may be wrong by the time the proposal is made.
+    /// Always confirms, to model a confirmation that is out of date by the time of the proposal.
     async fn leads_in(&self, _term: Term, _deadline: Instant) -> bool {
         true
     }
@@ -237,11 +238,10 @@ async fn expiry_that_a_deposed_leader_still_had_on_its_way_ends_nothing() {
 
     assert!(cluster.is_alive());
     assert_eq!(cluster.written(), []);
-    // It may try again for as long as it believes in itself.
+    // The deposed leader may retry for as long as it considers itself the leader.
     cluster.pass(5_000).await;
     assert_eq!(cluster.written(), []);
-    // No client is promised time by it: not in the old term, in which no quorum confirms it, nor in
-    // the new one.
+    // It renews no lease, neither in the old term, which no quorum confirms, nor in the new term.
     assert_eq!(cluster.members[0].renew(LEASE, first), Err(RenewError::Expired));
     assert_eq!(cluster.members[0].renew(LEASE, second), Err(RenewError::NotLeader));
     cluster.tell_deposed(0).await;
@@ -250,7 +250,8 @@ async fn expiry_that_a_deposed_leader_still_had_on_its_way_ends_nothing() {
 
     cluster.pass(4_999).await;
     assert!(cluster.is_alive(), "ten seconds since the renewal");
-    // It is looked at again when its time would have ended without the renewal: late, never early.
+    // The lease is checked again at the time when it would have expired without the renewal, so it
+    // can expire late but never early.
     cluster.pass(1_001).await;
     assert_eq!(cluster.written(), [(1, 2, "lease_revoke")]);
 }
@@ -273,7 +274,8 @@ async fn checkpoint_that_a_deposed_leader_still_had_on_its_way_shortens_nothing(
     assert_eq!(cluster.written(), []);
     let lease = cluster.members[0].lease(LEASE, Term::new(3)).unwrap().unwrap();
     assert_eq!(lease.remaining_secs, 1_001, "its whole time and an election");
-    // In its own term it does write one, and the lease is renewed when that is settled.
+    // In its own term the leader does write a checkpoint, and the lease is renewed once that is
+    // settled.
     cluster.pass(300_001).await;
     assert_eq!(cluster.written(), [(0, 3, "lease_checkpoint")]);
     let clear = cluster.members[0].renew(LEASE, Term::new(3));

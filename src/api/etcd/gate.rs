@@ -1,10 +1,10 @@
-//! The filter in front of every service: refuses removed servers' certificates and calls that this
-//! node may not answer now, routes plain HTTP to the metrics and health pages, and words transport
-//! errors as etcd does.
+//! The filter in front of all services. It rejects the certificates of removed servers and the
+//! calls that this node cannot serve now. It also routes plain HTTP to the metrics and health
+//! endpoints, and rewrites transport errors to match etcd's.
 //!
-//! A client certificate belongs to the server that made it. With that server removed it opens
-//! nothing any more, on any member: an operator who takes a card out of the cluster because it is
-//! lost means what is on it, too.
+//! A client certificate belongs to the server that issued it. Once that server is removed, no
+//! member accepts the certificate, because an operator who removes a lost card also intends to
+//! revoke the credentials on it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -32,22 +32,23 @@ use k3s_server_cluster::pki::Caller;
 use k3s_server_raft::Role;
 use k3s_server_store::apply;
 
-/// Metadata by which a client says that it wants no answer from a member without a leader.
+/// The metadata key with which a client requires that the member has a leader.
 const NEEDS_LEADER: &str = "hasleader";
 
-/// Elections without a leader before streams that need one are ended, and before new ones are
-/// refused. Reconnecting is dear, so not at the first.
+/// The number of election timeouts without a leader after which streams that require a leader are
+/// ended, and new ones are rejected. It is more than one, because reconnecting is expensive.
 const ELECTIONS_WITHOUT_LEADER: u32 = 3;
 
 /// The time that a call waits for the first leader after a start. etcd only opens its port once it
 /// has one. If calls were rejected, every watch of an API server would retry within a millisecond.
 const FIRST_LEADER: Duration = Duration::from_secs(60);
 
-/// Services that are etcd's own; health and reflection answer always.
+/// The path prefixes of etcd's own services. The health and reflection services are always
+/// available.
 const SERVICES: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
-/// The one service whose code is not ours and whose answers are large: all descriptors of a file
-/// and what it imports.
+/// The path prefix of the reflection service. It is the only third-party service with large
+/// responses, which contain the descriptors of a file and all its imports.
 const REFLECTION: &str = "/grpc.reflection.";
 const REFLECTION_BYTES: u64 = 256 << 10;
 
@@ -58,14 +59,15 @@ const LEARNER_METHODS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
 ];
 
-/// Whether the client needs a leader.
+/// Returns whether the client requires that this member has a leader.
 pub(super) fn needs_leader(metadata: &MetadataMap) -> bool {
     metadata.get(NEEDS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Every service, behind the gate. Clones are the same.
+/// The filter that wraps all gRPC services and HTTP endpoints. Clones share their state.
 ///
-/// It stands around the router. A layer of the router would be cloned and boxed for every call.
+/// It wraps the router instead of being one of its layers, because a layer would be cloned and
+/// boxed for every call.
 #[derive(Clone, Debug)]
 pub struct Gate(Arc<Behind>);
 
@@ -73,7 +75,7 @@ pub struct Gate(Arc<Behind>);
 struct Behind {
     api: Api,
     services: Router,
-    /// Metrics and health, for what does not speak gRPC.
+    /// The metrics and health endpoints, for requests that are not gRPC.
     pages: Router,
 }
 
@@ -130,7 +132,8 @@ async fn pass(behind: &Behind, request: Request) -> Response {
     };
     let (request, taken_in) = intake::meter(&api.parts().env.clock, api.settings(), request);
     let Ok(mut response) = services.clone().call(request).await;
-    // A unary call is carried out; a stream keeps its own.
+    // A unary call has finished with its request. A stream's body keeps its own reference to the
+    // permit.
     drop(taken_in);
     word_as_etcd(response.headers_mut(), &path);
     match room {
@@ -145,7 +148,8 @@ fn removed(api: &Api, node: NodeId) -> Option<String> {
     if api.status().members.iter().any(|member| member.id == node) {
         return None;
     }
-    // A store that cannot be read serves nothing, and stops the node by its own channel.
+    // A read error can be ignored here. The store then serves nothing, and its failure channel
+    // stops the node.
     let record = api.parts().node.store().read().and_then(|view| apply::node(&view, node));
     record.ok().flatten().filter(|record| record.retired).map(|record| record.retired_reason)
 }
@@ -177,7 +181,7 @@ async fn admit(api: &Api, path: &str, headers: &HeaderMap) -> Result<(), EtcdErr
     if needs_leader && leader.is_none() { await_leader(api, headers).await } else { Ok(()) }
 }
 
-/// Returns as soon as there is a leader, or says that none came in time.
+/// Waits until there is a leader, and fails with `NoLeader` after a timeout.
 async fn await_leader(api: &Api, headers: &HeaderMap) -> Result<(), EtcdError> {
     let never_had_one = api.parts().node.stats().leader_changes == 0;
     let patience = if never_had_one { FIRST_LEADER } else { patience(api) };
@@ -196,7 +200,7 @@ fn patience(api: &Api) -> Duration {
     api.settings().election_timeout * ELECTIONS_WITHOUT_LEADER
 }
 
-/// Completes when there has been no leader for three elections, or one that no quorum answers.
+/// Completes when there has been no leader for three election timeouts, or when the quorum is lost.
 pub(super) async fn leader_lost(api: &Api) {
     let mut silence = api.parts().node.silence();
     tokio::select! {
@@ -236,8 +240,9 @@ fn word_as_etcd(headers: &mut HeaderMap, path: &str) {
     }
 }
 
-/// The status for a message that is not one, if that is what this one says. Only transactions can
-/// be nested deeper than is decoded, and how deep they may be is counted in operations.
+/// Converts tonic's error for a message that cannot be decoded, and returns `None` for any other
+/// status. Only transactions can exceed the decoder's recursion limit, and etcd reports their
+/// excessive nesting as too many operations.
 fn unreadable(status: &Status, path: &str) -> Option<Status> {
     const TXN: &str = "/etcdserverpb.KV/Txn";
     if status.code() != Code::Internal {
@@ -274,7 +279,8 @@ fn unknown(status: &Status, path: &str) -> Option<Status> {
     Some(Status::unimplemented(text))
 }
 
-/// The status for a message above the limit, if that is what this one says.
+/// Converts tonic's error for a message above the size limit, and returns `None` for any other
+/// status.
 pub(super) fn too_large(status: &Status) -> Option<Status> {
     if status.code() != Code::OutOfRange {
         return None;

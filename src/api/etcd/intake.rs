@@ -1,29 +1,29 @@
-//! Bounds the memory of requests: on their way in, waiting, and being carried out.
+//! Limits the memory of requests while they are received, queued and executed.
 //!
-//! A client may open thousands of calls on a connection and push 1.5 MiB into each; what has
-//! arrived of them is in memory before a handler has looked at it. So a request is let in only when
-//! there is room for all of it, which its first five bytes tell.
+//! A client can open thousands of calls on one connection and send 1.5 MiB on each, all of which
+//! would be in memory before a handler runs. A request is therefore read only once memory is
+//! reserved for its whole length, which its first five bytes specify.
 //!
-//! # Shape
+//! `budget` limits the memory of responses. `raft` limits the entries that are committed but not
+//! applied, by delaying proposals above [`limits::APPLY_BACKLOG_MAX`].
 //!
-//! [`Intake`] for the process, [`Lane`] for a connection. [`meter`] puts itself between a call's
-//! body and its service: [`Scan`] (pure) finds where messages begin and how long they are; a body
-//! whose message has no room yet is not read, and HTTP/2's flow control holds the client back. The
-//! room is given back when the call is answered, or in a stream when the next message begins.
+//! # Structure
+//!
+//! The process has one [`Intake`], and each connection has a [`Lane`]. [`meter`] wraps the body of
+//! a call, and [`Scan`] finds the start and length of each message in it. The body is not read
+//! while its message waits for memory, so HTTP/2's flow control blocks the client. The memory is
+//! released when the call returns its response, or in a stream when the next message begins.
 //!
 //! # Invariants
 //!
-//! - No call waits for room while holding some: there is no deadlock.
-//! - Room is taken for a whole message, so a call that has it needs nothing but its own bytes; and
-//!   those get through, because all that wait on a connection together never fill its window. More
-//!   are refused at once, with etcd's text for too much work.
-//! - Small requests wait for nothing, ordinary ones only for ordinary ones.
-//! - A call that has room and does not send loses it after [`limits::REQUEST_ARRIVAL_MAX`].
-//!
-//! # Not here
-//!
-//! Answers: `budget`. Entries that are committed and not applied: `raft` lets proposals wait beyond
-//! [`limits::APPLY_BACKLOG_MAX`].
+//! - No call waits for memory while holding some, so there is no deadlock.
+//! - Memory is reserved for a whole message, so an admitted call needs only its own bytes to
+//!   proceed. These can always arrive, because the waiting calls of a connection together never
+//!   fill its flow control window. Further calls are rejected immediately with etcd's "too many
+//!   requests".
+//! - Small requests never wait, and ordinary requests wait only for other ordinary requests.
+//! - A call that does not send its message loses its reservation after
+//!   [`limits::REQUEST_ARRIVAL_MAX`].
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -44,7 +44,7 @@ use super::timeout::asked_timeout;
 use k3s_server_base::env::{BoxFuture, Clock};
 use k3s_server_base::limits;
 
-/// All room for requests. Clones are the same.
+/// The memory budgets for the requests of all connections. Clones share their state.
 #[derive(Clone, Debug)]
 pub(super) struct Intake {
     ordinary: Budget,
@@ -62,7 +62,7 @@ impl Intake {
         }
     }
 
-    /// A lane for a new connection.
+    /// Opens the request accounts for a new connection.
     pub(super) fn open(&self) -> Lane {
         Lane {
             ordinary: self.ordinary.open(),
@@ -72,14 +72,14 @@ impl Intake {
         }
     }
 
-    /// Every call that waits is told that the server stops.
+    /// Fails all waiting and future reservations, because the server is stopping.
     pub(super) fn close(&self) {
         self.ordinary.close();
         self.bulk.close();
     }
 }
 
-/// A connection's room for requests. Clones are the same.
+/// A connection's accounts in the memory budgets for requests. Clones share their state.
 #[derive(Clone, Debug)]
 pub(super) struct Lane {
     ordinary: Account,
@@ -95,7 +95,7 @@ fn too_many() -> Status {
 }
 
 impl Lane {
-    /// Waits for room for one message.
+    /// Waits until memory for one message is reserved.
     async fn reserve(&self, bytes: u64, deadline: Instant) -> Result<Permit, Status> {
         let account =
             if bytes <= limits::REQUEST_BYTES_ORDINARY { &self.ordinary } else { &self.bulk };
@@ -112,7 +112,7 @@ impl Lane {
     }
 }
 
-/// A place among the calls that wait, left when dropped.
+/// A guard that counts one call as waiting until it is dropped.
 struct Place(Arc<AtomicUsize>);
 
 impl Place {
@@ -138,8 +138,8 @@ impl TakenIn {
     }
 }
 
-/// Lets a call's body in message by message. What is returned besides is to be kept until the call
-/// is answered.
+/// Wraps a request's body so that each message is read only after memory is reserved for it. The
+/// caller must keep the returned permit until the call has its response.
 pub(super) fn meter(
     clock: &Arc<dyn Clock>,
     settings: &ApiSettings,
@@ -147,7 +147,7 @@ pub(super) fn meter(
 ) -> (Request, TakenIn) {
     let taken_in = TakenIn::default();
     let Some(lane) = request.extensions().get::<Lane>().cloned() else {
-        // Not a connection of ours: a test's.
+        // Only requests in tests arrive without a connection.
         return (request, taken_in);
     };
     let asked = asked_timeout(request.headers());
@@ -168,7 +168,7 @@ pub(super) fn meter(
     (request, taken_in)
 }
 
-/// A body that is read only as far as there is room.
+/// A request body that is read only as far as memory has been reserved.
 struct Metered {
     body: Body,
     lane: Lane,
@@ -177,18 +177,20 @@ struct Metered {
     /// The client's deadline, if it sent one. Otherwise the default timeout applies.
     until: Option<Instant>,
     patience: Duration,
-    /// Longer messages are refused by their service as soon as it sees their length.
+    /// The maximum message size. The service rejects a longer message as soon as it sees the
+    /// length.
     largest: u64,
     scan: Scan,
     waiting: Option<BoxFuture<'static, Result<Permit, Status>>>,
-    /// Completes when a message that has room has not arrived in time.
+    /// The timer that expires if a message with a reservation does not arrive in time.
     arrival: Option<BoxFuture<'static, ()>>,
-    /// The piece with the beginning of the message that waits.
+    /// The frame that contains the start of the message that is waiting for memory.
     held: Option<Frame<Bytes>>,
 }
 
 impl Metered {
-    /// Takes notice of a piece; asks for room if a message begins in it that needs some.
+    /// Scans a chunk of the body, and starts a reservation if a message that needs one begins in
+    /// it.
     fn notice(&mut self, piece: &[u8]) {
         let begun = self.scan.feed(piece);
         if self.scan.is_between() {
@@ -197,7 +199,7 @@ impl Metered {
         let needs =
             begun.filter(|bytes| (limits::REQUEST_BYTES_FREE + 1..=self.largest).contains(bytes));
         let Some(bytes) = needs else { return };
-        // In a stream: the message before has been handled, or will be without this.
+        // In a stream, the previous message has been handled or no longer needs its reservation.
         drop(self.taken_in.lock().take());
         let now = self.clock.now();
         let longest = now + limits::REQUEST_WAIT_MAX;
@@ -264,7 +266,8 @@ impl hyper::body::Body for Metered {
     }
 }
 
-/// Follows gRPC's framing: one byte of flags, four of length, the message.
+/// An incremental parser of gRPC's framing: one byte of flags, four bytes of length, and the
+/// message.
 #[derive(Debug, Default)]
 struct Scan {
     header: [u8; 5],
@@ -273,8 +276,7 @@ struct Scan {
 }
 
 impl Scan {
-    /// Takes notice of the next piece. The length of the longest message that begins in it, if one
-    /// does.
+    /// Parses the next chunk. Returns the length of the longest message that begins in it, if any.
     fn feed(&mut self, mut piece: &[u8]) -> Option<u64> {
         let mut longest = None;
         while !piece.is_empty() {
@@ -297,7 +299,7 @@ impl Scan {
         longest
     }
 
-    /// Whether the last message is complete and no other has begun.
+    /// Returns whether the last message is complete and the next one has not begun.
     const fn is_between(&self) -> bool {
         self.left == 0 && self.have == 0
     }

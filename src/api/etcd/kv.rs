@@ -1,6 +1,8 @@
-//! The KV service: range, put, delete, transactions. How history is compacted: `compaction`.
+//! The KV service: ranges, puts, deletes and transactions. `compaction` implements the `Compact`
+//! call.
 //!
-//! The inherent methods are the service without gRPC; Lock and Election use them too.
+//! The methods on `Api` implement the service without gRPC, and the Lock and Election services use
+//! them too.
 
 use std::sync::Arc;
 
@@ -18,12 +20,12 @@ use k3s_server_base::proto::etcdserverpb::kv_server::Kv;
 use k3s_server_store::apply::{self, Counting, List, Operations, Reply};
 use k3s_server_store::command::Command;
 
-/// Answers etcd's KV RPCs.
+/// The gRPC service for etcd's KV API.
 #[derive(Debug)]
 pub(super) struct KvService(pub(super) Api);
 
 impl Api {
-    /// Serves a range of a few keys.
+    /// Reads a range into a decoded response. This is for internal callers that read a few keys.
     pub(super) async fn range(
         &self,
         request: pb::RangeRequest,
@@ -39,7 +41,7 @@ impl Api {
         Ok(Held::new(response, permit))
     }
 
-    /// Serves a range, however long it is.
+    /// Serves a range of any size, with key-values that the store has already encoded.
     async fn list(
         &self,
         request: pb::RangeRequest,
@@ -68,7 +70,8 @@ impl Api {
         Ok(freshness)
     }
 
-    /// A range without its header, and without its end if one half of it is longer than `half_max`.
+    /// Reads a range as an encoded list without a header. The list is cut short if one half of it
+    /// would exceed `half_max` bytes.
     pub(super) async fn read_list(
         &self,
         request: &Arc<pb::RangeRequest>,
@@ -83,9 +86,11 @@ impl Api {
         self.read(call, freshness, extent, read).await
     }
 
-    /// Room for what a write answers beside its header: what it asks to get, and what was there
-    /// before. It cannot be put off once it is in the log, so this is found out before, from the
-    /// store as it is now. What changes in between is counted when the answer is there.
+    /// Reserves memory for a write's response, which can contain the results of reads and previous
+    /// values.
+    ///
+    /// The response cannot be postponed once the write is in the log, so its size is estimated
+    /// beforehand from the current store. Any difference is charged when the response exists.
     async fn room_for(&self, answer: Previous, call: &Call) -> Result<Option<Permit>, Status> {
         if answer.ranges.is_empty() {
             return Ok(None);
@@ -95,8 +100,8 @@ impl Api {
         let extent = if few { Extent::FewKeys } else { Extent::ManyKeys };
         let measure = move |view: &_, room: &_| {
             for range in ranges.iter() {
-                // A range that is refused here has no answer; whether it is refused is not decided
-                // here.
+                // A range that is refused adds nothing to the estimate. Applying the write decides
+                // whether it is really refused.
                 drop(apply::range_within(view, range, Counting::Skipped, room)?);
             }
             Ok(Ok(()))
@@ -161,7 +166,7 @@ impl Api {
         }
     }
 
-    /// A transaction that only reads costs no log entry.
+    /// Serves a read-only transaction, which needs no log entry.
     async fn read_txn(
         &self,
         request: pb::TxnRequest,

@@ -1,8 +1,8 @@
 //! The Lease service.
 //!
-//! Grants and revocations are written to the log. Renewals and remaining times are the leader's
-//! business: this node answers them when it leads, after confirming that it still does, and
-//! otherwise asks the leader. `expiry` says why this suffices.
+//! Grants and revocations are written to the log. Only the leader serves renewals and remaining
+//! times, after it has confirmed its leadership. Other nodes forward these requests to the leader.
+//! `expiry` explains why this is sufficient.
 
 use std::pin::Pin;
 use std::time::{Duration, Instant};
@@ -29,10 +29,10 @@ use k3s_server_store::mvcc::ReadTxn;
 /// The TTL that etcd reports for a lease that does not exist.
 const NO_SUCH_LEASE: i64 = -1;
 
-/// Rest before it is asked again which node answers for leases, unless that changes sooner.
+/// The delay before a lease request is retried, unless the node's status changes sooner.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Answers etcd's Lease RPCs.
+/// The gRPC service for etcd's Lease API.
 #[derive(Debug)]
 pub(super) struct LeaseService(pub(super) Api);
 
@@ -87,8 +87,8 @@ impl Api {
         }
     }
 
-    /// One renewal. The header is made before it, so that a revocation at a later revision cannot
-    /// seem to come first.
+    /// Renews a lease once. The header is created before the renewal, so that a revocation at a
+    /// later revision cannot appear to precede it.
     async fn keep_alive(
         &self,
         request: pb::LeaseKeepAliveRequest,
@@ -113,9 +113,9 @@ impl Api {
         Ok(pb::LeaseKeepAliveResponse { header, id: request.id, ttl })
     }
 
-    /// Waits until it makes sense to ask again which node answers for leases. Asking twice does no
-    /// harm, and during an election there is none; so, as in etcd, the client need not hear of it
-    /// before the deadline.
+    /// Waits before a failed lease request is retried, or returns the error if it must not be
+    /// retried. These requests are idempotent, and there is no leader during an election. As in
+    /// etcd, the client therefore sees no error before the deadline.
     async fn wait_for_keeper(&self, status: Status, deadline: Instant) -> Result<(), Status> {
         let clock = &self.parts().env.clock;
         let stopped = status.message() == EtcdError::Stopped.text();
@@ -124,14 +124,14 @@ impl Api {
         }
         let mut node = self.watch_status();
         tokio::select! {
-            // This node is stopping.
+            // The channel closes when this node stops.
             changed = node.changed() => changed.map_err(|_closed| EtcdError::Stopped.into()),
             () = clock.sleep(PAUSE) => Ok(()),
         }
     }
 
-    /// Renews a lease of this leader; 0 if there is none. Also what another member's keep-alive
-    /// ends in.
+    /// Renews a lease on this node, which must be the leader. Returns the TTL, or 0 if the lease
+    /// does not exist. This also serves the renewals that other members forward.
     pub async fn renew_here(&self, id: LeaseId, deadline: Instant) -> Result<i64, Status> {
         let leases = &self.parts().leases;
         loop {
@@ -149,8 +149,8 @@ impl Api {
                         wait_for_change(self, &mut changes, deadline).await?;
                     }
                 }
-                // Its revocation, or its checkpoint, is under way: the answer is known when that is
-                // done.
+                // A revocation or a checkpoint of the lease is in flight, and its result determines
+                // the response.
                 Err(RenewError::Expired | RenewError::CheckpointUnderWay) => {
                     wait_for_change(self, &mut changes, deadline).await?;
                 }
@@ -158,20 +158,21 @@ impl Api {
         }
     }
 
-    /// The term in which the lease clocks run here, after a quorum has confirmed that this node
-    /// still leads in it: a deposed leader would keep promising time that its successor does not
-    /// give.
+    /// Returns the term in which this node's lease timers run, after a quorum has confirmed that
+    /// the node still leads that term. Otherwise a deposed leader could grant time that its
+    /// successor does not honour.
     async fn confirm_term(&self, deadline: Instant) -> Result<Term, Status> {
         let term = self.parts().leases.term().ok_or(EtcdError::LeaderChanged)?;
         match self.parts().node.leads_in(term, deadline).await {
             Ok(_barrier) => Ok(term),
-            // It leads in another term by now, or not at all.
+            // This node now leads another term, or is no longer the leader.
             Err(ReadError::NoLeader) => Err(EtcdError::LeaderChanged.into()),
             Err(error) => Err(EtcdError::from(error).into()),
         }
     }
 
-    /// Answers for a lease of this leader: what another member's question ends in.
+    /// Returns the remaining time of a lease from this node, which must be the leader. This serves
+    /// the requests that other members forward.
     pub async fn time_to_live_here(
         &self,
         request: &pb::LeaseTimeToLiveRequest,
@@ -206,8 +207,8 @@ impl Api {
             let bytes = keys.iter().map(|key| 2 * key.len() + size_of::<Bytes>()).sum();
             if room.keep(bytes) { Ok(Ok(keys)) } else { Err(ReadFailure::NoRoom) }
         };
-        // Everything committed before the confirmation is applied, so the local store is new
-        // enough.
+        // Everything that was committed before the confirmation is applied, so the local store is
+        // recent enough.
         let read = self.read(call, &Freshness::Serializable, Extent::ManyKeys, keys).await?;
         let (keys, _, permit) = read;
         answer.keys = keys;

@@ -1,8 +1,7 @@
-//! Sends lists whose keys the store has encoded already: only the surrounding fields are added.
+//! Sends lists whose key-values the store has already encoded, by adding only the surrounding
+//! fields.
 //!
-//! # Invariants
-//!
-//! - The frames of a list are one gRPC message. They share its room.
+//! The frames of a list form one gRPC message, and share one memory permit.
 
 use std::sync::Arc;
 
@@ -16,10 +15,10 @@ use super::budget::Permit;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_store::apply::List;
 
-/// Below this a list is copied into one frame.
+/// The size below which a list is copied into a single frame.
 const FRAME_BYTES_MIN: usize = 64 << 10;
 
-/// `range_response` in a `RangeStreamResponse`: field 1, with a length.
+/// The protobuf tag of `range_response` in a `RangeStreamResponse`: field 1, length-delimited.
 const RANGE_RESPONSE_TAG: u8 = 1 << 3 | 2;
 
 /// The type of response that contains the list.
@@ -31,7 +30,7 @@ pub(super) enum Within {
     Stream,
 }
 
-/// The response of a call that lists keys.
+/// Creates the tonic response of a `Range` call from an encoded list.
 pub(super) fn respond(
     header: Option<pb::ResponseHeader>,
     list: List,
@@ -41,7 +40,8 @@ pub(super) fn respond(
     stand_in(pb::RangeResponse::default(), stream::iter(frames).map(Ok).boxed())
 }
 
-/// One message. The encoding of a message is that of its parts, in the order of their fields.
+/// Returns the frames of one message that contains the list. A protobuf message is the
+/// concatenation of its encoded fields, so the list's pieces are sent without encoding them again.
 pub(super) fn frames(
     within: Within,
     header: Option<pb::ResponseHeader>,
@@ -49,7 +49,7 @@ pub(super) fn frames(
     mut permit: Permit,
 ) -> impl Iterator<Item = Bytes> + Send + 'static {
     let List { mut pieces, more, count, .. } = list;
-    // Written in full, so that a field that etcd adds is not forgotten here.
+    // Name every field, so that a field that etcd adds causes a compile error here.
     let header = pb::RangeResponse { header, kvs: Vec::new(), more: false, count: 0 };
     let header = header.encode_to_vec();
     let end = pb::RangeResponse { header: None, kvs: Vec::new(), more, count }.encode_to_vec();
@@ -67,7 +67,7 @@ pub(super) fn frames(
         pieces = vec![[&start[..], &pieces.concat(), &end].concat()];
     } else {
         pieces.insert(0, start);
-        // Nothing is left for the end of a piece in the middle of a stream.
+        // Omit the closing frame if it is empty, as it is for a chunk in the middle of a stream.
         pieces.extend(Some(end).filter(|end| !end.is_empty()));
     }
     let permit = Arc::new(permit);
@@ -88,7 +88,7 @@ mod tests {
         budget.open().reserve(1, None).now_or_never().unwrap().unwrap()
     }
 
-    /// A list in pieces of three keys, and the message it stands for.
+    /// Returns a list in pieces of three keys, and the equivalent message.
     fn list(keys: usize, value_bytes: usize) -> (List, pb::RangeResponse) {
         let value = vec![b'v'; value_bytes].into();
         let kv = KeyValue { key: "/a".into(), value, ..Default::default() };

@@ -1,4 +1,4 @@
-//! The Lock service: a lock is being first in a queue of keys.
+//! The Lock service. A client holds a lock while its key is the first in a queue.
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
@@ -12,12 +12,12 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request as Op;
 use k3s_server_base::proto::v3lockpb::lock_server::Lock;
 use k3s_server_base::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-/// Answers etcd's Lock RPCs.
+/// The gRPC service for etcd's Lock API.
 #[derive(Debug)]
 pub(super) struct LockService(pub(super) Api);
 
-/// Joins the queue, or finds the caller's entry in it, and asks in the same transaction which key
-/// is first.
+/// Returns the transaction that adds the caller's key to the queue, or reads it if it exists, and
+/// also reads the first key of the queue.
 fn join(queue: &Queue, key: &Bytes, lease: i64) -> pb::TxnRequest {
     let first = op(Op::RequestRange(queue.first()));
     pb::TxnRequest {
@@ -50,7 +50,7 @@ impl LockService {
         let waiting =
             Waiting::new(api.clone(), caller.clone(), Entry { key: key.clone(), created });
         api.wait_for_turn(&queue, created - 1, caller).await?;
-        // The lease may have run out meanwhile, and the lock with it.
+        // The lease may have expired during the wait, which deletes the key.
         let mine = api.range(get(&key), &api.own_call(caller)).await?.answer;
         if mine.kvs.is_empty() {
             return Err(EtcdError::SessionExpired.into());

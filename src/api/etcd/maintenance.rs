@@ -1,4 +1,4 @@
-//! The Maintenance service: status, alarms, hashes, backups, the move of leadership.
+//! The Maintenance service: status, alarms, hashes, backups and leadership transfers.
 
 use std::io::Read;
 use std::time::{Duration, Instant};
@@ -21,19 +21,19 @@ use k3s_server_raft::Role;
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
 
-/// Bytes in one message of a backup, as etcd sends it.
+/// The number of bytes in each message of a backup, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
 
-/// Longest that a member tries to catch up with the others before it sums up its keys.
+/// The longest time that a member tries to catch up with the cluster before it hashes its keys.
 const HASH_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Answers etcd's Maintenance RPCs.
+/// The gRPC service for etcd's Maintenance API.
 #[derive(Debug)]
 pub(super) struct MaintenanceService(pub(super) Api);
 
 impl Api {
-    /// The alarms as they are; not a write, unlike in etcd, whose `endpoint health` therefore costs
-    /// the card a flush.
+    /// Returns the active alarms with a linearizable read. etcd uses a write for this, so that each
+    /// `endpoint health` costs an fsync.
     async fn alarms(
         &self,
         wanted: i32,
@@ -104,9 +104,9 @@ impl Api {
     }
 
     async fn hash_kv(&self, at: i64, call: &Call) -> Result<pb::HashKvResponse, Status> {
-        // The caller compares members, so each first catches up with what was answered to clients.
-        // One that cannot is asked for what it has, as in etcd: then there is something to find
-        // out.
+        // The caller compares members, so each one first catches up with the acknowledged writes. A
+        // member that cannot catch up hashes its local state, as in etcd, because that is when the
+        // hash is most useful.
         let patience = call.deadline.min(self.now() + HASH_PATIENCE);
         let freshness = self.barrier(patience).await.unwrap_or(Freshness::Serializable);
         let view = self.view(&freshness)?;
@@ -173,7 +173,7 @@ fn downgrade(request: &pb::DowngradeRequest) -> Result<(), EtcdError> {
     }
 }
 
-/// Whether this is the minor release before the one whose answers we give.
+/// Returns whether `target` is the minor release before the etcd version that this server reports.
 fn is_previous(target: &str) -> bool {
     let minor = |text: &str| {
         let mut parts = text.split('.').map(|part| part.parse::<u32>().ok());
@@ -184,14 +184,14 @@ fn is_previous(target: &str) -> bool {
         .is_some_and(|(ours, target)| (ours.0, ours.1) == (target.0, target.1 + 1))
 }
 
-/// `major.minor` or `major.minor.patch`.
+/// Returns whether `text` has the form `major.minor` or `major.minor.patch`.
 fn is_version(text: &str) -> bool {
     let parts: Vec<&str> = text.split('.').collect();
     let number = |part: &&str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     (2..=3).contains(&parts.len()) && parts.iter().all(number)
 }
 
-/// A backup on its way: each blob is read when the client takes it.
+/// The state of a backup stream. Each blob is read only when the client is ready for it.
 enum Sending {
     Data { backup: BackupStream, left: u64, hash: Sha256 },
     Hash(Sha256),
@@ -204,7 +204,7 @@ impl Sending {
         Self::Data { backup, left, hash: Sha256::new() }.settle()
     }
 
-    /// Data of which nothing is left is the hash's turn.
+    /// Advances to sending the hash if no data is left.
     fn settle(self) -> Self {
         match self {
             Self::Data { left: 0, hash, .. } => Self::Hash(hash),
@@ -269,7 +269,8 @@ impl Maintenance for MaintenanceService {
         &self,
         _request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        // What that frees shall be given back, and its client may have had its answer already.
+        // Wait for a running compaction, so that the space it frees is reclaimed too. Its client
+        // may already have received the response.
         drop(self.0.compacting().lock().await);
         let defragment = self.0.parts().defragment.clone();
         off_thread("defragment", move || defragment()).await?;

@@ -1,27 +1,29 @@
-//! Speaks etcd's v3 API for this node, so that its clients cannot tell the difference.
+//! Serves etcd's v3 API on this node, so that clients cannot distinguish it from etcd.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`ApiParts`] is what the assembly provides; [`Api`] is what the services share: deadlines,
-//! fsyncs, headers, the way to propose. One file a service: `kv` (with `range_stream` and
-//! `counts`), `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin`
-//! for our own commands. `validate` and `error` hold what is decided about requests and answers
-//! without a node. [`serve`] puts them on connections, behind `gate`, which passes what is not gRPC
-//! to the pages that the assembly provides. `budget` bounds the memory of answers, and `answer`
-//! carries it with their bytes. [`Leases`] runs the lease clocks and must be fed by the apply path,
-//! as [`k3s_server_store::watch::Hub`] must.
+//! - The server provides the components in [`ApiParts`]. [`Api`] holds what the services share:
+//!   deadlines, read barriers, headers and proposals.
+//! - Each service has one module: `kv` (with `range_stream` and `counts`), `watch`, `lease`,
+//!   `cluster`, `maintenance`, `auth`, `lock`, `election`, and `admin` for k3s-server's own
+//!   commands.
+//! - `validate` and `error` check requests and convert errors, without a node.
+//! - [`serve`] runs the services on connections, behind `gate`, which passes requests other than
+//!   gRPC to the server's HTTP endpoints.
+//! - `budget` limits the memory of responses, and `answer` ties each reservation to the response's
+//!   bytes.
+//! - [`Leases`] runs the lease timers. The apply path must update it, like
+//!   [`k3s_server_store::watch::Hub`].
+//!
+//! Sockets and TLS are in `listen`, and the metrics, `/livez` and `/readyz` are in `telemetry`.
 //!
 //! # Invariants
 //!
-//! - A reply to a write is sent only for an outcome that the node returned: durable on a quorum and
-//!   applied.
-//! - A linearizable read is served only with a [`k3s_server_raft::ReadBarrier`] in hand.
-//! - An answer of more than a few bytes is not made before there is room for it.
-//! - Nothing is logged per request above DEBUG.
-//!
-//! # Not here
-//!
-//! Sockets and TLS: `listen`. Metrics, `/livez`, `/readyz`: `telemetry`.
+//! - A write is acknowledged only with an outcome from the node, which means that it is durable on
+//!   a quorum and applied.
+//! - A linearizable read is served only with a [`k3s_server_raft::ReadBarrier`].
+//! - A response of more than a few bytes is built only after memory has been reserved for it.
+//! - Individual requests are never logged above the DEBUG level.
 
 pub mod error;
 pub mod validate;
@@ -73,26 +75,29 @@ pub use expiry::{LeaseStatistics, Leases};
 pub use retention::{Retention, keep as keep_history};
 pub use server::{ServeError, serve};
 
-/// The etcd release whose answers we give. Clients read it: Kubernetes asks for progress
-/// notifications only from servers that say 3.5.13 or later.
+/// The etcd version that this server reports and is compatible with. Clients depend on it:
+/// Kubernetes requests progress notifications only from version 3.5.13 or later.
 pub const VERSION: &str = "3.6.14";
-/// The cluster version that belongs to it.
+/// The cluster version that corresponds to [`VERSION`].
 pub const CLUSTER_VERSION: &str = "3.6.0";
 
 /// The API's settings, under etcd's names (`etcd-arg`) where etcd has one.
 #[derive(Clone, Copy, Debug)]
 pub struct ApiSettings {
-    /// `max-request-bytes`.
+    /// The maximum size of a write request (`max-request-bytes`).
     pub request_bytes_max: usize,
-    /// `max-txn-ops`.
+    /// The maximum number of operations in a transaction (`max-txn-ops`).
     pub txn_ops_max: usize,
-    /// `max-concurrent-streams`, per connection.
+    /// The maximum number of concurrent streams on one connection (`max-concurrent-streams`).
     pub concurrent_streams_max: u32,
-    /// `watch-progress-notify-interval`.
+    /// The interval between progress notifications to idle watchers
+    /// (`watch-progress-notify-interval`).
     pub progress_interval: Duration,
-    /// `quota-backend-bytes`; `None` is no quota (a negative value in etcd).
+    /// The maximum size of the store (`quota-backend-bytes`). `None` means no quota, which is a
+    /// negative value in etcd.
     pub quota_bytes: Option<u64>,
-    /// `election-timeout`. Above 5 s it also lets requests wait longer.
+    /// The election timeout (`election-timeout`). A value above 5 s also extends the request
+    /// timeout.
     pub election_timeout: Duration,
 }
 
@@ -116,31 +121,32 @@ impl ApiSettings {
         Duration::from_secs(5) + 2 * self.election_timeout.max(Duration::from_secs(5))
     }
 
-    /// Largest gRPC message that is read.
+    /// Returns the maximum size of a gRPC message that the server accepts.
     pub fn message_bytes_max(&self) -> usize {
         self.request_bytes_max.saturating_add(usize_from(limits::GRPC_OVERHEAD_BYTES))
     }
 }
 
-/// Bounds of ours fit any machine's addresses.
+/// Converts a size limit to `usize`. The limits are small enough for every supported platform.
 fn usize_from(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Changes the membership. The caller has checked what can be seen in the member list.
+/// The interface through which the Cluster service changes the membership. The service has already
+/// validated each request against the member list.
 pub trait Membership: Send + Sync + 'static {
-    /// Makes a new member with these peer URLs and returns it.
+    /// Adds a member with these peer URLs, and returns it.
     fn add(
         &self,
         peer_urls: Vec<String>,
         learner: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Member, MembershipError>>;
-    /// Removes a member for good.
+    /// Removes a member permanently.
     fn remove(&self, id: NodeId, deadline: Instant) -> BoxFuture<'_, Result<(), MembershipError>>;
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voter.
     fn promote(&self, id: NodeId, deadline: Instant) -> BoxFuture<'_, Result<(), MembershipError>>;
-    /// Changes where a member is reached.
+    /// Replaces a member's peer URLs.
     fn update(
         &self,
         id: NodeId,
@@ -162,30 +168,31 @@ pub enum MembershipError {
     TooManyLearners,
     /// Another member has one of the URLs.
     PeerUrlExists,
-    /// Too few members would remain that run.
+    /// Too few running voters would remain for a quorum.
     NotEnoughStarted,
-    /// A server becomes a voter by joining, not by being announced.
+    /// A voter cannot be added through the API, because servers become voters by joining.
     JoinsByItself,
     /// Some members cannot be reached.
     Unhealthy,
-    /// No leader within the deadline.
+    /// No leader was found before the deadline.
     NoLeader,
-    /// The outcome is unknown.
+    /// The request timed out, so the change may or may not have been made.
     TimedOut,
     /// The process is stopping.
     Stopped,
 }
 
-/// Asks the leader about leases when it is another node: renewals are not written to the log.
+/// The interface through which a follower forwards lease requests to the leader. Renewals are not
+/// written to the log, so only the leader can serve them.
 pub trait LeaderLeases: Send + Sync + 'static {
-    /// Renews on the leader; the seconds it now has, 0 if the lease is gone.
+    /// Renews a lease on the leader. Returns its TTL in seconds, or 0 if the lease does not exist.
     fn renew(
         &self,
         leader: NodeId,
         id: LeaseId,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<i64, Status>>;
-    /// Asks the leader how long a lease still has.
+    /// Requests the remaining time of a lease from the leader.
     fn time_to_live(
         &self,
         leader: NodeId,
@@ -196,28 +203,29 @@ pub trait LeaderLeases: Send + Sync + 'static {
 
 /// Makes, lists and removes the backups that are stored on this server.
 pub trait BackupManagement: Send + Sync + 'static {
-    /// Does what is asked for. What was begun is finished if the caller no longer waits.
+    /// Executes a backup request. An operation that has started is completed even if the caller
+    /// stops waiting.
     fn carry_out(
         &self,
         request: node::BackupsRequest,
     ) -> BoxFuture<'_, Result<node::BackupsReply, Status>>;
 }
 
-/// A backup as etcd's tools read it, being made.
+/// A backup in the format of etcd's tools, which is produced while it is read.
 pub struct BackupStream {
-    /// Exactly how many bytes `reader` returns.
+    /// The exact number of bytes that `reader` returns.
     pub bytes: u64,
     /// The bytes of a bbolt file.
     pub reader: Box<dyn io::Read + Send>,
 }
 
-/// Starts a backup of the store as it is now. May block.
+/// A function that starts a backup of the store's current state. It may block.
 pub type BackupSource = Arc<dyn Fn() -> io::Result<BackupStream> + Send + Sync>;
 
-/// Gives back the space of the store's file that holds nothing. May block.
+/// A function that returns the unused space of the store's file to the file system. It may block.
 pub type Defragment = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// Has this server try its URLs.
+/// A function that sends a test notification to each of this server's notification URLs.
 pub type TestMessages = Arc<
     dyn Fn(TestMessagesRequest) -> k3s_server_base::env::BoxFuture<'static, TestMessagesReply>
         + Send
@@ -230,27 +238,27 @@ pub type BoardReports = Arc<dyn Fn() -> k3s_server_base::proto::node::BoardsRepl
 /// The components from which the etcd services are built.
 #[derive(Clone)]
 pub struct ApiParts {
-    /// The node.
+    /// The Raft node that replicates writes and confirms reads.
     pub node: Node,
     /// The hub that serves watchers.
     pub hub: Hub,
     /// The lease timers.
     pub leases: Arc<Leases>,
-    /// Time and randomness.
+    /// The access to the clock and to randomness.
     pub env: Env,
-    /// Changes of members.
+    /// The handler of membership changes.
     pub membership: Arc<dyn Membership>,
-    /// The way to the leader; `None` where there is only one member.
+    /// Forwards lease requests to the leader. It is `None` if the cluster can have only one member.
     pub leader_leases: Option<Arc<dyn LeaderLeases>>,
-    /// `etcdctl snapshot save`.
+    /// The source of backups for `etcdctl snapshot save`.
     pub backup: BackupSource,
-    /// `k3s-server etcd-snapshot`.
+    /// The handler of `k3s-server etcd-snapshot`.
     pub backups: Arc<dyn BackupManagement>,
-    /// `k3s-server status`, for all boards.
+    /// The source of the reports of all boards, for `k3s-server status`.
     pub boards: BoardReports,
-    /// `k3s-server notify test`.
+    /// The handler of `k3s-server notify test`.
     pub test_messages: TestMessages,
-    /// `etcdctl defrag`.
+    /// The handler of `etcdctl defrag`.
     pub defragment: Defragment,
     pub settings: ApiSettings,
     /// This server's critical flags.

@@ -1,16 +1,16 @@
-//! Streams a large range in pieces that fit a gRPC message, all at one revision.
+//! Streams a large range in chunks that each fit into a gRPC message, all at the same revision.
 //!
-//! Kubernetes 1.37 lists through this call. Each piece is read on its own at the revision of the
-//! first, so that a slow client holds neither a thread nor an old state of the store; if that
-//! revision is compacted meanwhile, the stream ends with etcd's compacted error.
+//! Kubernetes 1.37 uses this call for lists. Each chunk is read separately, at the revision of the
+//! first one, so a slow client occupies neither a thread nor an old view of the store. If that
+//! revision is compacted meanwhile, the stream ends with etcd's compaction error.
 //!
 //! # Invariants
 //!
-//! - Keys ascend, none is repeated or missing.
-//! - Header, `more` and `count` are on the last piece only.
-//! - The header's revision is the store's when the first piece was read. Clients list, and then
-//!   watch from there: with a later revision they would miss what was written while the stream was
-//!   under way.
+//! - The keys are in ascending order, and none is repeated or missing.
+//! - Only the last chunk has a header, `more` and `count`.
+//! - The header contains the store's revision at the time when the first chunk was read. Clients
+//!   start a watch from that revision, so with a later one they would miss the writes that were
+//!   made during the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,36 +28,38 @@ use k3s_server_base::proto::etcdserverpb::range_request::SortTarget;
 use k3s_server_base::types::Revision;
 use k3s_server_store::apply::{Counting, List, Operations, has_filters, has_natural_order};
 
-/// Keys in the first piece, before anything is known of their size.
+/// The number of keys in the first chunk, which is read before their sizes are known.
 const FIRST_KEYS: i64 = 10;
 
-/// A call's deadline is for its beginning. After that a client may take its time, and other streams
-/// of its connection may be in the way; it hangs up when it has waited enough.
+/// The timeout for reading one chunk. The call's own deadline applies only to the start of the
+/// stream. After that, the client may read slowly or be delayed by its other streams, and it
+/// cancels the call if it has waited too long.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The position of a range stream.
 struct Cursor {
     api: Api,
     call: Call,
-    /// The range that is left; its limit is what is left of the client's, its revision that of the
-    /// first piece.
+    /// The request for the remaining range. Its limit is the rest of the client's limit, and its
+    /// revision is that of the first chunk.
     request: pb::RangeRequest,
     freshness: Freshness,
     pieces: Pieces,
-    /// Known after the first piece.
+    /// The totals of the stream, which are known after the first chunk.
     begun: Option<Begun>,
 }
 
 /// The values that the first chunk determines and the last chunk reports.
 #[derive(Clone, Copy, Debug)]
 struct Begun {
-    /// The store's revision, also where the client asks for an older one.
+    /// The store's revision, even if the client requested an older one.
     revision: Revision,
-    /// Keys in the whole range.
+    /// The number of keys in the whole range.
     count: i64,
 }
 
-/// Checks the request and waits for the read barrier, so that errors come before the first piece.
+/// Opens a range stream. Validates the request and waits for the read barrier first, so that these
+/// errors precede the first chunk.
 pub(super) async fn open(
     api: Api,
     mut request: pb::RangeRequest,
@@ -70,8 +72,8 @@ pub(super) async fn open(
     if has_filters(&request) {
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
-    // With a target and no order each piece would be sorted for itself, and the next one would not
-    // begin behind its last key. etcd 3.7.1 repeats and leaves out keys then.
+    // With a sort target but no order, each chunk would be sorted separately, and the next chunk
+    // would not start after its last key. etcd 3.7.1 repeats and omits keys in that case.
     request.sort_target = SortTarget::Key.into();
     let freshness = api.freshness(request.serializable, call.deadline).await?;
     api.parts().node.count(Operations::RANGE);
@@ -87,7 +89,7 @@ pub(super) async fn open(
 }
 
 impl Cursor {
-    /// The next piece, read when the one before is on its way.
+    /// Reads the next chunk, and returns its frames and the cursor for the rest, if any.
     async fn piece(mut self) -> Result<(Frames, Option<Self>), Status> {
         let keys = self.pieces.keys(self.request.limit);
         let request = pb::RangeRequest { limit: keys, ..self.request.clone() };
@@ -129,14 +131,14 @@ impl Cursor {
     }
 }
 
-/// One message, cut.
+/// The frames of one gRPC message.
 type Frames = Vec<Bytes>;
 
 fn frames(header: Option<pb::ResponseHeader>, list: List, permit: Permit) -> Frames {
     list::frames(Within::Stream, header, list, permit).collect()
 }
 
-/// The first key after this one.
+/// Returns the smallest key that is greater than `key`.
 fn after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);

@@ -1,7 +1,7 @@
-//! Compacts by itself, if `auto-compaction-mode` and `auto-compaction-retention` say how much
-//! history is kept. Kubernetes compacts on its own.
+//! Compacts the history automatically if `auto-compaction-mode` and `auto-compaction-retention` are
+//! set. Kubernetes does not need this, because it compacts by itself.
 //!
-//! As in etcd every server counts, and the leader compacts.
+//! As in etcd, every server samples the revision, but only the leader compacts.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use k3s_server_raft::Role;
 pub enum Retention {
     /// Keep the revisions written within this period.
     Time(Duration),
-    /// So many revisions.
+    /// Keep this many revisions.
     Revisions(i64),
 }
 
@@ -35,7 +35,7 @@ const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
 #[derive(Debug)]
 struct Schedule {
     retention: Retention,
-    /// The newest revisions of the time that is kept, the oldest first.
+    /// The samples of the newest revision during the retention period, oldest first.
     notes: VecDeque<(Instant, i64)>,
     /// The time of the last compaction, or of the schedule's creation.
     last: Instant,
@@ -54,7 +54,7 @@ impl Schedule {
         }
     }
 
-    /// Takes note of the newest revision. Returns to which one it is time to compact.
+    /// Records the newest revision, and returns the revision to compact to if a compaction is due.
     fn due(&mut self, now: Instant, newest: i64) -> Option<i64> {
         let time = match self.retention {
             Retention::Revisions(kept) => return Some(newest - kept).filter(|to| 0 < *to),
@@ -62,7 +62,7 @@ impl Schedule {
         };
         self.notes.push_back((now, newest));
         let is_old = |note: &(Instant, i64)| time <= now.saturating_duration_since(note.0);
-        // Of those that are old enough the newest one counts.
+        // Keep only the newest of the samples that are older than the retention period.
         while self.notes.get(1).is_some_and(is_old) {
             self.notes.pop_front();
         }
@@ -75,7 +75,7 @@ impl Schedule {
     }
 }
 
-/// Runs for as long as the node does.
+/// Compacts the history according to `retention`, for as long as the node runs.
 pub async fn keep(api: Api, retention: Retention) {
     let mut schedule = Schedule::new(retention, api.now());
     loop {
@@ -93,7 +93,7 @@ pub async fn keep(api: Api, retention: Retention) {
                 tracing::debug!(revision, "compacted");
             }
             Err(status) => {
-                tracing::warn!(revision, reason = status.message(), "history was not compacted");
+                tracing::warn!(revision, reason = status.message(), "automatic compaction failed");
                 task_health::failed(status.message());
             }
         }
@@ -124,7 +124,7 @@ mod tests {
     fn what_was_written_in_the_time_is_kept() {
         let minutes = Retention::Time(Duration::from_secs(600));
         assert_eq!(compactions(minutes, 1_900), [(660, 60), (1_260, 660), (1_860, 1_260)]);
-        // A day is compacted every hour.
+        // With a retention of one day, a compaction runs every hour.
         let day = compactions(Retention::Time(Duration::from_secs(86_400)), 95_000);
         assert_eq!(day, [(86_760, 360), (90_360, 3_960), (93_960, 7_560)]);
     }

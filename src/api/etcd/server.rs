@@ -1,9 +1,8 @@
-//! Puts the services on connections that the listener accepted.
+//! Runs the services on the connections that the listener has accepted.
 //!
-//! # Invariants
-//!
-//! - What one connection can make us hold is bounded: streams, header bytes, reset streams, message
-//!   size, requests on their way in (`intake`), and the answers that it has not read (`budget`).
+//! The memory that one connection can occupy is bounded. There are limits on its streams, header
+//! bytes, reset streams, message size, incoming requests (`intake`) and unread responses
+//! (`budget`).
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -48,17 +47,20 @@ use k3s_server_base::proto::node::admin_server::AdminServer;
 use k3s_server_base::proto::v3electionpb::election_server::ElectionServer;
 use k3s_server_base::proto::v3lockpb::lock_server::LockServer;
 
-/// Headers of one request. etcd's clients send a few hundred bytes.
+/// The maximum size of a request's headers. etcd's clients send a few hundred bytes.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 
-/// Calls that a client may give up before we look at them; more in one go is an attack.
+/// The maximum number of streams that a client may reset before the server has accepted them. More
+/// than this are treated as an attack.
 ///
-/// A server that stands still for some seconds finds every call that timed out meanwhile, with its
-/// reset right behind it. Kubernetes has thousands open on one connection, and all of its watches
-/// are lost with that connection. So it is as many as a client may have open.
+/// After a pause of a few seconds, the server finds every call that has timed out meanwhile, each
+/// followed by its reset. Kubernetes has thousands of calls on one connection, and would lose all
+/// its watches with that connection. The limit is therefore the number of streams that a client may
+/// have open.
 const PENDING_RESETS_MAX: usize = CONCURRENT_STREAMS_MAX as usize;
 
-/// Streams a client may make us reset before the connection is closed.
+/// The number of streams that the server resets because of a client's errors before it closes the
+/// connection.
 const LOCAL_RESETS_MAX: usize = 1_024;
 
 /// The idle time before a connection is pinged. This and the ping timeout are etcd's defaults.
@@ -71,21 +73,21 @@ const LINGER: Duration = Duration::from_millis(1_500);
 /// An error that ended serving before a shutdown was requested.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// The reflection service could not be made of our own descriptors.
+    /// The reflection service could not be built from the compiled-in descriptors.
     #[error("reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// The transport failed.
-    #[error("client connections: {0}")]
+    #[error("failed to serve client connections: {0}")]
     Transport(#[from] tonic::transport::Error),
 }
 
-/// Serves clients until `shutdown`, and then until the calls under way are done. Streams that have
-/// no end of their own are ended then, so that this does not take long unless a client does not
-/// read.
+/// Serves clients until `shutdown` completes, and then until the calls in progress have finished.
+/// Open-ended streams are ended at the shutdown, so it is quick unless a client does not read its
+/// responses.
 ///
-/// `incoming` yields accepted connections, after TLS where there is TLS. An error in it is one
-/// failed connection, not the end. `pages` answers what is not gRPC. `around` is a layer of the
-/// caller, such as counters, around all services.
+/// `incoming` yields accepted connections, after the TLS handshake if TLS is used. An error in it
+/// affects only one connection. `pages` serves the requests that are not gRPC. `around` is a layer
+/// that wraps all services, for example to collect metrics.
 pub async fn serve<IO, S>(
     api: Api,
     pages: axum::Router,
@@ -113,7 +115,7 @@ where
         stopped.notify_one();
     };
     let clock = Arc::clone(&api.parts().env.clock);
-    // Each where the services look for it.
+    // Store each part as a separate extension, which is where the services look for it.
     let unpack = |mut request: Request<tonic::body::Body>| {
         let extensions = request.extensions_mut();
         if let Some(Payer { account, lane, info }) = extensions.remove::<Payer<IO::ConnectInfo>>() {
@@ -143,11 +145,11 @@ where
     };
     tokio::select! {
         served = served => Ok(served?),
-        () = cut => unreachable!("connections that end end the serving"),
+        () = cut => unreachable!("this future never completes, because closing the connections ends the server"),
     }
 }
 
-/// Every service, behind the gate.
+/// Builds all services, and wraps them in the request filter.
 fn gate(api: &Api, pages: axum::Router) -> Result<Gate, ServeError> {
     let bytes_max = api.settings().message_bytes_max();
     let (_reporter, health) = tonic_health::server::health_reporter();
@@ -156,7 +158,8 @@ fn gate(api: &Api, pages: axum::Router) -> Result<Gate, ServeError> {
             .register_encoded_file_descriptor_set(k3s_server_base::proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    /// Each service type has its own method of this name.
+    /// Sets the size limit on a service. This is a macro, because the generated servers share no
+    /// trait for the method.
     macro_rules! limited {
         ($server:ident($service:expr)) => {
             $server::new($service).max_decoding_message_size(bytes_max)

@@ -7,7 +7,7 @@ pub(super) fn asked_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// Reads gRPC's timeout: up to eight digits and a unit.
+/// Parses a gRPC timeout, which consists of up to eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let unit_at = text.len().checked_sub(1)?;
     let (digits, unit) = (text.get(..unit_at)?, text.get(unit_at..)?);

@@ -1,13 +1,15 @@
-//! Refuses malformed requests, with etcd's errors and in etcd's order, before anything is done.
+//! Validates requests before they are executed, with etcd's errors and in etcd's order.
 //!
-//! Pure: a request goes in, an answer or nothing comes out. What depends on the store (does the
-//! lease exist, is the revision compacted) is decided where the request is applied.
+//! The checks depend only on the request. Conditions that depend on the store, such as whether a
+//! lease exists or a revision is compacted, are checked when the request is applied.
 //!
 //! # Invariants
 //!
-//! - Recursion is bounded: transactions nested deeper than [`TXN_DEPTH_MAX`] are refused like ones
-//!   with too many operations, here or already by the protobuf decoder (`gate` words that refusal).
-//! - Cost is about linear in the request: the operation count is checked before overlaps are.
+//! - Recursion is bounded. A transaction that is nested deeper than [`TXN_DEPTH_MAX`] is rejected
+//!   like one with too many operations, either here or by the protobuf decoder, whose error `gate`
+//!   rewrites.
+//! - The cost is roughly linear in the size of the request, because the number of operations is
+//!   checked before overlaps are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,7 +25,7 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request;
 /// 10 bytes, and the field's tag and length. Measured on a server with the shorter id.
 const ENVELOPE_BYTES: usize = 17;
 
-/// Checks a range.
+/// Validates the key and the sort options of a range request.
 pub fn range(request: &pb::RangeRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() {
         return Err(EtcdError::EmptyKey);
@@ -33,7 +35,7 @@ pub fn range(request: &pb::RangeRequest) -> Result<(), EtcdError> {
     if known { Ok(()) } else { Err(EtcdError::InvalidSortOption) }
 }
 
-/// Checks a put.
+/// Validates that a put has a key and no contradictory options.
 pub fn put(request: &pb::PutRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() {
         return Err(EtcdError::EmptyKey);
@@ -47,12 +49,12 @@ pub fn put(request: &pb::PutRequest) -> Result<(), EtcdError> {
     Ok(())
 }
 
-/// Checks a delete.
+/// Validates that a delete has a key.
 pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), EtcdError> {
     if request.key.is_empty() { Err(EtcdError::EmptyKey) } else { Ok(()) }
 }
 
-/// Checks a transaction and everything in it.
+/// Validates a transaction and all its operations, and checks that it writes no key twice.
 pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     txn_shape(request, ops_max, TXN_DEPTH_MAX)?;
     Writes::of(&request.success)?;
@@ -60,8 +62,8 @@ pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     Ok(())
 }
 
-/// The budget is spent level by level: what the largest list of a level leaves is what each nested
-/// transaction gets.
+/// Validates a transaction's size, depth and operations. The longest list of each level is
+/// subtracted from `ops_max`, and each nested transaction may use the remainder.
 fn txn_shape(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Result<(), EtcdError> {
     let largest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = ops_max.checked_sub(largest) else { return Err(EtcdError::TooManyOps) };
@@ -116,7 +118,8 @@ impl<'a> Writes<'a> {
         Ok(())
     }
 
-    /// Only one branch of a nested transaction runs, so the two may put the same key.
+    /// Adds the writes of a nested transaction. Only one of its branches runs, so both may put the
+    /// same key.
     fn add_nested(&mut self, nested: &'a pb::TxnRequest) -> Result<(), EtcdError> {
         let then = Self::of(&nested.success)?;
         let otherwise = Self::of(&nested.failure)?;
@@ -130,20 +133,21 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// The union of deleted ranges: disjoint, by start.
+/// The union of the deleted ranges, as a map from start to end of disjoint ranges.
 #[derive(Default)]
 struct Deletes<'a>(BTreeMap<&'a [u8], &'a [u8]>);
 
-/// A single key as a range would end at `key + 0x00`, which would have to be allocated; points are
-/// kept apart.
+/// A single key is stored with an end that equals its start, because its real end, `key + 0x00`,
+/// would have to be allocated.
 impl<'a> Deletes<'a> {
     fn add(&mut self, key: &'a [u8], range_end: &'a [u8]) {
         match range_end {
-            // `[key, key]` stands for the point: no range has an end that is not after its start.
+            // `[key, key]` is unambiguous, because the end of a real range is always after its
+            // start.
             [] => self.insert(key, key),
             _ if key < range_end => self.insert(key, range_end),
-            // An open-ended delete (`range_end` "\0") is an empty range to etcd's own check, so it
-            // overlaps nothing.
+            // etcd's own check treats an open-ended delete (`range_end` "\0") as an empty range, so
+            // it overlaps nothing.
             _ => {}
         }
     }
@@ -152,14 +156,14 @@ impl<'a> Deletes<'a> {
         if end == start && self.contain(start) {
             return;
         }
-        // The range that begins before us may reach into us.
+        // Merge with the preceding range if it overlaps the new one.
         if let Some((before, before_end)) = self.0.range(..=start).next_back()
             && start < *before_end
         {
             start = before;
             end = end.max(before_end);
         }
-        // Those that begin inside us are part of us.
+        // Merge with the ranges that start inside the new one.
         while let Some((inside, inside_end)) = self.0.range(start..).next()
             && *inside < end
         {
@@ -183,7 +187,7 @@ impl<'a> Deletes<'a> {
     }
 }
 
-/// Refuses what etcd would not put in its log.
+/// Rejects a request that is too large for etcd's log.
 pub fn size(request: &impl Message, request_bytes_max: usize) -> Result<(), EtcdError> {
     if request_bytes_max < request.encoded_len() + ENVELOPE_BYTES {
         return Err(EtcdError::RequestTooLarge);
@@ -191,10 +195,11 @@ pub fn size(request: &impl Message, request_bytes_max: usize) -> Result<(), Etcd
     Ok(())
 }
 
-/// Shortest time that a lease lives: etcd's, with K3s' election timeout.
+/// The minimum TTL of a lease, which is that of etcd with K3s' election timeout.
 const TTL_SECS_MIN: i64 = 2;
 
-/// The TTL a lease gets. As in etcd, one that is too small or negative is raised.
+/// Returns the TTL to grant for a requested TTL. As in etcd, a value that is too small or negative
+/// is raised to the minimum.
 pub fn ttl(asked_secs: i64) -> Result<i64, EtcdError> {
     if LEASE_TTL_SECS_MAX < asked_secs {
         return Err(EtcdError::LeaseTtlTooLarge);
@@ -202,8 +207,8 @@ pub fn ttl(asked_secs: i64) -> Result<i64, EtcdError> {
     Ok(asked_secs.max(TTL_SECS_MIN))
 }
 
-/// Whether a read-only transaction is content with old data: each of its ranges says so. As in
-/// etcd, one without ranges is.
+/// Returns whether a read-only transaction may read stale data, because all its operations are
+/// serializable ranges. As in etcd, this is true for a transaction without operations.
 pub fn is_serializable(request: &pb::TxnRequest) -> bool {
     request
         .success
@@ -212,7 +217,7 @@ pub fn is_serializable(request: &pb::TxnRequest) -> bool {
         .all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
-/// Bytes a put may add to the store, as etcd estimates them for the quota.
+/// Returns the number of bytes that a put may add to the store, as etcd estimates it for the quota.
 fn put_cost(request: &pb::PutRequest) -> u64 {
     const KEY_VALUE_OVERHEAD: u64 = 256;
     KEY_VALUE_OVERHEAD + request.key.len() as u64 + request.value.len() as u64
@@ -222,7 +227,7 @@ fn put_cost(request: &pb::PutRequest) -> u64 {
 /// A transaction includes both branches, because the branch is not known in advance.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Previous {
-    /// The ranges.
+    /// The ranges, as requests that would read them.
     pub ranges: Vec<pb::RangeRequest>,
 }
 
@@ -276,9 +281,9 @@ impl Previous {
     }
 }
 
-/// Bytes a request may add to the store; 0 for one that adds none.
+/// A request whose effect on the store's size can be estimated for the quota.
 pub trait Cost {
-    /// The estimate.
+    /// Returns the estimated number of bytes that the request adds to the store, which may be 0.
     fn cost(&self) -> u64;
 }
 
@@ -296,7 +301,8 @@ impl Cost for pb::LeaseGrantRequest {
 }
 
 impl Cost for pb::TxnRequest {
-    /// The dearer branch. Nested transactions count too, which etcd forgets before 3.6.14.
+    /// Returns the cost of the more expensive branch. Nested transactions count too, which etcd
+    /// omits before 3.6.14.
     fn cost(&self) -> u64 {
         let branch = |ops: &[pb::RequestOp]| -> u64 {
             ops.iter()

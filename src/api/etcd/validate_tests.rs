@@ -1,4 +1,5 @@
-//! Request checks: each refusal once, the overlap rule against a plain model.
+//! Tests of request validation. Each error is tested once, and the overlap check is compared with a
+//! simple model.
 
 use super::*;
 use bytes::Bytes;
@@ -97,7 +98,7 @@ fn nested_transactions_share_the_budget_of_their_level() {
     assert_eq!(txn(&request, OPS_MAX), Err(EtcdError::TooManyOps));
 }
 
-/// A transaction with this many levels, and an operation in the innermost.
+/// Returns a transaction with this many levels, and an operation in the innermost one.
 fn nested(levels: usize) -> pb::TxnRequest {
     let mut success = vec![put_op("k")];
     for _ in 1..levels {
@@ -110,12 +111,12 @@ fn nested(levels: usize) -> pb::TxnRequest {
 fn deep_nesting_is_refused_before_it_costs_stack() {
     assert_eq!(txn(&nested(TXN_DEPTH_MAX), OPS_MAX), Ok(()));
     assert_eq!(txn(&nested(TXN_DEPTH_MAX + 1), usize::MAX), Err(EtcdError::TooManyOps));
-    // The count of operations, as in etcd, where the operator lowered it.
+    // As in etcd, the limit on operations also limits the depth if the operator has lowered it.
     assert_eq!(txn(&nested(8), 8), Ok(()));
     assert_eq!(txn(&nested(9), 8), Err(EtcdError::TooManyOps));
 }
 
-/// The limit is the decoder's, not one level less: what may be nested is what can be read back from
+/// The depth limit must equal the decoder's, so that every accepted transaction can be decoded from
 /// the log.
 #[test]
 fn protobuf_decoding_stops_where_validation_does() {
@@ -187,7 +188,7 @@ fn deleted_ranges_agree_with_a_plain_list() {
         for key in ["a", "aa", "b", "bb", "c", "cc", "d", "dd", "e", "ee", "f", "ff"] {
             let expected = plain.iter().any(|(start, end)| match *end {
                 "" => *start == key,
-                // Sorts before every start, so it covers nothing, as in etcd.
+                // This end sorts before every start, so the range covers nothing, as in etcd.
                 end => *start <= key && key < end,
             });
             assert_eq!(deletes.contain(key.as_bytes()), expected, "{round}: {plain:?} {key}");

@@ -1,13 +1,13 @@
-//! The Watch service: one task for each stream carries requests to the hub and messages to the
-//! client.
+//! The Watch service. One task for each stream passes the client's requests to the hub, and the
+//! hub's messages to the client.
 //!
 //! # Invariants
 //!
-//! - While the client does not read, its requests are not read either: what it can make us queue is
-//!   bounded.
-//! - A message is taken from its queue, and history is read, only when there is room for it.
-//! - A stream that asked for a leader ends with "no leader" when there has been none for three
-//!   elections.
+//! - While a client does not read its responses, its requests are not read either, so the data that
+//!   it can queue is bounded.
+//! - A message is dequeued, and history is read, only after memory has been reserved for it.
+//! - A stream that requires a leader ends with "no leader" after three election timeouts without
+//!   one.
 
 use std::future;
 use std::time::Duration;
@@ -34,24 +34,25 @@ use k3s_server_store::watch::{
     Body, Create, WatchError, WatchMessage, WatchStream, fragments, response,
 };
 
-/// Messages handed to gRPC before it asks for more. Their bytes are accounted for.
+/// The number of encoded messages that are buffered for gRPC. Their memory is accounted for.
 const OUTBOX_MESSAGES: usize = 4;
 
-/// Requests wait while so much is queued for the client.
+/// The amount of data queued for a client at which its requests are no longer read.
 const BACKLOG_BYTES_MAX: u64 = 256 << 10;
 
-/// Previous versions looked up without leaving the task; more go to the blocking pool.
+/// The maximum number of previous versions that are looked up in the stream's own task. More are
+/// looked up on a blocking thread.
 const INLINE_LOOKUPS_MAX: usize = 8;
 
-/// A message may turn out larger than it was thought to be, by what `prev_kv` adds. It then waits
-/// for more room while it has some, so not for long: the stream ends, and the client goes on where
-/// it was with another one.
+/// The timeout for reserving more memory when `prev_kv` makes a message larger than estimated. It
+/// is short, because the stream holds memory while it waits. After the timeout, the stream ends and
+/// the client resumes on a new one.
 const MORE_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// etcd's shortest progress interval.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Serves etcd's watch streams.
+/// The gRPC service for etcd's Watch API.
 #[derive(Debug)]
 pub(super) struct WatchService(pub(super) Api);
 
@@ -78,14 +79,15 @@ impl Watch for WatchService {
     }
 }
 
-/// The next messages of a stream, and their room.
+/// Waits for the next messages of a watch stream, and returns them with the permit for their
+/// memory.
 pub(super) async fn next_messages(
     stream: &WatchStream<Store>,
     caller: &Account,
 ) -> Result<(Vec<WatchMessage>, Permit), Status> {
     loop {
         let bytes = stream.upcoming().await.map_err(|error| stream_failed(&error))?;
-        // Once as they are, once encoded.
+        // Reserve twice the size, for the messages and for their encoding.
         let permit = caller.reserve(2 * bytes, None).await?;
         let messages = stream.take(bytes).await.map_err(|error| stream_failed(&error))?;
         if !messages.is_empty() {
@@ -107,7 +109,7 @@ impl Session {
         let result = self.serve(&mut requests, needs_leader).await;
         if let Err(status) = result {
             tracing::debug!(code = ?status.code(), reason = status.message(), "watch stream ended");
-            // A client that is gone does not need to hear why.
+            // The client may already have disconnected.
             drop(self.outbox.send(Err(status)).await);
         }
     }
@@ -139,7 +141,7 @@ impl Session {
                 }
                 request = requests.message(), if listen => match request? {
                     Some(request) => self.api.look_up(|| self.take(request)).await?,
-                    // It has said all that it wants, and goes on listening.
+                    // The client has closed its side of the stream, but still receives events.
                     None => may_ask = false,
                 },
                 _ = progress.tick() => self.stream.tick(),
@@ -166,13 +168,14 @@ impl Session {
                 self.stream.cancel(cancel.watch_id, self.api.revision()?);
             }
             Some(RequestUnion::ProgressRequest(_)) => self.stream.request_progress(),
-            // As in etcd: a request of a kind from the future is no reason to end the stream.
+            // As in etcd, a request of an unknown kind does not end the stream.
             None => {}
         }
         Ok(())
     }
 
-    /// `false` when the client is gone.
+    /// Encodes messages and queues them for the client. Returns `false` if the client has
+    /// disconnected.
     async fn send(&self, messages: Vec<WatchMessage>, mut permit: Permit) -> Result<bool, Status> {
         let mut pieces = Vec::with_capacity(messages.len());
         for message in messages {
@@ -190,7 +193,7 @@ impl Session {
         if !permit.grow(bytes) {
             let deadline = self.api.now() + MORE_ROOM_TIMEOUT;
             let more = self.call.account.reserve(bytes, Some(deadline)).await;
-            // What the client may take for a lost connection.
+            // Use an error after which the client reconnects.
             let more = more.map_err(|_| EtcdError::TimedOut)?;
             permit.settle(bytes);
             drop(more);

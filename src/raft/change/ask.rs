@@ -1,4 +1,5 @@
-//! Any member's side of a change: brings it to the leader, and waits until it is seen here.
+//! The requesting side of a membership change. Any member sends the change to the leader, and then
+//! waits until its own status shows the result.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use crate::{Member, Node, ProposeError, Status};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::NodeId;
 
-/// Whether the members, as this node sees them, are as wanted.
+/// Returns whether this node's status already shows the result of the change.
 fn is_visible(change: &Change, status: &Status) -> bool {
     let find = |id: NodeId| status.members.iter().find(|member| member.id == id);
     match change {
@@ -33,31 +34,33 @@ fn is_visible(change: &Change, status: &Status) -> bool {
 /// The timeout for another member to remove this node so that it can quarantine its data.
 const ANSWER_MILLIS: u64 = 5_000;
 
-/// Rest before the next one is asked.
+/// The delay before the request is retried with the next member.
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Adds a member without a vote. Safe to repeat.
+    /// Adds a member as a learner. The call is idempotent.
     pub async fn add_learner(&self, member: &Member, deadline: Instant) -> Result<(), ChangeError> {
         self.change(Change::AddLearner(member.clone()), deadline).await
     }
 
-    /// Removes a member for good.
+    /// Removes a member permanently.
     pub async fn remove_member(&self, id: NodeId, deadline: Instant) -> Result<(), ChangeError> {
         self.change(Change::Remove(id, Leaving::Removed), deadline).await
     }
 
-    /// Takes this node out, to come back as another one, if the others are a quorum without it.
+    /// Removes this node so that it can rejoin under a new id. Fails unless the other voters form a
+    /// quorum without this node.
     pub async fn set_aside(&self, deadline: Instant) -> Result<(), ChangeError> {
         match self.change(Change::Remove(self.id(), Leaving::SetAside), deadline).await {
-            // Another leader has finished it meanwhile.
+            // A new leader has completed the removal in the meantime.
             Err(ChangeError::NotFound) => Ok(()),
             result => result,
         }
     }
 
-    /// Asks the other members in turn to remove this node, whose state is lost and whose own Raft
-    /// may have stopped. They refuse if they would have no quorum without it.
+    /// Requests this node's removal from each of the other members in turn. This is for a node
+    /// whose state is lost and whose own Raft instance may have stopped. The leader refuses if the
+    /// remaining voters would have no quorum.
     pub async fn set_aside_by_others(&self, deadline: Instant) -> Result<(), ChangeError> {
         let members = self.status().members;
         let others: Vec<&Member> = members.iter().filter(|one| one.id != self.id()).collect();
@@ -91,12 +94,12 @@ impl Node {
         Err(last)
     }
 
-    /// Gives a learner its vote, once it has caught up.
+    /// Promotes a learner to a voter. Fails if the learner has not caught up.
     pub async fn promote(&self, id: NodeId, deadline: Instant) -> Result<(), ChangeError> {
         self.change(Change::Promote(id), deadline).await
     }
 
-    /// Changes how a member is reached.
+    /// Updates a member's contact details, such as its URLs.
     pub async fn update_member(
         &self,
         member: &Member,
@@ -105,7 +108,8 @@ impl Node {
         self.change(Change::Update(member.clone()), deadline).await
     }
 
-    /// Hands leadership to another voter, and returns when it leads. Any member may be asked.
+    /// Transfers leadership to another voter, and returns once that voter is the leader. Can be
+    /// called on any member.
     pub async fn transfer_leader(&self, to: NodeId, deadline: Instant) -> Result<(), ProposeError> {
         let changed = self.change(Change::TransferLeader(to), deadline).await;
         changed.map_err(|error| match error {
@@ -121,7 +125,7 @@ impl Node {
         })
     }
 
-    /// Has the leader make the change, and returns when this node sees it.
+    /// Sends the change to the leader, and returns once this node's status shows the result.
     async fn change(&self, change: Change, deadline: Instant) -> Result<(), ChangeError> {
         let mut last = ChangeError::NoLeader;
         let attempts = self.change_until_done(&change, deadline, &mut last);
@@ -131,7 +135,8 @@ impl Node {
         }
     }
 
-    /// `last` is what to say when time runs out.
+    /// Retries the change until it succeeds or fails permanently. Keeps `last` set to the error
+    /// that the caller should return if the deadline passes.
     async fn change_until_done(
         &self,
         change: &Change,
@@ -155,13 +160,13 @@ impl Node {
             };
             match result {
                 Ok(()) => return self.wait_visible(change).await,
-                // The leader before has done it.
+                // An earlier attempt has already removed the node, under the previous leader.
                 Err(ChangeError::NotFound)
                     if may_be_done && matches!(change, Change::Remove(..)) =>
                 {
                     return Ok(());
                 }
-                // The leader ends the connections of a node that it removes, before it answers.
+                // The leader closes the connections of a node that it removes before it responds.
                 Err(ChangeError::TimedOut) if self.is_own_removal(change) => {
                     (may_be_done, is_unknown) = (true, true);
                     if !trail.missed(None).await {
@@ -184,13 +189,14 @@ impl Node {
         }
     }
 
-    /// Whether the change takes this node out.
+    /// Returns whether the change removes this node.
     fn is_leaving(&self, change: &Change) -> bool {
         matches!(change, Change::Remove(id, _) | Change::Replace { old: id, .. } if *id == self.id())
     }
 
-    /// Whether an operator removes this node. One that sets itself aside does not ask again: the
-    /// refusal would start its rejoin a second time, beside its caller.
+    /// Returns whether the change is an operator's removal of this node. A node that leaves in
+    /// order to rejoin does not retry after a timeout, because the refusal of the retry would start
+    /// a second rejoin, concurrently with the caller's.
     fn is_own_removal(&self, change: &Change) -> bool {
         *change == Change::Remove(self.id(), Leaving::Removed)
     }
@@ -199,8 +205,8 @@ impl Node {
         self.status().leader.is_some_and(|leader| leader != self.id())
     }
 
-    /// Some other member, each in turn: one that was removed while it led is told nothing any more,
-    /// and has to ask.
+    /// Returns one of the other members, in round-robin order. A node that was removed while it was
+    /// the leader receives no further messages, so it has to query the others.
     fn another(&self, turn: usize) -> Option<NodeId> {
         let status = self.status();
         let others = status.members.iter().map(|member| member.id).filter(|id| *id != self.id());
@@ -209,7 +215,7 @@ impl Node {
     }
 
     async fn wait_visible(&self, change: &Change) -> Result<(), ChangeError> {
-        // A node that has left is sent nothing any more, not even that.
+        // A removed node receives no more entries, not even the one that removes it.
         if self.is_leaving(change) {
             return Ok(());
         }
@@ -232,8 +238,8 @@ impl Node {
         let call = self.transport().call(leader, Method::ChangeMembers, request, timeout);
         let answer = tokio::select! {
             answer = call => answer,
-            // What it made of the change will be seen: asking another one for the same change does
-            // no harm.
+            // The deposed leader may have made the change. Sending the same change to the new
+            // leader is harmless.
             () = self.relay().deposed(leader.id) => return Err(ChangeError::NoLeader),
         };
         match answer {

@@ -1,4 +1,5 @@
-//! The leader's side of a change: checks the plan against the members that answer, and proposes it.
+//! The leader's side of a membership change. The leader checks the plan against the members that
+//! currently respond, and then proposes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,7 +35,7 @@ pub(crate) const LAG_MAX: u64 = 256;
 /// The timeout of a member's liveness probe.
 pub(crate) const PROBE: Duration = Duration::from_secs(1);
 
-/// Rest before a change that met another one, or no leader, is tried again.
+/// The delay before a change is retried because another change was in progress.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The timeout for recording that a node has left. The leader's periodic tasks retry it.
@@ -65,12 +66,14 @@ fn outcome<T>(result: Changed<T>) -> Result<(), ChangeError> {
 }
 
 impl Node {
-    /// Answers [`Method::ChangeMembers`].
+    /// Handles a [`Method::ChangeMembers`] request.
     pub(crate) async fn answer_change_members(&self, request: Bytes) -> Result<Bytes, Refused> {
         let request = wire::ChangeMembersRequest::decode(request)
             .map_err(|error| Refused::Malformed(error.to_string()))?;
         let change = request.change.map(wanted);
-        let change = change.ok_or_else(|| Refused::Malformed("no change".to_owned()))?;
+        let change = change.ok_or_else(|| {
+            Refused::Malformed("the request contains no membership change".to_owned())
+        })?;
         let timeout = asked_timeout(request.timeout_millis);
         let done = async {
             loop {
@@ -88,14 +91,15 @@ impl Node {
         Ok(reply(result).encode_to_vec().into())
     }
 
-    /// Goes on when the caller goes away: another leader would have to finish half a change.
+    /// Makes a change in a separate task, which continues if the caller is cancelled. Otherwise the
+    /// change could remain half done until a leader completes it.
     pub(crate) async fn change_to_its_end(&self, change: Change) -> Result<(), ChangeError> {
         let node = self.clone();
         let made = tokio::spawn(async move { node.change_here(&change).await });
         made.await.unwrap_or(Err(ChangeError::Stopped))
     }
 
-    /// Makes a change as the leader.
+    /// Checks and proposes a change on this node, which must be the leader.
     async fn change_here(&self, change: &Change) -> Result<(), ChangeError> {
         let roster = self.roster().await?;
         if let Change::TransferLeader(to) = change {
@@ -111,7 +115,8 @@ impl Node {
         let Some(plan) = plan(change, &roster)? else { return Ok(()) };
         self.check(&plan, &roster).await?;
         let leaves = plan.retires.as_ref().is_some_and(|(leaving, _)| *leaving == self.id());
-        // Better if another leader removes this one: it stays to write it down.
+        // Prefer that another leader removes this node, because that leader remains a member and
+        // can record the retirement.
         if leaves && self.step_aside(&roster).await.is_ok() {
             return Err(ChangeError::NoLeader);
         }
@@ -119,7 +124,7 @@ impl Node {
         self.retire_all(first).await?;
         self.propose_members(plan.change, &roster).await?;
         announce!(EventId::MembersChanged, "members changed: {}", plan.words);
-        // If that fails now, the leader's duties do it.
+        // If this fails, the leader's periodic tasks record the retirement later.
         drop(self.retire_all(then).await);
         Ok(())
     }
@@ -142,7 +147,7 @@ impl Node {
             announce!(
                 EventId::ChangeRefused,
                 { fields::REASON } = %numbers,
-                "members stay as they are: {numbers}"
+                "refused a membership change that would lose the quorum: {numbers}"
             );
             return Err(ChangeError::QuorumLost(numbers));
         }
@@ -168,13 +173,13 @@ impl Node {
     pub(crate) async fn finish_change(&self, roster: &Roster) -> Result<(), ChangeError> {
         self.propose_members(ChangeMembers::AddVoterIds(BTreeSet::new()), roster).await?;
         for id in &roster.leaving {
-            // If that fails now, the leader's duties do it.
+            // If this fails, the leader's periodic tasks record the retirement later.
             drop(self.retire(*id, roster.why_left(*id)).await);
         }
         Ok(())
     }
 
-    /// Writes down that nodes have left, or leave now.
+    /// Records each of the nodes as retired, with its reason.
     async fn retire_all(&self, leaving: Vec<(NodeId, String)>) -> Result<(), ChangeError> {
         for (id, reason) in leaving {
             self.retire(id, reason).await?;
@@ -187,12 +192,12 @@ impl Node {
         let command = Command::Cluster(wire::ClusterChange { change: Some(retire) });
         let written = self.propose(command, self.env().clock.now() + RETIRE).await;
         written.map(drop).map_err(|error| {
-            tracing::warn!(node = %id, %error, "the end of a member is not written down yet");
+            tracing::warn!(node = %id, %error, "failed to record a removed member as retired; will retry");
             ChangeError::TimedOut
         })
     }
 
-    /// The members now, if this node leads.
+    /// Returns the current membership. Fails with `NoLeader` if this node is not the leader.
     pub(crate) async fn roster(&self) -> Result<Roster, ChangeError> {
         let id = self.id();
         let look = self.raft().with_raft_state(move |state| {
@@ -230,13 +235,13 @@ impl Node {
             .collect()
     }
 
-    /// The members that answer now, this node included, and for how long each one's card has kept
-    /// an fsync waiting. As leader.
+    /// Probes all members as their leader. Returns the health of those that respond, including this
+    /// node.
     pub(crate) async fn probe(&self, roster: &Roster) -> BTreeMap<NodeId, Health> {
         self.probe_telling(roster, false).await
     }
 
-    /// Tells the followers to elect another leader.
+    /// Notifies the followers that this leader resigns, so that they elect another one.
     pub(crate) async fn tell_resignation(&self, roster: &Roster) {
         self.probe_telling(roster, true).await;
     }

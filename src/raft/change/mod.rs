@@ -1,21 +1,23 @@
-//! Changes of the membership: asked of any member, made by the leader, one at a time, checked
-//! before they are proposed.
+//! Membership changes. A change can be requested on any member. The leader checks each change
+//! before proposing it, and makes one change at a time.
 //!
-//! # Shape
+//! # Structure
 //!
-//! `plan` says what is wanted, and decides from the members what to propose. `ask`: any member
-//! brings a change to the leader. `carry_out`: the leader makes it; a change of voters is held
-//! against the members that answer *now*. `wire`: what the two say to each other. What is half done
-//! when a leader dies is finished by the next one (`duties`).
+//! `plan` defines the changes, and derives the proposal from the current membership. `ask` sends a
+//! change to the leader. `carry_out` runs on the leader, and checks a change of voters against the
+//! members that respond at that moment. `wire` converts the messages between the two. If a leader
+//! dies in the middle of a change, the next leader completes it (`leadership::leader_tasks`).
 //!
 //! # Invariants
 //!
-//! - No change leaves fewer living voters than a quorum; the last voter is never removed.
-//! - A learner gets its vote only when it has what the leader has, and answers.
-//! - A change starts from a membership that is uniform, that is the one it was checked against, and
-//!   whose leader has committed in its own term. Two leaders' changes of one membership then have a
-//!   set of voters in common, on which `read` and Raft rely.
-//! - A node that leaves is retired: ids are never given again, and one that was removed stays out.
+//! - No change leaves fewer responsive voters than a quorum, and the last voter is never removed.
+//! - A learner is promoted only if it responds and has caught up with the leader's log.
+//! - A change starts only from the membership that it was checked against. That membership is not
+//!   joint, and its leader has committed an entry in its own term. Changes that two leaders make to
+//!   the same membership therefore have a voter set in common, on which Raft and `requests::read`
+//!   rely.
+//! - A node that leaves is recorded as retired. Its id is never reused, and a node that an operator
+//!   has removed does not rejoin by itself.
 
 mod ask;
 mod carry_out;

@@ -1,4 +1,4 @@
-//! Decides from the members, and nothing else, what to propose for a change.
+//! Derives the proposal for a membership change from the current members. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,21 +21,21 @@ pub enum ChangeError {
     #[error("not a learner")]
     NotLearner,
     /// The learner has not caught up with the leader's log, or does not respond.
-    #[error("the learner has not caught up")]
+    #[error("the learner has not caught up with the leader's log")]
     NotReady,
     /// The cluster already has the maximum number of learners.
-    #[error("as many nodes are being added as may be at a time: {}", limits::LEARNERS_MAX)]
+    #[error("too many servers are joining at the same time; the limit is {}", limits::LEARNERS_MAX)]
     TooManyLearners,
-    /// Too few voters would remain.
+    /// Too few responsive voters would remain for a quorum.
     #[error("the cluster would lose its majority: {0}")]
     QuorumLost(QuorumNumbers),
-    /// Another change is under way.
-    #[error("another change of members is under way")]
+    /// Another membership change is in progress.
+    #[error("another membership change is in progress")]
     Busy,
-    /// No leader within the deadline; nothing was changed.
+    /// No leader was found before the deadline. Nothing was changed.
     #[error("no leader")]
     NoLeader,
-    /// The outcome is unknown.
+    /// The request timed out, so the change may or may not have been made.
     #[error("request timed out")]
     TimedOut,
     /// This node is stopping.
@@ -47,9 +47,9 @@ pub enum ChangeError {
 /// decides whether the node may rejoin by itself under a new id, so it must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaving {
-    /// An operator removed it. It stays out.
+    /// An operator removed the node. It does not rejoin by itself.
     Removed,
-    /// A learner that made no progress. It comes back.
+    /// The leader removed a learner that made no progress. The node may join again.
     GivenUp,
     /// The node requested its removal because its card is damaged. It rejoins without data.
     SetAside,
@@ -65,24 +65,26 @@ impl Leaving {
         }
     }
 
-    /// The words for nodes that a reset leaves behind. They begin alike for ever, so that both
-    /// sides of a reset recognise them.
+    /// Returns the retirement reason for the nodes that a reset to the member `to` excludes. The
+    /// prefix must never change, because the servers on both sides of a reset recognise the reset
+    /// by it.
     pub(crate) fn by_reset(to: &Member) -> String {
         format!("{RESET_TO}{} ({}) alone", to.name, to.id)
     }
 
-    /// Whether one that is retired in these words was left behind by a reset: an operator decided
-    /// that, not a quorum.
+    /// Returns whether a retirement reason means that a reset excluded the node. Unlike the other
+    /// reasons, this is an operator's decision that no quorum has agreed to.
     pub fn was_reset(words: &str) -> bool {
         words.starts_with(RESET_TO)
     }
 
-    /// Whether a node that is retired in these words has lost its place to a new node of its name.
+    /// Returns whether a retirement reason means that a new node with the same name replaced the
+    /// node.
     pub fn was_replaced(words: &str) -> bool {
         words.starts_with(REPLACED_BY)
     }
 
-    /// Whether one that is retired in these words may join again by itself.
+    /// Returns whether a node with this retirement reason may rejoin without an operator's action.
     pub fn may_join_again(words: &str) -> bool {
         words == Self::GivenUp.words() || words == Self::SetAside.words()
     }
@@ -95,9 +97,9 @@ const REPLACED_BY: &str = "replaced by ";
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Change {
     AddLearner(Member),
-    /// A node that leaves to come back is recorded as leaving first: after a crash between the two,
-    /// the next leader would take it for removed by an operator. The next leader removes every node
-    /// that is recorded.
+    /// Removes a node. A node that may rejoin is recorded as retired before it is removed. With the
+    /// opposite order, a crash between the two steps would make the next leader assume that an
+    /// operator removed the node. The next leader removes every member that is recorded as retired.
     Remove(NodeId, Leaving),
     Promote(NodeId),
     Update(Member),
@@ -108,13 +110,13 @@ pub(crate) enum Change {
     TransferLeader(NodeId),
 }
 
-/// The members, as a leader sees them at one moment.
+/// The leader's view of the membership at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct Roster {
     pub(crate) vote: Vote,
     /// Whether the leader has committed an entry in its term.
     pub(crate) settled: bool,
-    /// A change is half done.
+    /// Whether the membership is joint, which means that a change is half done.
     pub(crate) joint: bool,
     /// The voters that the second step of a joint membership removes.
     pub(super) leaving: BTreeSet<NodeId>,
@@ -149,7 +151,7 @@ impl Roster {
     }
 }
 
-/// Voters of an earlier set that are not in the last.
+/// Returns the voters that are in an earlier set of a joint membership but not in the last set.
 pub(super) fn leaving(sets: &[BTreeSet<u64>]) -> BTreeSet<NodeId> {
     let Some((last, earlier)) = sets.split_last() else { return BTreeSet::new() };
     let leaving = earlier.iter().flatten().filter(|id| !last.contains(id));
@@ -162,11 +164,11 @@ pub(super) struct Plan {
     pub(super) change: ChangeMembers<u64, Contact>,
     /// A description of the change, for messages.
     pub(super) words: String,
-    /// The voters it leaves, if they become others.
+    /// The voters after the change, or `None` if the voters do not change.
     pub(super) voters: Option<BTreeSet<NodeId>>,
-    /// Nodes that must have the leader's log, and answer.
+    /// The node that must respond and have caught up before the change is proposed.
     pub(super) ready: Option<NodeId>,
-    /// Nodes that leave, and why.
+    /// The node that the change removes, and its retirement reason.
     pub(super) retires: Option<(NodeId, String)>,
     /// Whether the node is recorded as retired before the change instead of after it.
     pub(super) retires_first: bool,
@@ -201,12 +203,12 @@ pub(super) fn plan(change: &Change, roster: &Roster) -> Result<Option<Plan>, Cha
             }
             let mut voters = roster.voters();
             voters.insert(*id);
-            let words = format!("giving {} a vote", roster.name(*id));
+            let words = format!("promoting {}", roster.name(*id));
             let plan = Plan::new(ChangeMembers::AddVoterIds(one(*id)), words);
             Ok(Some(Plan { voters: Some(voters), ready: Some(*id), ..plan }))
         }
         Change::Replace { old, new } => plan_replacement(*old, *new, roster),
-        // Not a change of the membership.
+        // A leadership transfer does not change the membership.
         Change::TransferLeader(_) => Ok(None),
     }
 }
@@ -238,8 +240,8 @@ fn plan_removal(id: NodeId, why: Leaving, roster: &Roster) -> Result<Plan, Chang
     Ok(Plan { retires, retires_first, voters: Some(voters), ..plan })
 }
 
-/// The new one's vote and the end of the old one's are one change, so that the number of voters
-/// never moves.
+/// Plans the replacement of `old` by `new`. The promotion and the removal are a single change, so
+/// that the number of voters stays constant.
 fn plan_replacement(
     old: NodeId,
     new: NodeId,
@@ -283,7 +285,7 @@ mod tests {
         Member { id: id(number), name: format!("pi-{number}"), learner, ..Member::default() }
     }
 
-    /// Voters and learners.
+    /// Returns a membership with these voters and learners.
     fn roster(voters: &[u64], learners: &[u64]) -> Roster {
         let all = voters.iter().map(|id| (*id, false)).chain(learners.iter().map(|id| (*id, true)));
         Roster {

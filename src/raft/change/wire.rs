@@ -1,4 +1,4 @@
-//! A change and its answer, as members say them to each other.
+//! Converts membership changes and their results to and from protobuf messages.
 
 use super::plan::{Change, ChangeError, Leaving};
 use crate::quorum::QuorumNumbers;
@@ -12,7 +12,7 @@ pub(super) fn asked(change: &Change) -> Asked {
     match change {
         Change::AddLearner(member) => Asked::AddLearner(types::wire_member(member)),
         Change::Remove(id, Leaving::SetAside) => Asked::SetAside(id.get()),
-        // Only the leader gives up a learner, so that request never travels.
+        // Only the leader abandons a learner, so `GivenUp` is never sent to a peer.
         Change::Remove(id, Leaving::Removed | Leaving::GivenUp) => Asked::Remove(id.get()),
         Change::Promote(id) => Asked::Promote(id.get()),
         Change::Update(member) => Asked::Update(types::wire_member(member)),
@@ -65,7 +65,7 @@ pub(super) fn read_reply(reply: wire::ChangeMembersReply) -> Result<(), ChangeEr
         }
         Ok(Answer::Busy) => ChangeError::Busy,
         Ok(Answer::NoLeader) => ChangeError::NoLeader,
-        // The callee stops, this node does not; what became of the change is unknown.
+        // `Stopped` refers to the peer and not to this node. The result of the change is unknown.
         Ok(Answer::TimedOut | Answer::Stopped | Answer::Unknown) | Err(_) => ChangeError::TimedOut,
     })
 }

@@ -1,9 +1,11 @@
-//! Silences a leader that no quorum answers: a quorum that can talk to each other then gets another
-//! one, even if the old one still reaches some of it.
+//! Suspends the heartbeats of a leader that gets no response from a quorum. A quorum whose members
+//! can reach each other then elects a new leader, even if the old leader still reaches some of
+//! them.
 //!
-//! openraft has the same, but begins when its lease is over, after 1.7 s. A switch that restarts
-//! within two seconds would always cost an election: the network is back, and the leader is silent.
-//! So this begins when followers, too, would have given up the leader.
+//! openraft has the same mechanism, but it starts when the leader's lease expires, after 1.7 s. A
+//! network switch that restarts within two seconds would then always cause an election, because the
+//! leader would be silent when the network returns. This check starts only when the followers would
+//! have timed out too.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,7 +24,7 @@ type Now = InstantOf<TypeConfig>;
 #[derive(Clone)]
 pub(crate) struct CheckQuorum {
     raft: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>>>,
-    /// The time for which followers trust a silent leader.
+    /// The time without leader contact after which followers start an election.
     silent_max: Duration,
 }
 
@@ -36,7 +38,7 @@ impl CheckQuorum {
         let _first = self.raft.set(raft.data_metrics());
     }
 
-    /// Whether a leader that has led since then may send heartbeats.
+    /// Returns whether this node, which has been the leader since `since`, may send heartbeats.
     pub(crate) fn may_speak(&self, since: Now) -> bool {
         let answered = self.raft.get().and_then(|raft| raft.borrow_watched().last_quorum_acked);
         let answered = answered.map_or(since, |answered| since.max(*answered));
@@ -44,8 +46,9 @@ impl CheckQuorum {
     }
 }
 
-/// Silence and heartbeats take turns: when the others are there again, and have not agreed on
-/// another leader, they may keep this one.
+/// Returns whether to send heartbeats after this long without a response from a quorum. Periods
+/// without and with heartbeats alternate, so that followers that become reachable again can keep
+/// this leader if they have not elected another one.
 fn speaks(unanswered: Duration, silent_max: Duration) -> bool {
     let turn = (silent_max * 3 / 2).as_millis().max(1);
     match unanswered.checked_sub(silent_max) {

@@ -1,22 +1,24 @@
-//! Starts an election as soon as the leader's process has ended or its host is off, without waiting
-//! for the election timeout.
+//! Starts an election as soon as the leader's process has exited or its host is down, without
+//! waiting for the election timeout.
 //!
-//! # Shape
+//! # Structure
 //!
-//! One task on every node waits until the leader is lost: [`Transport::gone`] says that its process
-//! has ended, or nothing was heard of it for a while and [`Transport::is_off`] says that its host
-//! answers nothing either. Then the node asks the other voters whether they would elect it now: a
-//! pre-vote that is marked as a transfer of leadership. A voter that has lost the same leader says
-//! yes to the node with the longest log ([`elects`]). With a majority of them the node stands, as
-//! if the leader had handed over to it: then no voter waits for the lease of the dead leader.
+//! A task on every node waits until the leader is lost. Either [`Transport::gone`] reports that the
+//! leader's process has exited, or the leader has been silent for a while and [`Transport::is_off`]
+//! reports that its host does not respond either. The node then sends the other voters a pre-vote
+//! request that is marked as a leadership transfer. A voter that has lost the same leader grants it
+//! to the node with the longest log ([`elects`]). With a quorum of pre-votes, the node starts an
+//! election as if the leader had transferred leadership to it, so that no voter waits for the dead
+//! leader's lease to expire.
 //!
 //! # Invariants
 //!
-//! - No follower stands for election for what it alone has noticed.
-//! - Safety does not hang on it: what follows is an election like any other, in a new term, with
-//!   votes that look at the log.
-//! - When nothing comes of it, the silence decides as ever. So do releases that know nothing of
-//!   this: they refuse such a pre-vote while they trust their leader.
+//! - A follower never starts an election because of a failure that only it has observed.
+//! - Safety does not depend on this module. The result is an ordinary election in a new term, in
+//!   which the voters compare their logs.
+//! - If no leader is elected, the normal election timeout applies. This is also the case with
+//!   releases that lack this feature, which reject such a pre-vote while their leader's lease is
+//!   valid.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -37,7 +39,8 @@ use crate::{Member, Node, Role, Status};
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::{LogId, NodeId, Term, Vote};
 
-/// Pauses before each round of questions: others may notice a moment later, or not at all.
+/// The delays before each round of pre-votes. Other voters may detect the loss of the leader
+/// slightly later, or not at all.
 const PAUSES: [Duration; 8] = [
     Duration::ZERO,
     Duration::from_millis(10),
@@ -49,28 +52,29 @@ const PAUSES: [Duration; 8] = [
     Duration::from_millis(600),
 ];
 
-/// Longest round. Answers come from memory.
+/// The timeout of one round of pre-votes. Voters respond without accessing their cards.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// The time allowed for an election before the peers are asked again.
+/// The time allowed for an election before the next round of pre-votes.
 const ELECTION: Duration = Duration::from_secs(1);
 
 /// The delay before probing a silent leader's host again after it has responded.
 const HOST_ANSWERED: Duration = Duration::from_millis(250);
 
-/// The backoff after asking the peers has led to no election.
+/// The backoff after all rounds of pre-votes have failed to elect a leader.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// The leader that this node has lost, as far as it knows.
+/// The failover state of a node: the leader that it considers lost, and the last leader that
+/// resigned.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     lost: Mutex<Option<Vote>>,
-    /// Wakes each time that a leader resigns.
+    /// The last leader that resigned. Receivers are notified of every resignation.
     resigned: watch::Sender<Option<Vote>>,
 }
 
 impl Failover {
-    /// This leader asks its followers to elect another one.
+    /// Records that `leader` has resigned and wants its followers to elect a new leader.
     pub(crate) fn leader_resigns(&self, leader: Vote) {
         self.resigned.send_replace(Some(leader));
     }
@@ -94,14 +98,16 @@ struct Voter {
     id: NodeId,
     /// The node's last vote.
     vote: Vote,
-    /// The end of its log.
+    /// The id of the last entry in the node's log.
     last: Option<LogId>,
     /// Whether the node may become the leader.
     stands: bool,
 }
 
-/// Whether `voter`, which has lost this leader, would elect a candidate that wants the term after
-/// it. One of several equals is preferred, so that they do not compete.
+/// Returns whether `voter` grants a pre-vote to a candidate that requests the vote `wants` and
+/// whose log ends at `last`. The voter must have lost its leader, and the candidate must request
+/// the next term. Between equal logs the higher node id wins, so that candidates do not split the
+/// vote.
 fn elects(voter: &Voter, lost: Option<Vote>, wants: Vote, last: Option<LogId>) -> bool {
     let same = lost == Some(voter.vote) && wants.term == next(voter.vote.term);
     let better =
@@ -113,7 +119,8 @@ const fn next(term: Term) -> Term {
     Term::new(term.get() + 1)
 }
 
-/// The leader that a node with this state follows.
+/// Returns the vote of the leader that the node follows, or `None` if the node is not a follower or
+/// has no leader.
 fn followed(status: &Status) -> Option<Vote> {
     let node = status.leader.filter(|leader| *leader != status.node)?;
     (status.role == Role::Follower).then_some(Vote { term: status.term, node, committed: true })
@@ -152,7 +159,7 @@ pub(crate) struct LeaderMonitor {
 }
 
 impl LeaderMonitor {
-    /// Looks after the leader until the node is gone.
+    /// Monitors the leader and starts failovers until the node is dropped.
     pub(crate) async fn run(self, mut status: watch::Receiver<Status>) {
         let mut rest = Duration::ZERO;
         loop {
@@ -173,13 +180,14 @@ impl LeaderMonitor {
                     node.failover().note(None);
                     rest = if filled { Duration::ZERO } else { RETRY_PAUSE };
                     if how == Loss::Host {
-                        // Its connections would be waited on for seconds.
+                        // Otherwise, calls on connections to the dead host would block for seconds.
                         self.transport.hang_up(lost.node);
                     }
                     if filled {
                         tracing::info!(leader = %lost.node, "the leader's {how}");
                     } else {
-                        // A lone survivor finds that again and again; `quorum_loss` says it once.
+                        // A sole surviving node gets here repeatedly. `quorum_loss` reports that
+                        // situation once.
                         tracing::debug!(leader = %lost.node, "the leader's {how}; no successor was elected");
                     }
                 }
@@ -187,7 +195,7 @@ impl LeaderMonitor {
         }
     }
 
-    /// Completes when this leader is lost, and says how.
+    /// Completes when `leader` is lost, and returns the way in which it was lost.
     async fn loses(&self, leader: Option<Vote>, rest: Duration) -> (Vote, Loss) {
         let Some(leader) = leader else { return std::future::pending().await };
         tokio::select! {
@@ -197,8 +205,8 @@ impl LeaderMonitor {
         }
     }
 
-    /// Completes when this leader resigns from now on: it takes writes again if no election
-    /// follows.
+    /// Completes when `leader` next resigns. Earlier resignations are ignored, because a leader
+    /// accepts writes again if no election follows.
     async fn resigns(&self, leader: Vote) {
         let mut resigned = self.resigned.clone();
         resigned.mark_unchanged();
@@ -210,8 +218,9 @@ impl LeaderMonitor {
         std::future::pending().await
     }
 
-    /// Completes when nothing was heard of the leader, and its host answers nothing either: a busy
-    /// leader is silent, but its host is not. Not before `rest` is over.
+    /// Waits for `rest`, and then completes when the leader is silent and its host does not respond
+    /// either. The host is probed because a busy leader may be silent while its host still
+    /// responds.
     async fn is_off(&self, leader: NodeId, mut rest: Duration) {
         loop {
             self.clock.sleep(rest).await;
@@ -234,7 +243,9 @@ impl LeaderMonitor {
 }
 
 impl Node {
-    /// Asks until another node leads, or for so long that the silence will tell.
+    /// Runs rounds of pre-votes and tries to become the successor of `lost`. Returns true once this
+    /// node no longer follows `lost`, and false if the rounds run out, in which case the election
+    /// timeout applies.
     async fn fill(
         &self,
         lost: Vote,
@@ -262,7 +273,8 @@ impl Node {
         false
     }
 
-    /// Whether a quorum has lost the same leader and would elect this node.
+    /// Runs one round of pre-votes, and returns whether a quorum has lost the same leader and would
+    /// elect this node.
     async fn would_be_elected(&self, lost: Vote) -> bool {
         let Ok((own, members, sets)) = self.voter().await else { return false };
         if own.vote != lost || !own.stands {
@@ -293,7 +305,7 @@ impl Node {
         tally.verdict() == Verdict::Won
     }
 
-    /// Answers a pre-vote that is marked as a transfer of leadership.
+    /// Handles a pre-vote request that is marked as a leadership transfer.
     pub(crate) async fn answer_successor(&self, request: &AskVote) -> Result<Bytes, Refused> {
         let (own, _members, _sets) = self.voter().await?;
         let (wants, last) = (types::vote(&request.vote), request.last_log_id.as_ref());
@@ -335,8 +347,9 @@ mod tests {
         Some(LogId { term: Term::new(3), leader: NodeId::new(1), index: LogIndex::new(index) })
     }
 
-    /// Columns: what the voter has lost, which node asks, the end of the candidate's log, whether
-    /// it is elected. The voter is node 2, follows node 1 in term 3, and its log ends at 7.
+    /// The columns are the leader that the voter has lost, the candidate, the end of the
+    /// candidate's log, and whether the pre-vote is granted. The voter is node 2, which follows
+    /// node 1 in term 3, and whose log ends at index 7.
     #[test]
     fn only_who_lost_the_same_leader_elects_and_only_the_best() {
         let leader = vote(3, 1, true);

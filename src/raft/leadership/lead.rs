@@ -1,15 +1,12 @@
-//! Carries out what a leader does by itself: looks at the members once a second, asks
-//! [`super::leader_tasks`], acts.
+//! Runs the leader's periodic tasks. Once a second, the leader probes the members, lets
+//! [`super::leader_tasks`] decide what to do, and does it.
 //!
-//! # Shape
+//! The loop runs on every node, but performs leader tasks only on the leader. On every node it
+//! warns about an even number of voters and detects the loss of the quorum
+//! ([`super::quorum_loss`]). The loop holds a weak reference to the node, and ends when the node is
+//! dropped.
 //!
-//! One task on every node. It acts only while the node leads; on every node it warns of an even
-//! number of voters, and notices when no quorum answers ([`super::quorum_loss`]). It holds the node
-//! weakly and ends with it.
-//!
-//! # Not here
-//!
-//! What to do: `duties`. How members are changed: `change`.
+//! Membership changes themselves are implemented in `change`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -44,7 +41,7 @@ const HAND_OVER: Duration = Duration::from_secs(5);
 /// The time that accepted proposals get to finish before a leadership transfer.
 const LAST_OFFERS: Duration = Duration::from_millis(500);
 
-/// Looks and acts until the node is gone.
+/// Runs the periodic checks and the leader's tasks until the node is dropped.
 pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>, learner_silent_max: Duration) {
     let mut duties = (Term::default(), Duties::new(learner_silent_max));
     let mut warned = None;
@@ -66,8 +63,8 @@ pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>, learner_silen
     }
 }
 
-/// Two of two are as many as two of three, and two of three bear a failure: an even number only
-/// adds a card that can fail.
+/// Logs a warning, once for each count, if the number of voters is even. Such a cluster tolerates
+/// no more failures than it would with one voter fewer, and has one more card that can fail.
 fn warn_of_even_voters(status: &Status, warned: &mut Option<usize>) {
     let voters = status.voters();
     if !status.has_even_voters() {
@@ -79,26 +76,29 @@ fn warn_of_even_voters(status: &Status, warned: &mut Option<usize>) {
         announce!(
             EventId::EvenVoters,
             { fields::COUNT } = voters,
-            "{voters} servers vote: the cluster bears the loss of {bears}, no more than with {}",
+            "the cluster has an even number of voters ({voters}): it tolerates the loss of \
+             {bears}, the same as with {}",
             voters - 1
         );
     }
 }
 
-/// The format that the cluster could have, if it has an older one. A member that has not started
-/// yet has announced nothing.
+/// Returns the newest data format that all members can read, if it is newer than the current format
+/// `now`. A member that has not started yet has announced no format, and counts as supporting only
+/// the first one.
 fn format_due(now: u32, members: &BTreeSet<NodeId>, known: &[(NodeId, NodeRecord)]) -> Option<u32> {
     let reads = |id: &NodeId| {
         let record = known.iter().find(|(known, _)| known == id);
         record.map_or(versions::FORMAT_FIRST, |(_, record)| versions::announced(record.format))
     };
-    // This leader may know less than all others.
+    // This leader's own release may be older than those of all other members.
     let newest = members.iter().map(reads).min()?.min(versions::own().format);
     Some(newest).filter(|newest| now < *newest)
 }
 
 impl Node {
-    /// Members that answer now, this one included. The leader asks; on others it is empty.
+    /// Probes the members and returns those that respond, including this node. Returns an empty set
+    /// if this node is not the leader.
     pub async fn alive(&self) -> BTreeSet<NodeId> {
         let Ok(roster) = self.roster().await else { return BTreeSet::new() };
         let mut alive: BTreeSet<NodeId> = self.probe(&roster).await.into_keys().collect();
@@ -121,7 +121,7 @@ impl Node {
         let view = match self.view_of(&roster, &alive) {
             Ok(view) => view,
             Err(error) => {
-                tracing::warn!(%error, "the leader cannot read who was started");
+                tracing::warn!(%error, "the leader failed to read the node records from the store");
                 return;
             }
         };
@@ -131,13 +131,17 @@ impl Node {
         for duty in duties.decide(self.env().clock.now(), &view) {
             match tokio::time::timeout(DUTY, self.carry_out(duty, &roster)).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(?duty, %error, "not now"),
-                Err(_elapsed) => tracing::debug!(?duty, "not within {} s", DUTY.as_secs()),
+                Ok(Err(error)) => {
+                    tracing::debug!(?duty, %error, "a leader task failed and will be retried")
+                }
+                Err(_elapsed) => {
+                    tracing::debug!(?duty, "a leader task timed out after {} s", DUTY.as_secs())
+                }
             }
         }
     }
 
-    /// Whether a quorum is there, and has room on its cards.
+    /// Records whether a quorum of the voters responds and has free space.
     fn take_notice(&self, roster: &Roster, view: &View) {
         let there = view.peers.iter().filter(|peer| peer.stalled.is_some());
         let has_room = there.filter(|peer| !peer.full).map(|peer| peer.id);
@@ -152,7 +156,8 @@ impl Node {
         }
     }
 
-    /// Writes wait as long for a voter that gets no entries as for one that is off.
+    /// Updates the detection of quorum loss. A voter that receives no entries counts as missing,
+    /// because it cannot acknowledge writes any more than a voter that is down.
     fn hear_of(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
         let there = alive.keys().copied().filter(|id| !self.loses_entries_to(*id)).collect();
         self.hear(&roster.voters(), &there, true);
@@ -180,7 +185,8 @@ impl Node {
             stopping: alive.get(&member.id).is_some_and(|health| health.stopping),
         });
         let members: BTreeSet<NodeId> = roster.members.iter().map(|member| member.id).collect();
-        // Not from the state: a leader whose card hangs must get as far as to hand over.
+        // Use the cached node records and not the store, so that a leader whose card hangs can
+        // still transfer leadership.
         let known = self.known().all()?;
         let is_member = |id: &NodeId| members.contains(id);
         let ids = |wanted: fn(bool, bool) -> bool| -> BTreeSet<NodeId> {
@@ -211,7 +217,8 @@ impl Node {
                     EventId::LeaderHandedOver,
                     { fields::PEER } = %roster.name(to),
                     { fields::MILLIS } = millis,
-                    "handed leadership to {}: this card has kept a write waiting for {} s",
+                    "transferred leadership to {}, because a write to this server's card has \
+                     been stalled for {} s",
                     roster.name(to),
                     stalled.as_secs()
                 );
@@ -226,7 +233,7 @@ impl Node {
                 announce!(
                     EventId::LearnerGivenUp,
                     { fields::PEER } = %roster.name(id),
-                    "gave {} up: it has not moved for {} s while joining",
+                    "removed the joining server {}, because it made no progress for {} s",
                     roster.name(id),
                     idle.as_secs()
                 );
@@ -238,11 +245,12 @@ impl Node {
         }
     }
 
-    /// Has the cluster write in this format; whether every member reads it is looked at once more
-    /// where the entry is applied.
+    /// Proposes to raise the cluster's data format, unless the format is on hold. Applying the
+    /// entry checks again that every member can read the format.
     async fn raise_format(&self, format: u32) -> Result<(), ChangeError> {
-        // The hold was written before the last member announced the format, so a state that has the
-        // announcement has the hold. It is not part of the view, which must not wait for the card.
+        // The hold was written before the last member announced the format, so a state that
+        // contains the announcement also contains the hold. The hold is not part of the cluster
+        // view, because building the view must not wait for the card.
         let key = versions::FORMAT_HOLD_KEY.as_bytes();
         let hold = self.store().read().and_then(|view| view.get(key, None));
         if hold.map_err(|_store| ChangeError::Stopped)?.is_some() {
@@ -261,10 +269,11 @@ impl Node {
         })
     }
 
-    /// Lets `to` lead, as the leader, and returns when another node does.
+    /// Transfers leadership from this node to `to`, and returns once another node is the leader.
     ///
-    /// openraft's leader takes no more writes from the moment it is told, whether or not the other
-    /// takes over, so it is told only when that one is there and has the log.
+    /// openraft stops accepting writes as soon as a transfer is triggered, whether or not the
+    /// target takes over. The transfer is therefore triggered only if the target responds and has
+    /// caught up.
     pub(crate) async fn hand_over(&self, to: NodeId, roster: &Roster) -> Result<(), ChangeError> {
         if to == self.id() {
             return Ok(());
@@ -276,15 +285,16 @@ impl Node {
         self.hand_over_as_seen(to, &view).await
     }
 
-    /// A look takes a second where a member is silent, so there is one for everything.
+    /// Transfers leadership based on an existing cluster view. The view is reused because
+    /// collecting one takes a second if a member does not respond.
     async fn hand_over_as_seen(&self, to: NodeId, view: &View) -> Result<(), ChangeError> {
         let able = |peer: &Peer| peer.id == to && peer.can_lead(view.last_index);
         if !view.peers.iter().any(able) {
             return Err(ChangeError::NotReady);
         }
-        // Commands that come now wait for the new leader; those taken in before are answered by the
-        // old one. Nothing is taken in from the first look until this returns, also if one of them
-        // takes too long.
+        // New commands wait for the next leader, while this node completes those that it has
+        // accepted. The lock blocks new commands from its first poll until this function returns,
+        // even if waiting for the accepted commands times out.
         let mut closing = std::pin::pin!(self.offers().write());
         let _closed = tokio::time::timeout(LAST_OFFERS, &mut closing).await;
         let mut status = self.watch_status();
@@ -294,21 +304,22 @@ impl Node {
         let taken = status.wait_for(|status| status.leader.is_some_and(|leader| leader != me));
         match tokio::time::timeout(HAND_OVER, taken).await {
             Ok(Ok(status)) if status.leader == Some(to) => Ok(()),
-            // Another one was faster: it is asked next.
+            // A different node won the election. The caller retries with that leader.
             Ok(Ok(_)) => Err(ChangeError::NoLeader),
             Ok(Err(_closed)) => Err(ChangeError::Stopped),
             Err(_elapsed) => Err(ChangeError::TimedOut),
         }
     }
 
-    /// Lets the best other voter lead.
+    /// Transfers leadership to the most suitable other voter.
     pub(crate) async fn step_aside(&self, roster: &Roster) -> Result<(), ChangeError> {
         let view = self.view(roster).await.map_err(|_store| ChangeError::Stopped)?;
         let to = successor(&view).ok_or(ChangeError::NotReady)?;
         self.hand_over_as_seen(to, &view).await
     }
 
-    /// Whether this node is about to stop: then no leader hands leadership to it.
+    /// Sets whether this node is about to stop. A leader does not transfer leadership to such a
+    /// node.
     pub fn will_stop(&self, stops: bool) {
         self.stopping().store(stops, Relaxed);
     }
@@ -325,10 +336,10 @@ impl Node {
                 && 1 < roster.voters().len()
             {
                 let left = self.step_aside(&roster).await;
-                tracing::debug!(?left, "leadership before the stop");
+                tracing::debug!(?left, "attempted to transfer leadership before stopping");
             }
         };
-        // Without a successor in time, the others elect one.
+        // If the transfer times out, the other voters elect a leader as usual.
         let _elapsed = tokio::time::timeout(STEP_ASIDE, leave).await;
     }
 }

@@ -1,25 +1,24 @@
-//! Decides what a leader does for its cluster by itself: which learner gets a vote, which node is
-//! given up, which one leads next.
+//! Decides on the leader's periodic tasks, such as promoting a learner, removing a learner that is
+//! stuck, or transferring leadership.
 //!
-//! # Shape
-//!
-//! A pure state machine. [`super::lead`] shows it the members once a second and carries out the
-//! [`Duty`]s it returns. Whatever is decided here is checked once more, against the same members,
-//! when it is made (`change`).
+//! This is a state machine without I/O. [`super::lead`] passes it a view of the cluster once a
+//! second, and performs each [`Duty`] that it returns. `change` checks every membership change
+//! again, against the same members, before it is proposed.
 //!
 //! # Invariants
 //!
-//! - Each learner is judged alone: one that is stuck delays no other.
-//! - Half a change, and a removal that was not recorded, are finished by the next leader. Before it
-//!   touches what another node may still be busy with, it looks twice.
-//! - Leadership is not handed over for a pause that the others bridge: while the leader's card
-//!   hangs, commits go on with the others' cards, and a transfer is an election. It is handed over
-//!   before the node gives up on its card ([`limits::CARD_HUNG_EXIT`]), because the exit would be a
-//!   longer gap; and earlier if what waits for the card fills memory.
-//! - A leader whose card is full lets one lead that has room: sooner or later its own log would
-//!   have to wait.
-//! - A hand-over that did not work is not repeated at once.
-//! - A node that is recorded as gone gets no vote.
+//! - Each learner is evaluated independently, so one that is stuck delays no other.
+//! - The next leader completes a half-done change, and records a removal that was not recorded. It
+//!   does so only after two consecutive checks, because another node may still be working on it.
+//! - A short stall of the leader's card does not cause a leadership transfer, because the
+//!   followers' cards keep committing entries and a transfer requires an election. Leadership is
+//!   transferred before the node exits because of its hung card ([`limits::CARD_HUNG_EXIT`]), since
+//!   the exit would cause a longer outage. It is transferred earlier if the pending writes use too
+//!   much memory.
+//! - A leader whose card is full transfers leadership to a voter with free space, because its own
+//!   log would eventually block.
+//! - A failed transfer is not retried immediately.
+//! - A node that is recorded as retired is never promoted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -35,9 +34,10 @@ pub(crate) struct Peer {
     pub(crate) learner: bool,
     /// The member that this peer replaces.
     pub(crate) replaces: Option<NodeId>,
-    /// The last entry that it surely has.
+    /// The index of the last entry that the peer is known to have.
     pub(crate) matched: Option<LogIndex>,
-    /// `None` if it does not answer, else for how long its card has kept an fsync waiting.
+    /// The time for which an fsync has been pending on the peer's card, or `None` if the peer does
+    /// not respond.
     pub(crate) stalled: Option<Duration>,
     /// Whether the peer's card is full.
     pub(crate) full: bool,
@@ -50,7 +50,7 @@ impl Peer {
         self.stalled.is_some()
     }
 
-    /// Whether it could lead at once.
+    /// Returns whether the peer could take over immediately from a leader whose log ends at `last`.
     pub(crate) fn can_lead(&self, last: LogIndex) -> bool {
         !self.stopping
             && self.stalled.is_some_and(|stalled| stalled < limits::CARD_SLOW)
@@ -65,55 +65,55 @@ impl Peer {
 /// The leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
-    /// End of the leader's log.
+    /// The last index of the leader's log.
     pub(crate) last_index: LogIndex,
     /// The time for which an fsync has been pending on the leader's own card.
     pub(crate) stalled: Duration,
-    /// Bytes of the log that wait for the leader's card.
+    /// The number of log bytes that are waiting to be written to the leader's card.
     pub(crate) waiting_bytes: u64,
-    /// The leader's card has no room.
+    /// Whether the leader's card is full.
     pub(crate) full: bool,
-    /// A change of members is half done.
+    /// Whether the membership is joint, which means that a change is half done.
     pub(crate) joint: bool,
     pub(crate) peers: Vec<Peer>,
-    /// Nodes that were started once, are not members, and are not written down as gone.
+    /// The nodes that have started at some time, are not members, and are not recorded as retired.
     pub(crate) strangers: BTreeSet<NodeId>,
-    /// Members that are written down as gone.
+    /// The members that are recorded as retired but have not been removed yet.
     pub(crate) ghosts: BTreeSet<NodeId>,
-    /// The format that the cluster could have, if it has an older one: what every member reads.
+    /// The newest data format that all members can read, if it is newer than the current one.
     pub(crate) format_due: Option<u32>,
 }
 
 /// A maintenance task for the leader to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Duty {
-    /// Take the second step of a change of members.
+    /// Complete the second step of a joint membership change.
     FinishChange,
-    /// Let this voter lead.
+    /// Transfer leadership to this voter.
     HandOver(NodeId),
-    /// Give this learner a vote.
+    /// Promote this learner to a voter.
     Promote(NodeId),
-    /// Give this learner the vote of that member.
+    /// Promote a learner and remove the member that it replaces.
     Replace {
-        /// The node that leaves.
+        /// The member to remove.
         old: NodeId,
-        /// The node that comes.
+        /// The learner to promote.
         new: NodeId,
     },
-    /// Give this learner up: it has made no progress for so long.
+    /// Remove this learner, which has made no progress for the given time.
     GiveUp(NodeId, Duration),
-    /// Write down that this node is gone.
+    /// Record this former member as retired.
     Retire(NodeId),
-    /// Remove this member: it is written down as gone.
+    /// Remove this member, which is already recorded as retired.
     Evict(NodeId),
-    /// Write data in this format from now on.
+    /// Raise the cluster's data format to this version.
     RaiseFormat(u32),
 }
 
 /// The state that the leader keeps between checks. It is reset in every term.
 #[derive(Clone, Debug)]
 pub(crate) struct Duties {
-    /// A learner that has not answered for so long is given up.
+    /// The time without a response after which a learner is removed.
     silent_max: Duration,
     joint_before: bool,
     strangers_before: BTreeSet<NodeId>,
@@ -137,7 +137,6 @@ impl Default for Duties {
 }
 
 impl Duties {
-    /// Nothing is remembered yet.
     pub(crate) const fn new(silent_max: Duration) -> Self {
         Self {
             silent_max,
@@ -155,7 +154,7 @@ impl Duties {
         duties.extend(self.hand_over(now, view));
         let joint_before = std::mem::replace(&mut self.joint_before, view.joint);
         if view.joint {
-            // Nothing else about members can be done until this is.
+            // No other membership change is possible until the joint membership is completed.
             duties.extend(joint_before.then_some(Duty::FinishChange));
             return duties;
         }
@@ -228,8 +227,8 @@ fn judge(
     }
 }
 
-/// Whether the others are a quorum without the leader's card, and write what they are given at
-/// once: then its own copy of a lease renewal need not hurry (`wal::batch`).
+/// Returns whether the followers form a quorum without the leader, and write entries without delay.
+/// If so, the leader may postpone writing lease renewals to its own card (`wal::batch`).
 pub(crate) fn is_backed(view: &View) -> bool {
     let voters = || view.peers.iter().filter(|peer| !peer.learner);
     let writes = |peer: &&Peer| {
@@ -239,8 +238,9 @@ pub(crate) fn is_backed(view: &View) -> bool {
     !view.joint && crate::quorum::majority(voters().count() + 1) <= voters().filter(writes).count()
 }
 
-/// The voter that can lead best: it answers, its card does, and it lacks least. `None` if the
-/// others are no quorum without it and the leader's card, because then an election would not help.
+/// Returns the best successor: a voter that responds, whose card is not stalled, and whose log is
+/// the longest. Returns `None` if there is no such voter, or if the leader's card is stalled and
+/// the healthy followers are not a quorum, in which case an election would not help.
 pub(crate) fn successor(view: &View) -> Option<NodeId> {
     let voters = || view.peers.iter().filter(|peer| !peer.learner);
     let healthy = |peer: &&Peer| peer.can_lead(view.last_index) && !(view.full && peer.full);
@@ -333,8 +333,8 @@ mod tests {
             let moving = learner(2, Some(minute));
             assert_eq!(duties.decide(minutes(minute), &view(&[moving])), [], "{minute}");
         }
-        // It answers and stays where it is, as while a snapshot is on its way: patience, but not
-        // for ever.
+        // The learner responds but makes no progress, as during a snapshot transfer. It gets a
+        // longer timeout, but not an unlimited one.
         let standing = view(&[learner(2, Some(59))]);
         let give_up = limits::LEARNER_STUCK_MAX;
         assert_eq!(duties.decide(minutes(59) + give_up - secs(1), &standing), []);
@@ -457,7 +457,8 @@ mod tests {
         assert_eq!(duties.decide(start, &gone), [Duty::Retire(id(9))]);
         let back = View { ghosts: [id(2)].into(), ..view(&[voter(2)]) };
         assert_eq!(duties.decide(start, &back), [Duty::Evict(id(2))]);
-        // Given up, and not removed yet, and now it is there: it comes back as another one.
+        // The learner is recorded as retired but not yet removed, and now responds. It must rejoin
+        // under a new id.
         let late = View { ghosts: [id(2)].into(), ..view(&[learner(2, Some(1_000))]) };
         assert_eq!(duties.decide(start, &late), [Duty::Evict(id(2))]);
     }

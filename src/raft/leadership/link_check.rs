@@ -1,14 +1,14 @@
-//! Observes this server's links, tells the journal of broken ones, and has a leader resign.
+//! Monitors this server's links to its peers, logs broken links, and makes a leader resign if it is
+//! cut off.
 //!
-//! # Shape
+//! A follower pings its leader once a second, and reports a failed ping in its response to the
+//! leader's probe. The leader adds whether its entries arrive (`delivery`). [`super::links`] makes
+//! the decisions.
 //!
-//! A follower pings its leader once a second and reports a failure in its answer to the leader's
-//! probe. The leader adds what it knows of its entries (`delivery`). [`super::links`] decides.
-//!
-//! A leader resigns by a flag in one probe, and the followers go on as if its process had ended
-//! (`failover`). openraft's transfer would not do: it needs a successor with the whole log, and
-//! ends the leader's writes whether or not an election follows. Here nothing changes unless a
-//! quorum of the followers reach each other.
+//! A leader resigns by setting a flag in one probe, and the followers then proceed as if its
+//! process had exited (`failover`). openraft's leadership transfer is unsuitable, because it needs
+//! a successor with the complete log, and stops the leader's writes whether or not an election
+//! follows. A resignation changes nothing unless a quorum of the followers can reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,16 +26,19 @@ use crate::storage::free_space::Health;
 use crate::transport::{CallError, Method};
 use crate::{Member, Node, Role, Status};
 
-/// Longer than it takes to open all streams again after an outage of the network.
+/// The minimum time for which a link must fail to count as broken. It is longer than reopening all
+/// streams after a network outage takes.
 const PATIENCE_MIN: Duration = Duration::from_secs(4);
 
-/// A follower whose reads or writes arrive reaches its leader, also if its ping waits behind them.
+/// The time for which a forwarded read or write proves that a follower can reach its leader, even
+/// if the follower's ping times out behind such requests.
 const FORWARDED: Duration = Duration::from_secs(2);
 
-/// A leader probes each follower twice within this.
+/// The time within which a leader probes each follower twice.
 const PROBED: Duration = Duration::from_secs(2);
 
-/// A server that hears no leader asks the others at least this often (`quorum_loss`).
+/// The maximum interval at which a server without a leader queries the other voters
+/// (`quorum_loss`).
 const LOOKS_FOR_A_LEADER: Duration = Duration::from_secs(4);
 
 /// The time that writes in progress get to finish before a leader resigns.
@@ -62,7 +65,7 @@ impl LinkCheck {
         self.decisions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A leader's probe has come in.
+    /// Records the arrival of a probe from a leader.
     pub(crate) fn note_probe(&self, now: Instant) {
         *self.probed.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
@@ -78,7 +81,7 @@ const fn observed(fails: bool) -> Observed {
 }
 
 impl Node {
-    /// Broken links to and from this server.
+    /// Returns the broken links to and from this server.
     pub fn broken_links(&self) -> Vec<BrokenLink> {
         let (status, mut broken) = (self.status(), self.link_check().lock().0.broken());
         broken.retain(|one| {
@@ -87,17 +90,17 @@ impl Node {
         broken
     }
 
-    /// Whether the last ping to that node had no answer.
+    /// Returns whether the last ping to `node` got no response.
     pub(crate) fn fails_to_reach(&self, node: NodeId) -> bool {
         self.link_check().lock().0.fails(Link::calls(self.id(), node))
     }
 
-    /// Whether entries from this node do not arrive there.
+    /// Returns whether the link to `node` is known to lose entries.
     pub(super) fn loses_entries_to(&self, node: NodeId) -> bool {
         self.link_check().lock().0.is_broken(Link::entries(self.id(), node))
     }
 
-    /// A follower's look, while it hears `leader`.
+    /// Checks the links of a follower that is in contact with `leader`.
     pub(super) async fn check_links_to(&self, leader: NodeId, status: &Status) {
         let own = self.id();
         let broken = self.broken_links();
@@ -105,33 +108,37 @@ impl Node {
         let others = || status.members.iter().filter(|member| member.id != own);
         let pinged = others().filter(|member| member.id == leader || was_broken(member.id));
         let answers = join_all(pinged.map(|to| async move { (to.id, self.ping(to).await) })).await;
-        // Any other server that is silent may be off.
+        // A failure counts only for the leader, because any other server that does not respond may
+        // be down.
         let told = answers.into_iter().filter(|(to, answered)| *answered || *to == leader);
         let outgoing = told.map(|(to, answered)| (Link::calls(own, to), observed(!answered)));
-        // The port is open if the leader gets in. A deposed leader may know of its successor from
-        // an answer only.
+        // A recent probe from the leader proves that the port is open. Contact alone does not,
+        // because a deposed leader may know of its successor only from a response.
         let is_open = self.link_check().was_probed_lately(self.env().clock.now());
         let callers = others().filter(|_| is_open);
         let incoming = callers.map(|member| (Link::calls(member.id, own), Observed::Works));
         self.note_links(&outgoing.chain(incoming).collect());
     }
 
-    /// A look of a server that hears no leader, although these lead a quorum.
+    /// Records that the incoming links from `leaders` fail. These nodes lead a quorum, but this
+    /// server receives nothing from them.
     pub(super) fn check_links_from(&self, leaders: impl Iterator<Item = NodeId>) {
         let incoming = leaders.map(|leader| (Link::calls(leader, self.id()), Observed::Fails));
         self.note_links(&incoming.collect());
     }
 
-    /// A release without pings refuses them, which is an answer, too.
+    /// Returns whether a member responds to a ping. A refusal counts as a response, because older
+    /// releases do not support pings.
     async fn ping(&self, to: &Member) -> bool {
         let call = self.transport().call(to, Method::Ping, Bytes::new(), PROBE);
         matches!(tokio::time::timeout(PROBE, call).await, Ok(Ok(_) | Err(CallError::Refused(_))))
     }
 
-    /// A leader's look, with the answers to its probe.
+    /// Checks the leader's links, using the responses to its latest probe.
     pub(super) fn check_links_of_leader(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
         let (own, matched) = (self.id(), self.matched());
-        // Entries that cannot be read from the leader's card are not sent again.
+        // While the leader's card is stalled, entries cannot be read and resent, so a missing
+        // acknowledgement does not indicate a broken link.
         let card_answers = self.health().stalled < limits::CARD_SLOW;
         let mut look = BTreeMap::new();
         for id in roster.members.iter().map(|member| member.id).filter(|id| *id != own) {
@@ -173,7 +180,8 @@ impl Node {
         }
     }
 
-    /// Resigns if broken links leave this leader without a quorum. Returns whether it has tried.
+    /// Resigns if broken links leave this leader without a quorum. Returns whether a resignation
+    /// was attempted.
     pub(super) async fn resign_if_cut_off(
         &self,
         roster: &Roster,
@@ -204,9 +212,10 @@ impl Node {
         is_due
     }
 
-    /// Returns whether this node's term has ended.
+    /// Requests that the followers elect a new leader, and returns whether this node was deposed.
     async fn resign(&self, roster: &Roster) -> bool {
-        // The followers compare their logs, so no entry may reach only one of them meanwhile.
+        // Block new writes. The followers compare their logs, so no entry may reach only some of
+        // them during the election.
         let mut closing = std::pin::pin!(self.offers().write());
         let _closed = tokio::time::timeout(LAST_WRITES, &mut closing).await;
         self.tell_resignation(roster).await;

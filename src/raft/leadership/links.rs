@@ -1,21 +1,21 @@
-//! Decides which links between two running servers are broken, and whether a leader resigns for it.
+//! Decides which links between running servers are broken, and whether the leader should resign
+//! because of them.
 //!
-//! Raft notices a link that is silent. These two faults let heartbeats through, so it would wait
-//! for ever: a link that loses large packets only (a wrong MTU), and one that takes connections in
-//! one direction only (a firewall).
+//! Raft detects a link that delivers nothing. It never detects two faults that let heartbeats
+//! through: a link that loses only large packets (a wrong MTU), and a link that accepts connections
+//! in only one direction (a firewall).
 //!
-//! # Shape
-//!
-//! Pure. `link_check` shows [`Links`] what it has observed, about once a second, and asks
-//! [`Resignation`] on the leader.
+//! This module does no I/O. `link_check` passes its observations to [`Links`] about once a second,
+//! and consults [`Resignation`] on the leader.
 //!
 //! # Invariants
 //!
-//! - A link is broken only after it has failed at every look for the whole patience, while the
-//!   server at its other end was heard. An outage of the whole network or of a server breaks none.
-//! - No card is part of the decision.
-//! - A leader resigns only if the other voters are a quorum without it: its log may be the longest,
-//!   and then it votes for none of them.
+//! - A link counts as broken only after it has failed every check for the whole timeout, while the
+//!   server at its other end was known to be running. An outage of a server or of the whole network
+//!   therefore marks no link as broken.
+//! - The speed of a card never affects the decision.
+//! - A leader resigns only if the other voters form a quorum without it. Its log may be the
+//!   longest, in which case it votes for none of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -29,26 +29,26 @@ use crate::quorum::majority;
 /// that has resigned sends no entries.
 const SHOWN_FOR: Duration = Duration::from_secs(600);
 
-/// Shortest and longest pause between two resignations that led to no election. Each holds the
-/// leader's own clients up for a moment.
+/// The minimum and maximum backoff between resignations that led to no election. Each resignation
+/// briefly blocks the leader's clients.
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// The way in which a link between two servers fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkFault {
-    /// Calls get no answer, while calls in the other direction do.
+    /// Calls get no response, while calls in the opposite direction succeed.
     OneWay,
     /// Entries do not arrive, while heartbeats do.
     LosesEntries,
 }
 
-/// The way from one server to another, and one way in which it can fail.
+/// One direction of the connection between two servers, together with a kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
-    /// The caller.
+    /// The server that sends the requests.
     pub from: NodeId,
-    /// The callee.
+    /// The server that should receive the requests.
     pub to: NodeId,
     pub fault: LinkFault,
 }
@@ -81,7 +81,7 @@ impl Link {
     /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         match self.fault {
-            LinkFault::OneWay => "let TCP port 2380 through the firewall of each server",
+            LinkFault::OneWay => "allow TCP port 2380 in the firewall of each server",
             LinkFault::LosesEntries => {
                 "large packets are lost: compare the MTU in `ip link` on both servers, and try `ping -M do -s 1472` between them"
             }
@@ -89,7 +89,7 @@ impl Link {
     }
 }
 
-/// A link that is broken, or was when it could last be observed.
+/// A link that is broken, or that was broken when it could last be observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokenLink {
     pub link: Link,
@@ -102,7 +102,7 @@ pub struct BrokenLink {
 pub(super) enum Observed {
     Works,
     Fails,
-    /// Nothing has come through for so long, which is normal for a moment.
+    /// Nothing has been acknowledged for this long. A short time is normal.
     Unanswered(Duration),
 }
 
@@ -110,7 +110,7 @@ pub(super) enum Observed {
 struct Record {
     /// The start of the current run of failed checks.
     failing_since: Option<Instant>,
-    /// The last look at which it counted as broken.
+    /// The time of the last check that found the link broken.
     broken_at: Option<Instant>,
     is_broken: bool,
 }
@@ -134,7 +134,8 @@ impl Links {
         Self { patience, records: BTreeMap::new() }
     }
 
-    /// Takes one look. Links that are not in it could not be observed.
+    /// Records the results of one check, and returns the links that have broken or recovered. A
+    /// link that is missing from `observed` could not be observed.
     pub(super) fn look(&mut self, now: Instant, observed: &BTreeMap<Link, Observed>) -> News {
         let mut news = News::default();
         for (link, observed) in observed {
@@ -164,7 +165,7 @@ impl Links {
         news
     }
 
-    /// Whether it failed at the latest look, for however short a time.
+    /// Returns whether the link failed the latest check, even if it does not count as broken yet.
     pub(super) fn fails(&self, link: Link) -> bool {
         self.records.get(&link).is_some_and(|record| record.failing_since.is_some())
     }
@@ -183,10 +184,10 @@ impl Links {
     }
 }
 
-/// The other voters, as their leader sees them.
+/// The state of the other voters, as their leader sees it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Followers {
-    /// All voters, the leader included.
+    /// The number of voters, including the leader.
     pub(super) voters: usize,
     /// The followers that respond.
     pub(super) answering: BTreeSet<NodeId>,
@@ -210,12 +211,12 @@ impl Followers {
 /// Decides when a leader resigns because of broken links.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Resignation {
-    /// The last attempt, and the pause after it.
+    /// The time of the last resignation, and the backoff that follows it.
     tried: Option<(Instant, Duration)>,
 }
 
 impl Resignation {
-    /// Whether to ask the followers now to elect one of themselves.
+    /// Returns whether the leader should resign now, and if so records the attempt.
     pub(super) fn is_due(&mut self, now: Instant, followers: &Followers) -> bool {
         if !followers.need_another_leader() {
             self.tried = None;
@@ -238,9 +239,9 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(4);
     const LINK: Link = Link::entries(NodeId::new(1), NodeId::new(2));
 
-    /// One character for each look, a second apart: `x` fails, `o` works, `.` is not observed, a
-    /// digit is unanswered for so many seconds. Returns `B` where it breaks, `b` where it stays
-    /// broken, `s` where it is only shown, `M` where it is mended.
+    /// Runs one check per character, a second apart: `x` fails, `o` works, `.` is not observed, and
+    /// a digit is unacknowledged for that many seconds. The result has `B` where the link breaks,
+    /// `b` where it stays broken, `s` where it is only still reported, and `M` where it recovers.
     fn looks(observed: &str) -> String {
         let (mut links, start) = (Links::new(PATIENCE), Instant::now());
         let look = |(second, sign): (u64, char)| {

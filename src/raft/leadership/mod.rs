@@ -1,10 +1,13 @@
-//! Elections, failover, and what a leader does besides replicating.
+//! Elections, failover, and the leader's work other than replication.
 //!
-//! `leader_tasks` decides about learners and formats, and `lead` acts on it. `failover` elects at
-//! once when the leader's process or host is gone. `check_quorum` silences a leader that no quorum
-//! answers; [`quorum_loss`] tells which voters are missing. `vote_guard` protects entries that a
-//! former leader lost from its card. `links` decides which links are broken although heartbeats
-//! pass, and `link_check` acts on it.
+//! - `leader_tasks` decides about learners, leadership transfers and data formats, and `lead`
+//!   performs those tasks.
+//! - `failover` starts an election as soon as the leader's process or host is gone.
+//! - `check_quorum` suspends the heartbeats of a leader that has lost its quorum, and
+//!   [`quorum_loss`] reports which voters are missing.
+//! - `vote_guard` protects entries that a former leader's card has lost.
+//! - `links` decides which links are broken although heartbeats get through, and `link_check` acts
+//!   on that decision.
 
 pub mod quorum_loss;
 

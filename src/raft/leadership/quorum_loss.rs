@@ -1,14 +1,12 @@
-//! Notices that no majority of the voters answers, and who is missing: then writes wait, whatever
-//! Raft still believes.
+//! Detects that no quorum of the voters responds, so that writes are blocked, and reports which
+//! voters are missing.
 //!
-//! A leader that is cut off goes on leading for itself: openraft has no reason to end its term. A
-//! follower that no leader speaks to looks for one, and openraft names the old one until there is
-//! another. To clients that write it is the same. So both ask the other voters once a second, the
-//! one because it leads and does it anyway.
+//! Raft's own state does not show this. A partitioned leader remains the leader, because openraft
+//! has no reason to end its term. On a follower that has lost contact, openraft reports the old
+//! leader until a new one is elected. Writes are blocked in both cases. Both nodes therefore query
+//! the other voters once a second; the leader uses its regular probe.
 //!
-//! # Shape
-//!
-//! [`Ear`] decides from the answers. [`Node::silence`] is what came of it.
+//! [`Ear`] evaluates the responses, and [`Node::silence`] publishes the result.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -25,19 +23,21 @@ use crate::transport::{CallError, Method};
 use crate::{Node, Role, Status};
 use k3s_server_base::types::NodeId;
 
-/// An election takes as long, unless it is set to take longer, and so does a pause of a busy board.
+/// The minimum time without a quorum before the loss is reported. An election with the default
+/// timeouts, or a pause of a busy board, can take this long.
 const PATIENCE_MIN: Duration = Duration::from_secs(4);
 
-/// Writes wait.
+/// A loss of the quorum, during which writes are blocked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumLoss {
     /// The start of the quorum loss.
     pub since: Instant,
-    /// Voters that do not answer. Empty: they are there, and have not agreed on a leader yet.
+    /// The voters that do not respond. If the set is empty, all voters respond but have not elected
+    /// a leader yet.
     pub silent: BTreeSet<NodeId>,
 }
 
-/// The decision.
+/// Decides from the results of probes whether the quorum is lost.
 #[derive(Debug)]
 struct Ear {
     since: Option<Instant>,
@@ -45,7 +45,8 @@ struct Ear {
 }
 
 impl Ear {
-    /// `there` have answered; `led`: a node leads, perhaps only for itself.
+    /// Records that the voters in `there` have responded, and returns the quorum loss once it has
+    /// lasted for the timeout. `led` is true if there is a leader, even one without followers.
     fn hear(
         &mut self,
         now: Instant,
@@ -81,7 +82,8 @@ impl Silences {
 }
 
 impl Node {
-    /// Whether writes wait for a quorum, and for which servers; follows it.
+    /// Subscribes to the quorum state. The value is `Some` while writes are blocked because there
+    /// is no quorum.
     pub fn silence(&self) -> watch::Receiver<Option<QuorumLoss>> {
         self.silences().now.subscribe()
     }
@@ -105,7 +107,8 @@ impl Node {
         Some(heard.map_or(Duration::ZERO, |heard| heard.elapsed()))
     }
 
-    /// Asks around, if this node has no leader.
+    /// Runs the periodic check of a node that is not the leader. Queries the other voters if this
+    /// node has no contact with a leader, and updates the state of the quorum and of the links.
     pub(crate) async fn look_for_a_leader(&self, status: &Status) {
         let voters: BTreeSet<NodeId> =
             status.members.iter().filter(|one| !one.learner).map(|one| one.id).collect();
@@ -122,7 +125,7 @@ impl Node {
         }
         let others = status.members.iter().filter(|one| !one.learner && one.id != self.id());
         let answers = others.map(|member| {
-            // Any question that changes nothing.
+            // Any request without side effects would serve as a probe.
             let call = self.transport().call(member, Method::ReadIndex, Bytes::new(), PROBE);
             async move {
                 let answer = tokio::time::timeout(PROBE, call).await;
@@ -150,8 +153,8 @@ mod tests {
         ids.iter().copied().map(NodeId::new).collect()
     }
 
-    /// Columns: which nodes answer, whether one leads, which are missed after a while; `None`:
-    /// writes go on.
+    /// The columns are the nodes that respond, whether there is a leader, and the nodes that are
+    /// reported as missing after the timeout. `None` means that writes continue.
     #[test]
     fn writes_wait_when_no_majority_answers_and_when_nobody_leads() {
         let start = Instant::now();

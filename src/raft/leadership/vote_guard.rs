@@ -1,19 +1,19 @@
-//! After a leader has lost the tail of its log, blocks its votes for candidates that lack that
-//! tail.
+//! Restricts the votes of a former leader that has lost the tail of its log.
 //!
-//! A leader's own card counts towards the quorum that commits an entry. If that card loses what it
-//! called durable, no peer remembers a promise of it that is now broken; but others have entries of
-//! this node's own term that it has not. Perhaps its card was only slow, and a quorum without it
-//! has them. Perhaps it was one of the quorum, and one other card is all that is left. Both look
-//! the same, so until this node has those entries again, it votes only for candidates that have
-//! them, and does not stand itself.
+//! A leader's own card counts towards the quorum that commits an entry. If that card loses entries
+//! that it had reported as durable, no peer has a record of the acknowledgement. The only evidence
+//! is that peers have entries from this node's own term that the node lacks. Either its card was
+//! merely slow and a quorum without it has the entries, or it was part of the quorum and only one
+//! other copy remains. The two cases are indistinguishable. Until the node has those entries again,
+//! it therefore votes only for candidates that have them, and does not stand for election.
 //!
 //! # Invariants
 //!
-//! - What a majority of cards still has is not given up because one card lied.
-//! - It ends: with the entries, with those of a later leader, or after [`limits::VOTE_GUARD_MAX`].
-//!   By then every node that has them is taken for dead, and two cards lost what a third one never
-//!   had.
+//! - Entries that a majority of the cards still has are not discarded because one card lost durable
+//!   data.
+//! - The restriction ends when the node has the entries or those of a later leader, or after
+//!   [`limits::VOTE_GUARD_MAX`]. By then, every node that has the entries is presumed dead: two
+//!   cards have lost entries that the third never had.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
@@ -51,17 +51,21 @@ impl VoteGuard {
         self.over.load(SeqCst)
     }
 
-    /// Whether a candidate whose log ends there may be elected with this node's help.
+    /// Checks that this node may vote for a candidate whose log ends at `last`.
     pub(crate) fn allows(&self, last: Option<LogId>) -> Result<(), Refused> {
         if self.is_over() || self.upto <= last {
             return Ok(());
         }
         let missing = self.upto.map_or_else(String::new, |upto| upto.to_string());
-        Err(Refused::NotReady(format!("others have entries up to {missing} that this node led to")))
+        Err(Refused::NotReady(format!(
+            "this node has lost entries up to {missing} that it wrote as the leader, and votes \
+             only for a candidate that has them"
+        )))
     }
 }
 
-/// Ends the caution when it is time to; then the node may stand for election.
+/// Lifts the restriction once the node has caught up or the timeout has expired, and then allows
+/// the node to stand for election.
 pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>) {
     let begin = clock.now();
     loop {
@@ -76,7 +80,8 @@ pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>) {
         }
         if !caught_up {
             tracing::warn!(
-                "no candidate with the entries that this node led to was heard for {} s: it stands for election without them",
+                "this node has lost entries that it wrote as the leader, and no candidate that \
+                 has them appeared within {} s; standing for election without them",
                 waited.as_secs()
             );
         }

@@ -1,17 +1,14 @@
-//! The other end of `network`: answers what other nodes ask of this one's Raft.
+//! Handles the Raft requests that other nodes send through `network`.
+//!
+//! Forwarded reads, writes and membership changes are passed on to `requests` and `change`. The
+//! server handles joining and leases outside this package.
 //!
 //! # Invariants
 //!
-//! - A caller speaks for itself: the vote in a request is of the node that the carrier has
-//!   authenticated.
-//! - An answer that promises something leaves only after [`Node::keep`] has looked at what is
-//!   durable.
-//! - A follower says that it follows from memory, never from its card.
-//!
-//! # Not here
-//!
-//! Reads, writes and changes of members that other nodes send on: `read`, `forward`, `change`.
-//! Joining and leases: the assembly.
+//! - The vote in a request must belong to the node that the transport has authenticated.
+//! - A response that acknowledges a vote or entries is sent only after [`Node::keep`] has checked
+//!   that they are durable.
+//! - A follower confirms its leader from memory, without waiting for its card.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,7 +59,9 @@ impl Answer for Node {
                 Method::ChangeMembers => node.answer_change_members(request).await,
                 Method::Ping => Ok(Bytes::new()),
                 Method::Hello | Method::Admit | Method::Lease | Method::Report => {
-                    Err(Refused::NotReady(format!("raft does not answer {method:?}")))
+                    Err(Refused::NotReady(format!(
+                        "the Raft service does not handle {method:?} requests"
+                    )))
                 }
             }
         })
@@ -95,9 +94,11 @@ fn failed(error: RaftError<TypeConfig>) -> Refused {
 }
 
 impl Node {
-    /// Answers a heartbeat. openraft's own answer waits until the card has all that was taken in
-    /// before; but what a heartbeat promises has long been durable, and a leader that hears nothing
-    /// from a quorum falls silent.
+    /// Handles a single append request, which is usually a heartbeat.
+    ///
+    /// openraft responds only after all earlier entries are durable. A heartbeat does not need to
+    /// wait for that if what it acknowledges is already durable, and a leader that gets no
+    /// responses from a quorum suspends its heartbeats.
     async fn answer_append(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = read_append(from, request)?;
         let (vote, is_heartbeat) = (request.vote, request.entries.is_empty());
@@ -132,7 +133,8 @@ impl Node {
         let asked = request.vote;
         self.allows(&request)?;
         let reply = self.raft().vote(request).await.map_err(failed)?;
-        // A candidate counts the vote by what it says, whether or not it calls itself granted.
+        // A candidate counts the response by the vote that it contains, regardless of
+        // `vote_granted`.
         let granted = reply.vote_granted || reply.is_granted_to(&asked);
         let promise = Promise { vote: granted.then_some(asked), upto: None };
         self.keep(promise)?;
@@ -156,7 +158,7 @@ impl Node {
     async fn answer_transfer(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = wire::decode_transfer(request)?;
         wire::caller(from, request.from_leader())?;
-        // The node that is to lead stands for election at once.
+        // The target of a transfer starts an election immediately, so the vote guard applies.
         self.vote_guard().allows(self.end())?;
         let done = self.raft().handle_transfer_leader(request).await;
         done.map(|reply| wire::encode_transfer_reply(&reply)).map_err(|fatal| stopped(&fatal))
@@ -180,7 +182,7 @@ impl Node {
         }))
     }
 
-    /// The next answer on a stream; none at its end.
+    /// Returns the next response of an append stream, or `None` at the end of the stream.
     async fn next_append_reply(
         &self,
         owed: &Owed,
@@ -190,7 +192,7 @@ impl Node {
             match tokio::time::timeout(pipeline::SIGN_OF_LIFE, replies.next()).await {
                 Ok(Some(Ok(appended))) => {
                     let Some(vote) = owed.lock().votes.pop_front() else {
-                        unreachable!("an answer to an append that was not sent")
+                        unreachable!("openraft responded to an append that it was not sent")
                     };
                     return Some(self.append_reply(vote, appended));
                 }
@@ -209,7 +211,7 @@ struct Owed(Arc<Mutex<Answers>>);
 
 #[derive(Debug, Default)]
 struct Answers {
-    /// The votes of the requests that have no answer, oldest first.
+    /// The votes of the pending requests, oldest first.
     votes: VecDeque<RaftVote>,
     /// The refusal of the request that follows the pending ones. It is the stream's last response.
     refused: Option<Refused>,
@@ -221,14 +223,15 @@ impl Owed {
     }
 }
 
-/// The requests that can be given to openraft, up to the first that cannot.
+/// Decodes the requests of an append stream for openraft. The stream ends at the first invalid
+/// request.
 fn accepted_requests(
     from: NodeId,
     requests: BoxStream<Result<Bytes, CallError>>,
     owed: Owed,
 ) -> BoxStream<Append> {
     Box::pin(stream::unfold((requests, owed), move |(mut requests, owed)| async move {
-        // A caller that is gone needs no answer.
+        // A caller that has disconnected needs no response.
         let message = requests.next().await?.ok()?;
         match read_append(from, message) {
             Ok(request) => {

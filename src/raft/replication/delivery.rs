@@ -1,8 +1,9 @@
-//! Knows for how long entries have been on their way to a follower without a sign that they arrive.
+//! Tracks how long entries have been in flight to each follower without evidence that they arrive.
 //!
-//! A follower that has a whole request answers it, or says twice a second that it works on it,
-//! whatever its card does. So a card that pauses is never taken for a link that loses entries. An
-//! answer to a request without entries proves nothing: it may be the only size that gets through.
+//! A follower that has received a complete request either responds or sends a keepalive twice a
+//! second, even if its card is stalled. A stalled card is therefore never mistaken for a link that
+//! loses entries. A response to a request without entries proves nothing, because the link may
+//! deliver only small packets.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,7 +33,7 @@ impl Deliveries {
         }
     }
 
-    /// Whether this follower gets a snapshot instead of entries.
+    /// Returns whether the follower is being sent a snapshot instead of entries.
     pub(crate) fn needs_snapshot(&self, to: NodeId) -> bool {
         self.lock().get(&to) == Some(&UnderWay::Snapshot)
     }
@@ -55,12 +56,12 @@ impl Deliveries {
     }
 }
 
-/// Follows one stream of appends.
+/// Tracks the requests of one append stream.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     all: Deliveries,
     to: NodeId,
-    /// Whether each request without an answer has entries, oldest first.
+    /// For each pending request, oldest first, whether it contains entries.
     unanswered: VecDeque<bool>,
 }
 
@@ -75,14 +76,14 @@ impl Delivery {
         }
     }
 
-    /// The oldest request has its answer.
+    /// Records the response to the oldest pending request.
     pub(super) fn answered(&mut self) {
         if self.unanswered.pop_front() == Some(true) {
             self.working();
         }
     }
 
-    /// The follower has a request and waits for its card.
+    /// Records that the follower is receiving entries, even if it is still waiting for its card.
     pub(super) fn working(&self) {
         if self.unanswered.contains(&true) {
             self.all.lock().insert(self.to, UnderWay::Entries(Instant::now()));

@@ -1,9 +1,10 @@
-//! How entries, votes and snapshots travel between nodes.
+//! The exchange of entries, votes and snapshots between nodes.
 //!
-//! `network` makes openraft's calls, and `answer` is their other end; `wire` has the messages and
-//! `rpc_error` their failures. `pipeline` streams entries, `snapshot` whole states. `notice` leaves
-//! out the messages that the next entries make needless.
-//! `delivery` knows whether entries arrive.
+//! - `network` sends openraft's requests, and `answer` handles them on the receiving node.
+//! - `wire` encodes the messages, and `rpc_error` converts the errors.
+//! - `pipeline` streams entries, and `snapshot` streams the whole state.
+//! - `notice` omits commit notices that the next entries make redundant.
+//! - `delivery` tracks whether entries arrive.
 
 pub(crate) mod answer;
 pub(crate) mod delivery;

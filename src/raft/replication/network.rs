@@ -1,17 +1,16 @@
-//! openraft's calls to other nodes, over [`Transport`].
+//! Implements openraft's network traits on top of [`Transport`].
 //!
-//! # Shape
-//!
-//! [`Peers`] makes a [`Peer`] for each of openraft's purposes: replication, which keeps a stream of
-//! appends open (`pipeline`), heartbeats and votes, one call each, and snapshots (`snapshot`). A
-//! heartbeat therefore never waits behind entries or a snapshot.
+//! [`Peers`] creates a separate [`Peer`] for each of openraft's purposes. Replication keeps an
+//! append stream open (`pipeline`), each heartbeat and vote is a single call, and a snapshot has
+//! its own stream (`snapshot`). A heartbeat therefore never waits behind entries or a snapshot.
 //!
 //! # Invariants
 //!
-//! - No call outlives the time that openraft gives it.
-//! - A pre-vote that got no answer is not granted: openraft's own default would let a cut-off node
-//!   believe in a quorum.
-//! - What a peer refuses is retried with growing pauses; what was interrupted, at once.
+//! - No call outlives the timeout that openraft sets for it.
+//! - A pre-vote without a response counts as not granted. With openraft's default, a partitioned
+//!   node would assume that it has a quorum.
+//! - A refused call is retried with exponential backoff, and an interrupted call is retried
+//!   immediately.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -43,11 +42,11 @@ use crate::transport::{Method, Transport};
 use crate::types::{Contact, RaftVote, TypeConfig};
 use k3s_server_base::types::NodeId;
 
-/// Shortest and longest pause before a peer that cannot be reached is tried again.
+/// The minimum and maximum backoff before an unreachable peer is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Makes connections to peers.
+/// The factory of openraft's connections to peers.
 #[derive(Clone)]
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
@@ -74,7 +73,8 @@ impl Peers {
         self.deliveries.clone()
     }
 
-    /// The followers that these connections send every notice.
+    /// Returns the tracker of followers with active clients, whose commit notices are never
+    /// delayed.
     pub(crate) fn askers(&self) -> Askers {
         self.askers.clone()
     }
@@ -89,7 +89,7 @@ impl Peers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Replication,
-    /// One small message at a time, whose answer must not wait.
+    /// Heartbeats, which are small, are sent one at a time, and must not queue behind entries.
     Heartbeat,
 }
 
@@ -112,7 +112,7 @@ impl Peer {
     ) -> Result<Bytes, RpcError> {
         let timeout = option.soft_ttl();
         let call = self.peers.transport.call(&self.to, method, request, timeout);
-        // The carrier has its own timer, which may be coarser.
+        // Enforce the timeout here too, because the transport's timer may be coarser.
         match tokio::time::timeout(timeout, call).await {
             Ok(answer) => answer.map_err(rpc_error),
             Err(_elapsed) => Err(self.timed_out(action, timeout)),
@@ -124,7 +124,7 @@ impl Peer {
         RPCError::Timeout(Timeout { action, id, target, timeout })
     }
 
-    /// Appends one after the other, a call each.
+    /// Sends each append request as a separate call, one after the other.
     fn one_by_one<'s, S>(
         &'s self,
         input: S,
@@ -137,22 +137,24 @@ impl Peer {
             let option = option.clone();
             async move {
                 if !self.peers.check_quorum.may_speak(self.since) {
-                    return Err(network_error("no majority answers: others may lead"));
+                    return Err(network_error(
+                        "heartbeats are suspended, because no quorum responds to this leader",
+                    ));
                 }
                 let request = wire::encode_append(&request);
                 let reply =
                     self.call(Method::Append, request, RPCTypes::AppendEntries, &option).await?;
                 match wire::decode_append_reply(reply).map_err(not_understood)? {
                     AppendReply::Done(appended) => Ok(appended),
-                    AppendReply::Working => {
-                        Err(network_error("a call was answered with \"working\""))
-                    }
+                    AppendReply::Working => Err(network_error(
+                        "the peer sent a keepalive in response to a single append call",
+                    )),
                 }
             }
         }))
     }
 
-    /// A stream on which each append is sent as soon as there is one.
+    /// Opens a stream that sends each append request without waiting for earlier responses.
     async fn pipelined<S>(
         &self,
         input: S,
@@ -161,12 +163,13 @@ impl Peer {
     where
         S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
     {
-        // openraft pauses before its first request after a failure, not before it asks for a
-        // stream: opened at once, a stream to a peer that refuses would be refused and opened again
-        // without any pause.
+        // After a failure, openraft backs off before its first request, but not before it opens the
+        // stream. Wait for that request, or a stream that the peer refuses would be reopened in a
+        // busy loop.
         let mut input = Box::pin(input.peekable());
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
-        // While openraft looks for the end of a follower's log, each stream has one request.
+        // While openraft searches for the end of a follower's log, each stream has only one
+        // request.
         let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
         let input = notice::thinned(input, self.to.id, self.peers.askers());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
@@ -264,7 +267,7 @@ impl NetSnapshot<TypeConfig> for Peer {
         vote: RaftVote,
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        // A transfer takes as long as it takes; `send` notices when nothing moves.
+        // A transfer has no overall timeout. `send` detects a transfer that is idle.
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.peers.deliveries.snapshot_begins(self.to.id);

@@ -1,14 +1,18 @@
-//! Lets the next entries tell a follower what is committed, instead of a message of its own.
+//! Omits commit notices when the next entries will carry the same commit index.
 //!
-//! openraft sends a *notice*, an append without entries, as soon as something is committed. Where
-//! one write follows the other, that is half of all messages, and they leave just when the client
-//! waits for its answer. The next entries say the same a moment later.
+//! openraft sends a *notice*, which is an append request without entries, as soon as the commit
+//! index advances. With sequential writes, notices make up half of all messages, and they are sent
+//! just when the client is waiting for its response. The next entries deliver the same information
+//! a moment later.
 //!
 //! # Invariants
 //!
-//! - A notice is left out only for a later request of the same stream, which says at least as much.
-//! - It waits for [`WAIT_MAX`] at most, and only if the last one would not have waited in vain.
-//! - It does not wait while clients of its follower write or read: their answers need it.
+//! - A notice is dropped only in favour of a later request on the same stream, whose commit index
+//!   is at least as high.
+//! - A notice is delayed by at most [`WAIT_MAX`], and only if entries followed the previous notice
+//!   within that time.
+//! - A notice is not delayed while the follower's own clients write or read, because their
+//!   responses depend on it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +25,8 @@ use super::wire::Append;
 use crate::transport::BoxStream;
 use k3s_server_base::types::NodeId;
 
-/// So much later the watchers of a follower may hear of the last write of a series.
+/// The maximum delay of a commit notice. A follower's watchers may receive the last write of a
+/// series this much later.
 const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The time within which a follower that made a request for a client is expected to make another.
@@ -32,12 +37,13 @@ const ASKING: Duration = Duration::from_millis(100);
 pub(crate) struct Askers(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
 impl Askers {
-    /// A client of this follower waits until the follower has applied what is committed.
+    /// Records that the follower has forwarded a client's request. That client waits until the
+    /// follower has applied the committed entries.
     pub(crate) fn note(&self, follower: NodeId) {
         self.lock().insert(follower, Instant::now());
     }
 
-    /// Whether a read or a write of this follower has arrived within that time.
+    /// Returns whether the follower has forwarded a read or a write within the given time.
     pub(crate) fn has_asked(&self, follower: NodeId, within: Duration) -> bool {
         self.lock().get(&follower).is_some_and(|asked| asked.elapsed() < within)
     }
@@ -51,7 +57,8 @@ impl Askers {
     }
 }
 
-/// The requests for a follower, without the notices that the next request makes needless.
+/// Filters the append requests for a follower, dropping each commit notice that the next request
+/// makes redundant.
 pub(crate) fn thinned(
     requests: BoxStream<Append>,
     to: NodeId,
@@ -70,7 +77,7 @@ struct Thinned {
     askers: Askers,
     /// The time of the first commit notice that no entries have followed yet.
     noticed: Option<Instant>,
-    /// Entries have followed the notice before that one in time.
+    /// Whether entries followed the previous notice within [`WAIT_MAX`].
     is_series: bool,
 }
 
@@ -85,7 +92,8 @@ impl Thinned {
         Some(request)
     }
 
-    /// Takes note of a request, and says how long it may wait for a later one.
+    /// Records a request, and returns the time until which it may wait for a later request, or
+    /// `None` if it must be sent now.
     fn waits_until(&mut self, request: &Append, now: Instant) -> Option<Instant> {
         if request.entries.is_empty() {
             let until = *self.noticed.get_or_insert(now) + WAIT_MAX;
@@ -107,8 +115,8 @@ mod tests {
 
     const FOLLOWER: NodeId = NodeId::new(2);
 
-    /// One character for each millisecond: `E`ntries, a `n`otice, or nothing. What leaves, as the
-    /// millisecond in which it came and the one in which it left.
+    /// Offers one character per millisecond: `E` for entries, `n` for a notice, or nothing.
+    /// Returns, for each request that is sent, the milliseconds at which it was offered and sent.
     async fn sent(offered: &'static str, askers: Askers) -> Vec<(u64, u128)> {
         let begin = Instant::now();
         let requests =

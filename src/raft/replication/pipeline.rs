@@ -1,15 +1,17 @@
-//! A stream of appends to one follower, many under way at once.
+//! A pipelined stream of append requests to one follower.
 //!
-//! openraft's own default sends an append when the one before is answered. A follower may keep a
-//! lease renewal back for company (`wal::Urgency::Lease`), and would then keep back every urgent
-//! write behind it; here the urgent one arrives, and takes the renewal along.
+//! By default, openraft sends an append request only after the response to the previous one. A
+//! follower may let a lease renewal linger (`wal::Urgency::Lease`), which would then delay every
+//! urgent write behind it. With pipelining, the urgent write arrives immediately, and its fsync
+//! also covers the renewal.
 //!
 //! # Invariants
 //!
-//! - At most [`UNANSWERED_MAX`] requests, or [`UNANSWERED_BYTES_MAX`] and one more, have no answer:
-//!   what a follower must hold, and what is sent again when the connection breaks.
-//! - A peer that owes an answer and says nothing for [`PATIENCE`] ends the stream. One whose card
-//!   is slow says so.
+//! - At most [`UNANSWERED_MAX`] requests, or [`UNANSWERED_BYTES_MAX`] bytes plus one request, are
+//!   in flight. This bounds the follower's memory, and the data that is resent after a connection
+//!   breaks.
+//! - The stream ends if a peer with pending requests sends nothing for [`PATIENCE`]. A peer whose
+//!   card is slow sends keepalives.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,7 +28,7 @@ use super::wire::{self, Append, AppendReply, Appended};
 use crate::Member;
 use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
 
-/// Most requests without an answer. openraft's receiving side takes 64.
+/// The maximum number of requests in flight. openraft's receiving side accepts 64.
 const UNANSWERED_MAX: usize = 48;
 const UNANSWERED_BYTES_MAX: usize = 2 << 20;
 
@@ -37,12 +39,13 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 /// The interval at which a follower with a pending response sends a keepalive.
 pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
-/// Requests that were sent and not answered.
+/// The requests that were sent and have no response yet.
 #[derive(Debug, Default)]
 struct Unanswered {
     sizes: VecDeque<usize>,
     bytes: usize,
-    /// The time of the peer's last message, or of the first request that it has not answered.
+    /// The start of the idle timeout: the time of the peer's last message, or of the first pending
+    /// request. It is `None` while no request is pending.
     heard: Option<Instant>,
 }
 
@@ -65,14 +68,14 @@ impl Unanswered {
         self.working(now);
     }
 
-    /// The peer is alive.
+    /// Restarts the idle timeout after a message from the peer.
     fn working(&mut self, now: Instant) {
         self.heard = (!self.sizes.is_empty()).then_some(now);
     }
 }
 
-/// Opens the stream. When what this returns is dropped, so is `input`, whatever the carrier does:
-/// openraft's next stream waits for that.
+/// Opens an append stream, and returns its responses. Dropping the result always drops `input`,
+/// regardless of the transport, because openraft waits for that before it opens the next stream.
 pub(crate) async fn open(
     transport: &dyn Transport,
     to: &Member,
@@ -107,7 +110,7 @@ pub(crate) async fn open(
     })))
 }
 
-/// Requests on their way to the carrier.
+/// The sending half of an append stream.
 struct Outgoing {
     /// The stream of append requests and the channel to the peer, until the requests end.
     source: Option<(BoxStream<Append>, mpsc::Sender<Bytes>)>,
@@ -116,8 +119,8 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    /// Hands one request to the carrier. Does not complete while there is none, or no room for its
-    /// answer.
+    /// Passes one request to the transport. Stays pending while there is no request, or while too
+    /// many requests are in flight.
     async fn send_next(&mut self) {
         let Some((input, queue)) = self.source.as_mut().filter(|_| self.unanswered.has_room())
         else {
@@ -143,7 +146,8 @@ struct Open {
 }
 
 impl Open {
-    /// The next answer; none when both sides are done.
+    /// Sends requests until the next response arrives, and returns that response. Returns `None` at
+    /// the end of the stream.
     async fn next(&mut self) -> Option<Result<Appended, RpcError>> {
         loop {
             let silence = silence(self.outgoing.unanswered.heard, self.patience);
@@ -153,7 +157,7 @@ impl Open {
                 () = self.outgoing.send_next() => continue,
                 () = silence => {
                     let patience = self.patience;
-                    return Some(Err(network_error(format!("no answer for {patience:?}"))));
+                    return Some(Err(network_error(format!("no response for {patience:?}"))));
                 }
             };
             let reply = match reply {
@@ -177,7 +181,7 @@ impl Open {
     }
 }
 
-/// Completes when a peer that owes an answer has been silent for too long.
+/// Completes when a peer with pending requests has sent nothing for the timeout.
 async fn silence(heard: Option<Instant>, patience: Duration) {
     match heard {
         Some(heard) => tokio::time::sleep_until(heard + patience).await,

@@ -1,5 +1,5 @@
-//! Says in openraft's words how a call to another node has failed, which decides when it is tried
-//! again.
+//! Converts the errors of calls to peers into openraft's errors, whose kind determines when
+//! openraft retries.
 
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 
@@ -24,9 +24,12 @@ pub(crate) fn network_error(what: impl ToString) -> RpcError {
     RPCError::Network(NetworkError::from_string(what))
 }
 
-/// An answer of another release, perhaps: trying at once again would not help.
+/// Returns the error for a response that cannot be decoded. openraft backs off after it, because
+/// the peer may run another release and an immediate retry would not help.
 pub(crate) fn not_understood(error: Malformed) -> RpcError {
-    rpc_error(CallError::Refused(Refused::Malformed(format!("in its answer: {error}"))))
+    rpc_error(CallError::Refused(Refused::Malformed(format!(
+        "cannot decode the peer's response: {error}"
+    ))))
 }
 
 #[cfg(test)]

@@ -1,22 +1,21 @@
-//! The whole state, to a follower that lags too far behind for the log.
+//! Transfers the whole state to a follower that is too far behind to catch up from the log.
 //!
-//! Nothing is prepared and nothing held in memory: the sender reads the store as it is at this
-//! moment, chunk by chunk, no faster than [`limits::SNAPSHOT_BYTES_PER_SECOND`], so that heartbeats
-//! and writes find the link and the card free. The receiver stores the chunks in a new file beside
-//! its own and goes on with that until the new one is complete.
+//! The snapshot is neither prepared in advance nor held in memory. The sender reads a consistent
+//! view of the store chunk by chunk, at no more than [`limits::SNAPSHOT_BYTES_PER_SECOND`], which
+//! leaves network and card capacity for heartbeats and writes. The receiver writes the chunks to a
+//! new file, and keeps using its old store until the new file is complete.
+//!
+//! `mvcc::dump` defines the format of the chunks, and openraft decides when a follower needs a
+//! snapshot.
 //!
 //! # Invariants
 //!
-//! - Each side holds a few chunks at most.
-//! - What is installed was checked to its last record and is durable; a crash at any point leaves
-//!   the old state or the new one.
+//! - Each side holds at most a few chunks in memory.
+//! - A snapshot is completely verified and durable before it is installed. A crash at any point
+//!   leaves either the old state or the new one.
 //! - A node receives one snapshot at a time.
-//! - An end that hears nothing for [`PATIENCE`] gives up; one that is busy says every
-//!   [`SIGN_OF_LIFE`] that it is alive.
-//!
-//! # Not here
-//!
-//! What a chunk looks like: `mvcc::dump`. When a follower needs a snapshot: openraft.
+//! - Either side aborts if it receives nothing for [`PATIENCE`]. A busy receiver sends a keepalive
+//!   every [`SIGN_OF_LIFE`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -52,17 +51,17 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 /// The snapshot handle that openraft passes around.
 #[derive(Debug)]
 pub enum SnapshotData {
-    /// The store at some moment: what a sender reads from.
+    /// A consistent view of the local store, from which a sender reads.
     Moment(Box<ReadTxn>),
-    /// A file that came from another node, whole and durable, not yet in use.
+    /// A complete and durable file that was received from another node and is not installed yet.
     Received(Received),
 }
 
 /// An error sending a snapshot.
 pub(crate) enum SendError {
-    /// The receiver said nothing for so long.
+    /// The receiver sent nothing for this long.
     Silent(Duration),
-    /// An error in openraft's terms.
+    /// Any other error, as openraft represents it.
     Streaming(StreamingError<TypeConfig>),
 }
 
@@ -72,7 +71,8 @@ impl From<RpcError> for SendError {
     }
 }
 
-/// Sends a snapshot, and returns the receiver's vote once it is installed there, or not wanted.
+/// Sends a snapshot, and returns the receiver's vote once the receiver has installed or declined
+/// it.
 pub(crate) async fn send(
     transport: &dyn Transport,
     to: &Member,
@@ -82,9 +82,9 @@ pub(crate) async fn send(
     counters: &Arc<Counters>,
 ) -> Result<RaftVote, SendError> {
     let SnapshotData::Moment(view) = snapshot.snapshot else {
-        unreachable!("only the store's own moment is ever sent; what was received is installed")
+        unreachable!("only a view of the local store is sent, never a received snapshot")
     };
-    // For progress only.
+    // The count is used only to report progress.
     let records = view.counts().map_or(0, |counts| counts.keys + counts.changes);
     let header = SnapshotHeader { vote, meta: snapshot.meta, records_estimate: records };
     let (failed, failure) = oneshot::channel();
@@ -107,7 +107,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Completes when the store cannot be read.
+/// Completes with the error if reading the store fails, and stays pending otherwise.
 async fn broken(failure: oneshot::Receiver<StoreError>) -> StoreError {
     match failure.await {
         Ok(error) => error,
@@ -127,7 +127,9 @@ async fn deliver(
     let mut replies = opened.map_err(rpc_error)?;
     loop {
         let reply = tokio::time::timeout(PATIENCE, replies.next()).await.map_err(silent)?;
-        let cut = || Err(CallError::Interrupted("the stream ended without an answer".to_owned()));
+        let cut = || {
+            Err(CallError::Interrupted("the snapshot stream ended without a response".to_owned()))
+        };
         let reply = reply.unwrap_or_else(cut).map_err(rpc_error)?;
         match wire::decode_snapshot_reply(reply).map_err(not_understood)? {
             SnapshotReply::Working(_chunks) => {}
@@ -139,7 +141,7 @@ async fn deliver(
     }
 }
 
-/// A snapshot on its way to the carrier.
+/// The state of an outgoing snapshot, which produces its messages at a limited rate.
 struct Sending {
     header: Option<Bytes>,
     units: DumpStream,
@@ -166,12 +168,14 @@ impl Sending {
             Ok(unit) => {
                 let unit = unit?;
                 self.moving.moved(unit.len() as u64, self.units.records());
-                // From when it was due: a timer ends late by as much as a small unit may take.
+                // Count from the scheduled time, because a timer can fire late by as much as the
+                // whole budget of a small chunk.
                 self.free_at = (self.free_at + time_of(unit.len() as u64)).max(Instant::now());
                 Some(unit)
             }
             Err(error) => {
-                // The stream ends early, which the receiver notices. The sender tells openraft.
+                // The receiver notices that the stream ends early, and `send` reports the error to
+                // openraft.
                 if let Some(failed) = self.failed.take() {
                     drop(failed.send(error));
                 }
@@ -187,7 +191,8 @@ fn time_of(bytes: u64) -> Duration {
     Duration::from_micros(micros)
 }
 
-/// Makes a file of its own from another store's moment.
+/// Copies a view of another store into a new file of `store`, as if it had been received as a
+/// snapshot.
 pub(crate) async fn copy(view: ReadTxn, store: &Store) -> Result<Received, StoreError> {
     let Some(mut receiving) = store.receive()? else {
         return Err(StoreError::Stream("another snapshot is being received".to_owned()));
@@ -199,10 +204,11 @@ pub(crate) async fn copy(view: ReadTxn, store: &Store) -> Result<Received, Store
     receiving.finish().await
 }
 
-/// Messages of a stream from another node.
+/// The incoming messages of a snapshot stream.
 type Requests = BoxStream<Result<Bytes, CallError>>;
 
-/// Receives and installs a snapshot: the answers to its stream.
+/// Receives and installs a snapshot. Returns the response stream, which consists of keepalives and
+/// then the result.
 pub(crate) fn answer(
     node: Node,
     from: NodeId,
@@ -230,7 +236,7 @@ pub(crate) fn answer(
     }))
 }
 
-/// A task that ends with its owner.
+/// A task handle that aborts the task when it is dropped.
 struct OwnTask<T>(JoinHandle<T>);
 
 impl<T> Drop for OwnTask<T> {
@@ -258,11 +264,13 @@ async fn accept(
     let expected = (header.meta.last_log_id, node.status().cluster);
     let last = received.applied().map(types::raft_log_id);
     if let Some(cluster) = received.cluster_id().filter(|found| *found != expected.1) {
-        return Err(Refused::WrongCluster(format!("a snapshot of cluster {cluster}")));
+        return Err(Refused::WrongCluster(format!("the snapshot belongs to cluster {cluster}")));
     }
     if last != expected.0 {
         let found = received.applied().map_or_else(|| "nothing".to_owned(), |id| id.to_string());
-        return Err(Refused::Malformed(format!("a snapshot up to {found}, not as announced")));
+        return Err(Refused::Malformed(format!(
+            "the snapshot ends at {found}, which differs from its header"
+        )));
     }
     let promise = Promise { vote: Some(header.vote), upto: last };
     let snapshot = Snapshot { meta: header.meta, snapshot: SnapshotData::Received(received) };
@@ -276,7 +284,8 @@ async fn accept(
     Ok(vote)
 }
 
-/// This node's vote, if it follows a newer leader or has everything already.
+/// Returns the vote to respond with if the snapshot is not needed, because this node follows a
+/// newer leader or already has all of its entries.
 async fn not_wanted(node: &Node, header: &SnapshotHeader) -> Result<Option<RaftVote>, Refused> {
     let now =
         node.raft().with_raft_state(|state| (*state.vote_ref(), state.local_committed().copied()));
@@ -286,8 +295,8 @@ async fn not_wanted(node: &Node, header: &SnapshotHeader) -> Result<Option<RaftV
     }
     let has_it = header.meta.last_log_id <= committed;
     if has_it {
-        // What is committed may still be on its way to this node's card, and the answer says that
-        // it is there.
+        // The response acknowledges these entries, but committed entries may not be durable on this
+        // node's card yet.
         let _durable =
             node.wal().flush().await.map_err(|failed| Refused::NotReady(failed.to_string()))?;
         node.keep(Promise { vote: None, upto: header.meta.last_log_id })?;
@@ -306,7 +315,7 @@ async fn store_all(
         receiving.take(&unit).map_err(|error| not_stored(&error))?;
         stored.send_modify(|chunks| *chunks += 1);
         moving.moved(unit.len() as u64, receiving.records());
-        // Other tasks of this thread have their turn between two chunks.
+        // Let other tasks on this thread run between two chunks.
         tokio::task::yield_now().await;
     }
     receiving.finish().await.map_err(|error| not_stored(&error))
@@ -315,14 +324,20 @@ async fn store_all(
 async fn next(requests: &mut Requests) -> Result<Bytes, Refused> {
     match tokio::time::timeout(PATIENCE, requests.next()).await {
         Ok(Some(Ok(message))) => Ok(message),
-        Ok(Some(Err(error))) => Err(Refused::Malformed(format!("cut off: {error}"))),
-        Ok(None) => Err(Refused::Malformed("cut off".to_owned())),
-        Err(_elapsed) => Err(Refused::Malformed(format!("nothing for {PATIENCE:?}"))),
+        Ok(Some(Err(error))) => {
+            Err(Refused::Malformed(format!("the snapshot stream was cut off: {error}")))
+        }
+        Ok(None) => {
+            Err(Refused::Malformed("the snapshot stream was cut off before its end".to_owned()))
+        }
+        Err(_elapsed) => {
+            Err(Refused::Malformed(format!("received no snapshot data for {PATIENCE:?}")))
+        }
     }
 }
 
 fn not_stored(error: &StoreError) -> Refused {
-    tracing::warn!(%error, "a snapshot was not received");
+    tracing::warn!(%error, "failed to receive a snapshot");
     if let StoreError::Stream(what) = error {
         Refused::Malformed(what.clone())
     } else {

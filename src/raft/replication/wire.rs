@@ -1,18 +1,15 @@
-//! What Raft's messages look like on their way to another node, and what of them is believed.
+//! Encodes, decodes and validates Raft's messages between nodes.
 //!
-//! Entries carry the bytes that stand in the log: a follower decodes a message without copying a
-//! value, and writes to its card what it received.
+//! Entries are sent with the same bytes that the log stores. A follower decodes a message without
+//! copying values, and writes the received bytes to its card. `types` defines the encoding of
+//! entries and memberships, for both the log and the network.
 //!
 //! # Invariants
 //!
-//! - Decoding never panics, and whatever it returns openraft can be given: entries follow each
-//!   other, a leader's message has a leader's vote, a membership is one.
-//! - The sender of a request speaks for itself: [`caller`] compares its vote with the certificate's
-//!   node.
-//!
-//! # Not here
-//!
-//! How a membership or an entry is encoded: `types`, for the log and the wire alike.
+//! - Decoding never panics, and its result is safe to pass to openraft: entries are consecutive, a
+//!   leader's message has a committed vote, and a membership is valid.
+//! - A node can send requests only on its own behalf. [`caller`] compares the vote in a request
+//!   with the node in the sender's certificate.
 
 use std::time::Duration;
 
@@ -39,7 +36,7 @@ pub(crate) type Voted = VoteResponse<TypeConfig>;
 pub(crate) type Transfer = TransferLeaderRequest<TypeConfig>;
 pub(crate) type Transferred = TransferLeaderResponse<TypeConfig>;
 
-/// A message that is not what it should be.
+/// The error for a message that cannot be decoded or is invalid.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
 pub(crate) struct Malformed(String);
@@ -152,9 +149,9 @@ fn read_entry(entry: wire::Entry, before: Option<&RaftLogId>) -> Result<Entry, M
 /// A follower's message on an append stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AppendReply {
-    /// The callee is alive; the answer follows.
+    /// A keepalive. The follower is still processing the oldest pending request.
     Working,
-    /// The answer to the oldest request that has none.
+    /// The response to the oldest pending request.
     Done(Appended),
 }
 
@@ -204,7 +201,9 @@ pub(crate) fn decode_vote(message: Bytes) -> Result<AskVote, Malformed> {
     let request = wire::VoteRequest::decode(message)?;
     let vote = read_vote(request.vote)?;
     if vote.committed {
-        return malformed(format!("a candidate asks with a leader's vote {vote}"));
+        return malformed(format!(
+            "the vote request contains the committed vote {vote} of a leader"
+        ));
     }
     let mut asked = AskVote::new(vote, read_log_id(request.last.as_ref()));
     asked.leadership_transfer = request.leadership_transfer;
@@ -252,7 +251,8 @@ pub(crate) fn encode_transfer_reply(reply: &Transferred) -> Bytes {
     })
 }
 
-/// The request tells what would have been expected.
+/// Decodes the response to a leadership transfer. `request` supplies the expected values for the
+/// error.
 pub(crate) fn decode_transfer_reply(
     message: Bytes,
     request: &Transfer,
@@ -274,26 +274,28 @@ pub(crate) fn decode_transfer_reply(
 /// The information that a leader includes in its probe of a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaderNews {
-    /// A quorum has room on its cards.
+    /// Whether a quorum of the voters has free space.
     pub(crate) room: bool,
-    /// The followers are to elect another leader.
+    /// Whether the leader resigns, so that the followers should elect another one.
     pub(crate) resigns: bool,
 }
 
-/// The vote of the leader that asks, and what it tells.
+/// Decodes a leader's probe into the leader's vote and its flags.
 pub(crate) fn decode_following(message: Bytes) -> Result<(RaftVote, LeaderNews), Malformed> {
     let wire::FollowingRequest { vote, room, resigns, .. } =
         wire::FollowingRequest::decode(message)?;
     Ok((read_leader(vote)?, LeaderNews { room, resigns }))
 }
 
-/// `leader` says where the caller is.
+/// Encodes a leader's probe. `leader` is the sender's own member record, which gives the follower
+/// the leader's addresses.
 pub(crate) fn encode_following(vote: Vote, leader: Option<&Member>, told: LeaderNews) -> Bytes {
     let (leader, LeaderNews { room, resigns }) = (leader.map(types::wire_member), told);
     bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room, resigns })
 }
 
-/// Whether the callee follows, and how its card does.
+/// Encodes the response to a leader's probe: whether this node follows that leader, and this node's
+/// health.
 pub(crate) fn encode_following_reply(follows: bool, health: Health) -> Bytes {
     let stalled_millis = u64::try_from(health.stalled.as_millis()).unwrap_or(u64::MAX);
     bytes(&wire::FollowingReply {
@@ -333,7 +335,7 @@ pub(crate) fn decode_snapshot_header(message: Bytes) -> Result<SnapshotHeader, M
     let header = wire::SnapshotHeader::decode(message)?;
     let vote = read_leader(header.vote)?;
     let Some(last) = header.last.as_ref().map(types::log_id_from_wire) else {
-        return malformed("a snapshot of nothing");
+        return malformed("the snapshot header has no last log id");
     };
     if leader_of(last) > (vote.leader_id.term, vote.leader_id.node_id) {
         return malformed(format!("a snapshot up to {last} from a leader with vote {vote}"));
@@ -363,9 +365,9 @@ fn membership_from_wire(wire: wire::StoredMembership) -> Result<StoredMembership
 /// The receiver's message on a snapshot stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotReply {
-    /// The callee is alive, and has stored this many chunks.
+    /// A keepalive with the number of chunks that the receiver has stored.
     Working(u64),
-    /// Installed, or not wanted: the callee's vote tells.
+    /// The final response, with the receiver's vote. The snapshot was installed or declined.
     Done(RaftVote),
 }
 

@@ -1,22 +1,20 @@
-//! Takes a command to the leader, from whichever member a client talks to, and brings its outcome
-//! back.
+//! Proposes a command through any member, by forwarding it to the leader if necessary.
 //!
-//! # Shape
-//!
-//! [`Node::propose`] tries: here if this node leads, else at the leader (`relay`). Each try ends as
-//! an [`Attempt`]; [`judge`] reads it off what the carrier says. A member answers its client when
-//! it has applied the entry itself, as etcd does: after the answer the client can read it here,
-//! serializably too. While its own card is stuck it answers all the same, and only linearizable
-//! reads wait.
+//! [`Node::propose`] proposes locally if this node is the leader, and otherwise through `relay`.
+//! Each try results in an [`Attempt`], which [`judge`] derives from the transport's result. As in
+//! etcd, a member responds to its client after it has applied the entry itself, so that even a
+//! serializable read on that member sees the write. If the member's own card is stalled, it
+//! responds without waiting, and only linearizable reads wait.
 //!
 //! # Invariants
 //!
-//! - A command is offered again only if it surely entered no log: the carrier did not deliver it,
-//!   or the callee refused it. After anything else the outcome is unknown, and that is what the
-//!   client hears.
-//! - A command is passed on once only: a callee that does not lead names the leader.
-//! - Too much committed and not yet applied, here or at the leader, is said at once and not waited
-//!   out.
+//! - A command is retried only if it has certainly entered no log, because the transport did not
+//!   deliver it or the peer refused it. After any other failure, the client is informed that the
+//!   outcome is unknown.
+//! - A command is forwarded at most one hop. A peer that is not the leader responds with the
+//!   leader's id.
+//! - If too many committed entries are not yet applied, the leader rejects a forwarded command
+//!   immediately. A local client waits for this node's backlog until its deadline.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -40,10 +38,11 @@ use k3s_server_base::types::{LogIndex, NodeId, Term};
 use k3s_server_store::apply::Outcome;
 use k3s_server_store::command::{Class, Command, Encoded};
 
-/// Rest before a command that entered no log is offered again, unless a node becomes leader sooner.
+/// The delay before a command that entered no log is retried, unless the node's status changes
+/// sooner.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// An outcome, and where its command stands in the log.
+/// The outcome of an applied command, and the index of its log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Accepted {
     pub(crate) outcome: Outcome,
@@ -86,7 +85,7 @@ impl Attempt {
     }
 }
 
-/// Reads off an answer, or the lack of one, what became of the command.
+/// Classifies the leader's response, or the transport's error, by what happened to the command.
 pub(crate) fn judge(answer: Result<wire::Proposed, CallError>) -> Attempt {
     match answer {
         Ok(proposed) => judge_reply(proposed),
@@ -109,8 +108,8 @@ pub(crate) fn judge(answer: Result<wire::Proposed, CallError>) -> Attempt {
     }
 }
 
-/// An answer that cannot be read came from a node that had the command: what it did with it is
-/// unknown.
+/// Classifies a response. If it cannot be understood, the outcome is unknown, because the peer has
+/// received the command.
 fn judge_reply(reply: wire::Proposed) -> Attempt {
     let unknown = Attempt::Failed(ProposeError::LeaderChanged);
     match reply.result {
@@ -123,7 +122,8 @@ fn judge_reply(reply: wire::Proposed) -> Attempt {
                 Attempt::NotEntered((reply.leader != 0).then(|| NodeId::new(reply.leader)))
             }
             Ok(ProposeFailure::TooManyRequests) => Attempt::Failed(ProposeError::TooManyRequests),
-            // The callee stops, this node does not; what became of the command is unknown.
+            // `Stopped` refers to the peer and not to this node. The outcome of the command is
+            // unknown.
             Ok(
                 ProposeFailure::LeaderChanged | ProposeFailure::Stopped | ProposeFailure::Unknown,
             )
@@ -133,7 +133,7 @@ fn judge_reply(reply: wire::Proposed) -> Attempt {
     }
 }
 
-/// Milliseconds until `deadline`, for a message.
+/// Returns the milliseconds until `deadline`, for the timeout field of a request.
 pub(crate) fn millis_until(now: Instant, deadline: Instant) -> u64 {
     u64::try_from(deadline.saturating_duration_since(now).as_millis()).unwrap_or(u64::MAX)
 }
@@ -142,20 +142,21 @@ pub(crate) fn millis_until(now: Instant, deadline: Instant) -> u64 {
 const OWN_CARD: Duration = Duration::from_millis(50);
 const OWN_CARD_LOOK: Duration = Duration::from_millis(10);
 
-/// A log that catches up after a pause has one fsync after the other, none of them long. So the
-/// time that the client has `waited` counts as well as that of the running `barrier`.
+/// Returns whether this node's card is delaying a response for too long. `barrier` is the age of
+/// the running fsync. The time that the client has `waited` counts too, because a log that catches
+/// up after a stall runs many short fsyncs in a row.
 fn is_card_in_the_way(barrier: Option<Duration>, waited: Duration) -> bool {
     barrier.is_some_and(|barrier| OWN_CARD <= barrier.max(waited))
 }
 
-/// Longest a callee works on what it was asked, whatever the caller wants.
+/// The upper limit for the timeout that a peer can set in a request.
 const ASKED_MAX: Duration = Duration::from_secs(60);
 
 pub(crate) fn asked_timeout(millis: u64) -> Duration {
     Duration::from_millis(millis).min(ASKED_MAX)
 }
 
-/// One of the members, without a copy: this is looked up for every write.
+/// A reference to a member in a shared list. It avoids cloning the member for every write.
 #[derive(Debug)]
 pub(crate) struct Target {
     members: Arc<[Member]>,
@@ -170,15 +171,16 @@ impl Deref for Target {
     }
 }
 
-/// The node to try: the one just named, if it is a member, else the one this node follows.
+/// Returns the node to try: `named` if it is a member, and otherwise the leader that this node
+/// knows.
 fn target(status: &Status, named: Option<NodeId>) -> Option<Target> {
     let find = |id| status.members.iter().position(|member| member.id == id);
     let at = named.and_then(find).or_else(|| status.leader.and_then(find))?;
     Some(Target { members: Arc::clone(&status.members), at })
 }
 
-/// Follows the trail to the leader. A name is followed at once; when that node names another one,
-/// the next try waits a little.
+/// Chooses the node to which a request for the leader is sent. The first redirect is followed
+/// immediately. If that node redirects again, the next attempt is delayed.
 pub(crate) struct Trail {
     status: watch::Receiver<Status>,
     named: Option<NodeId>,
@@ -189,7 +191,7 @@ impl Trail {
         Self { status, named: None }
     }
 
-    /// The node to try next.
+    /// Returns the node to try next.
     pub(crate) fn target(&mut self) -> Option<Target> {
         target(&self.status.borrow_and_update(), self.named)
     }
@@ -208,10 +210,10 @@ impl Trail {
 }
 
 impl Node {
-    /// Replicates a command and returns what applying it answered. Any member may be asked.
+    /// Replicates a command, and returns the outcome of applying it. Can be called on any member.
     ///
-    /// Waits out the absence of a leader until the deadline, because a proposal that never entered
-    /// a log is safe to offer again. One that may have is never offered twice.
+    /// If there is no leader, retries until the deadline, which is safe for a proposal that has
+    /// entered no log. A proposal that may have entered a log is never retried.
     pub async fn propose(
         &self,
         command: Command,
@@ -255,7 +257,7 @@ impl Node {
     ) -> Result<Outcome, ProposeError> {
         let room = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
         room.unwrap_or(Err(ProposeError::TooManyRequests))?;
-        // Relaxed: only this task has it.
+        // Relaxed ordering is sufficient, because only this task accesses the flag.
         let entered = AtomicBool::new(false);
         let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
         let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
@@ -270,12 +272,13 @@ impl Node {
         }
     }
 
-    /// Whether this node's own fence keeps a command out of the log.
+    /// Returns whether this node is fenced and the command is a Kubernetes write.
     fn holds_back(&self, encoded: &Encoded) -> bool {
         self.is_fenced(self.id()) && fence::is_of_kubernetes(encoded)
     }
 
-    /// `entered` is true while the command may be in a log.
+    /// Retries a proposal until a leader accepts it or it fails. Keeps `entered` set while the
+    /// command may be in a log.
     async fn propose_until_accepted(
         &self,
         encoded: Encoded,
@@ -312,9 +315,9 @@ impl Node {
         }
     }
 
-    /// Proposes only while this node leads in exactly this term, and nowhere else; else answers
-    /// `NoLeader`, and nothing was written. For what only the leader of that term may decide, as
-    /// which lease has run out, and how urgent that is.
+    /// Proposes a command only if this node is the leader of exactly this term, and never forwards
+    /// it. Otherwise returns `NoLeader` without having written anything. This is for decisions that
+    /// only the leader of that term may make, such as the expiry of a lease.
     pub async fn propose_in_term(
         &self,
         command: Command,
@@ -336,8 +339,8 @@ impl Node {
         result
     }
 
-    /// Offers a command to this node's own log for as long as it leads, in this term if one is
-    /// given.
+    /// Retries a proposal on this node's own log for as long as the node is the leader, and in
+    /// `term` if one is given.
     async fn propose_here(
         &self,
         encoded: &Encoded,
@@ -352,20 +355,20 @@ impl Node {
                 Attempt::Failed(error) => return Err(error),
                 Attempt::NotEntered(_) => *entered = false,
             }
-            // Another one is about to lead. This one's own openraft may not learn of it while its
-            // card hangs.
+            // A leadership transfer is in progress. The local openraft may not learn its result
+            // while this node's card hangs.
             if self.offers().try_read().is_err() {
                 return Err(ProposeError::NoLeader);
             }
             if !self.leads(term).await? {
                 return Err(ProposeError::NoLeader);
             }
-            // It leads, but a quorum has not been heard for a while.
+            // This node is still the leader, but has had no recent response from a quorum.
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Whether this node leads now, in this term if one is given.
+    /// Returns whether this node is currently the leader, and in `term` if one is given.
     pub(crate) async fn leads(&self, term: Option<Term>) -> Result<bool, ProposeError> {
         let id = self.id();
         let look = self.raft().with_raft_state(move |state| {
@@ -376,7 +379,7 @@ impl Node {
         look.await.map_err(|_fatal| ProposeError::Stopped)
     }
 
-    /// One try at this node's own log.
+    /// Makes one attempt to append a command to this node's own log.
     async fn offer(&self, encoded: &Encoded, term: Option<Term>) -> Attempt {
         let Ok(_inside) = self.offers().try_read() else { return Attempt::NotEntered(None) };
         let (waiter, answer) = oneshot::channel();
@@ -388,7 +391,8 @@ impl Node {
             return Attempt::Failed(ProposeError::Stopped);
         }
         match answer.await.map(Attempt::of) {
-            // It leads, but cannot know it at the moment.
+            // openraft names this node itself if it is the leader but cannot currently confirm
+            // that.
             Ok(Attempt::NotEntered(named)) => {
                 Attempt::NotEntered(named.filter(|named| *named != self.id()))
             }
@@ -397,9 +401,9 @@ impl Node {
         }
     }
 
-    /// Returns when this node has applied nearly all that is committed. A follower whose card is
-    /// slower than the others' slows its own clients down; refusing them, as etcd does, would make
-    /// them fail while the cluster does well.
+    /// Waits until this node has applied nearly all committed entries. A follower with a slow card
+    /// thereby slows down its own clients. Rejecting their requests, as etcd does, would make them
+    /// fail although the cluster is healthy.
     async fn wait_backlog(&self) -> Result<(), ProposeError> {
         let mut applied = self.counters().applied.subscribe();
         while self.check_backlog().is_err() {
@@ -415,10 +419,11 @@ impl Node {
         Ok(())
     }
 
-    /// Returns when the local store has this entry, so that a client reads here what it wrote here;
-    /// but does not wait for this node's own card. A follower whose card takes nothing for a while
-    /// is sent nothing more, and one whose state waits for the card applies nothing. What was
-    /// written is on a majority of the cards.
+    /// Waits until the local store has applied the entry, so that a client can read its own write
+    /// on this node, but returns early if this node's card is stalled.
+    ///
+    /// A follower with a stalled log stops receiving entries, and one with a stalled store applies
+    /// none. Returning early is safe, because the write is durable on a quorum.
     async fn wait_applied_or_stalled(&self, index: LogIndex) -> Result<(), ProposeError> {
         if index <= *self.counters().applied.borrow() {
             return Ok(());
@@ -436,7 +441,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns when the local store has this entry.
+    /// Waits until the local store has applied the entry at `index`.
     pub(crate) async fn wait_applied(&self, index: LogIndex) -> Result<(), ProposeError> {
         let mut applied = self.counters().applied.subscribe();
         let reached = applied.wait_for(|applied| index <= *applied).await;

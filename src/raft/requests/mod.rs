@@ -1,7 +1,8 @@
 //! Writes and linearizable reads through any member.
 //!
-//! `forward` takes a command to the leader: `relay` is the follower's end of the stream, `relayed`
-//! the leader's, and `outcome` what comes back. `read` confirms the index at which to read.
+//! `forward` sends a command to the leader. `relay` is the follower's end of the stream that
+//! carries commands, `relayed` is the leader's end, and `outcome` encodes the results. `read`
+//! confirms the index at which a read is linearizable.
 
 pub(crate) mod forward;
 pub(crate) mod outcome;

@@ -1,9 +1,9 @@
-//! Carries outcomes between nodes: what the leader's apply answered, for the member whose client
-//! asked.
+//! Converts the outcome of an applied command to and from the message that the leader sends to the
+//! forwarding member.
 //!
 //! # Invariants
 //!
-//! - Total: every reply and every refusal has its field or number, for ever.
+//! - Every reply has a protobuf field and every refusal has a number, and these never change.
 //! - `from_wire(to_wire(outcome)) == outcome`.
 
 use k3s_server_base::proto::node as wire;
@@ -11,7 +11,7 @@ use k3s_server_base::proto::node::outcome::Reply as Wire;
 use k3s_server_base::types::Revision;
 use k3s_server_store::apply::{Outcome, Refusal, Reply};
 
-/// Every refusal, for [`refusal_of`].
+/// All refusals, for the reverse lookup in [`refusal_of`].
 const REFUSALS: [Refusal; 9] = [
     Refusal::KeyNotFound,
     Refusal::LeaseNotFound,
@@ -24,7 +24,8 @@ const REFUSALS: [Refusal; 9] = [
     Refusal::WriteInReadOnly,
 ];
 
-/// The number on the wire, for ever. A new refusal gets a new one, and a row in [`REFUSALS`].
+/// Returns a refusal's number on the wire, which must never change. A new refusal needs a new
+/// number and an entry in [`REFUSALS`].
 const fn number(refusal: &Refusal) -> u32 {
     match refusal {
         Refusal::KeyNotFound => 1,

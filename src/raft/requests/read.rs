@@ -1,45 +1,43 @@
-//! Confirms linearizable reads: from which log index on the local store may be read.
+//! Confirms linearizable reads, by finding the log index that the local store must have applied
+//! before it is read.
 //!
-//! openraft's own check waits for what the followers' cards are still writing, so one slow card
-//! would slow every read. Here a leader asks "do you still follow me?" ([`Method::Following`]),
-//! which is answered from memory, and a follower asks its leader for the index
-//! ([`Method::ReadIndex`]).
+//! openraft's own check waits for the followers' pending writes, so one slow card would delay every
+//! read. Instead, the leader checks that a quorum still follows it ([`Method::Following`]), which
+//! followers confirm from memory. A follower requests the index from its leader
+//! ([`Method::ReadIndex`]). Serializable reads contact no peer and do not use this module.
 //!
-//! # Shape
+//! # Structure
 //!
-//! One task per node takes the reads that wait, asks once for all of them, and answers all; reads
-//! that come meanwhile are the next round. A read that was not confirmed stays for the next round,
-//! until its own deadline.
+//! One task per node collects the waiting reads and confirms all of them in one round. Reads that
+//! arrive meanwhile belong to the next round. A read that was not confirmed is retried in the next
+//! round, until its own deadline.
 //!
 //! # Why no read is stale
 //!
-//! Let a read begin, and let `w` be any write acknowledged before. The round that confirms the read
-//! starts after it began: the task takes the waiting reads *before* it looks at its position. Let
-//! L, leader of term T, confirm it with index i.
+//! Let `w` be any write that was acknowledged before a read began. The round that confirms the read
+//! starts after the read began, because the task collects the waiting reads *before* it reads
+//! Raft's state. Let L, the leader of term T, confirm the read with index i.
 //!
-//! - `w` was acknowledged in T: then it was committed on L before it was acknowledged, so its index
-//!   is at most i, which is L's commit index read after the read began.
-//! - `w` was acknowledged in an earlier term: then it is in L's log before L's first entry of T,
-//!   because L was elected. L confirms nothing before an entry of T is committed; so i is beyond
-//!   `w`.
-//! - `w` was acknowledged in a later term: then the first leader after T had been elected before
-//!   the read began, by a quorum that shares a member with the quorum L asks. That member promised
-//!   a later vote *before* the round began, and its promise is visible in memory at once and never
-//!   goes back. It answers "no". So L's round is lost, however long L was paused and whatever its
-//!   timers say: no clock is part of the argument.
+//! - If `w` was acknowledged in T, it was committed on L before that. Its index is therefore at
+//!   most i, which is L's commit index at a time after the read began.
+//! - If `w` was acknowledged in an earlier term, L's election guarantees that `w` is in L's log
+//!   before L's first entry of T. L confirms no read before an entry of T is committed, so i is
+//!   beyond `w`.
+//! - If `w` was acknowledged in a later term, the first leader after T was elected before the read
+//!   began, by a quorum that shares a member with every quorum that L can query. That member
+//!   granted a later vote *before* the round began. A vote is visible in memory immediately and is
+//!   never reverted, so the member does not confirm L. L's round therefore fails, however long L
+//!   was paused. The argument relies on no clock and no leader lease.
 //!
-//! Majorities share a member also while the members change: L asks a majority of each voter set of
-//! the newest membership in its log. openraft changes one step at a time, each step committed
-//! before the next begins, the first only after an entry of the leader's own term is committed; so
-//! the memberships that L and the next leader go by are the same or neighbours, and majorities of
-//! neighbours overlap. A later leader exists only if the first one after T did.
+//! Quorums also overlap during a membership change. L needs a majority of each voter set of the
+//! newest membership in its log. openraft changes the membership in steps, commits each step before
+//! the next one, and starts the first step only after an entry of the leader's own term is
+//! committed. The memberships that L and the next leader use are therefore equal or adjacent, and
+//! the quorums of adjacent memberships overlap. A later leader can exist only if the first one
+//! after T did.
 //!
-//! A pause *after* the confirmation does no harm either: the read is then served from a state at
-//! least as new as i, and i was current at a moment within the read.
-//!
-//! # Not here
-//!
-//! Serializable reads: they ask no peer. Leases: nothing here relies on a clock.
+//! A pause *after* the confirmation is harmless too. The read is served from a state at least as
+//! new as i, and i was current at some moment during the read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,27 +61,29 @@ use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node;
 use k3s_server_base::types::{LogIndex, NodeId, Term, Vote};
 
-/// Longest round. A member that has not answered by then is asked again.
+/// The timeout of one round. Members that have not responded by then are queried again in the next
+/// round.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// Rest between a round that confirmed nothing and the next.
+/// The delay after a round that failed to confirm the reads.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The time that a leader spends on a follower's read index request before the follower has to
 /// retry.
 const FOR_FOLLOWER: Duration = Duration::from_millis(1_000);
 
-/// Readers that may wait for the task; more wait for a place.
+/// The capacity of the queue of reads. Further reads wait until the queue has space.
 pub(crate) const WAITING_MAX: usize = 4_096;
 
-/// A client wants to read.
+/// A request to confirm the index for a linearizable read.
 pub(crate) struct Request {
-    /// A question that one node asks for another is not sent on to a third.
+    /// Whether the request fails on a follower instead of being forwarded. A request from another
+    /// node is never forwarded to a third.
     leading_only: bool,
     answer: oneshot::Sender<Result<LogIndex, NotLeading>>,
 }
 
-/// This node does not lead; the one that does, as far as it knows.
+/// The error that this node is not the leader, with the leader's id if it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct NotLeading(Option<NodeId>);
 
@@ -116,7 +116,7 @@ struct Position {
     members: Vec<Member>,
 }
 
-/// Confirms the read index for all reads that wait.
+/// The task that confirms the read index for all waiting reads.
 pub(crate) struct Reader {
     pub(crate) raft: Raft,
     pub(crate) transport: Arc<dyn Transport>,
@@ -128,7 +128,7 @@ impl Reader {
     pub(crate) async fn run(mut self) {
         let mut waiting: Vec<Request> = Vec::new();
         loop {
-            // All reads that wait now share the round that starts now; later ones do not.
+            // The reads that are waiting now share this round. Reads that arrive later must not.
             if waiting.is_empty() && self.requests.recv_many(&mut waiting, WAITING_MAX).await == 0 {
                 return;
             }
@@ -142,7 +142,7 @@ impl Reader {
             match self.round(&mut waiting).await {
                 Round::Confirmed(index) => {
                     for request in waiting.drain(..) {
-                        // A reader that went away needs no answer.
+                        // The reader may have been cancelled.
                         let _gone = request.answer.send(Ok(index));
                     }
                 }
@@ -173,7 +173,7 @@ impl Reader {
     async fn ask_voters(&self, position: Position) -> Round {
         let Position { vote, index, sets, members } = position;
         let mut tally = Tally::new(sets);
-        // Its own answer is the look at its position, which is part of this round.
+        // Reading its own state at the start of this round counts as the leader's confirmation.
         tally.heard(self.id, true);
         if tally.verdict() == Verdict::Won || is_planted(Mutant::ReadWithoutQuorum) {
             return Round::Confirmed(index);
@@ -208,7 +208,7 @@ impl Reader {
         (voter, follows.is_some_and(|(follows, _)| follows))
     }
 
-    /// One question for all reads that wait here.
+    /// Requests one read index from the leader for all waiting reads.
     async fn ask_leader(&self, leader: &Member) -> Round {
         let call = self.transport.call(leader, Method::ReadIndex, Bytes::new(), FOR_FOLLOWER);
         let answer: Result<Bytes, CallError> = call.await;
@@ -217,7 +217,8 @@ impl Reader {
     }
 }
 
-/// Looks at Raft's state, in its own loop: one consistent moment.
+/// Reads this node's role from Raft's state. The closure runs in openraft's main loop, so it sees a
+/// consistent state.
 async fn standing(raft: &Raft, id: NodeId) -> Result<Standing, ()> {
     let look = raft.with_raft_state(move |state| {
         let vote = types::vote(state.vote_ref());
@@ -241,14 +242,15 @@ async fn standing(raft: &Raft, id: NodeId) -> Result<Standing, ()> {
     look.await.map_err(|_fatal| ())
 }
 
-/// Whether a node that promised `own` follows the leader with the vote `asked`. A promise to
-/// another node, older or newer, is a no.
+/// Returns whether a node with the vote `own` follows the leader with the vote `asked`. Any other
+/// vote, older or newer, means that it does not.
 fn follows(own: Vote, asked: Vote) -> bool {
     (own.term, own.node) == (asked.term, asked.node)
 }
 
 impl Node {
-    /// Confirms with a quorum that everything acknowledged before this call is in the local store.
+    /// Confirms with a quorum, and waits until the local store contains every write that was
+    /// acknowledged before this call.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<ReadBarrier, ReadError> {
         let start = self.counters().now();
         let confirm = async {
@@ -268,8 +270,8 @@ impl Node {
         result
     }
 
-    /// Returns when everything is applied that is committed or stands in this node's log now: also
-    /// what its process before has proposed and not seen the end of.
+    /// Waits until this node has applied all entries that are committed or currently in its log.
+    /// This includes entries that its previous process proposed without learning the outcome.
     pub async fn catch_up(&self, deadline: Instant) -> Result<(), ReadError> {
         let applied = async {
             let index = self.read_index(false).await?.max(self.status().last_index);
@@ -278,12 +280,13 @@ impl Node {
         tokio::time::timeout_at(deadline.into(), applied).await.unwrap_or(Err(ReadError::TimedOut))
     }
 
-    /// Confirms with a quorum that this node leads in exactly this term, and that everything
-    /// acknowledged before this call is in the local store. For what the leader of that term alone
-    /// may promise, as how long a lease still has.
+    /// Confirms with a quorum that this node is the leader of exactly this term, and waits until
+    /// the local store contains every write that was acknowledged before this call. This is for
+    /// responses that only the leader of that term may give, such as the remaining time of a lease.
     ///
-    /// The term is looked at after a quorum has confirmed this node's leadership, which may have
-    /// been in an earlier term; then a quorum has elected it for this one since the call began.
+    /// The term is checked after a quorum has confirmed this node's leadership. If that
+    /// confirmation was for an earlier term, a quorum has elected the node for this term since the
+    /// call began.
     pub async fn leads_in(&self, term: Term, deadline: Instant) -> Result<ReadBarrier, ReadError> {
         let confirm = async {
             let index = self.read_index(true).await?;
@@ -311,7 +314,7 @@ impl Node {
         }
     }
 
-    /// Answers [`Method::ReadIndex`].
+    /// Handles a [`Method::ReadIndex`] request.
     pub(crate) async fn answer_read_index(&self) -> Result<Bytes, Refused> {
         let index = tokio::time::timeout(FOR_FOLLOWER, self.read_index(true)).await;
         match index {
@@ -322,7 +325,8 @@ impl Node {
         }
     }
 
-    /// Answers [`Method::Following`] from memory: neither the card nor the store is asked.
+    /// Handles a [`Method::Following`] request from memory, without accessing the card or the
+    /// store.
     pub(crate) async fn answer_following(
         &self,
         from: NodeId,
@@ -341,7 +345,7 @@ impl Node {
         Ok(wire::encode_following_reply(follows, health))
     }
 
-    /// Whether this node still follows that leader, from memory.
+    /// Returns whether this node still follows `leader`, without accessing the card.
     pub(crate) async fn follows(&self, leader: &RaftVote) -> Result<bool, Refused> {
         let own = self.raft().with_raft_state(|state| types::vote(state.vote_ref())).await;
         let own = own.map_err(|_fatal| Refused::NotReady("stopping".to_owned()))?;
@@ -362,12 +366,12 @@ mod tests {
         let leader = vote(3, 1, true);
         for (own, expected) in [
             (vote(3, 1, true), true),
-            // It granted the vote and has not heard of the result.
+            // The node granted the vote, and has not learned the result of the election.
             (vote(3, 1, false), true),
             (vote(4, 2, false), false),
             (vote(4, 1, true), false),
             (vote(3, 2, false), false),
-            // It does not remember its promise: it cannot speak for the time since.
+            // The node has lost its vote, so it cannot confirm anything about the time since then.
             (vote(2, 1, true), false),
             (Vote::default(), false),
         ] {

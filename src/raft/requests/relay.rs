@@ -1,23 +1,23 @@
-//! Carries commands to the leader, those of all clients over one stream.
+//! Forwards the commands of all local clients to the leader over one stream.
 //!
-//! A call of its own for each command cost as much as the client's call that it was for, three
-//! times over: here, at the leader, and on the way. On a stream, whatever waits leaves as one
-//! message, and whatever is applied comes back as one.
+//! A separate call for each command cost as much as the client's own call three times: on this
+//! node, on the leader, and on the network. On a stream, all waiting commands are sent in one
+//! message, and the outcomes of commands that are applied together return in one message.
 //!
-//! # Shape
+//! # Structure
 //!
-//! A [`Lane`] for each node that was asked, made when it is needed and over when its stream is or
-//! when another node leads. It numbers the commands, and [`Sent`] (pure) remembers which caller
-//! waits for which. `relayed` is the other end.
+//! There is one [`Lane`] for each target node. It is created on demand, and ends when its stream
+//! ends or another node becomes the leader. The lane numbers the commands, and [`Sent`] maps the
+//! numbers to the waiting callers. `relayed` is the leader's end of the stream.
 //!
 //! # Invariants
 //!
-//! - What has not left is told so, whatever happened: its sender may offer it again. What has left
-//!   and is not answered is unknown.
-//! - A refusal ends the stream and says that nothing on it was taken: the callee refuses only
-//!   before it reads.
-//! - No caller waits for a node that does not lead any more: a command that has not left is given
-//!   back as soon as another node leads, and one that has, after [`DEPOSED`].
+//! - A command that was not sent is always reported as not sent, so that its caller can retry it. A
+//!   command that was sent and got no response has an unknown outcome.
+//! - A refusal ends the stream, and means that none of its commands was accepted, because the peer
+//!   refuses a stream only before it reads from it.
+//! - No caller keeps waiting for a former leader. Once another node is the leader, an unsent
+//!   command fails immediately, and a sent command fails after [`DEPOSED`].
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -36,10 +36,11 @@ use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::NodeId;
 
-/// Bytes of commands after which a message is full: what comes behind it shall not wait for long.
+/// The size at which no more commands are added to a message, so that later messages are not
+/// delayed for long.
 pub(crate) const MESSAGE_BYTES: usize = 512 << 10;
 
-/// Commands that may wait for a lane; more wait for a place.
+/// The capacity of a lane's queue. Further commands wait until the queue has space.
 const WAITING_MAX: usize = 512;
 
 /// The time to wait for responses from a replaced leader. One that stepped down cleanly still
@@ -47,13 +48,13 @@ const WAITING_MAX: usize = 512;
 /// unknown, instead of at their deadlines.
 const DEPOSED: Duration = Duration::from_millis(500);
 
-/// A command on its way, and the caller that waits for its outcome.
+/// A command to forward, and the channel to the caller that waits for its outcome.
 struct Errand {
     command: Bytes,
     answer: oneshot::Sender<Result<wire::Proposed, CallError>>,
 }
 
-/// The lanes to other nodes.
+/// Forwards commands to the leader, with one lane for each target node.
 pub(crate) struct Relay {
     transport: Arc<dyn Transport>,
     /// The leader that this node follows.
@@ -69,8 +70,8 @@ impl Relay {
         Self { transport, leader, lanes: Mutex::default() }
     }
 
-    /// Brings a command to `leader` and its answer back. As with a call, whatever is not
-    /// `Interrupted` or an answer says that the callee did not take it.
+    /// Sends a command to `leader`, and returns the response. As with a call, any error other than
+    /// `Interrupted` means that the peer did not accept the command.
     pub(crate) async fn carry(
         &self,
         leader: &Member,
@@ -78,14 +79,14 @@ impl Relay {
     ) -> Result<wire::Proposed, CallError> {
         let (answer, answered) = oneshot::channel();
         let mut errand = Errand { command, answer };
-        // A lane may end between being found and being used.
+        // A lane may close between the lookup and the send.
         while let Err(mpsc::error::SendError(back)) = self.lane(leader).send(errand).await {
             errand = back;
         }
         answered.await.unwrap_or_else(|_| Err(stopping()))
     }
 
-    /// Completes when this one has not led for a while.
+    /// Completes [`DEPOSED`] after a node other than `leader` has become the leader.
     pub(crate) async fn deposed(&self, leader: NodeId) {
         let _other = replaced(self.leader.clone(), leader).await;
         tokio::time::sleep(DEPOSED).await;
@@ -121,7 +122,7 @@ impl Relay {
 
 type Replies = BoxStream<Result<Bytes, CallError>>;
 
-/// The way to one node, for as long as it leads.
+/// The task that forwards commands to one node for as long as that node is the leader.
 struct Lane {
     to: NodeId,
     leader: watch::Receiver<Option<NodeId>>,
@@ -146,7 +147,8 @@ impl Lane {
         self.sent.lose(&over);
     }
 
-    /// Carries commands and answers until one of the two is not to be had any more; says why.
+    /// Exchanges commands and responses until the stream ends or the leader changes. Returns the
+    /// reason.
     async fn serve(&mut self, mut replies: Replies) -> CallError {
         let mut replaced = std::pin::pin!(replaced(self.leader.clone(), self.to));
         let other = loop {
@@ -174,17 +176,17 @@ impl Lane {
         }
     }
 
-    /// Hands one message with whatever waits to the carrier. False when no more commands can come.
-    /// Nothing is lost when it is dropped half-way.
+    /// Passes the waiting commands to the transport as one message. Returns false if no more
+    /// commands can arrive. The future is cancel safe.
     async fn send_next(&mut self) -> bool {
         if self.loading.is_empty() {
             let Some(errand) = self.errands.recv().await else { return false };
             self.loading.push(errand);
-            // Others that are about to come, come along.
+            // Let other ready tasks add their commands to this message.
             yield_now().await;
         }
         let Ok(place) = self.queue.reserve().await else {
-            // The stream's other half says why it ended.
+            // The response stream reports why the stream ended.
             return std::future::pending().await;
         };
         let mut bytes: usize = self.loading.iter().map(|errand| errand.command.len()).sum();
@@ -202,7 +204,7 @@ impl Lane {
         true
     }
 
-    /// Takes nothing more, and gives back what has not left.
+    /// Closes the queue, and fails all unsent commands with an error that allows a retry.
     async fn turn_away(&mut self, over: &CallError) {
         self.errands.close();
         let why = not_sent(over);
@@ -210,19 +212,20 @@ impl Lane {
             self.loading.push(errand);
         }
         for errand in self.loading.drain(..) {
-            // Its sender may have given up.
+            // The caller may have given up.
             errand.answer.send(Err(why.clone())).ok();
         }
     }
 }
 
-/// Completes when another node leads: what has not left for `leader` shall not.
+/// Completes when a node other than `leader` becomes the leader. Returns the error for the commands
+/// that have not been sent.
 async fn replaced(mut leads: watch::Receiver<Option<NodeId>>, leader: NodeId) -> CallError {
     let other = |now: &Option<NodeId>| now.is_some_and(|other| other != leader);
     if leads.wait_for(other).await.is_err() {
         return stopping();
     }
-    CallError::Unreachable(format!("node {leader} does not lead any more"))
+    CallError::Unreachable(format!("node {leader} is no longer the leader"))
 }
 
 fn stopping() -> CallError {
@@ -245,7 +248,7 @@ fn not_answered(over: &CallError) -> CallError {
     }
 }
 
-/// The callers of commands that have left.
+/// The callers that are waiting for the outcomes of sent commands, by command number.
 #[derive(Default)]
 struct Sent {
     last: u64,
@@ -257,7 +260,8 @@ impl Sent {
         self.waiting.is_empty()
     }
 
-    /// Makes one message of these, if there are any.
+    /// Numbers the commands, and encodes them as one message. Returns `None` if there are no
+    /// commands.
     fn number(&mut self, errands: impl Iterator<Item = Errand>) -> Option<Bytes> {
         let proposals = errands.map(|Errand { command, answer }| {
             self.last += 1;
@@ -268,12 +272,14 @@ impl Sent {
         (!request.proposals.is_empty()).then(|| request.encode_to_vec().into())
     }
 
-    /// Passes the answers on to their callers. An error ends the stream.
+    /// Delivers the outcomes in a response to their callers. An error means that the stream has
+    /// ended.
     fn take(&mut self, reply: Option<Result<Bytes, CallError>>) -> Result<(), CallError> {
         let interrupted = |why: String| CallError::Interrupted(why);
         let reply = reply.ok_or_else(|| interrupted("the stream ended".to_owned()))??;
-        let reply = wire::ProposeReply::decode(reply)
-            .map_err(|error| interrupted(format!("an answer that cannot be read: {error}")))?;
+        let reply = wire::ProposeReply::decode(reply).map_err(|error| {
+            interrupted(format!("cannot decode the leader's response: {error}"))
+        })?;
         for proposed in reply.proposed {
             if let Some(answer) = self.waiting.remove(&proposed.number) {
                 // The caller may have given up.
@@ -283,7 +289,7 @@ impl Sent {
         Ok(())
     }
 
-    /// There will be no answers any more.
+    /// Fails all waiting callers after the stream has ended.
     fn lose(&mut self, over: &CallError) {
         let why = not_answered(over);
         for (_, answer) in std::mem::take(&mut self.waiting) {

@@ -1,4 +1,4 @@
-//! The caller's half of the relay, against a carrier that the test plays.
+//! Tests of the follower's end of the relay, against a fake transport.
 
 use futures_util::FutureExt;
 use futures_util::stream;
@@ -16,7 +16,7 @@ struct Opened {
     replies: mpsc::UnboundedSender<Result<Bytes, CallError>>,
 }
 
-/// Hands every stream to the test, or fails to open any.
+/// A transport that passes every stream to the test, or fails to open any.
 struct Carrier {
     opened: mpsc::UnboundedSender<Opened>,
     fails: Option<CallError>,
@@ -114,7 +114,7 @@ async fn whatever_waits_leaves_as_one_message_and_each_hears_its_own_answer() {
     assert!(stage.opened.try_recv().is_err(), "one stream for all");
 }
 
-/// A lane to [`LEADER`] and what it hands to its carrier.
+/// Returns a lane to [`LEADER`], and the receiver of the messages that it sends.
 fn lane(
     leader: watch::Receiver<Option<NodeId>>,
     errands: mpsc::Receiver<Errand>,
@@ -204,7 +204,7 @@ async fn when_somebody_else_leads_what_has_not_left_comes_back_at_once_and_the_r
     let (kept, lost) = (stage.carry("kept"), stage.carry("lost"));
     let mut opened = stage.opened.recv().await.unwrap();
     let sent = commands(&mut opened).await;
-    // Two more: the one is taken by the queue, the other waits for it.
+    // Of two more commands, the first enters the queue and the second waits for space.
     let _queued = stage.carry("queued");
     tokio::task::yield_now().await;
     let waiting = stage.carry("waiting");

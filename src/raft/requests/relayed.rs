@@ -1,18 +1,16 @@
-//! The other end of `relay`: puts a follower's commands into the log and sends back what became of
-//! them.
+//! The leader's end of `relay`. It appends a follower's commands to the log, and sends back their
+//! outcomes.
 //!
-//! # Shape
-//!
-//! Nothing is done one by one that need not be: a message's commands go to openraft one behind the
-//! other without waiting, each with a [`Waiter::Numbered`]; what is applied together is answered
-//! together.
+//! Work is batched where possible. The commands of a message are passed to openraft without waiting
+//! for each other, each with a [`Waiter::Numbered`]. The outcomes of commands that are applied
+//! together are sent in one message.
 //!
 //! # Invariants
 //!
-//! - The stream is refused before anything is read from it, or not at all.
-//! - Every command is answered, or the stream ends.
-//! - No clock: the caller decides how long it waits, and at most [`OWED_MAX`] and one message more
-//!   have no answer.
+//! - A stream is refused only before anything has been read from it.
+//! - Every command gets a response, unless the stream ends.
+//! - There is no timeout, because the caller decides how long it waits. At most [`OWED_MAX`]
+//!   commands plus one message are pending.
 
 use std::sync::Arc;
 
@@ -35,10 +33,10 @@ use k3s_server_base::proto::node::proposed::Result as Answer;
 use k3s_server_base::types::NodeId;
 use k3s_server_store::command::Encoded;
 
-/// Commands without an answer, of one follower, after which nothing is read.
+/// The number of pending commands from one follower at which the leader stops reading its stream.
 const OWED_MAX: usize = 4_096;
 
-/// Answers a follower's stream.
+/// Handles a follower's stream of proposals, and returns the stream of responses.
 pub(crate) fn answer(
     node: Node,
     from: NodeId,
@@ -57,15 +55,15 @@ struct Relayed {
     from: NodeId,
     /// The follower's requests, or `None` once they have ended.
     requests: Option<BoxStream<Result<Bytes, CallError>>>,
-    /// One for each command without an answer.
+    /// One guard for each pending command. The guards delay a leadership transfer.
     owed: Vec<OwnedRwLockReadGuard<()>>,
     tell: mpsc::UnboundedSender<Told<Written>>,
     told: mpsc::UnboundedReceiver<Told<Written>>,
 }
 
 impl Relayed {
-    /// The next answers, as many as there are; none when all are given and no more requests will
-    /// come.
+    /// Returns a message with the outcomes that are available next, or `None` once the requests
+    /// have ended and no command is pending.
     async fn next_reply(&mut self) -> Option<wire::ProposeReply> {
         loop {
             let full = OWED_MAX <= self.owed.len();
@@ -80,14 +78,14 @@ impl Relayed {
                 told = self.told.recv(), if !self.owed.is_empty() => return Some(self.reply(told?).await),
                 request = request => match request {
                     Some(Ok(message)) => {
-                        // A caller that cannot be understood hears that the stream has ended.
+                        // A request that cannot be decoded ends the stream.
                         let proposals = wire::ProposeRequest::decode(message).ok()?.proposals;
                         let turned_away = self.take(proposals).await;
                         if !turned_away.is_empty() {
                             return Some(wire::ProposeReply { proposed: turned_away });
                         }
                     }
-                    // A caller that is gone needs no answers.
+                    // A caller that has disconnected needs no responses.
                     Some(Err(_)) => return None,
                     None => self.requests = None,
                 },
@@ -98,7 +96,8 @@ impl Relayed {
         }
     }
 
-    /// Puts a message's commands into the log. Returns the answers to those that are not let in.
+    /// Appends the commands of a message to the log. Returns the responses for the commands that
+    /// were rejected.
     async fn take(&mut self, proposals: Vec<wire::Proposal>) -> Vec<wire::Proposed> {
         self.node.askers().note(self.from);
         let mut turned_away = Vec::new();
@@ -109,7 +108,7 @@ impl Relayed {
                 Ok(inside) => {
                     self.owed.push(inside);
                     let waiter = Waiter::numbered(number, self.tell.clone());
-                    // An openraft that has stopped drops the waiter, which tells.
+                    // If openraft has stopped, it drops the waiter, which reports the failure.
                     drop(self.node.raft().write(encoded).responder(waiter).await);
                 }
                 Err(error) => turned_away.push(proposed(number, Attempt::Failed(error))),
@@ -129,7 +128,8 @@ impl Relayed {
     }
 
     async fn reply(&mut self, first: Told<Written>) -> wire::ProposeReply {
-        // What is applied together is told one after the other, perhaps by another thread.
+        // The outcomes of one batch arrive one by one, possibly from another thread. Yield to
+        // collect them all.
         yield_now().await;
         let (mut answers, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some((number, written)) = next {
@@ -144,8 +144,8 @@ impl Relayed {
     }
 }
 
-/// An answer that is too large for a message would end the stream, and with it all other answers:
-/// then the outcome is unknown.
+/// Replaces a response that is too large for a message by an unknown outcome. Sending it would end
+/// the stream and lose all other responses.
 fn within_a_message(answer: wire::Proposed) -> wire::Proposed {
     if answer.encoded_len() + MESSAGE_BYTES <= MESSAGE_BYTES_MAX {
         return answer;
@@ -211,7 +211,7 @@ mod tests {
                 Attempt::Failed(ProposeError::LeaderChanged),
                 Attempt::Failed(ProposeError::LeaderChanged),
             ),
-            // The callee stops, the caller does not.
+            // `Stopped` refers to the leader and not to the caller.
             (Attempt::Failed(ProposeError::Stopped), Attempt::Failed(ProposeError::LeaderChanged)),
         ] {
             let answer = proposed(5, attempt.clone());

@@ -35,7 +35,7 @@ async fn a_new_leader_enforces_a_fence_that_it_has_not_applied_yet() {
 async fn a_fence_holds_back_kubernetes_alone_also_on_a_member_that_does_not_know_of_it() {
     let cluster = Cluster::of(3, 6).await;
     let (leader, fenced) = (cluster.node(1), cluster.node(2));
-    // A member whose card takes nothing is soon sent nothing more.
+    // A member whose card hangs soon stops receiving entries.
     cluster.hang(id(2), true);
     longest_gap(&cluster, id(1), secs(7)).await;
 

@@ -1,4 +1,4 @@
-//! Writes while leadership moves and links are cut.
+//! Tests of writes during leadership changes and network partitions.
 
 use super::*;
 
@@ -67,7 +67,7 @@ async fn leadership_moves_under_load_and_nothing_is_lost() {
     }
     for to in [2, 3, 1, 3] {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        // Any member may be asked.
+        // A transfer can be requested on any member.
         let start = now();
         cluster.node(1).transfer_leader(id(to), deadline(secs(10))).await.unwrap();
         assert_eq!(cluster.until_leader(|_| true).await, id(to));

@@ -1,4 +1,5 @@
-//! Members that join, leave or are given up, and what a dead leader leaves undone.
+//! Tests of members that join, leave or are abandoned, and of changes that a dead leader left
+//! incomplete.
 
 use super::*;
 
@@ -9,7 +10,7 @@ async fn removing_the_dead_one_of_three_is_fine_and_a_living_one_is_refused_with
     let [alive, dead] = cluster.others(leader)[..] else { unreachable!("three") };
     cluster.isolate(dead);
     cluster.boards.remove(&dead);
-    // Asked of a follower.
+    // The removal is requested on a follower.
     let node = cluster.boards[&alive].node.clone();
     let refused = node.remove_member(alive, deadline(secs(10))).await.unwrap_err();
     let ChangeError::QuorumLost(numbers) = refused else { panic!("{refused}") };
@@ -58,7 +59,7 @@ async fn a_learner_that_never_comes_delays_nobody_and_is_given_up() {
     tokio::time::sleep(secs(10)).await;
     let voters = |node: &Node| node.status().voters();
     assert_eq!((voters(&node), node.status().members.len()), (2, 3));
-    // When: see `duties`. Five minutes are long in a test, even simulated.
+    // `leader_tasks` tests the timing. Five minutes take too long here, even in simulated time.
     let roster = node.roster().await.unwrap();
     node.carry_out(Duty::GiveUp(id(9), limits::LEARNER_SILENT_MAX), &roster).await.unwrap();
     cluster.until_voters(&[1, 2], secs(1)).await;
@@ -78,7 +79,7 @@ async fn a_learner_that_was_given_up_halfway_is_still_known_as_given_up() {
     let mut cluster = Cluster::of(1, 17).await;
     let node = cluster.node(1).clone();
     node.add_learner(&member(id(9)), deadline(secs(10))).await.unwrap();
-    // The leader writes it down, and dies; the learner is there after all.
+    // The leader records the retirement and dies. The learner then turns out to be running.
     node.retire(id(9), Leaving::GivenUp.words().to_owned()).await.unwrap();
     cluster.start(id(9)).await;
     tokio::time::sleep(secs(5)).await;
@@ -101,8 +102,8 @@ async fn a_node_sets_itself_aside_only_if_the_others_are_a_majority_without_it()
     }
     cluster.network.heal();
     tokio::time::sleep(secs(5)).await;
-    // Two at once, the leader among them: one after the other, and never so that no voter is left
-    // to lead.
+    // Two nodes leave at once, including the leader. They are removed one after the other, and a
+    // voter always remains.
     let leader = cluster.until_leader(|_| true).await;
     let [one, last] = cluster.others(leader)[..] else { unreachable!("three") };
     let both = [leader, one].map(|id| cluster.boards[&id].node.clone());
@@ -123,8 +124,8 @@ async fn a_node_sets_itself_aside_only_if_the_others_are_a_majority_without_it()
     write(&cluster.boards[&last].node, "a", "1").await;
 }
 
-/// What was lost without it: a second after the election, and then the write, though it had never
-/// left.
+/// A write that was never sent must not wait for the connection to the dead leader, which would
+/// cost a second after the election and then fail the write.
 #[tokio::test(start_paused = true)]
 async fn a_write_that_waits_for_the_way_to_a_dead_leader_goes_to_the_next_one_at_once() {
     let mut cluster = Cluster::of(3, 19).await;
@@ -145,7 +146,8 @@ async fn a_write_that_waits_for_the_way_to_a_dead_leader_goes_to_the_next_one_at
     assert!(after < Duration::from_millis(300), "{after:?}");
 }
 
-/// The others get an entry before the leader's own card has it, and that card may lose it.
+/// The followers receive an entry before it is durable on the leader's card, which may still lose
+/// it.
 #[tokio::test(start_paused = true)]
 async fn nobody_counts_as_admitted_before_that_is_on_the_card() {
     let mut cluster = Cluster::of(1, 16).await;
@@ -183,13 +185,13 @@ async fn what_a_dead_leader_left_undone_is_finished() {
     let cluster = Cluster::of(3, 15).await;
     let leader = cluster.until_leader(|_| true).await;
     let node = &cluster.boards[&leader].node;
-    // It was started once, left, and that was not recorded.
+    // A node has started and left, but was not recorded as retired.
     let boot = wire::Boot { node: 77, epoch: 1, ..Default::default() };
     let change = Some(wire::cluster_change::Change::Boot(boot));
     let boot = Command::Cluster(wire::ClusterChange { change });
     node.propose(boot, deadline(secs(5))).await.unwrap();
     cluster.until_retired(id(77)).await;
-    // A removal that took its first step.
+    // A removal has completed only its first step.
     take_first_step_of_a_removal(node, cluster.others(leader)[0]).await;
     cluster.until_voters(&[leader.get(), cluster.others(leader)[1].get()], secs(20)).await;
     cluster.until_retired(cluster.others(leader)[0]).await;

@@ -1,10 +1,10 @@
-//! Cards that pause: who waits, and for how long.
+//! Tests of stalled cards: which requests wait, and for how long.
 
 use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn two_cards_that_hang_make_writes_wait_and_fail_none() {
-    // Wherever in the leader's beat it begins.
+    // The result must not depend on where in the leader's tick the stall begins.
     for phase in [0, 120, 300] {
         let cluster = Cluster::of(3, 5).await;
         let leader = cluster.until_leader(|_| true).await;

@@ -1,4 +1,4 @@
-//! What a read shows, and what it waits for.
+//! Tests of the results and the latency of linearizable reads.
 
 use super::*;
 
@@ -27,7 +27,7 @@ async fn a_leader_that_was_cut_off_never_serves_what_is_old() {
     let cluster = Cluster::of(3, 2).await;
     let old = cluster.until_leader(|_| true).await;
     write(&cluster.boards[&old].node, "a", "old").await;
-    // It goes on sending, and hears nothing: nothing tells it that another one leads.
+    // The old leader can still send but receives nothing, so it cannot learn of the new leader.
     for other in cluster.others(old) {
         cluster.network.cut(other, old);
     }
@@ -58,7 +58,7 @@ async fn no_card_that_hangs_delays_a_read() {
     for follower in cluster.others(leader) {
         cluster.hang(follower, true);
     }
-    // Something stands in their logs that their cards do not have yet.
+    // The followers' logs now contain entries that are not durable yet.
     let node = cluster.boards[&leader].node.clone();
     let pending = tokio::spawn(async move { write(&node, "b", "2").await });
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -90,6 +90,6 @@ async fn readers_that_wait_together_share_one_question() {
     while let Some(done) = readers.join_next().await {
         done.unwrap().unwrap();
     }
-    // One round is under way when most of them come; the next takes them all.
+    // Most reads arrive during the first round, and the second round confirms all of them.
     assert!(now() - start < Duration::from_millis(10), "{:?}", now() - start);
 }

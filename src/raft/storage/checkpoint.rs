@@ -1,14 +1,17 @@
-//! Decides when the state machine is made durable, and lets the log forget what that covers.
+//! Decides when to make a checkpoint, which makes the store durable and allows the log before it to
+//! be purged.
 //!
-//! Applying is not durable: after a crash the store is at its last checkpoint and the log brings it
-//! forward. A checkpoint costs the card far more than a log write, so it is made rarely, and best
-//! right after a compaction: superseded revisions then never reach the card.
+//! Applied entries are not durable in the store. After a crash, the store is at its last
+//! checkpoint, and the log is replayed from there. A checkpoint writes far more to the card than a
+//! log write does, so checkpoints are rare. The best time is right after a compaction, because
+//! superseded revisions then never reach the card.
 //!
 //! # Invariants
 //!
-//! - Before the store's commit there is a log fsync: applied may be ahead of locally durable, and a
-//!   store ahead of its log would contradict the log after a power cut.
-//! - The log is purged only up to a checkpoint that *is* durable ([`CheckpointMark`]).
+//! - The log is synced before the store commits. A node may apply entries before they are durable
+//!   on its own card, and a store that is ahead of its log would contradict the log after a power
+//!   cut.
+//! - The log is purged only up to a checkpoint that is already durable ([`CheckpointMark`]).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -19,9 +22,9 @@ use k3s_server_base::types::{ByteCount, LogId, LogIndex};
 /// The thresholds at which a checkpoint is due.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointPolicy {
-    /// Longest time between checkpoints while entries are applied.
+    /// The maximum time between checkpoints while entries are being applied.
     pub interval: Duration,
-    /// Most log to replay after a crash.
+    /// The maximum amount of log that should have to be replayed after a crash.
     pub log_bytes: ByteCount,
 }
 
@@ -30,24 +33,27 @@ pub struct CheckpointPolicy {
 pub(crate) enum Pending {
     /// Nothing was applied since the last checkpoint.
     Nothing,
-    /// Something was.
+    /// Entries were applied since the last checkpoint, but no compaction.
     Writes,
-    /// A compaction among it.
+    /// The entries since the last checkpoint include a compaction.
     Compaction,
 }
 
 /// The length of each member's time slot for starting a checkpoint.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Whether the member at `place` among `members` may begin now. All write the same log, so that
-/// their checkpoints would fall together; one after the other, a quorum always has its cards for
-/// the log. Clocks that differ only shift the turns.
+/// Returns whether the member at position `place` in a list of `members` may start a checkpoint
+/// now.
+///
+/// All members write the same log, so their checkpoints would otherwise coincide. With time slots,
+/// a quorum of the cards is always free for the log. Clock skew only shifts the slots.
 pub(crate) fn has_turn(wall: SystemTime, place: usize, members: usize) -> bool {
     let turns = unix_seconds(wall) / TURN.as_secs();
     members < 2 || turns % members as u64 == place as u64
 }
 
-/// The decision: pure, fed with what happened.
+/// Decides when a checkpoint is due, from the elapsed time and the growth of the log. It does no
+/// I/O.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     policy: CheckpointPolicy,
@@ -60,8 +66,8 @@ impl Schedule {
         Self { policy, last_at: now, last_log_bytes: log_bytes }
     }
 
-    /// Whether to checkpoint at `now`, when the log has written `log_bytes` in its life. Out of its
-    /// turn a node lets half as much again come together.
+    /// Returns whether a checkpoint is due at `now`. `log_bytes` is the total number of bytes that
+    /// the log has written. Outside the node's time slot, the thresholds are 50% higher.
     pub(crate) fn due(
         &self,
         now: Instant,
@@ -71,9 +77,9 @@ impl Schedule {
     ) -> bool {
         let logged = log_bytes.get().saturating_sub(self.last_log_bytes.get());
         let waited = now.saturating_duration_since(self.last_at);
-        // Right after a compaction there is least to write, but each time it is about as much,
-        // however little was written in between. So not after every one: they come every five
-        // minutes from Kubernetes, and from another client at any rate.
+        // A checkpoint is smallest right after a compaction, but its size hardly depends on the
+        // amount written since the last one. Not every compaction should therefore trigger one:
+        // Kubernetes compacts every five minutes, and other clients may compact at any rate.
         let interval = match pending {
             Pending::Nothing => return false,
             Pending::Writes => self.policy.interval,
@@ -87,29 +93,28 @@ impl Schedule {
         }
     }
 
-    /// A checkpoint begins: what is logged from now on belongs to the next one.
+    /// Records the start of a checkpoint. Later log writes count towards the next one.
     pub(crate) const fn started(&mut self, now: Instant, log_bytes: ByteCount) {
         *self = Self::new(self.policy, now, log_bytes);
     }
 }
 
-/// The newest entry that survives a power cut in the state machine's file, and what has been
-/// applied beyond it.
+/// The position of the last durable checkpoint, and of the last compaction.
 ///
-/// Looked at and never awaited: a checkpoint is in no hurry, and a task that a write wakes takes
-/// its turn before the write's answer.
+/// The values are polled and cannot be awaited. Checkpoints are not urgent, and a task that every
+/// write wakes would run before that write's response is sent.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointMark(Mutex<Marks>);
 
 #[derive(Debug, Default)]
 struct Marks {
     durable: Option<LogId>,
-    /// The newest compaction.
+    /// The index of the last compaction.
     compaction: Option<LogIndex>,
 }
 
 impl CheckpointMark {
-    /// Starts at what the store had when it was opened.
+    /// Creates a mark at the last entry that the store had applied when it was opened.
     pub(crate) const fn new(durable: Option<LogId>) -> Self {
         Self(Mutex::new(Marks { durable, compaction: None }))
     }
@@ -118,17 +123,17 @@ impl CheckpointMark {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a crash now would leave `id` applied.
+    /// Returns whether the last durable checkpoint includes the entry `id`.
     pub(crate) fn covers(&self, id: LogId) -> bool {
         self.durable().is_some_and(|durable| id.index <= durable.index)
     }
 
-    /// The mark.
+    /// Returns the id of the last entry in the last durable checkpoint.
     pub(crate) fn durable(&self) -> Option<LogId> {
         self.marks().durable
     }
 
-    /// A checkpoint at `id` became durable.
+    /// Records that a checkpoint at `id` has become durable. The mark never moves backwards.
     pub(crate) fn raise(&self, id: LogId) {
         let durable = &mut self.marks().durable;
         if durable.is_none_or(|durable| durable.index < id.index) {
@@ -136,7 +141,7 @@ impl CheckpointMark {
         }
     }
 
-    /// A compaction was applied, at `index` or just before.
+    /// Records that a compaction was applied at `index` or shortly before it.
     pub(crate) fn compacted(&self, index: LogIndex) {
         self.marks().compaction = Some(index);
     }
@@ -245,7 +250,7 @@ mod tests {
         assert!(!mark.covers(id(6)));
     }
 
-    /// A checkpoint that failed raised nothing, so all that it should have held is still pending.
+    /// A failed checkpoint does not advance the mark, so its entries are still pending.
     #[test]
     fn pending_is_what_the_last_durable_checkpoint_lacks() {
         let mark = CheckpointMark::new(Some(id(5)));

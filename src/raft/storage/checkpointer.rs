@@ -1,8 +1,8 @@
-//! Makes checkpoints when [`Schedule`] says so or a caller asks, and lets the log forget what they
+//! Makes checkpoints when [`Schedule`] or a caller requests one, and then purges the log that they
 //! cover.
 //!
-//! One checkpoint at a time: beginning the next before the last is on the card writes more bytes,
-//! and doubles the longest tenth of the waits.
+//! Only one checkpoint runs at a time. Starting the next one before the previous one is durable
+//! writes more bytes, and doubles the slowest tenth of the write latencies.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,10 +23,11 @@ use k3s_server_base::types::ByteCount;
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::wal::Wal;
 
-/// A caller wants a checkpoint now, and to be told when it is durable.
+/// A request for an immediate checkpoint, with the channel that receives the result once the
+/// checkpoint is durable.
 pub(crate) struct CheckpointRequest(pub(crate) oneshot::Sender<Result<(), StoreError>>);
 
-/// Carries out what [`Schedule`] decides.
+/// The task that makes checkpoints according to a [`Schedule`].
 pub(crate) struct Checkpointer {
     pub(crate) schedule: Schedule,
     pub(crate) env: Env,
@@ -38,7 +39,8 @@ pub(crate) struct Checkpointer {
     pub(crate) counters: Arc<Counters>,
 }
 
-/// The clock of a [`Schedule`], beside time.
+/// Returns the total number of bytes that the log has written, by which a [`Schedule`] measures its
+/// growth.
 pub(crate) fn bytes_written(wal: &Wal) -> ByteCount {
     ByteCount::new(wal.bytes_written())
 }
@@ -63,7 +65,7 @@ impl Checkpointer {
             if self.schedule.due(now, log_bytes, pending, self.has_turn())
                 && let Err(error) = self.checkpoint(false).await
             {
-                // The store's own failure channel stops the node; the log stays and replays.
+                // The store's failure channel stops the node. The log is kept and will be replayed.
                 announce!(
                     EventId::CheckpointFailed,
                     { fields::REASON } = %error,
@@ -89,7 +91,7 @@ impl Checkpointer {
 
     async fn make_durable(&mut self, is_awaited: bool) -> Result<(), StoreError> {
         self.schedule.started(self.env.clock.now(), bytes_written(&self.wal));
-        // Applied may be ahead of locally durable: the log first, then the store.
+        // Sync the log before the store, because applied entries may not be durable locally yet.
         if self.wal.flush().await.is_err() {
             return Err(StoreError::Stopping);
         }
@@ -109,20 +111,21 @@ impl Checkpointer {
         announce!(
             EventId::Checkpoint,
             { fields::INDEX } = applied.index.get(),
-            "the state up to entry {applied} is on the card"
+            "checkpoint complete: the state up to entry {applied} is on the card"
         );
         self.purge().await;
         Ok(())
     }
 
-    /// Lets the log forget what the checkpoint covers, but keeps some for followers that lag.
+    /// Purges the log up to the last durable checkpoint, but keeps the newest segments for
+    /// followers that lag.
     async fn purge(&self) {
         let kept = self.wal.first_index_in_newest(limits::WAL_SEGMENTS_KEPT);
         let (Some(durable), Some(kept)) = (self.mark.durable(), kept) else { return };
         let upto = durable.index.get().min(kept.get().saturating_sub(1));
         let trigger = self.raft.trigger();
         if trigger.snapshot().await.is_ok() {
-            // A stopping node purges after its next start.
+            // If this fails, the node is stopping and will purge the log after its next start.
             drop(trigger.purge_log(upto).await);
         }
     }

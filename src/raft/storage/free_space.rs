@@ -1,15 +1,15 @@
-//! Decides whether a full card stops the cluster's writes: only if no majority of the voters has
-//! room.
+//! Decides whether a full card stops writes, which it does only if no quorum of the voters has free
+//! space.
 //!
-//! Every second the leader hears of every voter whether its card has room, and tells all of them
-//! what that comes to. A server whose card is full goes by it: while the others are a quorum with
-//! room, it neither refuses its clients' writes nor raises an alarm. It falls behind, and catches
-//! up when it has room again.
+//! Every second, the leader learns from each voter whether its card is full, and reports to all of
+//! them whether a quorum has free space. While the other voters are such a quorum, a server with a
+//! full card neither rejects its clients' writes nor raises an alarm. It falls behind, and catches
+//! up once it has free space again.
 //!
 //! # Invariants
 //!
-//! - What a leader said counts for [`FRESH`]: without a leader, or with one of an older release
-//!   that says nothing, a full card stops writes as it does in etcd.
+//! - A leader's report is valid for [`FRESH`]. Without a leader, or with a leader of an older
+//!   release that sends no report, a full card stops writes as it does in etcd.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub(crate) struct Health {
     pub(crate) full: bool,
     /// Whether the member is about to stop.
     pub(crate) stopping: bool,
-    /// Whether the member's last ping to the requesting leader went unanswered.
+    /// Whether the member's last ping to the requesting leader got no response.
     pub(crate) misses_leader: bool,
 }
 
@@ -50,7 +50,8 @@ fn is_fresh(time: &Mutex<Option<Instant>>, now: Instant) -> bool {
 }
 
 impl Room {
-    /// A quorum has room. `without`: also without this node.
+    /// Records that a quorum has free space. `without` is true if that quorum does not need this
+    /// node.
     pub(crate) fn note(&self, now: Instant, without: bool) {
         *lock(&self.majority) = Some(now);
         if without {
@@ -63,20 +64,21 @@ impl Room {
         is_fresh(&self.majority, now)
     }
 
-    /// Whether this node's card may be full without harm.
+    /// Returns whether the other voters are a quorum with free space, so that this node's card may
+    /// be full without stopping writes.
     fn has_others(&self, now: Instant) -> bool {
         is_fresh(&self.others, now)
     }
 }
 
 impl Node {
-    /// Whether this node's card has room for deletes and compaction only.
+    /// Returns whether this node's card only has space left for deletes and compaction.
     pub fn is_full(&self) -> bool {
         self.store().is_short_of_room() || self.wal().is_starved()
     }
 
-    /// Whether clients may not put, because too many cards are full. Costs next to nothing while
-    /// this one has room.
+    /// Returns whether puts must be rejected, because this node's card is full and the other voters
+    /// are not a quorum with free space. The check is very cheap while this node's card has space.
     pub fn is_short_of_room(&self) -> bool {
         self.is_full() && !self.room().has_others(self.env().clock.now())
     }

@@ -1,13 +1,15 @@
-//! The write-ahead log as openraft sees it: a thin translation, no decisions.
+//! Adapts the write-ahead log to openraft's storage traits.
 //!
 //! # Invariants
 //!
-//! - `save_vote` returns after its fsync; `append` calls back after its fsync; nothing else waits.
-//! - Truncation and purge are ordered records in the same log, so no reordering is possible on the
-//!   card.
-//! - A purge never passes the last durable checkpoint of the state machine, whatever openraft asks.
-//! - What is read for a message or to be applied is read by bytes, however many entries are asked
-//!   for. (openraft's start asks for 64 entries at a time, and wants all of them.)
+//! - `save_vote` returns after its fsync, and `append` invokes its callback after its fsync. No
+//!   other operation waits for the card.
+//! - Truncations and purges are records in the same log, so they cannot be reordered with other
+//!   writes on the card.
+//! - A purge never goes beyond the store's last durable checkpoint, even if openraft requests it.
+//! - Reads for replication and for applying are limited by bytes, however many entries openraft
+//!   requests. The exception is openraft's startup, which requests 64 entries at a time and needs
+//!   all of them.
 
 use std::fmt::Debug;
 use std::io;
@@ -25,11 +27,12 @@ use k3s_server_base::types::{LogId, LogIndex};
 use k3s_server_store::command::Class;
 use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 
-/// Most bytes of entries read at a time, and sent in one message: 40 ms of a Pi's Ethernet, so that
-/// what comes behind it does not wait for long. A single larger entry is read and sent as it is.
+/// The maximum size of the entries that are read at once and sent in one message. It takes 40 ms on
+/// a Pi's Ethernet, so later messages are not delayed for long. A single larger entry is read and
+/// sent whole.
 const READ_BYTES_MAX: u64 = 512 << 10;
 
-/// The write-ahead log, for openraft.
+/// The implementation of openraft's log storage on the write-ahead log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     wal: Wal,
@@ -41,9 +44,10 @@ impl LogStore {
         Self { wal, checkpoint }
     }
 
-    /// Puts a record in its place in the order of writes. It becomes durable with what follows it.
+    /// Appends a record without starting an fsync. The record becomes durable with the next write.
     fn remember(&self, record: LogRecord) -> io::Result<()> {
-        // Nothing waits for it; a log that failed says so to those that do wait.
+        // No caller waits for this record. A failed log reports its error to the callers that do
+        // wait.
         self.wal.append(vec![record], Urgency::RideAlong, |_| ()).map_err(io::Error::other)
     }
 
@@ -83,7 +87,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// Entries of a range, read a few at a time.
+/// An iterator over a range of entries, which reads them in batches of limited size.
 struct ReadAhead {
     log: LogStore,
     next: u64,
@@ -103,7 +107,8 @@ impl Iterator for ReadAhead {
         }
         match self.log.read(self.next, self.end, READ_BYTES_MAX) {
             Ok(entries) => {
-                // Nothing there: openraft, which knows what must be there, says so.
+                // An empty result ends the iteration. openraft reports an error if entries are
+                // missing.
                 self.next = entries.last().map_or(self.end, |last| last.log_id.index() + 1);
                 self.read = entries.into_iter();
                 self.read.next().map(Ok)
@@ -132,7 +137,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // What is applied is committed, so it is neither cut off nor purged between two reads.
+        // Entries to apply are committed, so they are neither truncated nor purged between two
+        // reads.
         let (start, end) = bounds(&range);
         stream::iter(ReadAhead {
             log: self.clone(),
@@ -187,7 +193,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
         let state = self.wal.hard_state();
-        // A hint, and never one about entries that are not here: openraft would look for them.
+        // The commit mark is only a hint. It must not point beyond the log, because openraft would
+        // try to read those entries.
         let is_here = |id: &LogId| state.last.is_some_and(|last| id.index <= last.index);
         Ok(state.committed.filter(is_here).map(types::raft_log_id))
     }
@@ -201,7 +208,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // One entry that a client waits for takes the whole append along.
+        // A single urgent entry makes the whole append urgent.
         let mut most_urgent = Urgency::Lease;
         let records = entries
             .into_iter()
@@ -233,8 +240,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
         let upto = types::log_id(&upto);
-        // Replay starts at the durable checkpoint; what it needs stays, even if openraft thinks
-        // otherwise.
+        // Replay starts at the durable checkpoint, so later entries must be kept even if openraft
+        // requests their purge.
         if !self.checkpoint.covers(upto) {
             return Ok(());
         }
@@ -265,7 +272,7 @@ mod tests {
         (store, tokio::spawn(writer.run()))
     }
 
-    /// After a snapshot was installed, the log ends before the entry that is purged up to.
+    /// After a snapshot is installed, the purge point lies beyond the end of the log.
     #[tokio::test]
     async fn purge_beyond_the_end_empties_the_log_and_lets_it_go_on_there() {
         let disk = FaultDisk::with_dir(Path::new("/db"));

@@ -1,9 +1,12 @@
-//! Raft's log and state machine on the card.
+//! The storage of Raft's log and state machine.
 //!
-//! `log_store` and `state_machine` translate what openraft asks of the log and the store.
-//! [`checkpoint`] decides when the store is made durable and the log is purged; `checkpointer` does
-//! it. [`stored`] and `reconcile` read and align both before a node runs. `promise` says whether an
-//! answer would survive a power cut, `free_space` whether full cards stop writes.
+//! - `log_store` and `state_machine` adapt the log and the store to openraft.
+//! - [`checkpoint`] decides when to make the store durable and purge the log, and `checkpointer`
+//!   does so.
+//! - [`stored`] reads the log and the store before a node runs, and `reconcile` makes them
+//!   consistent.
+//! - `promise` checks that a response acknowledges only durable data.
+//! - `free_space` decides whether full cards stop writes.
 
 pub mod checkpoint;
 pub mod stored;

@@ -1,9 +1,9 @@
-//! Checks that a reply to another node promises nothing that is not durable yet.
+//! Checks that a response to another node acknowledges only durable data.
 //!
-//! Every safety argument of Raft rests on it: a vote that was granted, an entry that was
-//! acknowledged and an accepted leader survive the next power cut. openraft and the log each keep
-//! to it; this looks at the answer itself, in release builds too, because a promise that was broken
-//! is not noticed before it has cost acknowledged writes.
+//! Raft's safety requires that a granted vote, an acknowledged entry and an accepted leader survive
+//! a power cut. openraft and the log already guarantee this. This module also checks each response,
+//! even in release builds, because a violation would otherwise go unnoticed until acknowledged
+//! writes are lost.
 
 use crate::types::{self, RaftLogId, RaftVote};
 use k3s_server_base::types::LogId;
@@ -12,7 +12,7 @@ use k3s_server_store::wal::HardState;
 /// The durability promise that a Raft response makes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Promise {
-    /// The vote: the node will follow no older leader.
+    /// The acknowledged vote. The node must never follow an older leader.
     pub(crate) vote: Option<RaftVote>,
     /// The last entry that the node claims to have.
     pub(crate) upto: Option<RaftLogId>,
@@ -23,16 +23,16 @@ pub(crate) struct Promise {
 pub(crate) fn breach(promise: Promise, log: &HardState, state: Option<LogId>) -> Option<String> {
     if let Some(vote) = promise.vote {
         let durable = log.vote.map(types::raft_vote);
-        // Whether a quorum granted it is knowledge, not a promise.
+        // Ignore the vote's `committed` flag, which is only information and need not be durable.
         if durable.is_none_or(|durable| durable.leader_id < vote.leader_id) {
             let found = log.vote.map_or_else(|| "none".to_owned(), |vote| vote.to_string());
-            return Some(format!("vote {vote} was promised, durable is {found}"));
+            return Some(format!("vote {vote} was promised, but the durable vote is {found}"));
         }
     }
     let upto = promise.upto.as_ref().map(types::log_id)?;
     let in_state = state.is_some_and(|state| upto.index <= state.index);
-    // Of two logs, the one with the newer last entry has what the other has that is committed or
-    // being committed.
+    // Comparing the last ids is sufficient. A log with a newer last entry contains all entries of
+    // the other log that are committed or being committed.
     if !in_state && log.last < Some(upto) {
         let found = log.last.map_or_else(|| "none".to_owned(), |last| last.to_string());
         return Some(format!("entry {upto} was promised, the last durable one is {found}"));

@@ -5,12 +5,12 @@ use std::io;
 use k3s_server_base::types::LogId;
 use k3s_server_store::wal::{LogRecord, Urgency, Wal, WalOpenError};
 
-/// Drops what of a log contradicts the state: entries that were never committed, under indexes that
-/// the state has from elsewhere.
+/// Drops the log if it contradicts the state, because it has uncommitted entries at indexes that
+/// the state has received in a snapshot.
 ///
-/// A snapshot is durable when it is installed; that the log forgets what is in its way is written
-/// with the next frame. After a crash in between the log still has, say, entry 50 of term 1, and
-/// the state has applied entry 50 of term 2.
+/// A snapshot is durable once it is installed, but the truncation of conflicting entries is written
+/// only with the next frame. After a crash in between, the log may still have entry 50 of term 1,
+/// while the state has applied entry 50 of term 2.
 pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), WalOpenError> {
     let state = wal.hard_state();
     let Some(applied) = applied else { return Ok(()) };
@@ -25,7 +25,7 @@ pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), WalOpenError> 
     if found.first().is_none_or(|entry| entry.id == applied) {
         return Ok(());
     }
-    tracing::info!(%applied, "the log's end was never committed; the state has what took its place");
+    tracing::info!(%applied, "dropping uncommitted log entries that an installed snapshot has replaced");
     let records = vec![LogRecord::TruncateAfter(state.purged), LogRecord::Purge(applied)];
     let done = wal.append(records, Urgency::RideAlong, |_| ());
     done.map_err(|refused| failed(io::Error::other(refused)))
@@ -65,8 +65,8 @@ mod tests {
         LogRecord::Entry { id, payload: bytes::Bytes::from_static(b"x") }
     }
 
-    /// A crash between installing a snapshot and forgetting the entries that it replaces: openraft
-    /// refused to start.
+    /// openraft would refuse to start after a crash between installing a snapshot and dropping the
+    /// entries that it replaces.
     #[tokio::test]
     async fn uncommitted_entries_under_an_applied_index_are_dropped() {
         let log = || (1..=5).map(|index| entry(1, index)).collect::<Vec<_>>();

@@ -1,12 +1,11 @@
-//! Feeds committed entries to [`k3s_server_store::apply`] in batches, and tells watchers and
-//! proposers what came of it.
+//! Applies committed entries in batches through [`k3s_server_store::apply`], and passes the results
+//! to watchers and proposers.
 //!
-//! One store write per batch: what openraft hands over at once becomes visible at once, to the
-//! first read after a reply.
+//! Each batch is one store transaction. Its entries become visible together, and before any of
+//! their responses is sent.
 //!
-//! # Not here
-//!
-//! What a command means: `apply`. When the store becomes durable: `checkpoint`.
+//! `apply` defines the effect of each command, and `checkpoint` decides when the store becomes
+//! durable.
 
 use std::future::Future;
 use std::io;
@@ -38,22 +37,23 @@ use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError, WriteTxn};
 use k3s_server_store::wal::Wal;
 
-/// Entries per store transaction: enough to share its cost, few enough that replies are not held
-/// back.
+/// The maximum number of entries in a store transaction. It is large enough to amortize the
+/// transaction's cost, and small enough not to delay responses.
 const BATCH_ENTRIES_MAX: usize = 512;
-/// And bytes: what a transaction holds in memory, and a watcher gets as one message (most clients
-/// take 4 MiB).
+/// The size at which a batch is closed. It bounds a transaction's memory, and the message that a
+/// watcher receives, which most clients limit to 4 MiB.
 const BATCH_BYTES_MAX: usize = 2 << 20;
 
-/// A batch that is no larger is applied on the thread of all tasks.
+/// The maximum size of a batch that is applied directly on the runtime's thread.
 const SMALL_ENTRIES_MAX: usize = 64;
 const SMALL_BYTES_MAX: usize = 128 << 10;
 
-/// A log that has more than `BUSY_BYTES` to apply in `MOMENT` is busy, and the state must reach the
-/// card in time for its next checkpoint. Else it takes its time, so that clients do not notice.
+/// The log counts as busy if more than `BUSY_BYTES` are applied within `MOMENT`. The store must
+/// then write fast enough for its next checkpoint. Otherwise its writes are throttled, so that they
+/// do not delay clients.
 const MOMENT: Duration = Duration::from_millis(100);
 const BUSY_BYTES: usize = 100 << 10;
-/// How long it does so after the last entry.
+/// The time for which the store's writes stay throttled after the last entry.
 const QUIET: Duration = Duration::from_secs(1);
 
 /// Applies committed entries to the store.
@@ -63,11 +63,11 @@ pub struct StateMachine {
     checkpoint: Arc<CheckpointMark>,
     followers: Vec<Arc<dyn Follow>>,
     counters: Arc<Counters>,
-    /// When this moment began, and what was applied in it.
+    /// The start of the current measurement window, and the bytes applied since then.
     moment: (Instant, usize),
 }
 
-/// openraft, on this state machine.
+/// The openraft instance that uses this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// One committed entry, and the caller that waits for it.
@@ -118,7 +118,8 @@ impl StateMachine {
         Self { store, wal, checkpoint, followers, counters, moment }
     }
 
-    /// Lets the log have more of the card while it is not busy.
+    /// Throttles the store's background writes while the load is low, to leave the card free for
+    /// the log.
     fn share_card(&mut self, bytes: usize) {
         let (now, (began, applied)) = (self.counters.now(), self.moment);
         if now.saturating_duration_since(began) < MOMENT {
@@ -130,8 +131,8 @@ impl StateMachine {
         self.store.take_time(until);
     }
 
-    /// Rewrites the store's file. Runs where entries are applied, so that none is applied
-    /// meanwhile.
+    /// Defragments the store's file. This runs in openraft's state machine task, so no entry is
+    /// applied meanwhile.
     pub(crate) fn defragment(
         &self,
     ) -> impl Future<Output = Result<(), StoreError>> + Send + 'static {
@@ -139,14 +140,16 @@ impl StateMachine {
         async move { store.defragment().await.map(drop) }
     }
 
-    /// Takes notice of the cluster's format: from here on it is what this node writes.
+    /// Reads the cluster's data format from the store, and uses it for this node's writes from now
+    /// on.
     fn note_format(&self) -> Result<(), StoreError> {
         let found = apply::format(&self.store.read()?)?;
         if self.counters.format.swap(found.format, Relaxed) < found.format {
             announce!(
                 EventId::FormatRaised,
                 { fields::COUNT } = found.format,
-                "every server runs release {} or one that reads as much: data is written in format {} from now on",
+                "every server runs release {} or a compatible one: data is written in format {} \
+                 from now on",
                 found.release,
                 found.format
             );
@@ -161,7 +164,7 @@ impl StateMachine {
         let batch = decoded.collect::<Result<Vec<_>, StoreError>>()?;
         let is_long = is_large || batch.iter().any(|((_, decoded), _)| decoded.is_sweeping());
         if is_long {
-            // Readers shall not have to wait for it.
+            // Publish the earlier writes first, so that readers do not wait for this batch.
             self.store.publish()?;
         }
         let write = || {
@@ -177,7 +180,7 @@ impl StateMachine {
         io_priority::for_client(|| if is_long { blocking(write) } else { write() })
     }
 
-    /// Writes, then shows the batch to followers, then answers.
+    /// Writes a batch to the store, notifies the observers, and then responds to the proposers.
     async fn apply_batch(&self, batch: Vec<Committed>) -> Result<(), StoreError> {
         if batch.is_empty() {
             return Ok(());
@@ -254,7 +257,7 @@ fn bytes_of(entry: &Entry) -> usize {
     }
 }
 
-/// Reads the membership that the store remembers.
+/// Reads the last applied membership from the store.
 pub(crate) fn stored_membership(view: &ReadTxn) -> io::Result<StoredMembership> {
     let Some(bytes) = view.membership().map_err(io::Error::other)? else {
         return Ok(StoredMembership::default());
@@ -268,7 +271,7 @@ pub(crate) fn stored_membership(view: &ReadTxn) -> io::Result<StoredMembership> 
     Ok(StoredMembership::new(log_id, membership))
 }
 
-/// The store at this moment, as openraft's snapshot: nothing is copied until it is read.
+/// Wraps a view of the store as an openraft snapshot. No data is copied until the snapshot is read.
 fn snapshot_of(view: ReadTxn) -> io::Result<Snapshot> {
     let meta = SnapshotMeta {
         last_log_id: view.applied().map(types::raft_log_id),
@@ -326,8 +329,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 snapshot::copy(*view, &self.store).await.map_err(io::Error::other)?
             }
         };
-        // Entries that the snapshot contradicts were cut off the log before this call. That must
-        // survive if the new state does: they would stand behind a state that never had them.
+        // Entries that conflict with the snapshot were truncated before this call. The truncation
+        // must be durable before the new state is, or a crash would leave those entries after a
+        // state that never contained them.
         let _durable = self.wal.flush().await.map_err(io::Error::other)?;
         self.store.adopt(received).await.map_err(io::Error::other)?;
         if is_planted(Mutant::SnapshotWithoutMembership) {
@@ -354,8 +358,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Tells openraft how far the log may be purged: up to the last durable checkpoint. Builds nothing,
-/// because the store's file is the snapshot.
+/// A snapshot builder that only reports the last durable checkpoint to openraft, as the limit for
+/// purging the log. It builds nothing, because the store's file is the snapshot.
 #[derive(Debug)]
 pub struct Checkpointed {
     store: Store,
@@ -368,7 +372,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Checkpointed {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let view = self.store.read().map_err(io::Error::other)?;
         let mut snapshot = snapshot_of(view)?;
-        // The view may be ahead of what is durable; purging must not be.
+        // The view may be ahead of the durable checkpoint, but the purge must not be.
         let durable = self.durable.map(types::raft_log_id);
         snapshot.meta.last_log_id = snapshot.meta.last_log_id.min(durable);
         Ok(snapshot)

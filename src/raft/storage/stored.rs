@@ -1,5 +1,5 @@
-//! What a log and a store say of the cluster, read without openraft: by a start, by the hello and
-//! by tools.
+//! Reads information about the cluster from a log and a store without running openraft. It is used
+//! at startup, by the startup check, and by offline commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,7 +18,7 @@ use k3s_server_store::command::{Command, Encoded};
 use k3s_server_store::mvcc::ReadTxn;
 use k3s_server_store::wal::{self, Wal};
 
-/// Log read at a time while looking for what is not applied yet.
+/// The number of bytes to read at a time while scanning the unapplied part of the log.
 const TAIL_BYTES: u64 = 1 << 20;
 
 /// The content of an entry.
@@ -28,11 +28,11 @@ pub enum EntryContent {
     Blank,
     /// A change of the replicated state.
     Command(Encoded),
-    /// The voters from here on.
+    /// A membership change, with the new set of voters.
     Voters(BTreeSet<NodeId>),
 }
 
-/// Decodes an entry's payload, whose checksum was right.
+/// Decodes the payload of an entry whose checksum has been verified.
 pub fn content(payload: &Bytes) -> Result<EntryContent, String> {
     Ok(match types::decode_payload(payload)? {
         Payload::Blank => EntryContent::Blank,
@@ -43,19 +43,20 @@ pub fn content(payload: &Bytes) -> Result<EntryContent, String> {
     })
 }
 
-/// The end of the log, or of the state if that is later: after a snapshot the log may be behind.
+/// Returns the id of the last log entry, or of the last applied entry if that is later. The log can
+/// be behind the state after a snapshot.
 pub fn end(view: &ReadTxn, wal: &Wal) -> Option<LogId> {
     wal.hard_state().last.max(view.applied())
 }
 
-/// The voters according to a store.
+/// Returns the voters of the store's last applied membership.
 pub fn voters(view: &ReadTxn) -> Result<BTreeSet<NodeId>, String> {
     let stored = state_machine::stored_membership(view).map_err(|error| error.to_string())?;
     Ok(stored.membership().voter_ids().map(NodeId::new).collect())
 }
 
-/// The members according to a store, with the entry that says so: committed, but perhaps not the
-/// newest.
+/// Returns the store's last applied membership with its log id. It is committed, but the log may
+/// contain a newer one.
 pub fn membership(view: &ReadTxn) -> Result<wire::StoredMembership, String> {
     let Some(bytes) = view.membership().map_err(|error| error.to_string())? else {
         return Ok(wire::StoredMembership::default());
@@ -63,8 +64,8 @@ pub fn membership(view: &ReadTxn) -> Result<wire::StoredMembership, String> {
     wire::StoredMembership::decode(bytes).map_err(|error| error.to_string())
 }
 
-/// The newest membership in a log, committed or not, as far as the log can be read: for a node
-/// whose state is lost.
+/// Returns the newest membership in the readable part of a log, whether or not it is committed.
+/// This is for a node whose state is lost.
 pub fn membership_in_log(disk: &dyn Disk, dir: &Path) -> Option<wire::StoredMembership> {
     let mut newest = None;
     for entry in wal::inspect::entries(disk, dir).ok()?.map_while(Result::ok) {
@@ -82,29 +83,33 @@ fn stored(id: LogId, membership: &types::Membership) -> wire::StoredMembership {
     }
 }
 
-/// The part of the log that the store has not applied, read before the node starts.
+/// The cluster's records according to the store and the unapplied part of the log, read before the
+/// node starts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tail {
-    /// The newest membership, as Raft goes by it: the store's if the log has no later one.
+    /// The newest membership, which is the one that Raft uses. It comes from the store unless the
+    /// log has a later one.
     pub membership: wire::StoredMembership,
-    /// The newest one that is known to be committed.
+    /// The newest membership that is known to be committed.
     pub committed: wire::StoredMembership,
-    /// Starts of nodes in the log. Each has happened, whether its entry is committed or not.
+    /// The highest epoch of each node in the unapplied log. Each of these starts has happened,
+    /// whether or not its entry is committed.
     pub epochs: BTreeMap<NodeId, u64>,
-    /// The critical flags as recorded, if everything in the log is committed, as it is on a lone
-    /// node.
+    /// The recorded critical flags, assuming that the whole log gets committed, as it does on a
+    /// single server.
     pub flags: Option<Bytes>,
-    /// The newest format in which anything of it is written, or may be: the cluster's, that of a
-    /// command in the log, or one that an entry raises it to. And the release that raised it, if
-    /// that is known.
+    /// The newest data format that is or may be in use, with the release that raised it if that is
+    /// known. It is the maximum of the cluster's format, the formats of the commands in the log,
+    /// and any format that an entry raises it to.
     pub format: wire::FormatRecord,
-    /// The resets on record, and one that the next start applies.
+    /// The recorded resets, including those in the log that the next start will apply.
     pub resets: Vec<wire::Reset>,
-    /// Retirements in the log, with their reasons.
+    /// The nodes that the unapplied log retires, with their reasons.
     pub retired: Vec<(NodeId, String)>,
 }
 
-/// Reads the log beyond what the store has applied: after a crash that may be minutes of it.
+/// Scans the entries that the store has not applied. After a crash, these may cover many minutes of
+/// writes.
 pub fn tail(view: &ReadTxn, wal: &Wal) -> Result<Tail, String> {
     let flags = apply::flags(view).map_err(|error| error.to_string())?;
     let format = apply::format(view).map_err(|error| error.to_string())?;
@@ -135,7 +140,7 @@ pub fn tail(view: &ReadTxn, wal: &Wal) -> Result<Tail, String> {
     Ok(tail)
 }
 
-/// The command in an entry of the log, if it has one.
+/// Decodes the command in an entry's payload. Returns `None` for a blank entry or a membership.
 pub fn command(payload: &bytes::Bytes) -> Result<Option<Command>, String> {
     match types::decode_payload(payload)? {
         Payload::Blank | Payload::Membership(_) => Ok(None),
@@ -144,7 +149,8 @@ pub fn command(payload: &bytes::Bytes) -> Result<Option<Command>, String> {
 }
 
 impl Tail {
-    /// A command that cannot be read is reported when it is applied.
+    /// Updates the records with the effect of a command. A command that cannot be decoded is
+    /// skipped here, and reported when it is applied.
     fn note(&mut self, command: &Encoded) {
         self.format.format = self.format.format.max(command.format());
         let Ok(Command::Cluster(change)) = command.decode() else { return };
@@ -153,14 +159,15 @@ impl Tail {
                 let known = self.epochs.entry(NodeId::new(boot.node)).or_default();
                 *known = boot.epoch.max(*known);
             }
-            // As `apply` does it.
+            // These rules mirror those of `apply`.
             Some(Change::RecordFlags(first)) => {
                 self.flags.get_or_insert(first.flags);
             }
             Some(Change::SetFlag(set)) if self.flags.as_ref() == Some(&set.expected) => {
                 self.flags = Some(set.flags);
             }
-            // Refused or not: the log may have it committed in a moment.
+            // Count the format even if applying the entry might reject it, because the entry may be
+            // committed at any moment.
             Some(Change::RaiseFormat(raise)) if self.format.format < raise.format => {
                 self.format = wire::FormatRecord { format: raise.format, release: raise.release };
             }

@@ -1,5 +1,5 @@
-//! Three nodes in memory, in simulated time: real logs and stores on disks that fail, a network
-//! that is cut.
+//! Tests of replication between three nodes in simulated time, with real logs and stores, injected
+//! disk faults and network partitions.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -71,7 +71,8 @@ async fn open(env: &Env, node: NodeId, options: wal::WalOptions) -> (Wal, Store)
 }
 
 impl Cluster {
-    /// A cluster of so many voters, elected and caught up.
+    /// Starts a cluster with this many voters, and waits until it has a leader and all nodes have
+    /// caught up.
     async fn of(voters: u64) -> Self {
         let mut cluster = Self::empty(OPTIONS);
         cluster.found(voters).await;
@@ -119,7 +120,7 @@ impl Cluster {
         self.until(20 * SECOND, "the learner has its vote", || {
             let leader = leader.clone();
             let votes = move |member: &Member| member.id == new && !member.learner;
-            // By this, or by the leader itself.
+            // Either this call or the leader's periodic task promotes the learner.
             Box::pin(async move {
                 leader.promote(new, deadline(SECOND)).await.is_ok()
                     || leader.status().members.iter().any(votes)
@@ -128,7 +129,7 @@ impl Cluster {
         .await;
     }
 
-    /// Starts a node, or starts it again on what its disk has.
+    /// Starts or restarts a node with the data on its disk.
     async fn start(&mut self, id: NodeId) {
         let disk = self.peers.get(&id).map(|peer| peer.disk.clone());
         let disk = disk.unwrap_or_else(|| FaultDisk::with_dir(Path::new(DIR)));
@@ -161,7 +162,7 @@ impl Cluster {
         self.peers.keys().copied().filter(|id| *id != than).collect()
     }
 
-    /// The power of one node goes: what no fsync covered is lost.
+    /// Simulates a power cut on one node, which loses all writes that no fsync has covered.
     async fn kill(&mut self, id: NodeId) {
         self.network.leave(id);
         let peer = self.peers.get_mut(&id).unwrap();
@@ -186,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// A node that leads and that a quorum follows.
+    /// Returns the leader, if a quorum follows it.
     fn leads(&self) -> Option<Node> {
         let running = self.peers.values().filter_map(|peer| peer.node.as_ref());
         let leaders = running.clone().filter(|node| node.status().role == Role::Leader);
@@ -215,7 +216,7 @@ impl Cluster {
         }
     }
 
-    /// All running nodes have the same state.
+    /// Waits until all running nodes have the same state.
     async fn converge(&self) {
         let end = tokio::time::Instant::now() + 20 * SECOND;
         loop {
@@ -266,8 +267,8 @@ async fn three_elect_replicate_and_go_on_when_the_leader_dies() {
     assert_eq!(cluster.node(old.node).stats().snapshots_received, 0, "the log had all of it");
 }
 
-/// Fills a few segments with what cannot be compressed, and waits until the leader has forgotten
-/// the oldest entries.
+/// Fills a few segments with incompressible data, and waits until the leader has purged the oldest
+/// entries.
 async fn outgrow(cluster: &Cluster) {
     let leader = cluster.leader().await;
     let mut random = Random::new(3);
@@ -367,7 +368,7 @@ async fn who_was_cut_off_does_not_disturb_the_leader_when_it_comes_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_majority_that_is_whole_gets_a_leader_even_if_the_old_one_reaches_part_of_it() {
-    // A bridge: the leader reaches one follower only, that follower reaches all nodes.
+    // The leader reaches only one follower, and that follower reaches all nodes.
     let cluster = Cluster::of(5).await;
     let old = cluster.leader().await.status();
     let others = cluster.others(old.node);
@@ -391,7 +392,7 @@ async fn a_majority_that_is_whole_gets_a_leader_even_if_the_old_one_reaches_part
     cluster.converge().await;
 }
 
-/// fsyncs of this disk take so long.
+/// Makes each fsync of the disk take `duration`.
 fn stall(disk: &FaultDisk, duration: Duration) {
     disk.set_sync_delay(Some(Arc::new(move |_: &Path| -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(duration))
@@ -439,9 +440,9 @@ async fn a_follower_whose_card_hangs_is_not_sent_the_same_entries_again_and_agai
     cluster.converge().await;
 }
 
-/// The regression for openraft's `enable_leader_restore`: a leader that loses power before its own
-/// flush of an entry that the others have committed must not come back in the same term and give
-/// that entry's id to another command.
+/// A regression test for openraft's `enable_leader_restore`. A leader loses power before its own
+/// fsync of an entry that the followers have committed. It must not resume the same term and reuse
+/// that entry's id for another command.
 #[tokio::test(start_paused = true)]
 async fn leader_restore_does_not_give_a_committed_log_id_to_another_command() {
     for voters in [3, 5] {
@@ -466,7 +467,7 @@ async fn leader_restore_does_not_give_a_committed_log_id_to_another_command() {
     }
 }
 
-/// An entry of the lease class, which a follower may keep back for company.
+/// Returns a command of the lease class, which a follower may let linger.
 fn renewal() -> Command {
     super::put("/registry/leases/kube-node-lease/pi-1", "renewed")
 }
@@ -498,11 +499,11 @@ async fn a_peer_that_dies_silently_is_noticed_and_found_again() {
     let lost = cluster.others(leader.status().node)[0];
     write(&leader, "a", "1").await.unwrap();
     cluster.converge().await;
-    // Nothing is reset: the streams just do not move any more.
+    // No connection is reset. The streams only stop delivering.
     cluster.network.separate(leader.status().node, lost);
     write(&leader, "a", "2").await.unwrap();
     tokio::time::sleep(10 * SECOND).await;
-    // What was under way is lost for good, as after a reboot of a router.
+    // The messages in flight are lost permanently, as after a router's reboot.
     cluster.network.break_connections(|from, to| from == lost || to == lost);
     cluster.network.heal();
     let start = tokio::time::Instant::now();
@@ -564,7 +565,7 @@ async fn following_is_answered_from_memory_and_only_for_the_leader_that_is_follo
     assert!(matches!(spoofed, Err(Refused::Malformed(_))), "{spoofed:?}");
 }
 
-/// Asks itself whether it may take part, as a node does that starts.
+/// A handler that refuses every request, like a node that is still in its startup check.
 #[derive(Default)]
 struct Starting {
     streams: AtomicUsize,

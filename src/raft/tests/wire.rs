@@ -1,4 +1,5 @@
-//! Messages there and back, the bytes they must stay, and what is refused.
+//! Tests of Raft's messages: round trips, the stability of their encoding, and the rejection of
+//! invalid messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,7 +146,7 @@ fn snapshot_header_arrives_as_it_was_sent() {
     assert_eq!(wire::decode_snapshot_header(wire::encode_snapshot_header(&header())), Ok(header()));
 }
 
-/// Other releases read these bytes: they may grow, but what stands here stays.
+/// Other releases read these bytes. Fields may be added, but the existing encoding must not change.
 #[test]
 fn messages_are_the_bytes_they_have_always_been() {
     let hex = |bytes: Bytes| hex::encode(bytes);
@@ -175,7 +176,7 @@ fn messages_are_the_bytes_they_have_always_been() {
     );
 }
 
-/// What the message would be that `change` makes of the good one.
+/// Applies `change` to a valid append request, and returns the error from decoding it.
 fn refused(change: impl FnOnce(&mut proto::AppendRequest)) -> String {
     let mut request = proto::AppendRequest::decode(wire::encode_append(&append())).unwrap();
     change(&mut request);
@@ -226,7 +227,7 @@ fn a_snapshot_from_before_its_leader_is_refused() {
     assert!(error.contains("a snapshot up to T3-"), "{error}");
     let meta = SnapshotMeta { last_log_id: None, ..header().meta };
     let error = of(&SnapshotHeader { meta, ..header() }).unwrap_err().to_string();
-    assert_eq!(error, "a snapshot of nothing");
+    assert_eq!(error, "the snapshot header has no last log id");
 }
 
 #[test]

@@ -1,8 +1,9 @@
-//! Tracks what is written to a connection, and closes one that holds memory without reading.
+//! Tracks the writes to a connection, so that one that holds memory without reading can be closed.
 //!
-//! A client that leaves its answers alone keeps their room. It may: it has only its own share. But
-//! when others wait, and nothing of note was written to it for a while, it loses the connection.
-//! Its answers go with it.
+//! A client that does not read its responses keeps their memory reserved. That is allowed, because
+//! it is limited to its own share. But if other connections are waiting for memory, and nothing
+//! significant has been written to the client for a while, its connection is closed and its
+//! responses are dropped.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,19 +20,21 @@ use super::Account;
 use crate::etcd::intake::Lane;
 use k3s_server_base::env::Clock;
 
-/// Less than this at a time is no answer but an acknowledgement of a ping, or the reply to a put.
+/// The minimum size of a write that counts as progress. Smaller writes are ping acknowledgements or
+/// responses to puts.
 const NOTABLE_BYTES: usize = 4 << 10;
 
-/// What is known of a connection's life.
+/// The time of a connection's last progress, and whether the server has closed it.
 pub(super) struct Activity {
     clock: Arc<dyn Clock>,
     opened: Instant,
-    /// Milliseconds after `opened`.
+    /// The time of the last progress, in milliseconds after `opened`.
     last: AtomicU64,
-    /// Relaxed: it is set before `task` is woken and read after it is registered, and those two
+    /// Whether the server has closed the connection. Relaxed ordering is sufficient, because the
+    /// flag is set before `task` is woken and read after `task` is registered, and those operations
     /// synchronise.
     ended: AtomicBool,
-    /// The connection's task.
+    /// The waker of the connection's task.
     task: AtomicWaker,
 }
 
@@ -46,19 +49,19 @@ impl Activity {
         }
     }
 
-    /// Something happened that was worth waiting for.
+    /// Records that the connection has made progress now.
     pub(super) fn touch(&self) {
         let since = self.clock.now().saturating_duration_since(self.opened);
         self.last.fetch_max(u64::try_from(since.as_millis()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// How long nothing happened.
+    /// Returns the time since the connection's last progress.
     pub(super) fn idle(&self) -> Duration {
         let last = Duration::from_millis(self.last.load(Relaxed));
         self.clock.now().saturating_duration_since(self.opened).saturating_sub(last)
     }
 
-    /// Ends the connection; `false` if that was done before.
+    /// Closes the connection. Returns `false` if it was already closed.
     pub(super) fn end(&self) -> bool {
         let first = !self.ended.swap(true, Relaxed);
         self.task.wake();
@@ -68,13 +71,17 @@ impl Activity {
     fn check(&self, cx: &Context<'_>) -> io::Result<()> {
         self.task.register(cx.waker());
         if self.ended.load(Relaxed) {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "ended by the server"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the server has closed the connection",
+            ));
         }
         Ok(())
     }
 }
 
-/// A connection with its account. Requests find a [`Payer`] in their extensions.
+/// A client connection that records its progress in its account. Its requests have a [`Payer`] in
+/// their extensions.
 pub(in crate::etcd) struct Observed<IO> {
     io: IO,
     account: Account,
@@ -95,7 +102,8 @@ impl<IO> Observed<IO> {
     }
 }
 
-/// Whose account a request goes to, and what its connection says of itself besides.
+/// The accounts to which a connection's requests are charged, together with the underlying
+/// connection's own information.
 #[derive(Clone, Debug)]
 pub(in crate::etcd) struct Payer<Info> {
     pub(in crate::etcd) account: Account,
@@ -118,7 +126,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Observed<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // A connection's task always waits to read, whatever else it does.
+        // A connection's task is always polling for input, so this check is sufficient to close it.
         self.account.0.activity.check(cx)?;
         Pin::new(&mut self.io).poll_read(cx, buffer)
     }

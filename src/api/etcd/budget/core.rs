@@ -1,36 +1,37 @@
-//! Decides how many bytes of answers each connection may hold.
+//! Decides how many bytes of responses each connection may hold.
 //!
-//! An account is a connection. What it holds may not exceed its own maximum, nor what would still
-//! be free beside it: the more accounts hold on to theirs, the less is in reach of each, and the
-//! last of the room is never one account's. A small minimum is every account's in any case, so that
-//! a client that reads is served however many others do not.
+//! Each connection has an account. An account may hold no more than its own maximum, and no more
+//! than would remain free afterwards. The more memory other accounts hold, the less each one can
+//! get, and no single account can take the last of it. Every account is guaranteed a small minimum,
+//! so a client that reads its responses is served however many others do not.
 //!
-//! An answer larger than an account's maximum takes the one *large place* there is instead. It
-//! waits for nothing but another such answer, and so cannot be starved by small ones.
+//! A response that exceeds an account's maximum takes the single *large slot* instead. It waits
+//! only for other such responses, so small ones cannot starve it.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Pure: no clock, no waiting. [`Core::take`] answers at once; [`Core::wait`] queues, and whatever
-//! gives room back returns the requests of the queue that now have some. The queue is in order of
-//! arrival, but a request that fits passes one that does not.
+//! This module neither reads a clock nor waits. [`Core::take`] succeeds or fails immediately, and
+//! [`Core::wait`] queues a request. Every method that releases memory returns the queued requests
+//! that it has granted. The queue is in order of arrival, but a request that fits overtakes one
+//! that does not.
 //!
 //! # Invariants
 //!
-//! - `used` is the sum of all parts held. It exceeds the total at most by the minimum of each
+//! - `used` is the sum of all held parts. It exceeds the total by at most the minimum of each
 //!   account, unless [`Core::force`] was used.
-//! - No request in the queue fits: whatever changes that hands the room out in the same call.
+//! - No queued request fits. A call that makes one fit also grants it.
 
 use std::collections::{HashMap, VecDeque};
 
-/// An account, unique while the process lives.
+/// The id of an account, which is unique for the lifetime of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct AccountKey(u64);
 
-/// A place in the queue.
+/// The id of a queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct Ticket(u64);
 
-/// Bounds in bytes.
+/// The total limit, and the maximum and guaranteed minimum of each account, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) total: u64,
@@ -38,12 +39,12 @@ pub(super) struct Limits {
     pub(super) account_min: u64,
 }
 
-/// Room that is held. Not `Clone`: it is given back once.
+/// A reservation of memory. It is not `Clone`, because it must be released exactly once.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Hold {
-    /// So many bytes of the account's part.
+    /// This many bytes of the account's share.
     Part(u64),
-    /// The large place: as many bytes as it takes.
+    /// The single slot for large responses, which covers any number of bytes.
     Large,
 }
 
@@ -54,15 +55,15 @@ struct Waiting {
     bytes: u64,
 }
 
-/// Room handed out to a request that waited.
+/// The queued requests that have been granted, with their reservations.
 pub(super) type Granted = Vec<(Ticket, Hold)>;
 
-/// Grants connections the bytes that their answers may hold.
+/// The allocator that divides a memory budget among the accounts of connections.
 #[derive(Debug)]
 pub(super) struct Core {
     limits: Limits,
     used: u64,
-    /// The account that has the large place.
+    /// The account that holds the large slot.
     large: Option<AccountKey>,
     held: HashMap<AccountKey, u64>,
     begun: Vec<AccountKey>,
@@ -92,23 +93,23 @@ impl Core {
         self.used
     }
 
-    /// Whether an account holds any room.
+    /// Returns whether an account holds any reservation.
     pub(super) fn holds(&self, account: AccountKey) -> bool {
         0 < self.held(account) || self.large == Some(account)
     }
 
-    /// The accounts that held nothing before they were given what they hold, since this was last
-    /// asked.
+    /// Returns the accounts that have gone from holding nothing to holding a reservation since the
+    /// last call.
     pub(super) fn take_begun(&mut self) -> impl Iterator<Item = AccountKey> {
         self.begun.drain(..)
     }
 
-    /// What an account holds in parts.
+    /// Returns the number of bytes that an account holds, excluding the large slot.
     fn held(&self, account: AccountKey) -> u64 {
         self.held.get(&account).copied().unwrap_or(0)
     }
 
-    /// Room at once, or none.
+    /// Reserves memory immediately, or returns `None` if it is not available.
     pub(super) fn take(&mut self, account: AccountKey, bytes: u64) -> Option<Hold> {
         let begins = !self.holds(account);
         let hold = if self.limits.account < bytes {
@@ -130,7 +131,7 @@ impl Core {
         Some(hold)
     }
 
-    /// Queues for room that [`Core::take`] just refused.
+    /// Queues a request that [`Core::take`] has just refused.
     pub(super) fn wait(&mut self, account: AccountKey, bytes: u64) -> Ticket {
         self.keys_made += 1;
         let ticket = Ticket(self.keys_made);
@@ -138,18 +139,19 @@ impl Core {
         ticket
     }
 
-    /// Leaves the queue.
+    /// Removes a request from the queue.
     pub(super) fn leave(&mut self, ticket: Ticket) {
         self.queue.retain(|waiting| waiting.ticket != ticket);
     }
 
-    /// Whether others keep this account from its bytes: it would fit if they held nothing.
+    /// Returns whether a request is blocked by other accounts, which means that it would fit if
+    /// they held nothing.
     pub(super) fn is_kept_waiting(&self, account: AccountKey, bytes: u64) -> bool {
         let held = self.held(account);
         self.limits.account < bytes || held + bytes <= self.limits.account
     }
 
-    /// Makes what is held at least `bytes` large; `None` if there is no room.
+    /// Grows a reservation to at least `bytes`. Returns `None` if the memory is not available.
     pub(super) fn grow(
         &mut self,
         account: AccountKey,
@@ -179,13 +181,15 @@ impl Core {
         Some(self.hand_out())
     }
 
-    /// Makes what is held exactly `bytes` large, room or not: they are in memory already.
+    /// Resizes a reservation to exactly `bytes`, even beyond the limits, because the memory is
+    /// already allocated.
     #[must_use]
     pub(super) fn force(&mut self, account: AccountKey, hold: &mut Hold, bytes: u64) -> Granted {
         match *hold {
             Hold::Part(part) if part < bytes => self.add(account, bytes - part),
             Hold::Part(part) => self.subtract(account, part - bytes),
-            // Small after all: others may need the place.
+            // Keep the large slot only if the response needs it, because others may be waiting for
+            // it.
             Hold::Large if self.limits.account < bytes || !self.fits(account, bytes) => {
                 return Granted::new();
             }
@@ -198,7 +202,7 @@ impl Core {
         self.hand_out()
     }
 
-    /// Gives room back.
+    /// Releases a reservation, and returns the queued requests that are granted as a result.
     #[must_use]
     pub(super) fn give_back(&mut self, account: AccountKey, hold: Hold) -> Granted {
         match hold {
@@ -220,7 +224,8 @@ impl Core {
         granted
     }
 
-    /// Whether so much more is all right, by what is then held and what is then still free.
+    /// Returns whether an account may reserve `bytes` more, given what it would then hold and what
+    /// would remain free.
     fn fits(&self, account: AccountKey, bytes: u64) -> bool {
         let held = self.held(account) + bytes;
         let free = self.limits.total.saturating_sub(self.used + bytes);
@@ -258,7 +263,7 @@ mod tests {
         }
     }
 
-    /// Takes until nothing more is given.
+    /// Reserves memory until a request is refused.
     fn hog(core: &mut Core, account: AccountKey, bytes: u64) -> u64 {
         std::iter::from_fn(|| core.take(account, bytes)).map(|hold| part(Some(hold))).sum()
     }

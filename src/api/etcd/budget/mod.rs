@@ -1,29 +1,27 @@
-//! Bounds the memory of answers that are being made, wait for their connection or for their client.
+//! Limits the memory of responses that are being built or are waiting to be sent.
 //!
-//! HTTP/2 lets a client ask for 4,096 answers at once and read none of them: 400 ranges of 4 MiB, a
-//! few kilobytes of requests, took 1.3 GiB. So a call that makes an answer first reserves room for
-//! it, and the room is given back when the answer's last byte has left for the socket, or when the
-//! call is cancelled.
+//! HTTP/2 allows a client to request 4,096 responses at once and read none of them. Without a
+//! limit, 400 ranges of 4 MiB, which are a few kilobytes of requests, used 1.3 GiB. A call
+//! therefore reserves memory before it builds its response. The reservation is released when the
+//! last byte has been written to the socket, or when the call is cancelled.
 //!
-//! # Shape
+//! Responses of a few bytes, such as those of puts and lease renewals, reserve nothing. Such a call
+//! uses more memory than its response, and [`k3s_server_base::limits::CONCURRENT_STREAMS_MAX`]
+//! limits the number of calls.
 //!
-//! One [`Budget`] for the process, one [`Account`] for a connection. [`Account::reserve`] waits for
-//! a [`Permit`], which an answer in the making may [`Permit::grow`] and which [`super::answer`]
-//! ties to the answer's bytes. `core` decides which account gets what; [`connection`] closes a
-//! connection that holds room others wait for and takes nothing.
+//! # Structure
+//!
+//! The process has one [`Budget`], and each connection has an [`Account`]. [`Account::reserve`]
+//! waits for a [`Permit`], which can grow while the response is built ([`Permit::grow`]), and which
+//! [`super::answer`] ties to the response's bytes. `core` divides the memory among the accounts.
+//! [`connection`] closes a connection that does not read while others wait for its memory.
 //!
 //! # Invariants
 //!
-//! - No call waits for room while holding some, except for a bounded time: there is no deadlock. An
-//!   answer too large for an account waits only for another such answer.
-//! - A wait ends with its deadline, with its caller (a dropped future leaves the queue), and when
-//!   the server stops.
-//! - One connection cannot keep the others from being served: see `core` for the arithmetic.
-//!
-//! # Not here
-//!
-//! Answers of a few bytes (puts, renewals): a call costs more than its answer there, and calls are
-//! counted by [`k3s_server_base::limits::CONCURRENT_STREAMS_MAX`].
+//! - A call waits for memory while holding some only for a bounded time, so there is no deadlock. A
+//!   response that is too large for an account waits only for other such responses.
+//! - A wait ends at its deadline, when its future is dropped, or when the server stops.
+//! - One connection cannot starve the others. `core` explains the arithmetic.
 
 mod connection;
 mod core;
@@ -42,25 +40,25 @@ use k3s_server_base::limits;
 
 pub(super) use connection::{Observed, Payer};
 
-/// Scans of many keys that one connection may have running, of those that run in all.
+/// The maximum number of concurrent scans of many keys on one connection.
 const SCANS_PER_ACCOUNT: usize = 4;
 
-/// Waiting calls check this often whether a connection holds room and does not use it.
+/// The interval at which a waiting call checks for stalled connections that hold memory.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// A connection that was written nothing for so long, though answers wait for it, takes nothing.
-/// (The kernel gives a client that leaves a full socket alone twice the time,
-/// `listen::USER_TIMEOUT`; this one asks for room meanwhile.)
+/// The time without progress after which a connection with pending responses counts as stalled. The
+/// kernel allows a client with a full socket twice as long (`listen::USER_TIMEOUT`), but a stalled
+/// connection keeps reserving memory meanwhile.
 const STALLED: Duration = Duration::from_secs(5);
 
-/// All room for answers. Clones are the same one.
+/// A memory budget that is shared by all connections. Clones refer to the same budget.
 #[derive(Clone)]
 pub(super) struct Budget(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
     clock: Arc<dyn Clock>,
-    /// Whether a connection that holds room and takes nothing loses it.
+    /// Whether a stalled connection is closed when other connections wait for its memory.
     closes: bool,
 }
 
@@ -72,16 +70,16 @@ struct State {
 }
 
 impl State {
-    /// Room at once, or none.
+    /// Reserves memory immediately, or returns `None` if it is not available.
     fn take(&mut self, account: AccountKey, bytes: u64) -> Option<Hold> {
         let hold = self.core.take(account, bytes);
         self.touch_begun();
         hold
     }
 
-    /// A connection that held nothing until now was idle through no fault of its own. It has to be
-    /// said in the moment in which it is given room, not when it wakes and takes it: others that
-    /// wait may look in between.
+    /// Resets the idle time of connections that have just received their first reservation, because
+    /// they had nothing to read until now. This must happen at the grant and not when the waiting
+    /// task wakes, because other waiters may check for stalled connections in between.
     fn touch_begun(&mut self) {
         for account in self.core.take_begun() {
             if let Some(activity) = self.accounts.get(&account).and_then(Weak::upgrade) {
@@ -107,8 +105,8 @@ impl Budget {
         Self::with_limits(clock, limits, true)
     }
 
-    /// Room for requests instead: so much in all, and for one connection. What they wait for is
-    /// this server's own work, so no client loses a connection over it.
+    /// Creates a budget for requests, with a total limit and a limit for each connection. Requests
+    /// hold their memory while the server works on them, so this budget never closes a connection.
     pub(super) fn of_requests(clock: Arc<dyn Clock>, total: u64, account: u64) -> Self {
         Self::with_limits(clock, Limits { total, account, account_min: 0 }, false)
     }
@@ -123,7 +121,7 @@ impl Budget {
         Self(Arc::new(Shared { state: Mutex::new(state), clock, closes }))
     }
 
-    /// An account for a new connection.
+    /// Opens an account for a new connection.
     pub(super) fn open(&self) -> Account {
         let activity = Arc::new(connection::Activity::new(Arc::clone(&self.0.clock)));
         let mut state = self.lock();
@@ -134,21 +132,22 @@ impl Budget {
         Account(Arc::new(Inner { budget: self.clone(), key, scans, activity }))
     }
 
-    /// What is held of all parts.
+    /// Returns the number of bytes that all accounts hold, excluding the large slot.
     #[cfg(test)]
     pub(super) fn used(&self) -> u64 {
         self.lock().core.used()
     }
 
-    /// Every call that waits is told that the server stops, now and later.
+    /// Fails all current and future reservations, because the server is stopping.
     pub(super) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
-        // A dropped sender is the message.
+        // Dropping the senders wakes the waiting calls with an error.
         state.waiting.clear();
     }
 
-    /// The core is changed by whole calls, so it is consistent even after a panic elsewhere.
+    /// Locks the state, ignoring poisoning. Each call leaves the allocator consistent, so a panic
+    /// elsewhere cannot corrupt it.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -156,15 +155,15 @@ impl Budget {
     fn deliver(state: &mut State, granted: Granted) {
         state.touch_begun();
         for (ticket, hold) in granted {
-            // A call that waits takes the room out of its channel even when it gives up; see
-            // `Wait`.
+            // A call that gives up still takes the reservation from its channel and releases it.
+            // See `Wait`.
             if let Some(waiting) = state.waiting.remove(&ticket) {
                 drop(waiting.send(hold));
             }
         }
     }
 
-    /// Closes connections that hold room and do not read.
+    /// Closes the connections that hold memory and do not read their responses.
     fn close_stalled(&self) {
         let state = self.lock();
         for (account, activity) in &state.accounts {
@@ -174,13 +173,14 @@ impl Budget {
                 && activity.end()
             {
                 tracing::info!(
-                    "a client connection is closed: it did not take its answers while others waited for room"
+                    "closing a client connection, because it does not read its responses while \
+                     other clients wait for memory"
                 );
             }
         }
     }
 
-    /// Closes every connection, whatever is under way on it.
+    /// Closes every connection, including those with calls in progress.
     pub(super) fn end_connections(&self) {
         for activity in self.lock().accounts.values().filter_map(Weak::upgrade) {
             activity.end();
@@ -188,7 +188,7 @@ impl Budget {
     }
 }
 
-/// A connection's room for answers. Clones are the same one.
+/// A connection's share of a memory budget. Clones refer to the same account.
 #[derive(Clone)]
 pub(super) struct Account(Arc<Inner>);
 
@@ -212,7 +212,7 @@ impl fmt::Debug for Account {
 }
 
 impl Account {
-    /// Room for so many bytes at once, or none.
+    /// Reserves `bytes` immediately, or returns `None` if they are not available.
     pub(super) fn try_reserve(&self, bytes: u64) -> Option<Permit> {
         let mut state = self.0.budget.lock();
         if state.closed {
@@ -222,8 +222,8 @@ impl Account {
         Some(self.permit(hold))
     }
 
-    /// Waits for room for so many bytes. Without a deadline it waits for as long as its caller
-    /// does.
+    /// Waits until `bytes` can be reserved. Without a deadline, it waits until the caller is
+    /// cancelled or the server stops.
     pub(super) async fn reserve(
         &self,
         bytes: u64,
@@ -262,7 +262,7 @@ impl Account {
         }
     }
 
-    /// Scans of this connection that may run.
+    /// Returns the semaphore that limits this connection's concurrent scans.
     pub(super) fn scans(&self) -> Arc<Semaphore> {
         Arc::clone(&self.0.scans)
     }
@@ -272,7 +272,8 @@ impl Account {
     }
 }
 
-/// A place in the queue, left when dropped: whatever was granted meanwhile goes back.
+/// A queued request for memory. Dropping it leaves the queue, and releases any reservation that was
+/// granted meanwhile.
 struct Wait<'a> {
     account: &'a Account,
     ticket: Ticket,
@@ -284,7 +285,7 @@ impl Drop for Wait<'_> {
         let mut state = self.account.0.budget.lock();
         state.core.leave(self.ticket);
         state.waiting.remove(&self.ticket);
-        // Grants are sent under the same lock, so none can come after this.
+        // Grants are sent under the same lock, so none can arrive after this check.
         if let Ok(hold) = self.grant.try_recv() {
             let granted = state.core.give_back(self.account.0.key, hold);
             Budget::deliver(&mut state, granted);
@@ -292,16 +293,17 @@ impl Drop for Wait<'_> {
     }
 }
 
-/// Room for an answer, given back when dropped.
+/// A reservation of memory, which is released when it is dropped.
 #[derive(Debug)]
 pub(super) struct Permit {
     account: Account,
-    /// `None` only while it is dropped.
+    /// The reservation. It is `None` only while the permit is being dropped.
     hold: Option<Hold>,
 }
 
 impl Permit {
-    /// Makes it at least `bytes` large; `false`, and nothing changed, if there is no room.
+    /// Grows the permit to at least `bytes`. Returns `false` and changes nothing if the memory is
+    /// not available.
     pub(super) fn grow(&mut self, bytes: u64) -> bool {
         let Some(hold) = &mut self.hold else { return false };
         let mut state = self.account.0.budget.lock();
@@ -310,14 +312,14 @@ impl Permit {
         true
     }
 
-    /// The answer has left, or is no longer wanted: the client is alive.
+    /// Records progress on the connection, because the response has been sent or cancelled.
     pub(super) fn delivered(&self) {
         self.account.0.activity.touch();
     }
 
-    /// Makes it what the answer really takes, now that this is known. What it has too much is free
-    /// for others; what it has too little counts all the same, and delays whatever comes next on
-    /// this connection.
+    /// Resizes the permit to the actual size of the response. A surplus is released for other
+    /// calls. A shortfall is charged even beyond the limits, and delays the connection's next
+    /// reservations.
     pub(super) fn settle(&mut self, bytes: u64) {
         let Some(hold) = &mut self.hold else { return };
         let mut state = self.account.0.budget.lock();

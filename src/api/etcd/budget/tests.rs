@@ -1,4 +1,5 @@
-//! Waiting for room, giving up, and connections that lose theirs. What fits is tested in `core`.
+//! Tests of waiting for memory, of cancellation, and of closing stalled connections. `core` tests
+//! the limits themselves.
 
 use std::future::Future;
 use std::pin::pin;
@@ -104,14 +105,14 @@ async fn settled_permit_gives_back_what_is_too_much_and_owes_what_is_too_little(
     assert_eq!(budget.used(), 0);
 }
 
-/// A pipe as a connection: the far end, and the near one as the server sees it.
+/// Returns an in-memory connection: the client's end, and the server's end.
 fn connection(budget: &Budget) -> (tokio::io::DuplexStream, Observed<tokio::io::DuplexStream>) {
     let (far, near) = tokio::io::duplex(1 << 20);
     let lane = Intake::new(&host::env().clock).open();
     (far, Observed::new(near, budget.open(), lane))
 }
 
-/// Takes what it can get.
+/// Reserves as much memory as the account can get.
 async fn hog(account: &Account) -> Vec<Permit> {
     let mut permits = Vec::new();
     while let Poll::Ready(permit) = poll!(pin!(account.reserve(4 << 10, None))) {
@@ -128,7 +129,7 @@ async fn connection_that_takes_nothing_is_ended_when_others_wait_and_not_before(
         let (far, mut near) = connection(&budget);
         let permits = hog(&near.connect_info().account).await;
         deaf.push(tokio::spawn(async move {
-            // Its answers go with it.
+            // Closing the connection drops its responses.
             let error = near.read_u8().await.unwrap_err();
             drop((permits, far));
             error.kind()
@@ -161,8 +162,8 @@ async fn connection_that_takes_nothing_is_ended_when_others_wait_and_not_before(
     drop(far);
 }
 
-/// Room that a connection waited for longer than a deaf client may hold its own is not taken for
-/// deafness before it was even used.
+/// The time that a connection has waited for memory must not count as time in which it failed to
+/// read.
 #[tokio::test(start_paused = true)]
 async fn connection_that_was_just_given_room_is_not_ended_for_its_wait() {
     let budget = budget();
@@ -175,7 +176,7 @@ async fn connection_that_was_just_given_room_is_not_ended_for_its_wait() {
     for other in &others {
         theirs.push(hog(other).await);
     }
-    // Two at once, so that neither is all that the connection holds.
+    // Two reservations are granted together, so that neither is the connection's only one.
     let mut waits = [4 << 10, 4 << 10].map(|bytes| Box::pin(account.reserve(bytes, None)));
     for wait in &mut waits {
         assert!(poll!(wait).is_pending());
@@ -208,7 +209,7 @@ async fn connection_that_leaves_a_large_answer_alone_is_ended_when_another_waits
     assert_eq!(deaf.await.unwrap(), std::io::ErrorKind::ConnectionAborted);
 }
 
-/// Its own answers are its own business.
+/// A connection that waits only for its own responses harms no other client.
 #[tokio::test(start_paused = true)]
 async fn connection_that_only_stands_in_its_own_way_is_left_alone() {
     let budget = budget();
