@@ -9,11 +9,11 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-use super::answer::Meter;
 use super::budget::{Account, Budget, Permit};
 use super::counts::Counts;
 use super::error::{EtcdError, store_failed};
 use super::intake::Intake;
+use super::response_body::Meter;
 use super::timeout::asked_timeout;
 use super::validate::Cost;
 use super::{ApiParts, ApiSettings};

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use futures_util::stream;
 use tonic::{Request, Response, Status};
 
-use super::answer::{self, Held, NoMessages};
 use super::api::Api;
 use super::budget::{Account, Permit};
 use super::concurrency::{
     Entry, Queue, Waiting, created_at, delete, get, kvs, next_events, op, put, revision_of,
 };
 use super::error::{EtcdError, through_own_client};
+use super::response_body::{self, Held, NoMessages};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::request_op::Request as Op;
 use k3s_server_base::proto::mvccpb::event::EventType;
@@ -144,7 +144,7 @@ impl Observer {
             let (events, room) = next_events(stream, &self.caller).await?;
             let told = self.take(events);
             if !told.is_empty() {
-                return Ok(Some((answer::frame(told, room), self)));
+                return Ok(Some((response_body::frame(told, room), self)));
             }
         }
     }
@@ -164,7 +164,7 @@ impl Observer {
         };
         let range = KeyRange::One(kv.key.clone());
         self.following = Some(self.api.follow(range, revision + 1, WatcherOptions::default())?);
-        Ok(answer::frame(vec![self.tell(kv, revision)], room))
+        Ok(response_body::frame(vec![self.tell(kv, revision)], room))
     }
 
     async fn first_put(&self, since: i64) -> Result<(KeyValue, i64, Permit), Status> {
@@ -241,7 +241,7 @@ impl Election for ElectionService {
             queue: Queue::new(&request.into_inner().name),
             following: None,
         };
-        Ok(answer::stream(stream::try_unfold(observer, |observer| async move {
+        Ok(response_body::stream(stream::try_unfold(observer, |observer| async move {
             observer.next().await.map_err(|status| through_own_client(&status))
         })))
     }

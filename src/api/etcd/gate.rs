@@ -19,11 +19,11 @@ use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::answer;
 use super::api::Api;
 use super::budget::Account;
 use super::error::EtcdError;
 use super::intake;
+use super::response_body;
 use super::timeout::asked_timeout;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
@@ -137,8 +137,8 @@ async fn pass(behind: &Behind, request: Request) -> Response {
     drop(taken_in);
     word_as_etcd(response.headers_mut(), &path);
     match room {
-        Some(room) => answer::charge_body(response, room),
-        None => answer::unwrap_body(response),
+        Some(room) => response_body::charge_body(response, room),
+        None => response_body::unwrap_body(response),
     }
 }
 

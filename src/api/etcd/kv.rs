@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::answer::{self, Held, NoMessages};
 use super::api::{Api, Call, Extent, Freshness, Read, wrong_reply};
 use super::budget::Permit;
 use super::list;
 use super::range_stream;
+use super::response_body::{self, Held, NoMessages};
 use super::timeout::asked_timeout;
 use super::validate::{self, Previous};
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -206,7 +206,7 @@ impl Kv for KvService {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let call = self.0.call(&request);
         let chunks = range_stream::open(self.0.clone(), request.into_inner(), call).await?;
-        Ok(answer::stream(chunks))
+        Ok(response_body::stream(chunks))
     }
 
     async fn put(

@@ -13,9 +13,9 @@ use futures_util::stream::{self, Stream};
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::answer::{Held, Meter};
 use super::api::{Api, Call, Extent, Freshness, wrong_reply};
 use super::error::{EtcdError, store_failed};
+use super::response_body::{Held, Meter};
 use super::{LeaderLeases, gate, validate};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::lease_server::Lease;

@@ -10,8 +10,8 @@ use futures_util::stream::{self, StreamExt as _};
 use prost::Message;
 use tonic::Response;
 
-use super::answer::{PREFIX_BYTES, charged, prefix, stand_in};
 use super::budget::Permit;
+use super::response_body::{PREFIX_BYTES, charged, prefix, stand_in};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_store::apply::List;
 
@@ -78,8 +78,8 @@ pub(super) fn frames(
 mod tests {
     use futures_util::FutureExt as _;
 
-    use super::super::answer;
     use super::super::budget::Budget;
+    use super::super::response_body;
     use super::*;
     use k3s_server_base::env::host;
     use k3s_server_base::proto::mvccpb::KeyValue;
@@ -108,8 +108,8 @@ mod tests {
             let (list, message) = list(keys, value_bytes);
             let stream = pb::RangeStreamResponse { range_response: Some(message.clone()) };
             let expected = [
-                (Within::Answer, answer::frame(vec![message.clone()], permit(&budget))),
-                (Within::Stream, answer::frame(vec![stream], permit(&budget))),
+                (Within::Answer, response_body::frame(vec![message.clone()], permit(&budget))),
+                (Within::Stream, response_body::frame(vec![stream], permit(&budget))),
             ];
             for (within, expected) in expected {
                 let frames = frames(within, message.header, list.clone(), permit(&budget));

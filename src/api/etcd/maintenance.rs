@@ -7,9 +7,9 @@ use futures_util::stream;
 use sha2::{Digest, Sha256};
 use tonic::{Request, Response, Status};
 
-use super::answer::{self, NoMessages};
 use super::api::{Api, Call, Freshness, wrong_reply};
 use super::error::{EtcdError, store_failed};
+use super::response_body::{self, NoMessages};
 use super::{BackupStream, CLUSTER_VERSION, VERSION};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -303,13 +303,16 @@ impl Maintenance for MaintenanceService {
         let source = self.0.parts().backup.clone();
         let backup = off_thread("snapshot", move || source()).await?;
         let sending = (Sending::start(backup), account, slot);
-        Ok(answer::stream(stream::try_unfold(sending, |(sending, account, slot)| async move {
-            let permit = account.reserve(BLOB_BYTES as u64, None).await?;
-            let blob = off_thread("snapshot", move || sending.step()).await?;
-            Ok(blob.map(|(blob, sending)| {
-                (answer::frame(vec![blob], permit), (sending, account, slot))
-            }))
-        })))
+        Ok(response_body::stream(stream::try_unfold(
+            sending,
+            |(sending, account, slot)| async move {
+                let permit = account.reserve(BLOB_BYTES as u64, None).await?;
+                let blob = off_thread("snapshot", move || sending.step()).await?;
+                Ok(blob.map(|(blob, sending)| {
+                    (response_body::frame(vec![blob], permit), (sending, account, slot))
+                }))
+            },
+        )))
     }
 
     async fn move_leader(

@@ -10,7 +10,7 @@
 //! - `validate` and `error` check requests and convert errors, without a node.
 //! - [`serve`] runs the services on connections, behind `gate`, which passes requests other than
 //!   gRPC to the server's HTTP endpoints.
-//! - `budget` limits the memory of responses, and `answer` ties each reservation to the response's
+//! - `budget` limits the memory of responses, and `response_body` ties each reservation to the response's
 //!   bytes.
 //! - [`Leases`] runs the lease timers. The apply path must update it, like
 //!   [`k3s_server_store::watch::Hub`].
@@ -29,7 +29,6 @@ pub mod error;
 pub mod validate;
 
 mod admin;
-mod answer;
 mod api;
 mod auth;
 mod budget;
@@ -47,6 +46,7 @@ mod list;
 mod lock;
 mod maintenance;
 mod range_stream;
+mod response_body;
 mod retention;
 mod server;
 mod timeout;

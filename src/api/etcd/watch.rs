@@ -20,11 +20,11 @@ use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::answer::{self, NoMessages};
 use super::api::{Api, Call, scan};
 use super::budget::{Account, Permit};
 use super::error::{EtcdError, store_failed};
 use super::gate;
+use super::response_body::{self, NoMessages};
 use k3s_server_base::limits::GRPC_OVERHEAD_BYTES;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::watch_request::RequestUnion;
@@ -75,7 +75,7 @@ impl Watch for WatchService {
             outbox,
         };
         tokio::spawn(session.run(request.into_inner(), needs_leader));
-        Ok(answer::stream(ReceiverStream::new(responses)))
+        Ok(response_body::stream(ReceiverStream::new(responses)))
     }
 }
 
@@ -198,7 +198,7 @@ impl Session {
             permit.settle(bytes);
             drop(more);
         }
-        Ok(self.outbox.send(Ok(answer::frame(pieces, permit))).await.is_ok())
+        Ok(self.outbox.send(Ok(response_body::frame(pieces, permit))).await.is_ok())
     }
 
     async fn response(&self, message: WatchMessage) -> Result<pb::WatchResponse, Status> {

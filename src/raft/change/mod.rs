@@ -3,8 +3,8 @@
 //!
 //! # Structure
 //!
-//! `plan` defines the changes, and derives the proposal from the current membership. `ask` sends a
-//! change to the leader. `carry_out` runs on the leader, and checks a change of voters against the
+//! `plan` defines the changes, and derives the proposal from the current membership. `request` sends a
+//! change to the leader. `execute` runs on the leader, and checks a change of voters against the
 //! members that respond at that moment. `wire` converts the messages between the two. If a leader
 //! dies in the middle of a change, the next leader completes it (`leadership::leader_tasks`).
 //!
@@ -19,11 +19,11 @@
 //! - A node that leaves is recorded as retired. Its id is never reused, and a node that an operator
 //!   has removed does not rejoin by itself.
 
-mod ask;
-mod carry_out;
+mod execute;
 mod plan;
+mod request;
 mod wire;
 
-pub(crate) use carry_out::{LAG_MAX, PROBE};
+pub(crate) use execute::{LAG_MAX, PROBE};
 pub(crate) use plan::{Change, Roster};
 pub use plan::{ChangeError, Leaving};

@@ -1,13 +1,13 @@
 //! The exchange of entries, votes and snapshots between nodes.
 //!
-//! - `network` sends openraft's requests, and `answer` handles them on the receiving node.
+//! - `network` sends openraft's requests, and `handler` handles them on the receiving node.
 //! - `wire` encodes the messages, and `rpc_error` converts the errors.
 //! - `pipeline` streams entries, and `snapshot` streams the whole state.
 //! - `notice` omits commit notices that the next entries make redundant.
 //! - `delivery` tracks whether entries arrive.
 
-pub(crate) mod answer;
 pub(crate) mod delivery;
+pub(crate) mod handler;
 pub(crate) mod network;
 pub(crate) mod notice;
 pub(crate) mod pipeline;

@@ -13,7 +13,7 @@
 //!
 //! The process has one [`Budget`], and each connection has an [`Account`]. [`Account::reserve`]
 //! waits for a [`Permit`], which can grow while the response is built ([`Permit::grow`]), and which
-//! [`super::answer`] ties to the response's bytes. `core` divides the memory among the accounts.
+//! [`super::response_body`] ties to the response's bytes. `core` divides the memory among the accounts.
 //! [`connection`] closes a connection that does not read while others wait for its memory.
 //!
 //! # Invariants
