@@ -41,7 +41,7 @@ fn member_of(key: &[u8]) -> Option<NodeId> {
 
 /// Returns whether a command is a write by a Kubernetes API server. Every such write is a
 /// transaction that compares the revision of a key under `/registry/`.
-pub(crate) fn is_of_kubernetes(encoded: &Encoded) -> bool {
+pub(crate) fn is_kubernetes_write(encoded: &Encoded) -> bool {
     let Ok(Command::Txn(txn)) = encoded.decode() else { return false };
     txn.compare.iter().any(|compare| compare.key.starts_with(b"/registry/"))
 }
@@ -49,14 +49,14 @@ pub(crate) fn is_of_kubernetes(encoded: &Encoded) -> bool {
 impl Node {
     /// Returns whether a command from `member` must be kept out of this node's log. A new leader
     /// first waits until it has applied the entries of earlier leaders.
-    pub(crate) async fn fences_off(&self, member: NodeId, encoded: &Encoded) -> bool {
+    pub(crate) async fn is_blocked_by_fence(&self, member: NodeId, encoded: &Encoded) -> bool {
         let status = self.status();
         if status.role != Role::Leader {
-            return is_of_kubernetes(encoded);
+            return is_kubernetes_write(encoded);
         }
         let inherited = self.fences().inherited(&status);
         let is_behind = *self.counters().applied.borrow() < inherited;
-        if !(is_behind || self.is_fenced(member)) || !is_of_kubernetes(encoded) {
+        if !(is_behind || self.is_fenced(member)) || !is_kubernetes_write(encoded) {
             return false;
         }
         let mut changes = self.watch_status();

@@ -19,17 +19,17 @@ use super::leadership::check_quorum::CheckQuorum;
 use super::leadership::failover::{Failover, LeaderMonitor};
 use super::leadership::lead;
 use super::leadership::link_check::LinkCheck;
-use super::leadership::quorum_loss::Silences;
+use super::leadership::quorum_loss::QuorumMonitor;
 use super::leadership::vote_guard::{self, VoteGuard};
 use super::replication::delivery::Deliveries;
 use super::replication::network::Peers;
-use super::replication::notice::Askers;
+use super::replication::notice::FollowerActivity;
 use super::requests::read::{self, Reader};
 use super::requests::relay::Relay;
 use super::stats::{Counters, NodeStats};
 use super::storage::checkpoint::{self, CheckpointMark, Schedule};
 use super::storage::checkpointer::{CheckpointRequest, Checkpointer, bytes_written};
-use super::storage::free_space::Room;
+use super::storage::free_space::FreeSpaceReports;
 use super::storage::log_store::LogStore;
 use super::storage::promise::{self, Promise};
 use super::storage::state_machine::{Raft, StateMachine};
@@ -120,20 +120,20 @@ pub(crate) struct Shared {
     transport: Arc<dyn Transport>,
     /// Forwards the writes of this node's clients to the leader.
     relay: Relay,
-    askers: Askers,
+    follower_activity: FollowerActivity,
     deliveries: Deliveries,
     checkpoint_requests: mpsc::UnboundedSender<CheckpointRequest>,
     reads: mpsc::Sender<read::Request>,
     vote_guard: VoteGuard,
-    room: Room,
+    space_reports: FreeSpaceReports,
     fences: Fences,
-    silences: Silences,
+    quorum_monitor: QuorumMonitor,
     failover: Failover,
     link_check: LinkCheck,
     /// Each write that this leader has accepted holds a read guard, and a leadership transfer takes
     /// the write guard. This lets accepted writes finish first, because their outcome would be
     /// unknown if another leader were elected.
-    offers: Arc<RwLock<()>>,
+    proposal_lock: Arc<RwLock<()>>,
     /// Whether the node is about to stop.
     stopping: AtomicBool,
     tasks: Vec<JoinHandle<()>>,
@@ -227,15 +227,15 @@ impl Node {
         let silent_max = limits::leader_silent_max(options.election_max);
         let check_quorum = CheckQuorum::new(silent_max);
         let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
-        let (askers, deliveries) = (peers.askers(), peers.deliveries());
+        let (follower_activity, deliveries) = (peers.follower_activity(), peers.deliveries());
         let raft = Raft::new(id.get(), config, peers, log_store, machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
         check_quorum.follow(&raft);
         let (fail, failure) = watch::channel(None);
-        let (Followed { status, leader }, follow) =
-            follow_metrics(&raft, cluster, id, &counters, fail.clone());
-        let (checkpoint_requests, asked) = mpsc::unbounded_channel();
+        let (StatusChannels { status, leader }, follow) =
+            spawn_status_updater(&raft, cluster, id, &counters, fail.clone());
+        let (checkpoint_requests, receiver) = mpsc::unbounded_channel();
         let checkpointer = Checkpointer {
             schedule: Schedule::new(options.checkpoint, env.clock.now(), bytes_written(&wal)),
             env: env.clone(),
@@ -248,7 +248,8 @@ impl Node {
         };
         let (reads, requests) = mpsc::channel(read::WAITING_MAX);
         let reader = Reader { raft: raft.clone(), transport: Arc::clone(&transport), id, requests };
-        let tasks = vec![follow, tokio::spawn(checkpointer.run(asked)), tokio::spawn(reader.run())];
+        let tasks =
+            vec![follow, tokio::spawn(checkpointer.run(receiver)), tokio::spawn(reader.run())];
         let shared = Shared {
             raft,
             wal,
@@ -262,27 +263,27 @@ impl Node {
             counters,
             mark,
             relay: Relay::new(Arc::clone(&transport), leader),
-            askers,
+            follower_activity,
             deliveries,
             transport,
             checkpoint_requests,
             reads,
             vote_guard,
-            room: Room::default(),
+            space_reports: FreeSpaceReports::default(),
             fences,
-            silences: Silences::new(silent_max),
+            quorum_monitor: QuorumMonitor::new(silent_max),
             failover: Failover::default(),
             link_check: LinkCheck::new(silent_max),
-            offers: Arc::default(),
+            proposal_lock: Arc::default(),
             stopping: AtomicBool::default(),
             tasks,
         };
         let node = Self { shared: Arc::new(shared) };
-        node.begin_duties(options);
+        node.spawn_background_tasks(options);
         Ok(node)
     }
 
-    fn begin_duties(&self, options: &NodeOptions) {
+    fn spawn_background_tasks(&self, options: &NodeOptions) {
         let (node, clock) = (Arc::downgrade(&self.shared), Arc::clone(&self.shared.env.clock));
         if !self.vote_guard().is_over() {
             tokio::spawn(vote_guard::run(node.clone(), Arc::clone(&clock)));
@@ -295,7 +296,7 @@ impl Node {
             resigned: self.failover().resigned(),
         };
         tokio::spawn(monitor.run(self.watch_status()));
-        tokio::spawn(welcome(node.clone(), self.transport().greetings()));
+        tokio::spawn(reset_backoff_on_reconnect(node.clone(), self.transport().greetings()));
         tokio::spawn(lead::run(node, clock, options.learner_silent_max));
     }
 
@@ -346,8 +347,8 @@ impl Node {
         &self.shared.stopping
     }
 
-    pub(crate) fn offers(&self) -> &Arc<RwLock<()>> {
-        &self.shared.offers
+    pub(crate) fn proposal_lock(&self) -> &Arc<RwLock<()>> {
+        &self.shared.proposal_lock
     }
 
     /// Returns the id of the last log entry, or of the last applied entry if that is later.
@@ -378,8 +379,11 @@ impl Node {
     pub(crate) fn keep(&self, promise: Promise) -> Result<(), Refused> {
         if let Some(breach) = self.breach(promise) {
             let reason = format!("persist before reply: {breach}");
-            tracing::error!(%reason, "stopping, because this node was about to acknowledge data that is not durable");
-            first_reason(&self.shared.fail, reason);
+            tracing::error!(
+                %reason,
+                "stopping, because this node was about to acknowledge data that is not durable"
+            );
+            record_first_failure(&self.shared.fail, reason);
             let raft = self.shared.raft.clone();
             tokio::spawn(async move { drop(raft.shutdown().await) });
         }
@@ -411,8 +415,8 @@ impl Node {
         &self.shared.relay
     }
 
-    pub(crate) fn askers(&self) -> &Askers {
-        &self.shared.askers
+    pub(crate) fn follower_activity(&self) -> &FollowerActivity {
+        &self.shared.follower_activity
     }
 
     pub(crate) fn id(&self) -> NodeId {
@@ -423,8 +427,8 @@ impl Node {
         &self.shared.known
     }
 
-    pub(crate) fn room(&self) -> &Room {
-        &self.shared.room
+    pub(crate) fn space_reports(&self) -> &FreeSpaceReports {
+        &self.shared.space_reports
     }
 
     /// Returns whether the member's Kubernetes writes are blocked, according to the entries that
@@ -455,8 +459,8 @@ impl Node {
         &self.shared.failover
     }
 
-    pub(crate) fn silences(&self) -> &Silences {
-        &self.shared.silences
+    pub(crate) fn quorum_monitor(&self) -> &QuorumMonitor {
+        &self.shared.quorum_monitor
     }
 
     /// Returns the write-ahead log.
@@ -560,7 +564,7 @@ impl Node {
 
 /// Resets openraft's backoff for each peer that reconnects, so that replication resumes without
 /// waiting for a backoff that grew while the peer was unreachable.
-async fn welcome(node: Weak<Shared>, mut greetings: BoxStream<NodeId>) {
+async fn reset_backoff_on_reconnect(node: Weak<Shared>, mut greetings: BoxStream<NodeId>) {
     while let Some(from) = greetings.next().await {
         let Some(shared) = node.upgrade() else { return };
         if shared.raft.trigger().reset_backoff([from.get()]).await.is_err() {
@@ -584,8 +588,8 @@ pub enum StopError {
     Log(String),
 }
 
-/// The values that [`follow_metrics`] keeps up to date.
-struct Followed {
+/// The values that [`spawn_status_updater`] keeps up to date.
+struct StatusChannels {
     status: watch::Receiver<Status>,
     /// The leader from `status`, for tasks that should wake only when the leader changes.
     leader: watch::Receiver<Option<NodeId>>,
@@ -593,13 +597,13 @@ struct Followed {
 
 /// Spawns a task that translates openraft's metrics into [`Status`], and reports openraft's fatal
 /// errors to `fail`.
-fn follow_metrics(
+fn spawn_status_updater(
     raft: &Raft,
     cluster: ClusterId,
     id: NodeId,
     counters: &Arc<Counters>,
     fail: watch::Sender<Option<String>>,
-) -> (Followed, JoinHandle<()>) {
+) -> (StatusChannels, JoinHandle<()>) {
     let mut metrics = raft.metrics();
     let counters = Arc::clone(counters);
     let mut roster = Roster::default();
@@ -615,20 +619,20 @@ fn follow_metrics(
             };
             let leads = next.leader;
             status_tx.send_if_modified(|status| {
-                let news = !status.differs_by_progress_only(&next);
+                let changed = !status.differs_by_progress_only(&next);
                 if next.leader.is_some() && next.leader != status.leader {
                     counters.leader_changes.fetch_add(1, Relaxed);
                 }
                 *status = next;
-                news
+                changed
             });
             leader_tx.send_if_modified(|leader| std::mem::replace(leader, leads) != leads);
             if let Some(reason) = fatal {
-                first_reason(&fail, reason);
+                record_first_failure(&fail, reason);
             }
         }
     });
-    (Followed { status, leader }, task)
+    (StatusChannels { status, leader }, task)
 }
 
 /// A cache of the members converted from openraft's membership. The metrics change with every
@@ -651,7 +655,7 @@ impl Roster {
 
 /// Records a fatal failure unless one is already recorded. Later failures are usually consequences
 /// of the first.
-fn first_reason(fail: &watch::Sender<Option<String>>, reason: String) {
+fn record_first_failure(fail: &watch::Sender<Option<String>>, reason: String) {
     fail.send_if_modified(|failure| {
         let first = failure.is_none();
         failure.get_or_insert(reason);

@@ -19,7 +19,7 @@ pub const fn majority(voters: usize) -> usize {
 
 /// The state of a poll of all voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum PollResult {
     /// The result depends on voters that have not responded yet.
     Open,
     /// A majority of each voter set has agreed.
@@ -48,7 +48,7 @@ impl Tally {
     }
 
     /// Records the response of `from`. A failed call is recorded as a refusal.
-    pub(crate) fn heard(&mut self, from: NodeId, yes: bool) {
+    pub(crate) fn record(&mut self, from: NodeId, yes: bool) {
         if yes {
             self.yes.insert(from);
         } else {
@@ -57,7 +57,7 @@ impl Tally {
     }
 
     /// Returns the result of the responses so far.
-    pub(crate) fn verdict(&self) -> Verdict {
+    pub(crate) fn poll_result(&self) -> PollResult {
         let won =
             |set: &BTreeSet<NodeId>| majority(set.len()) <= set.intersection(&self.yes).count();
         let lost = |set: &BTreeSet<NodeId>| {
@@ -65,11 +65,11 @@ impl Tally {
             set.len() - no < majority(set.len())
         };
         if self.sets.is_empty() || self.sets.iter().any(lost) {
-            Verdict::Lost
+            PollResult::Lost
         } else if self.sets.iter().all(won) {
-            Verdict::Won
+            PollResult::Won
         } else {
-            Verdict::Open
+            PollResult::Open
         }
     }
 }
@@ -162,11 +162,11 @@ mod tests {
         ids.iter().copied().map(NodeId::new).collect()
     }
 
-    fn verdict(sets: &[&[u64]], yes: &[u64], no: &[u64]) -> Verdict {
+    fn poll_result(sets: &[&[u64]], yes: &[u64], no: &[u64]) -> PollResult {
         let mut tally = Tally::new(sets.iter().map(|set| ids(set)).collect());
-        yes.iter().for_each(|id| tally.heard(NodeId::new(*id), true));
-        no.iter().for_each(|id| tally.heard(NodeId::new(*id), false));
-        tally.verdict()
+        yes.iter().for_each(|id| tally.record(NodeId::new(*id), true));
+        no.iter().for_each(|id| tally.record(NodeId::new(*id), false));
+        tally.poll_result()
     }
 
     #[test]
@@ -174,30 +174,30 @@ mod tests {
         let three: &[&[u64]] = &[&[1, 2, 3]];
         let joint: &[&[u64]] = &[&[1, 2, 3], &[3, 4, 5]];
         for (sets, yes, no, expected) in [
-            (three, &[1][..], &[][..], Verdict::Open),
-            (three, &[1, 3], &[], Verdict::Won),
-            (three, &[1], &[2], Verdict::Open),
-            (three, &[1], &[2, 3], Verdict::Lost),
-            (three, &[1, 9, 8], &[], Verdict::Open),
-            (joint, &[1, 2, 3], &[], Verdict::Open),
-            (joint, &[1, 3, 4], &[], Verdict::Won),
-            (joint, &[1, 2, 3], &[4, 5], Verdict::Lost),
-            (&[&[1]], &[1], &[], Verdict::Won),
-            (&[], &[1], &[], Verdict::Lost),
-            (&[&[1, 2]], &[1], &[], Verdict::Open),
+            (three, &[1][..], &[][..], PollResult::Open),
+            (three, &[1, 3], &[], PollResult::Won),
+            (three, &[1], &[2], PollResult::Open),
+            (three, &[1], &[2, 3], PollResult::Lost),
+            (three, &[1, 9, 8], &[], PollResult::Open),
+            (joint, &[1, 2, 3], &[], PollResult::Open),
+            (joint, &[1, 3, 4], &[], PollResult::Won),
+            (joint, &[1, 2, 3], &[4, 5], PollResult::Lost),
+            (&[&[1]], &[1], &[], PollResult::Won),
+            (&[], &[1], &[], PollResult::Lost),
+            (&[&[1, 2]], &[1], &[], PollResult::Open),
         ] {
-            assert_eq!(verdict(sets, yes, no), expected, "{sets:?} yes {yes:?} no {no:?}");
+            assert_eq!(poll_result(sets, yes, no), expected, "{sets:?} yes {yes:?} no {no:?}");
         }
     }
 
     #[test]
-    fn an_answer_counts_once_and_yes_stays_yes() {
-        assert_eq!(verdict(&[&[1, 2, 3]], &[1, 1, 1], &[]), Verdict::Open);
-        assert_eq!(verdict(&[&[1, 2, 3]], &[1, 2], &[2, 3]), Verdict::Won);
+    fn response_counts_once_and_agreement_is_final() {
+        assert_eq!(poll_result(&[&[1, 2, 3]], &[1, 1, 1], &[]), PollResult::Open);
+        assert_eq!(poll_result(&[&[1, 2, 3]], &[1, 2], &[2, 3]), PollResult::Won);
     }
 
     #[test]
-    fn change_that_loses_the_majority_is_told_with_its_numbers() {
+    fn change_that_loses_the_quorum_is_reported_with_its_counts() {
         let numbers = |after: &[u64], alive: &[u64]| {
             QuorumNumbers::of(
                 "removing pi-2".to_owned(),

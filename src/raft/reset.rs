@@ -82,7 +82,7 @@ pub async fn only_member(
         return Err(ResetError::NotAVoter { found: format!("voting: {}", names.join(", ")) });
     }
     let left: Vec<Member> = members.into_iter().filter(|one| one.id != member.id).collect();
-    let left = with_those_not_back(left, tail.resets.last(), member);
+    let left = with_not_rejoined(left, tail.resets.last(), member);
     let records = records(wal, view.applied(), member, &left, now)?;
     wal.append(records, Urgency::Urgent, |_| {})?;
     let _durable = wal.flush().await?;
@@ -90,7 +90,7 @@ pub async fn only_member(
 }
 
 /// Adds to `left` the servers that the previous reset excluded and that have not rejoined since.
-fn with_those_not_back(mut left: Vec<Member>, before: Option<&Reset>, own: &Member) -> Vec<Member> {
+fn with_not_rejoined(mut left: Vec<Member>, before: Option<&Reset>, own: &Member) -> Vec<Member> {
     for earlier in before.into_iter().flat_map(|reset| reset.left.clone()) {
         if left.iter().chain([own]).all(|known| known.name != earlier.name) {
             left.push(types::member_from_wire(earlier));

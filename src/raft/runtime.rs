@@ -26,9 +26,9 @@ pub fn seed_this_thread(seed: u64) {
 
 /// openraft's source of randomness.
 #[derive(Clone, Copy, Debug)]
-pub struct Chance;
+pub struct SeedableRandom;
 
-impl Chance {
+impl SeedableRandom {
     /// Returns a random number, from splitmix64 on a seeded thread and from the kernel otherwise.
     fn draw() -> u64 {
         if let Some(state) = SEEDED.get() {
@@ -45,7 +45,7 @@ impl Chance {
     }
 }
 
-impl TryRng for Chance {
+impl TryRng for SeedableRandom {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -77,7 +77,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Chance;
+    type ThreadLocalRng = SeedableRandom;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -117,8 +117,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(join_error)
     }
 
-    fn thread_rng() -> Chance {
-        Chance
+    fn thread_rng() -> SeedableRandom {
+        SeedableRandom
     }
 
     fn new(threads: usize) -> Self {
@@ -140,11 +140,11 @@ mod tests {
     use super::*;
 
     fn numbers() -> Vec<u64> {
-        (0..8).map(|_| Chance::draw()).collect()
+        (0..8).map(|_| SeedableRandom::draw()).collect()
     }
 
     #[test]
-    fn a_seeded_thread_repeats_itself_and_another_does_not() {
+    fn only_a_seeded_thread_is_reproducible() {
         let of_seed = |seed| {
             let run = move || {
                 seed_this_thread(seed);
@@ -162,10 +162,11 @@ mod tests {
         let (mut first, mut second) = ([0; 13], [0; 13]);
         seed_this_thread(1);
         for buffer in [&mut first, &mut second] {
-            assert_eq!(Chance.try_fill_bytes(buffer), Ok(()));
+            assert_eq!(SeedableRandom.try_fill_bytes(buffer), Ok(()));
         }
         assert!(first.iter().zip(&second).filter(|(a, b)| a != b).count() > 8);
-        let (small, large) = (Chance.try_next_u32().unwrap(), Chance.try_next_u64().unwrap());
+        let (small, large) =
+            (SeedableRandom.try_next_u32().unwrap(), SeedableRandom.try_next_u64().unwrap());
         assert_ne!(u64::from(small), large);
     }
 }

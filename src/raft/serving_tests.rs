@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::change::{ChangeError, Leaving};
-use super::leadership::leader_tasks::Duty;
+use super::leadership::leader_tasks::LeaderTask;
 use super::runtime::seed_this_thread;
 use super::storage::checkpoint::CheckpointPolicy;
 use super::types::Membership;
@@ -243,7 +243,7 @@ impl Cluster {
             if record.is_some_and(|record| record.retired) {
                 return;
             }
-            assert!(now() < give_up, "node {node} is not written down as gone");
+            assert!(now() < give_up, "node {node} is not recorded as retired");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

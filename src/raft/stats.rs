@@ -96,9 +96,9 @@ impl SnapshotProgress {
 /// A handle for reporting the progress of a snapshot transfer. The transfer ends when the last
 /// clone is dropped.
 #[derive(Clone)]
-pub(crate) struct Moving(Arc<Move>);
+pub(crate) struct SnapshotTransfer(Arc<TransferState>);
 
-struct Move {
+struct TransferState {
     counters: Arc<Counters>,
     direction: Direction,
     number: u64,
@@ -119,7 +119,7 @@ struct Current {
     under_way: Option<(Instant, SnapshotProgress)>,
 }
 
-impl Moving {
+impl SnapshotTransfer {
     fn begin(counters: &Arc<Counters>, direction: Direction, records_estimate: u64) -> Self {
         let start = counters.now();
         let mut current = counters.current(direction);
@@ -128,7 +128,7 @@ impl Moving {
             Some((start, SnapshotProgress { records_estimate, ..SnapshotProgress::default() }));
         let number = current.number;
         drop(current);
-        Self(Arc::new(Move { counters: Arc::clone(counters), direction, number }))
+        Self(Arc::new(TransferState { counters: Arc::clone(counters), direction, number }))
     }
 
     /// Adds `bytes` to the bytes transferred, and sets the total number of records transferred.
@@ -153,7 +153,7 @@ impl Moving {
     }
 }
 
-impl Drop for Move {
+impl Drop for TransferState {
     fn drop(&mut self) {
         let mut current = self.counters.current(self.direction);
         if current.number == self.number {
@@ -236,13 +236,13 @@ impl Counters {
     }
 
     /// Starts tracking an outgoing snapshot, until the returned handle is dropped.
-    pub(crate) fn sends_snapshot(self: &Arc<Self>, records_estimate: u64) -> Moving {
-        Moving::begin(self, Direction::Out, records_estimate)
+    pub(crate) fn sends_snapshot(self: &Arc<Self>, records_estimate: u64) -> SnapshotTransfer {
+        SnapshotTransfer::begin(self, Direction::Out, records_estimate)
     }
 
     /// Starts tracking an incoming snapshot, until the returned handle is dropped.
-    pub(crate) fn receives_snapshot(self: &Arc<Self>, records_estimate: u64) -> Moving {
-        Moving::begin(self, Direction::In, records_estimate)
+    pub(crate) fn receives_snapshot(self: &Arc<Self>, records_estimate: u64) -> SnapshotTransfer {
+        SnapshotTransfer::begin(self, Direction::In, records_estimate)
     }
 
     fn current(&self, direction: Direction) -> MutexGuard<'_, Current> {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_under_way_tells_how_far_it_is_and_the_next_is_not_ended_with_it() {
+    fn snapshot_reports_its_progress_and_its_end_does_not_clear_the_next() {
         let counters = Arc::new(counters(0));
         let first = counters.receives_snapshot(200);
         first.moved(1000, 50);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_and_failed_work_is_told_apart() {
+    fn slow_and_failed_operations_are_counted_separately() {
         let counters = counters(0);
         let long_ago = counters.now().checked_sub(Duration::from_secs(2)).unwrap();
         counters.confirmed(long_ago, &Ok::<(), ()>(()));

@@ -99,7 +99,7 @@ impl TestNetwork {
 
     /// Returns the transport through which the node `from` reaches the other nodes.
     pub fn transport(&self, from: NodeId) -> Arc<dyn Transport> {
-        Arc::new(Way { network: self.clone(), from })
+        Arc::new(TestTransport { network: self.clone(), from })
     }
 
     /// Registers the handler for requests to a node.
@@ -174,13 +174,13 @@ impl TestNetwork {
         from: NodeId,
         to: NodeId,
         task: impl Future<Output = T> + Send + 'static,
-    ) -> (OwnTask<T>, Arc<AtomicBool>) {
+    ) -> (AbortOnDrop<T>, Arc<AtomicBool>) {
         let (task, broken) = (tokio::spawn(task), Arc::new(AtomicBool::new(false)));
         let mut wires = self.lock();
         wires.carriers.retain(|carrier| !carrier.task.is_finished());
         let handle = task.abort_handle();
         wires.carriers.push(Carrier { from, to, task: handle, broken: Arc::clone(&broken) });
-        (OwnTask(task), broken)
+        (AbortOnDrop(task), broken)
     }
 
     /// Waits for the latency of one message of a call. Returns false if the message is lost.
@@ -210,7 +210,7 @@ impl TestNetwork {
         Instant::now() + wires.delay(link)
     }
 
-    fn answer_of(&self, to: NodeId) -> Result<Arc<dyn Answer>, CallError> {
+    fn handler_of(&self, to: NodeId) -> Result<Arc<dyn Answer>, CallError> {
         let answer = self.lock().answers.get(&to).cloned();
         answer.ok_or_else(|| CallError::Unreachable(format!("node {to} is down")))
     }
@@ -228,21 +228,21 @@ impl Wires {
 }
 
 /// A task handle that aborts the task when it is dropped.
-struct OwnTask<T>(JoinHandle<T>);
+struct AbortOnDrop<T>(JoinHandle<T>);
 
-impl<T> Drop for OwnTask<T> {
+impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// The transport of one node in the test network.
-struct Way {
+struct TestTransport {
     network: TestNetwork,
     from: NodeId,
 }
 
-impl Transport for Way {
+impl Transport for TestTransport {
     fn call(
         &self,
         to: &Member,
@@ -258,7 +258,7 @@ impl Transport for Way {
                 if !network.deliver(from, to).await {
                     return std::future::pending().await;
                 }
-                let answer = network.answer_of(to)?.answer(from, method, request).await;
+                let answer = network.handler_of(to)?.answer(from, method, request).await;
                 if !network.deliver(to, from).await {
                     return std::future::pending().await;
                 }
@@ -285,20 +285,20 @@ impl Transport for Way {
         Box::pin(async move {
             network.until_open(from, to).await;
             tokio::time::sleep_until(network.arrival(from, to)).await;
-            let answer = network.answer_of(to)?;
+            let answer = network.handler_of(to)?;
             let there = Pipe { network: network.clone(), from, to };
             let back = Pipe { network: network.clone(), from: to, to: from };
             let tapped = network.clone();
             let requests = requests.inspect(move |request| tapped.note(from, to, request.len()));
-            let (sent, asked) = there.lay(Box::pin(requests));
-            let asked = asked.map(|message| match message {
+            let (sent, incoming) = there.lay(Box::pin(requests));
+            let incoming = incoming.map(|message| match message {
                 Some(message) => Ok(message),
                 None => Err(CallError::Interrupted("the caller has disconnected".to_owned())),
             });
-            let (answering, answers) =
-                back.lay(answer.answer_stream(from, method, Box::pin(asked)));
+            let (responding, answers) =
+                back.lay(answer.answer_stream(from, method, Box::pin(incoming)));
             let answers = answers.map(move |message| {
-                let _carried_until_dropped = (&sent, &answering);
+                let _carried_until_dropped = (&sent, &responding);
                 match message {
                     Some(Ok(message)) => Ok(message),
                     Some(Err(refused)) => Err(CallError::Refused(refused)),
@@ -327,7 +327,7 @@ impl Pipe {
     fn lay<T: Send + 'static>(
         self,
         mut source: BoxStream<T>,
-    ) -> (OwnTask<()>, BoxStream<Option<T>>) {
+    ) -> (AbortOnDrop<()>, BoxStream<Option<T>>) {
         let Self { network, from, to } = self;
         let (sender, receiver) = mpsc::channel::<InPipe<T>>(16);
         let (whole, ended) = oneshot::channel::<()>();
@@ -423,12 +423,12 @@ mod tests {
 
     async fn open(network: &TestNetwork, count: u8) -> BoxStream<Result<Bytes, CallError>> {
         let requests = stream::iter((0..count).map(|n| Bytes::copy_from_slice(&[n])));
-        let way = network.transport(ONE);
-        way.stream(&member(TWO), StreamMethod::Append, Box::pin(requests)).await.unwrap()
+        let node_transport = network.transport(ONE);
+        node_transport.stream(&member(TWO), StreamMethod::Append, Box::pin(requests)).await.unwrap()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn calls_are_answered_unless_the_link_or_the_node_is_gone() {
+    async fn calls_succeed_unless_the_link_or_the_node_is_down() {
         let network = network();
         assert_eq!(call(&network, TWO).await.unwrap(), "hello");
         let down = call(&network, NodeId::new(3)).await.unwrap_err();
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn messages_of_a_stream_keep_their_order_whatever_each_would_take() {
+    async fn messages_of_a_stream_keep_their_order_despite_jitter() {
         let network = network();
         let jitter = Duration::from_millis(50);
         network.set_link(ONE, TWO, TestLink { jitter, ..TestLink::default() });

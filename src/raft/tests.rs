@@ -126,7 +126,7 @@ async fn value_of(node: &Node, key: &str) -> Option<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_voter_founds_writes_stops_and_comes_back() {
+async fn single_voter_bootstraps_writes_stops_and_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     let outcome = node.propose(put("a", "1"), deadline()).await.unwrap();
@@ -143,7 +143,7 @@ async fn a_single_voter_founds_writes_stops_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_checkpoint_covers_is_replayed_from_the_log() {
+async fn entries_after_the_last_checkpoint_are_replayed() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     node.propose(put("a", "1"), deadline()).await.unwrap();

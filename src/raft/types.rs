@@ -58,7 +58,7 @@ pub(crate) type Payload = openraft::EntryPayload<Encoded, u64, Contact>;
 pub(crate) type Written = openraft::raft::ClientWriteResult<TypeConfig>;
 
 /// The number of a proposal and its result, which is `None` if openraft stopped first.
-pub(crate) type Told<T> = (u64, Option<T>);
+pub(crate) type NumberedResult<T> = (u64, Option<T>);
 
 /// The channel to the caller that waits for an entry's outcome. The outcome is dropped if the
 /// caller has been cancelled.
@@ -74,26 +74,29 @@ pub enum Waiter<T> {
 #[derive(Debug)]
 pub struct Numbered<T> {
     number: u64,
-    tell: Option<mpsc::UnboundedSender<Told<T>>>,
+    notify: Option<mpsc::UnboundedSender<NumberedResult<T>>>,
 }
 
 impl<T> Waiter<T> {
-    pub(crate) const fn numbered(number: u64, tell: mpsc::UnboundedSender<Told<T>>) -> Self {
-        Self::Numbered(Numbered { number, tell: Some(tell) })
+    pub(crate) const fn numbered(
+        number: u64,
+        notify: mpsc::UnboundedSender<NumberedResult<T>>,
+    ) -> Self {
+        Self::Numbered(Numbered { number, notify: Some(notify) })
     }
 }
 
 impl<T> Numbered<T> {
-    fn tell(&mut self, outcome: Option<T>) {
-        if let Some(tell) = self.tell.take() {
-            tell.send((self.number, outcome)).ok();
+    fn notify(&mut self, outcome: Option<T>) {
+        if let Some(notify) = self.notify.take() {
+            notify.send((self.number, outcome)).ok();
         }
     }
 }
 
 impl<T> Drop for Numbered<T> {
     fn drop(&mut self) {
-        self.tell(None);
+        self.notify(None);
     }
 }
 
@@ -101,7 +104,7 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiter<T> {
     fn on_complete(self, outcome: T) {
         match self {
             Self::Alone(waiter) => drop(waiter.send(outcome)),
-            Self::Numbered(mut waiter) => waiter.tell(Some(outcome)),
+            Self::Numbered(mut waiter) => waiter.notify(Some(outcome)),
         }
     }
 }

@@ -24,7 +24,7 @@ use k3s_server_base::metrics::process;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::proto::node::admin_server::Admin;
 use k3s_server_base::proto::node::cluster_change::Change;
-use k3s_server_base::proto::node::cluster_reply::Result as Answer;
+use k3s_server_base::proto::node::cluster_reply::Result as ClusterResult;
 use k3s_server_base::proto::node::{
     BackupStatus, BackupsReply, BackupsRequest, BoardsReply, BrokenLink, ChangeFlagReply,
     ChangeFlagRequest, ClusterChange, FlagsReply, FlagsRequest, KnownNode, NodesReply,
@@ -110,8 +110,8 @@ impl AdminService {
             };
             let change = ClusterChange { change: Some(Change::SetFlag(set)) };
             let (reply, _) = self.0.propose(Command::Cluster(change), deadline).await?;
-            let Reply::Cluster(answer) = reply else { return Err(wrong_reply(&reply)) };
-            if answer.result() == Answer::Done {
+            let Reply::Cluster(cluster_reply) = reply else { return Err(wrong_reply(&reply)) };
+            if cluster_reply.result() == ClusterResult::Done {
                 return Ok(changed);
             }
         }

@@ -14,7 +14,7 @@ use super::counts::Counts;
 use super::error::{EtcdError, store_failed};
 use super::intake::Intake;
 use super::response_body::Meter;
-use super::timeout::asked_timeout;
+use super::timeout::client_timeout;
 use super::validate::Cost;
 use super::{ApiParts, ApiSettings};
 use k3s_server_base::env::io_priority;
@@ -156,8 +156,8 @@ impl Api {
     /// an accepted connection gets a new account.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Call {
         let account = request.extensions().get::<Account>().cloned();
-        let asked = asked_timeout(request.metadata().as_ref()).unwrap_or_default();
-        let latest = self.now() + asked.min(limits::WRITE_WAIT_MAX);
+        let requested = client_timeout(request.metadata().as_ref()).unwrap_or_default();
+        let latest = self.now() + requested.min(limits::WRITE_WAIT_MAX);
         Call {
             deadline: self.deadline(request.metadata()),
             latest,
@@ -202,7 +202,7 @@ impl Api {
     /// Returns a request's deadline: etcd's limit, or the client's if that is sooner.
     pub(super) fn deadline(&self, metadata: &MetadataMap) -> Instant {
         let limit = self.settings().request_timeout();
-        self.now() + asked_timeout(metadata.as_ref()).unwrap_or(limit).min(limit)
+        self.now() + client_timeout(metadata.as_ref()).unwrap_or(limit).min(limit)
     }
 
     /// Returns a response header whose revision is zero.
@@ -315,7 +315,9 @@ impl Api {
                     return Ok((found, revision, meter.into_permit()));
                 }
                 Err(QueryError::Store(error)) => return Err(store_failed(&error)),
-                Err(QueryError::NoRoom) if meter.is_absurd() => return Err(answer_too_large()),
+                Err(QueryError::NoRoom) if meter.exceeds_limit() => {
+                    return Err(response_too_large());
+                }
                 Err(QueryError::NoRoom) => bytes = 2 * meter.used().max(bytes),
             }
         }
@@ -323,7 +325,7 @@ impl Api {
 
     /// Runs a read of a few keys in the current task.
     pub(super) async fn look_up<T>(&self, read: impl FnOnce() -> T) -> T {
-        let _turn = self.lookups.acquire().await;
+        let _slot = self.lookups.acquire().await;
         self.parts.node.store().beside_writer(|| io_priority::for_client(read))
     }
 
@@ -406,7 +408,7 @@ pub(super) struct ScanSlot {
 }
 
 /// Returns grpc-go's error for a message above its size limit.
-fn answer_too_large() -> Status {
+fn response_too_large() -> Status {
     let max = limits::ANSWER_BYTES_LARGEST / 2;
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({max})"))
 }

@@ -31,13 +31,13 @@ const STEP_ALONE: Duration = Duration::from_millis(10);
 
 /// The time after which the client gets its response, provided that the first step has committed
 /// and the request does not set `physical`. etcdctl times out after 5 s.
-const ANSWER: Duration = Duration::from_secs(4);
+const EARLY_REPLY_AFTER: Duration = Duration::from_secs(4);
 
 /// A read-ahead that covers fewer revisions than this must have read its pages from the card. The
 /// compaction then pauses to leave the card to other work, because the kernel reads more than was
 /// requested and fsyncs have to wait for it.
 const REVISIONS_IN_MEMORY: i64 = 256;
-const REST: Duration = Duration::from_millis(50);
+const STEP_DELAY: Duration = Duration::from_millis(50);
 
 impl Api {
     /// Compacts the history up to the requested revision. As with etcd, the response may be sent
@@ -45,7 +45,7 @@ impl Api {
     pub(super) async fn compact(
         &self,
         request: pb::CompactionRequest,
-        patience: Option<Duration>,
+        wait_limit: Option<Duration>,
     ) -> Result<pb::CompactionResponse, Status> {
         // The pauses between the steps are intentional, so keep them out of the latency metrics.
         k3s_server_base::metrics::grpc::mark_batched();
@@ -53,7 +53,7 @@ impl Api {
         let compacting = tokio::spawn(async move { api.compact_in_steps(request, begun).await });
         let clock = &self.parts().env.clock;
         let long_enough = async {
-            let ((), begins) = tokio::join!(clock.sleep(ANSWER), begins);
+            let ((), begins) = tokio::join!(clock.sleep(EARLY_REPLY_AFTER), begins);
             if request.physical || begins.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -61,7 +61,9 @@ impl Api {
         let done = tokio::select! {
             done = compacting => done.map_err(|_ended| EtcdError::Stopped)??,
             () = long_enough => self.revision()?,
-            () = clock.sleep(patience.unwrap_or(Duration::MAX)) => return Err(EtcdError::TimedOut.into()),
+            () = clock.sleep(wait_limit.unwrap_or(Duration::MAX)) => {
+                return Err(EtcdError::TimedOut.into());
+            }
         };
         Ok(pb::CompactionResponse { header: self.header_at(done) })
     }
@@ -73,7 +75,7 @@ impl Api {
         request: pb::CompactionRequest,
         begun: oneshot::Sender<()>,
     ) -> Result<Revision, Status> {
-        let answered = self.now() + ANSWER;
+        let reply_at = self.now() + EARLY_REPLY_AFTER;
         let _one_at_a_time = self.compacting().lock().await;
         let to = Revision::new(request.revision);
         let freshness = self.barrier(self.own_deadline()).await?;
@@ -90,13 +92,18 @@ impl Api {
             let step = pb::CompactionRequest { revision: reached.get(), ..request };
             // Once the client has had its response, a step may wait to share the fsync of another
             // write. Before that, each such wait would add to the client's latency.
-            let may_wait = others_write && reached < to && answered <= self.now();
+            let may_wait = others_write && reached < to && reply_at <= self.now();
             let class = if may_wait { Class::Lease } else { Class::Urgent };
             let deadline = self.own_deadline();
             let outcome =
                 self.parts().node.propose_as(Command::Compact(step), class, deadline).await;
             let outcome = outcome.map_err(|error| {
-                tracing::warn!(%error, revision = from.get(), wanted = to.get(), "a compaction step failed, so the history is only partly compacted");
+                tracing::warn!(
+                    %error,
+                    revision = from.get(),
+                    wanted = to.get(),
+                    "a compaction step failed, so the history is only partly compacted"
+                );
                 EtcdError::from(error)
             })?;
             match outcome.reply {
@@ -116,7 +123,7 @@ impl Api {
             newest = outcome.revision;
             time = if others_write { COMPACTION_STEP } else { STEP_ALONE };
             if others_write && reached.get() - from.get() < REVISIONS_IN_MEMORY {
-                self.parts().env.clock.sleep(REST).await;
+                self.parts().env.clock.sleep(STEP_DELAY).await;
             }
         }
     }

@@ -28,7 +28,7 @@ use k3s_server_store::watch::{Body, Create, Part, WatchStream, WatcherOptions};
 const SESSION_TTL_SECS: i64 = 60;
 
 /// The delay before a failed cleanup is retried.
-const CLEAN_UP_PAUSE: Duration = Duration::from_secs(1);
+const CLEAN_UP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The number of cleanup attempts. The lease removes the entry in any case.
 const CLEAN_UP_TRIES: usize = 5;
@@ -165,7 +165,7 @@ impl Api {
         caller: &Account,
     ) -> Result<(), Status> {
         loop {
-            let last = self.range(queue.last_until(created), &self.own_call(caller)).await?.answer;
+            let last = self.range(queue.last_until(created), &self.own_call(caller)).await?.payload;
             let Some(before) = last.kvs.first() else { return Ok(()) };
             let (key, since) = (before.key.clone(), revision_of(last.header.as_ref()));
             // Release the response's memory before a wait that may be long.
@@ -213,7 +213,7 @@ impl Api {
                         reason = status.message(),
                         "failed to delete an abandoned lock or election key; will retry"
                     );
-                    self.parts().env.clock.sleep(CLEAN_UP_PAUSE).await;
+                    self.parts().env.clock.sleep(CLEAN_UP_RETRY_DELAY).await;
                 }
             }
         }

@@ -72,9 +72,9 @@ impl Counts {
         };
         remember(&request.key, list.count);
         if list.more && is_beginning(request) {
-            let answered = i64::try_from(list.keys).unwrap_or(i64::MAX);
+            let returned = i64::try_from(list.keys).unwrap_or(i64::MAX);
             // The next page begins right after the last key of this one.
-            remember(&[&list.last[..], &[0]].concat(), list.count.saturating_sub(answered));
+            remember(&[&list.last[..], &[0]].concat(), list.count.saturating_sub(returned));
         }
     }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn range_and_what_is_left_of_it_are_known_from_their_revision_on() {
+    fn counts_of_a_range_and_its_remainder_apply_from_their_revision_on() {
         let counts = after(&request(b"/a/", 0));
         for (start, count) in [(&b"/a/"[..], 900), (b"/a/2\0", 898)] {
             for revision in [7, 8, 0] {
@@ -150,7 +150,11 @@ mod tests {
         let other_end = pb::RangeRequest { range_end: "/c".into(), ..request(b"/a/", 7) };
         assert_eq!(counts.counting(&other_end), Counting::Whole);
         let all = pb::RangeRequest { limit: 0, count_only: true, ..request(b"/a/2\0", 7) };
-        assert_eq!(counts.counting(&all), since(7, 898), "whatever is wanted of the range");
+        assert_eq!(
+            counts.counting(&all),
+            since(7, 898),
+            "the count applies to any request for the range"
+        );
     }
 
     #[test]
@@ -163,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn page_that_is_not_the_beginning_of_its_range_tells_nothing_of_the_rest() {
+    fn page_that_is_not_a_prefix_of_its_range_caches_no_remainder() {
         let next = request(b"/a/2\0", 7);
         let first = request(b"/a/", 7);
         assert_eq!(after(&first).counting(&next), since(7, 898));
@@ -180,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_has_an_end_and_keeps_what_is_used() {
+    fn cache_is_bounded_and_keeps_recently_used_ranges() {
         let counts = after(&request(b"/a/", 0));
         for end in 0..2 * RANGES_MAX {
             let range_end = format!("/b{end}").into();
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn few_keys_and_single_ones_are_not_remembered() {
+    fn small_ranges_and_single_keys_are_not_cached() {
         let counts = Counts::default();
         counts.note(&request(b"/a/", 0), &page("/a/3", KEYS_MIN - 1), Revision::new(8));
         let one = pb::RangeRequest { range_end: Bytes::new(), ..request(b"/a/1", 0) };

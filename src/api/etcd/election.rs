@@ -10,8 +10,8 @@ use super::budget::{Account, Permit};
 use super::concurrency::{
     Entry, Queue, Waiting, created_at, delete, get, kvs, next_events, op, put, revision_of,
 };
-use super::error::{EtcdError, through_own_client};
-use super::response_body::{self, Held, NoMessages};
+use super::error::{EtcdError, as_unknown_status};
+use super::response_body::{self, MeteredResponse, NoMessages};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::request_op::Request as Op;
 use k3s_server_base::proto::mvccpb::event::EventType;
@@ -44,7 +44,7 @@ impl ElectionService {
             success: vec![put(&key, request.value.clone(), lease)],
             failure: vec![op(Op::RequestRange(get(&key)))],
         };
-        let joined = api.txn(join, &api.own_call(caller)).await?.answer;
+        let joined = api.txn(join, &api.own_call(caller)).await?.payload;
         let mut entry = Entry { key: key.clone(), created: revision_of(joined.header.as_ref()) };
         let mut old_value = None;
         if let (false, Some(kv)) = (joined.succeeded, kvs(&joined, 0).first()) {
@@ -75,7 +75,7 @@ impl ElectionService {
             success: vec![put(&entry.key, value, lease)],
             failure: vec![],
         };
-        let response = self.0.txn(request, &self.0.own_call(caller)).await?.answer;
+        let response = self.0.txn(request, &self.0.own_call(caller)).await?.payload;
         if !response.succeeded {
             return Err(EtcdError::ElectionNotLeader.into());
         }
@@ -105,7 +105,7 @@ impl ElectionService {
             success: vec![delete(&leader.key)],
             failure: vec![],
         };
-        let response = self.0.txn(request, &self.0.own_call(caller)).await?.answer;
+        let response = self.0.txn(request, &self.0.own_call(caller)).await?.payload;
         Ok(ResignResponse { header: response.header })
     }
 
@@ -113,10 +113,10 @@ impl ElectionService {
         &self,
         request: &LeaderRequest,
         caller: &Account,
-    ) -> Result<Held<LeaderResponse>, Status> {
+    ) -> Result<MeteredResponse<LeaderResponse>, Status> {
         let first = Queue::new(&request.name).first();
         let first = self.0.range(first, &self.0.own_call(caller)).await?;
-        if first.answer.kvs.is_empty() {
+        if first.payload.kvs.is_empty() {
             return Err(EtcdError::ElectionNoLeader.into());
         }
         Ok(first
@@ -141,10 +141,10 @@ impl Observer {
                 let found = self.find().await?;
                 return Ok(Some((found, self)));
             };
-            let (events, room) = next_events(stream, &self.caller).await?;
-            let told = self.take(events);
-            if !told.is_empty() {
-                return Ok(Some((response_body::frame(told, room), self)));
+            let (events, memory) = next_events(stream, &self.caller).await?;
+            let responses = self.take(events);
+            if !responses.is_empty() {
+                return Ok(Some((response_body::frame(responses, memory), self)));
             }
         }
     }
@@ -154,34 +154,34 @@ impl Observer {
     async fn find(&mut self) -> Result<Bytes, Status> {
         let first = self.queue.first();
         let first = self.api.range(first, &self.api.own_call(&self.caller)).await?;
-        let revision = revision_of(first.answer.header.as_ref());
-        let (kv, revision, room) = match (first.answer.kvs.into_iter().next(), first.permit) {
-            (Some(kv), Some(room)) => (kv, revision, room),
-            (_, room) => {
-                drop(room);
+        let revision = revision_of(first.payload.header.as_ref());
+        let (kv, revision, memory) = match (first.payload.kvs.into_iter().next(), first.permit) {
+            (Some(kv), Some(memory)) => (kv, revision, memory),
+            (_, memory) => {
+                drop(memory);
                 self.first_put(revision).await?
             }
         };
         let range = KeyRange::One(kv.key.clone());
         self.following = Some(self.api.follow(range, revision + 1, WatcherOptions::default())?);
-        Ok(response_body::frame(vec![self.tell(kv, revision)], room))
+        Ok(response_body::frame(vec![self.leader_response(kv, revision)], memory))
     }
 
     async fn first_put(&self, since: i64) -> Result<(KeyValue, i64, Permit), Status> {
         let options = WatcherOptions { no_delete: true, ..WatcherOptions::default() };
         let stream = self.api.follow(self.queue.range(), since, options)?;
         loop {
-            let (events, room) = next_events(&stream, &self.caller).await?;
+            let (events, memory) = next_events(&stream, &self.caller).await?;
             if let Some(kv) = events.into_iter().find_map(|event| event.kv) {
                 let revision = kv.mod_revision;
-                return Ok((kv, revision, room));
+                return Ok((kv, revision, memory));
             }
         }
     }
 
     /// Converts events to responses, up to the end of the current leader's tenure.
     fn take(&mut self, events: Vec<Event>) -> Vec<LeaderResponse> {
-        let mut told = Vec::new();
+        let mut responses = Vec::new();
         for event in events {
             if event.r#type() == EventType::Delete {
                 self.following = None;
@@ -189,13 +189,13 @@ impl Observer {
             }
             if let Some(kv) = event.kv {
                 let revision = kv.mod_revision;
-                told.push(self.tell(kv, revision));
+                responses.push(self.leader_response(kv, revision));
             }
         }
-        told
+        responses
     }
 
-    fn tell(&self, kv: KeyValue, revision: i64) -> LeaderResponse {
+    fn leader_response(&self, kv: KeyValue, revision: i64) -> LeaderResponse {
         LeaderResponse { header: self.api.header_at(Revision::new(revision)), kv: Some(kv) }
     }
 }
@@ -210,7 +210,7 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         let caller = self.0.call(&request).account;
         let won = Self::campaign(self, request.into_inner(), &caller).await;
-        won.map(Response::new).map_err(|status| through_own_client(&status))
+        won.map(Response::new).map_err(|status| as_unknown_status(&status))
     }
 
     async fn proclaim(
@@ -219,7 +219,7 @@ impl Election for ElectionService {
     ) -> Result<Response<ProclaimResponse>, Status> {
         let caller = self.0.call(&request).account;
         let done = Self::proclaim(self, request.into_inner(), &caller).await;
-        done.map(Response::new).map_err(|status| through_own_client(&status))
+        done.map(Response::new).map_err(|status| as_unknown_status(&status))
     }
 
     async fn leader(
@@ -228,7 +228,7 @@ impl Election for ElectionService {
     ) -> Result<Response<LeaderResponse>, Status> {
         let caller = self.0.call(&request).account;
         let leader = Self::leader(self, request.get_ref(), &caller).await;
-        leader.map(Held::respond).map_err(|status| through_own_client(&status))
+        leader.map(MeteredResponse::respond).map_err(|status| as_unknown_status(&status))
     }
 
     async fn observe(
@@ -242,7 +242,7 @@ impl Election for ElectionService {
             following: None,
         };
         Ok(response_body::stream(stream::try_unfold(observer, |observer| async move {
-            observer.next().await.map_err(|status| through_own_client(&status))
+            observer.next().await.map_err(|status| as_unknown_status(&status))
         })))
     }
 
@@ -252,6 +252,6 @@ impl Election for ElectionService {
     ) -> Result<Response<ResignResponse>, Status> {
         let caller = self.0.call(&request).account;
         let done = Self::resign(self, request.into_inner(), &caller).await;
-        done.map(Response::new).map_err(|status| through_own_client(&status))
+        done.map(Response::new).map_err(|status| as_unknown_status(&status))
     }
 }

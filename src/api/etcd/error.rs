@@ -244,7 +244,7 @@ pub(super) fn store_failed(error: &StoreError) -> Status {
 
 /// Converts an error as etcd's Lock and Election services do. They are clients of their own server,
 /// so gRPC turns their errors into UNKNOWN with the same text.
-pub(super) fn through_own_client(status: &Status) -> Status {
+pub(super) fn as_unknown_status(status: &Status) -> Status {
     Status::unknown(status.message())
 }
 

@@ -103,7 +103,7 @@ impl Leadership for Node {
 
 /// The node's lease timers. The apply path updates them, and is never blocked by them.
 pub struct Leases {
-    lessor: Mutex<Led>,
+    lessor: Mutex<LessorState>,
     clock: Arc<dyn Clock>,
     /// Wakes the expiry task.
     due: Notify,
@@ -114,12 +114,12 @@ pub struct Leases {
 
 /// The lessor, and the term in which its timers run if this node is the leader.
 #[derive(Debug)]
-struct Led {
+struct LessorState {
     lessor: Lessor,
     term: Option<Term>,
 }
 
-impl Deref for Led {
+impl Deref for LessorState {
     type Target = Lessor;
 
     fn deref(&self) -> &Lessor {
@@ -127,7 +127,7 @@ impl Deref for Led {
     }
 }
 
-impl DerefMut for Led {
+impl DerefMut for LessorState {
     fn deref_mut(&mut self) -> &mut Lessor {
         &mut self.lessor
     }
@@ -166,7 +166,7 @@ impl Leases {
     /// Loads the leases from the store. The timers do not run until this node becomes the leader.
     pub fn new(clock: Arc<dyn Clock>, store: &Store) -> Result<Self, StoreError> {
         let leases = Self {
-            lessor: Mutex::new(Led {
+            lessor: Mutex::new(LessorState {
                 lessor: Lessor::new(lease::LessorSettings::default()),
                 term: None,
             }),
@@ -234,12 +234,12 @@ impl Leases {
     /// the caller must have confirmed.
     pub(super) fn renew(&self, id: LeaseId, term: Term) -> Result<i64, RenewError> {
         let now = self.clock.now();
-        let mut led = self.lock();
-        if led.term != Some(term) {
+        let mut state = self.lock();
+        if state.term != Some(term) {
             return Err(RenewError::NotLeader);
         }
-        let renewed = led.renew(now, id);
-        drop(led);
+        let renewed = state.renew(now, id);
+        drop(state);
         if renewed.is_ok() {
             self.counters.renewed.fetch_add(1, Relaxed);
         }
@@ -249,11 +249,11 @@ impl Leases {
     /// Returns a lease, if it exists. Fails unless the timers run in `term`.
     pub(super) fn lease(&self, id: LeaseId, term: Term) -> Result<Option<Lease>, RenewError> {
         let now = self.clock.now();
-        let led = self.lock();
-        if led.term != Some(term) {
+        let state = self.lock();
+        if state.term != Some(term) {
             return Err(RenewError::NotLeader);
         }
-        Ok(led.lease(now, id))
+        Ok(state.lease(now, id))
     }
 
     /// Returns the term in which the timers run, or `None` if this node is not the leader.
@@ -276,7 +276,7 @@ impl Leases {
 
     /// Locks the lessor, ignoring poisoning. Each call leaves the lessor consistent, so a panic
     /// elsewhere cannot corrupt it.
-    fn lock(&self) -> MutexGuard<'_, Led> {
+    fn lock(&self) -> MutexGuard<'_, LessorState> {
         self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -347,16 +347,16 @@ impl<L: Leadership> ExpiryTask<L> {
     /// even if this node also led the previous one.
     fn lead(&self, term: Option<Term>) {
         let now = self.leases.clock.now();
-        let mut led = self.leases.lock();
-        if led.term == term {
+        let mut state = self.leases.lock();
+        if state.term == term {
             return;
         }
-        led.demote();
+        state.demote();
         if term.is_some() {
-            led.promote(now, self.settings.election_timeout);
+            state.promote(now, self.settings.election_timeout);
         }
-        led.term = term;
-        drop(led);
+        state.term = term;
+        drop(state);
         self.leases.changes.send_replace(());
     }
 
@@ -372,11 +372,11 @@ impl<L: Leadership> ExpiryTask<L> {
     async fn propose_due(&mut self) {
         while self.revocations.try_join_next().is_some() {}
         let now = self.leases.clock.now();
-        let room = REVOCATIONS_MAX.saturating_sub(self.revocations.len());
+        let capacity = REVOCATIONS_MAX.saturating_sub(self.revocations.len());
         let (term, expired, checkpoints) = {
-            let mut led = self.leases.lock();
-            let Some(term) = led.term else { return };
-            (term, led.take_expired(now, room), led.take_checkpoints(now, CHECKPOINTS_MAX))
+            let mut state = self.leases.lock();
+            let Some(term) = state.term else { return };
+            (term, state.take_expired(now, capacity), state.take_checkpoints(now, CHECKPOINTS_MAX))
         };
         if expired.is_empty() && checkpoints.is_empty() {
             return;
@@ -389,7 +389,7 @@ impl<L: Leadership> ExpiryTask<L> {
         }
         // No client waits for an expiry, so it is urgent only if more leases are due than can be
         // revoked at once.
-        let class = if expired.len() < room { Class::Lease } else { Class::Urgent };
+        let class = if expired.len() < capacity { Class::Lease } else { Class::Urgent };
         for id in expired {
             let decided = self.decided(term);
             self.revocations.spawn(async move { decided.revoke(id, class).await });
@@ -435,7 +435,11 @@ impl<L: Leadership> Decided<L> {
                 tracing::debug!(lease = %id.get(), "lease expired");
             }
             Err(error) => {
-                tracing::debug!(lease = %id.get(), %error, "failed to revoke an expired lease; will retry");
+                tracing::debug!(
+                    lease = %id.get(),
+                    %error,
+                    "failed to revoke an expired lease; will retry"
+                );
                 let now = self.leases.clock.now();
                 self.leases.lock().revoke_failed(now, id);
                 self.leases.due.notify_one();

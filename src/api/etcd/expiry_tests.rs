@@ -94,7 +94,7 @@ impl Cluster {
         self.settle().await;
     }
 
-    async fn tell_deposed(&self, number: usize) {
+    async fn notify_deposed(&self, number: usize) {
         self.statuses[number].send_replace(Status::default());
         self.settle().await;
     }
@@ -171,7 +171,7 @@ impl Leadership for MemberNode {
             | Command::Compact(_)
             | Command::LeaseGrant(_)
             | Command::Alarm(_)
-            | Command::Cluster(_) => panic!("not a matter of the clocks"),
+            | Command::Cluster(_) => panic!("the lease timers never propose this command"),
         };
         drop(log);
         self.cluster.apply(&changes);
@@ -180,7 +180,7 @@ impl Leadership for MemberNode {
 }
 
 #[tokio::test]
-async fn only_the_leader_ends_a_lease_and_not_before_its_time() {
+async fn only_the_leader_expires_a_lease_and_never_early() {
     let cluster = Cluster::start().await;
     cluster.elect(0, 1).await;
     cluster.grant(10).await;
@@ -194,13 +194,13 @@ async fn only_the_leader_ends_a_lease_and_not_before_its_time() {
 }
 
 #[tokio::test]
-async fn new_leader_gives_every_lease_its_time_again_and_an_election_more() {
+async fn new_leader_restarts_every_lease_with_an_extra_election_timeout() {
     let cluster = Cluster::start().await;
     cluster.elect(0, 1).await;
     cluster.grant(10).await;
     cluster.pass(9_000).await;
     cluster.elect(1, 2).await;
-    cluster.tell_deposed(0).await;
+    cluster.notify_deposed(0).await;
     let election = u64::try_from(ApiSettings::default().election_timeout.as_millis()).unwrap();
     cluster.pass(10_000 + election - 1).await;
     assert!(cluster.is_alive());
@@ -210,7 +210,7 @@ async fn new_leader_gives_every_lease_its_time_again_and_an_election_more() {
 
 /// Another leader may have renewed the lease in between, without this node's knowledge.
 #[tokio::test]
-async fn leader_of_a_later_term_starts_anew_even_if_it_led_before() {
+async fn reelected_leader_restarts_the_timers() {
     let cluster = Cluster::start().await;
     cluster.elect(0, 1).await;
     cluster.grant(10).await;
@@ -223,13 +223,13 @@ async fn leader_of_a_later_term_starts_anew_even_if_it_led_before() {
 }
 
 #[tokio::test]
-async fn expiry_that_a_deposed_leader_still_had_on_its_way_ends_nothing() {
+async fn in_flight_expiry_of_a_deposed_leader_has_no_effect() {
     let cluster = Cluster::start().await;
     cluster.elect(0, 1).await;
     cluster.grant(10).await;
     cluster.gate(0, false).await;
     cluster.pass(10_000).await;
-    assert!(cluster.is_alive(), "it is on its way");
+    assert!(cluster.is_alive(), "the expiry is in flight");
 
     cluster.elect(1, 2).await;
     let (first, second) = (Term::new(1), Term::new(2));
@@ -244,7 +244,7 @@ async fn expiry_that_a_deposed_leader_still_had_on_its_way_ends_nothing() {
     // It renews no lease, neither in the old term, which no quorum confirms, nor in the new term.
     assert_eq!(cluster.members[0].renew(LEASE, first), Err(RenewError::Expired));
     assert_eq!(cluster.members[0].renew(LEASE, second), Err(RenewError::NotLeader));
-    cluster.tell_deposed(0).await;
+    cluster.notify_deposed(0).await;
     assert_eq!(cluster.members[0].renew(LEASE, first), Err(RenewError::NotLeader));
     assert_eq!(cluster.members[0].term(), None);
 
@@ -257,7 +257,7 @@ async fn expiry_that_a_deposed_leader_still_had_on_its_way_ends_nothing() {
 }
 
 #[tokio::test]
-async fn checkpoint_that_a_deposed_leader_still_had_on_its_way_shortens_nothing() {
+async fn in_flight_checkpoint_of_a_deposed_leader_has_no_effect() {
     let cluster = Cluster::start().await;
     cluster.elect(0, 1).await;
     cluster.grant(1_000).await;
@@ -273,7 +273,7 @@ async fn checkpoint_that_a_deposed_leader_still_had_on_its_way_shortens_nothing(
 
     assert_eq!(cluster.written(), []);
     let lease = cluster.members[0].lease(LEASE, Term::new(3)).unwrap().unwrap();
-    assert_eq!(lease.remaining_secs, 1_001, "its whole time and an election");
+    assert_eq!(lease.remaining_secs, 1_001, "the full TTL plus an election timeout");
     // In its own term the leader does write a checkpoint, and the lease is renewed once that is
     // settled.
     cluster.pass(300_001).await;

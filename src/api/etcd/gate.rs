@@ -24,7 +24,7 @@ use super::budget::Account;
 use super::error::EtcdError;
 use super::intake;
 use super::response_body;
-use super::timeout::asked_timeout;
+use super::timeout::client_timeout;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::REMOVED;
@@ -69,10 +69,10 @@ pub(super) fn needs_leader(metadata: &MetadataMap) -> bool {
 /// It wraps the router instead of being one of its layers, because a layer would be cloned and
 /// boxed for every call.
 #[derive(Clone, Debug)]
-pub struct Gate(Arc<Behind>);
+pub struct Gate(Arc<GateInner>);
 
 #[derive(Debug)]
-struct Behind {
+struct GateInner {
     api: Api,
     services: Router,
     /// The metrics and health endpoints, for requests that are not gRPC.
@@ -81,7 +81,7 @@ struct Behind {
 
 impl Gate {
     pub(super) fn new(api: Api, services: Router, pages: Router) -> Self {
-        Self(Arc::new(Behind { api, services, pages }))
+        Self(Arc::new(GateInner { api, services, pages }))
     }
 }
 
@@ -95,13 +95,13 @@ impl Service<Request> for Gate {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let behind = Arc::clone(&self.0);
-        Box::pin(async move { Ok(pass(&behind, request).await) })
+        let gate_inner = Arc::clone(&self.0);
+        Box::pin(async move { Ok(pass(&gate_inner, request).await) })
     }
 }
 
-async fn pass(behind: &Behind, request: Request) -> Response {
-    let Behind { api, services, pages } = behind;
+async fn pass(gate_inner: &GateInner, request: Request) -> Response {
+    let GateInner { api, services, pages } = gate_inner;
     let owner = request.extensions().get::<Caller>().and_then(|caller| caller.identity);
     if let Some(why) = owner.and_then(|owner| removed(api, owner.node)) {
         let text = format!("{REMOVED}{why}");
@@ -120,24 +120,24 @@ async fn pass(behind: &Behind, request: Request) -> Response {
     }
     let path = request.uri().path().to_owned();
     let reflection = path.starts_with(REFLECTION);
-    let room = match request.extensions().get::<Account>() {
+    let permit = match request.extensions().get::<Account>() {
         Some(account) if reflection => {
             let deadline = api.own_deadline();
             match account.reserve(REFLECTION_BYTES, Some(deadline)).await {
-                Ok(room) => Some(room),
+                Ok(permit) => Some(permit),
                 Err(error) => return refusal(error),
             }
         }
         Some(_) | None => None,
     };
-    let (request, taken_in) = intake::meter(&api.parts().env.clock, api.settings(), request);
+    let (request, request_permit) = intake::meter(&api.parts().env.clock, api.settings(), request);
     let Ok(mut response) = services.clone().call(request).await;
     // A unary call has finished with its request. A stream's body keeps its own reference to the
     // permit.
-    drop(taken_in);
-    word_as_etcd(response.headers_mut(), &path);
-    match room {
-        Some(room) => response_body::charge_body(response, room),
+    drop(request_permit);
+    rewrite_status_as_etcd(response.headers_mut(), &path);
+    match permit {
+        Some(permit) => response_body::charge_body(response, permit),
         None => response_body::unwrap_body(response),
     }
 }
@@ -184,19 +184,20 @@ async fn admit(api: &Api, path: &str, headers: &HeaderMap) -> Result<(), EtcdErr
 /// Waits until there is a leader, and fails with `NoLeader` after a timeout.
 async fn await_leader(api: &Api, headers: &HeaderMap) -> Result<(), EtcdError> {
     let never_had_one = api.parts().node.stats().leader_changes == 0;
-    let patience = if never_had_one { FIRST_LEADER } else { patience(api) };
-    let patience = asked_timeout(headers).map_or(patience, |asked| asked.min(patience));
+    let wait_limit = if never_had_one { FIRST_LEADER } else { wait_limit(api) };
+    let wait_limit =
+        client_timeout(headers).map_or(wait_limit, |requested| requested.min(wait_limit));
     let mut status = api.watch_status();
     tokio::select! {
         found = status.wait_for(|status| status.leader.is_some()) => {
             found.map(drop).map_err(|_closed| EtcdError::Stopped)
         }
         () = api.stopped() => Err(EtcdError::Stopped),
-        () = api.parts().env.clock.sleep(patience) => Err(EtcdError::NoLeader),
+        () = api.parts().env.clock.sleep(wait_limit) => Err(EtcdError::NoLeader),
     }
 }
 
-fn patience(api: &Api) -> Duration {
+fn wait_limit(api: &Api) -> Duration {
     api.settings().election_timeout * ELECTIONS_WITHOUT_LEADER
 }
 
@@ -205,7 +206,7 @@ pub(super) async fn leader_lost(api: &Api) {
     let mut silence = api.parts().node.silence();
     tokio::select! {
         () = no_leader(api) => {}
-        _silence = silence.wait_for(Option::is_some) => {}
+        _lost = silence.wait_for(Option::is_some) => {}
     }
 }
 
@@ -216,7 +217,7 @@ async fn no_leader(api: &Api) {
             return;
         }
         tokio::select! {
-            () = api.parts().env.clock.sleep(patience(api)) => return,
+            () = api.parts().env.clock.sleep(wait_limit(api)) => return,
             found = status.wait_for(|status| status.leader.is_some()) => {
                 if found.is_err() {
                     return;
@@ -228,13 +229,13 @@ async fn no_leader(api: &Api) {
 
 /// Rewrites the errors that tonic produces before a service sees a call into the wording of
 /// grpc-go, and so of etcd.
-fn word_as_etcd(headers: &mut HeaderMap, path: &str) {
+fn rewrite_status_as_etcd(headers: &mut HeaderMap, path: &str) {
     let Some(status) = Status::from_header_map(headers) else { return };
-    let worded =
+    let rewritten =
         too_large(&status).or_else(|| unreadable(&status, path)).or_else(|| unknown(&status, path));
-    if let Some(worded) = worded {
+    if let Some(rewritten) = rewritten {
         let mut replaced = HeaderMap::new();
-        if worded.add_header(&mut replaced).is_ok() {
+        if rewritten.add_header(&mut replaced).is_ok() {
             headers.extend(replaced);
         }
     }
@@ -297,29 +298,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oversized_message_is_refused_in_grpc_gos_words() {
+    fn oversized_message_is_refused_with_grpc_gos_error() {
         let ours = Status::out_of_range(
             "Error, decoded message length too large: found 3000000 bytes, the limit is: 2097152 bytes",
         );
         let mut headers = HeaderMap::new();
         ours.add_header(&mut headers).unwrap();
-        word_as_etcd(&mut headers, "/etcdserverpb.KV/Put");
-        let worded = Status::from_header_map(&headers).unwrap();
-        assert_eq!(worded.code(), Code::ResourceExhausted);
+        rewrite_status_as_etcd(&mut headers, "/etcdserverpb.KV/Put");
+        let rewritten = Status::from_header_map(&headers).unwrap();
+        assert_eq!(rewritten.code(), Code::ResourceExhausted);
         assert_eq!(
-            worded.message(),
+            rewritten.message(),
             "grpc: received message larger than max (3000000 vs. 2097152)"
         );
     }
 
     #[test]
-    fn message_that_is_none_is_refused_in_grpc_gos_words() {
-        let said =
+    fn undecodable_message_is_refused_with_grpc_gos_error() {
+        let original =
             Status::internal("failed to decode Protobuf message: PutRequest.key: buffer underflow");
-        let worded = unreadable(&said, "/etcdserverpb.KV/Put").unwrap();
-        assert_eq!(worded.code(), Code::Internal);
+        let rewritten = unreadable(&original, "/etcdserverpb.KV/Put").unwrap();
+        assert_eq!(rewritten.code(), Code::Internal);
         assert_eq!(
-            worded.message(),
+            rewritten.message(),
             "grpc: error unmarshalling request: PutRequest.key: buffer underflow"
         );
         assert!(unreadable(&Status::internal("etcdserver: x"), "/etcdserverpb.KV/Put").is_none());
@@ -327,21 +328,21 @@ mod tests {
 
     #[test]
     fn transaction_nested_too_deep_to_decode_has_too_many_operations() {
-        let said = Status::internal(
+        let original = Status::internal(
             "failed to decode Protobuf message: TxnRequest.success: recursion limit reached",
         );
-        let worded = unreadable(&said, "/etcdserverpb.KV/Txn").unwrap();
-        assert_eq!(worded.code(), Code::InvalidArgument);
-        assert_eq!(worded.message(), "etcdserver: too many operations in txn request");
+        let rewritten = unreadable(&original, "/etcdserverpb.KV/Txn").unwrap();
+        assert_eq!(rewritten.code(), Code::InvalidArgument);
+        assert_eq!(rewritten.message(), "etcdserver: too many operations in txn request");
     }
 
     #[test]
-    fn methods_nobody_has_are_named() {
+    fn errors_name_unknown_methods_and_services() {
         let text = |path| unknown(&Status::unimplemented(""), path).unwrap().message().to_owned();
         assert_eq!(text("/etcdserverpb.KV/No"), "unknown method No for service etcdserverpb.KV");
         assert_eq!(text("/x.Y/No"), "unknown service x.Y");
-        let said = Status::unimplemented("range stream: custom sort");
-        assert!(unknown(&said, "/etcdserverpb.KV/RangeStream").is_none());
+        let original = Status::unimplemented("range stream: custom sort");
+        assert!(unknown(&original, "/etcdserverpb.KV/RangeStream").is_none());
     }
 
     #[test]
@@ -351,7 +352,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         compacted.add_header(&mut headers).unwrap();
         let before = headers.clone();
-        word_as_etcd(&mut headers, "/etcdserverpb.KV/Put");
+        rewrite_status_as_etcd(&mut headers, "/etcdserverpb.KV/Put");
         assert_eq!(headers, before);
     }
 }

@@ -9,10 +9,11 @@
 //!
 //! # Structure
 //!
-//! The process has one [`Intake`], and each connection has a [`Lane`]. [`meter`] wraps the body of
-//! a call, and [`Scan`] finds the start and length of each message in it. The body is not read
-//! while its message waits for memory, so HTTP/2's flow control blocks the client. The memory is
-//! released when the call returns its response, or in a stream when the next message begins.
+//! The process has one [`Intake`], and each connection has a [`RequestAccounts`]. [`meter`] wraps
+//! the body of a call, and [`Scan`] finds the start and length of each message in it. The body is
+//! not read while its message waits for memory, so HTTP/2's flow control blocks the client. The
+//! memory is released when the call returns its response, or in a stream when the next message
+//! begins.
 //!
 //! # Invariants
 //!
@@ -40,7 +41,7 @@ use tonic::Status;
 use super::ApiSettings;
 use super::budget::{Account, Budget, Permit};
 use super::error::EtcdError;
-use super::timeout::asked_timeout;
+use super::timeout::client_timeout;
 use k3s_server_base::env::{BoxFuture, Clock};
 use k3s_server_base::limits;
 
@@ -54,17 +55,20 @@ pub(super) struct Intake {
 
 impl Intake {
     pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
-        let room = |total, account| Budget::of_requests(Arc::clone(clock), total, account);
+        let new_budget = |total, account| Budget::of_requests(Arc::clone(clock), total, account);
         Self {
-            ordinary: room(limits::ORDINARY_BYTES_MAX, limits::ORDINARY_BYTES_PER_CONNECTION_MAX),
-            bulk: room(limits::BULK_BYTES_MAX, limits::BULK_BYTES_PER_CONNECTION_MAX),
+            ordinary: new_budget(
+                limits::ORDINARY_BYTES_MAX,
+                limits::ORDINARY_BYTES_PER_CONNECTION_MAX,
+            ),
+            bulk: new_budget(limits::BULK_BYTES_MAX, limits::BULK_BYTES_PER_CONNECTION_MAX),
             waiting: Arc::default(),
         }
     }
 
     /// Opens the request accounts for a new connection.
-    pub(super) fn open(&self) -> Lane {
-        Lane {
+    pub(super) fn open(&self) -> RequestAccounts {
+        RequestAccounts {
             ordinary: self.ordinary.open(),
             bulk: self.bulk.open(),
             waiting: Arc::default(),
@@ -81,7 +85,7 @@ impl Intake {
 
 /// A connection's accounts in the memory budgets for requests. Clones share their state.
 #[derive(Clone, Debug)]
-pub(super) struct Lane {
+pub(super) struct RequestAccounts {
     ordinary: Account,
     bulk: Account,
     waiting: Arc<AtomicUsize>,
@@ -94,7 +98,7 @@ fn too_many() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 
-impl Lane {
+impl RequestAccounts {
     /// Waits until memory for one message is reserved.
     async fn reserve(&self, bytes: u64, deadline: Instant) -> Result<Permit, Status> {
         let account =
@@ -102,9 +106,9 @@ impl Lane {
         if let Some(permit) = account.try_reserve(bytes) {
             return Ok(permit);
         }
-        let own = Place::take(&self.waiting, limits::REQUESTS_WAITING_PER_CONNECTION_MAX);
+        let own = WaitingSlot::take(&self.waiting, limits::REQUESTS_WAITING_PER_CONNECTION_MAX);
         let _own = own.ok_or_else(too_many)?;
-        let all = Place::take(&self.waiting_in_all, limits::REQUESTS_WAITING_MAX);
+        let all = WaitingSlot::take(&self.waiting_in_all, limits::REQUESTS_WAITING_MAX);
         let _all = all.ok_or_else(too_many)?;
         account.reserve(bytes, Some(deadline)).await.map_err(|error| {
             if error == EtcdError::TooManyRequests { too_many() } else { error.into() }
@@ -113,16 +117,16 @@ impl Lane {
 }
 
 /// A guard that counts one call as waiting until it is dropped.
-struct Place(Arc<AtomicUsize>);
+struct WaitingSlot(Arc<AtomicUsize>);
 
-impl Place {
+impl WaitingSlot {
     fn take(count: &Arc<AtomicUsize>, most: usize) -> Option<Self> {
         let taken = count.fetch_update(Relaxed, Relaxed, |now| (now < most).then_some(now + 1));
         taken.ok().map(|_| Self(Arc::clone(count)))
     }
 }
 
-impl Drop for Place {
+impl Drop for WaitingSlot {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
@@ -130,9 +134,9 @@ impl Drop for Place {
 
 /// A call's memory permit, shared by its body and by the task that awaits its response.
 #[derive(Clone, Default)]
-pub(super) struct TakenIn(Arc<Mutex<Option<Permit>>>);
+pub(super) struct RequestPermit(Arc<Mutex<Option<Permit>>>);
 
-impl TakenIn {
+impl RequestPermit {
     fn lock(&self) -> MutexGuard<'_, Option<Permit>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -144,19 +148,19 @@ pub(super) fn meter(
     clock: &Arc<dyn Clock>,
     settings: &ApiSettings,
     request: Request,
-) -> (Request, TakenIn) {
-    let taken_in = TakenIn::default();
-    let Some(lane) = request.extensions().get::<Lane>().cloned() else {
+) -> (Request, RequestPermit) {
+    let request_permit = RequestPermit::default();
+    let Some(request_accounts) = request.extensions().get::<RequestAccounts>().cloned() else {
         // Only requests in tests arrive without a connection.
-        return (request, taken_in);
+        return (request, request_permit);
     };
-    let asked = asked_timeout(request.headers());
+    let requested = client_timeout(request.headers());
     let body = Metered {
-        lane,
-        taken_in: taken_in.clone(),
+        request_accounts,
+        request_permit: request_permit.clone(),
         clock: Arc::clone(clock),
-        until: asked.map(|asked| clock.now() + asked),
-        patience: settings.request_timeout(),
+        until: requested.map(|requested| clock.now() + requested),
+        wait_limit: settings.request_timeout(),
         largest: u64::try_from(settings.message_bytes_max()).unwrap_or(u64::MAX),
         scan: Scan::default(),
         waiting: None,
@@ -165,18 +169,18 @@ pub(super) fn meter(
         body: Body::empty(),
     };
     let request = request.map(|inner| Body::new(Metered { body: inner, ..body }));
-    (request, taken_in)
+    (request, request_permit)
 }
 
 /// A request body that is read only as far as memory has been reserved.
 struct Metered {
     body: Body,
-    lane: Lane,
-    taken_in: TakenIn,
+    request_accounts: RequestAccounts,
+    request_permit: RequestPermit,
     clock: Arc<dyn Clock>,
     /// The client's deadline, if it sent one. Otherwise the default timeout applies.
     until: Option<Instant>,
-    patience: Duration,
+    wait_limit: Duration,
     /// The maximum message size. The service rejects a longer message as soon as it sees the
     /// length.
     largest: u64,
@@ -200,19 +204,20 @@ impl Metered {
             begun.filter(|bytes| (limits::REQUEST_BYTES_FREE + 1..=self.largest).contains(bytes));
         let Some(bytes) = needs else { return };
         // In a stream, the previous message has been handled or no longer needs its reservation.
-        drop(self.taken_in.lock().take());
+        drop(self.request_permit.lock().take());
         let now = self.clock.now();
         let longest = now + limits::REQUEST_WAIT_MAX;
-        let deadline = self.until.map_or(now + self.patience, |until| until.min(longest));
-        let lane = self.lane.clone();
-        self.waiting = Some(Box::pin(async move { lane.reserve(bytes, deadline).await }));
+        let deadline = self.until.map_or(now + self.wait_limit, |until| until.min(longest));
+        let request_accounts = self.request_accounts.clone();
+        self.waiting =
+            Some(Box::pin(async move { request_accounts.reserve(bytes, deadline).await }));
     }
 
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+    fn poll_reservation(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let Some(waiting) = &mut self.waiting else { return Poll::Ready(Ok(())) };
         let permit = ready!(waiting.as_mut().poll(cx));
         self.waiting = None;
-        *self.taken_in.lock() = Some(permit?);
+        *self.request_permit.lock() = Some(permit?);
         if !self.scan.is_between() {
             self.arrival = Some(self.clock.sleep(limits::REQUEST_ARRIVAL_MAX));
         }
@@ -234,7 +239,7 @@ impl hyper::body::Body for Metered {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         loop {
-            if let Err(status) = ready!(this.poll_room(cx)) {
+            if let Err(status) = ready!(this.poll_reservation(cx)) {
                 this.held = None;
                 this.body = Body::empty();
                 return Poll::Ready(Some(Err(axum::Error::new(status))));
@@ -247,7 +252,7 @@ impl hyper::body::Body for Metered {
                 Poll::Ready(ended) => return Poll::Ready(ended),
                 Poll::Pending if this.poll_late(cx) => {
                     this.arrival = None;
-                    drop(this.taken_in.lock().take());
+                    drop(this.request_permit.lock().take());
                     this.body = Body::empty();
                     let late = Status::from(EtcdError::TimedOut);
                     return Poll::Ready(Some(Err(axum::Error::new(late))));
@@ -323,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_found_however_they_are_cut() {
+    fn messages_are_found_at_any_chunk_boundaries() {
         let all = [message(7), message(0), message(300), message(1)].concat();
         for size in 1..all.len() {
             let mut scan = Scan::default();
@@ -334,7 +339,7 @@ mod tests {
             }
         }
         let mut scan = Scan::default();
-        assert_eq!(scan.feed(&all), Some(300), "the longest of those that begin");
+        assert_eq!(scan.feed(&all), Some(300), "the longest message that begins in the chunk");
         assert_eq!(scan.feed(&message(9)[..8]), Some(9));
         assert!(!scan.is_between());
     }
@@ -351,22 +356,26 @@ mod tests {
         World { intake: Intake::new(&clock), clock, manual }
     }
 
-    fn metered(world: &World, lane: &Lane, body: Vec<u8>) -> (Metered, TakenIn) {
-        let taken_in = TakenIn::default();
+    fn metered(
+        world: &World,
+        request_accounts: &RequestAccounts,
+        body: Vec<u8>,
+    ) -> (Metered, RequestPermit) {
+        let request_permit = RequestPermit::default();
         let metered = Metered {
             body: Body::from(body),
-            lane: lane.clone(),
-            taken_in: taken_in.clone(),
+            request_accounts: request_accounts.clone(),
+            request_permit: request_permit.clone(),
             clock: Arc::clone(&world.clock),
             until: None,
-            patience: Duration::from_secs(7),
+            wait_limit: Duration::from_secs(7),
             largest: 2 << 20,
             scan: Scan::default(),
             waiting: None,
             arrival: None,
             held: None,
         };
-        (metered, taken_in)
+        (metered, request_permit)
     }
 
     fn poll(body: &mut Metered) -> Poll<Option<Result<usize, String>>> {
@@ -383,44 +392,51 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_is_read_only_when_there_is_room_for_all_of_it() {
+    async fn request_is_read_only_after_its_memory_is_reserved() {
         let world = world();
-        let lane = world.intake.open();
+        let request_accounts = world.intake.open();
         let large = 1_400_000;
         let mut inside = Vec::new();
         loop {
-            let (mut body, taken_in) = metered(&world, &lane, message(large));
+            let (mut body, request_permit) = metered(&world, &request_accounts, message(large));
             if poll(&mut body) == Poll::Pending {
-                drop(taken_in);
-                let (mut small, _) = metered(&world, &lane, message(4_096));
-                assert_eq!(poll(&mut small), Poll::Ready(Some(Ok(4_101))), "small ones pass");
-                let (mut ordinary, _) = metered(&world, &lane, message(60_000));
+                drop(request_permit);
+                let (mut small, _) = metered(&world, &request_accounts, message(4_096));
+                assert_eq!(
+                    poll(&mut small),
+                    Poll::Ready(Some(Ok(4_101))),
+                    "small requests never wait"
+                );
+                let (mut ordinary, _) = metered(&world, &request_accounts, message(60_000));
                 assert_eq!(poll(&mut ordinary), Poll::Ready(Some(Ok(60_005))));
-                let first: TakenIn = inside.remove(0);
+                let first: RequestPermit = inside.remove(0);
                 drop(first);
                 assert_eq!(poll(&mut body), Poll::Ready(Some(Ok(large + 5))), "the next one");
                 break;
             }
             drop(body);
-            inside.push(taken_in);
+            inside.push(request_permit);
         }
         let share = usize::try_from(limits::BULK_BYTES_PER_CONNECTION_MAX).unwrap() / large;
         assert_eq!(inside.len() + 1, share);
     }
 
     #[tokio::test]
-    async fn whoever_is_one_too_many_is_refused_at_once_and_whoever_waits_in_the_end() {
+    async fn excess_calls_are_refused_at_once_and_waiting_calls_at_their_deadline() {
         let world = world();
-        let lane = world.intake.open();
-        let fill = lane.bulk.reserve(limits::BULK_BYTES_PER_CONNECTION_MAX, None).now_or_never();
+        let request_accounts = world.intake.open();
+        let fill = request_accounts
+            .bulk
+            .reserve(limits::BULK_BYTES_PER_CONNECTION_MAX, None)
+            .now_or_never();
         let _full = fill.unwrap().unwrap();
         let most = limits::REQUESTS_WAITING_PER_CONNECTION_MAX;
         let mut waiting: Vec<_> =
-            (0..most).map(|_| metered(&world, &lane, message(100_000)).0).collect();
+            (0..most).map(|_| metered(&world, &request_accounts, message(100_000)).0).collect();
         assert!(waiting.iter_mut().all(|body| poll(body) == Poll::Pending));
         let refused =
             Poll::Ready(Some(Err("ResourceExhausted: etcdserver: too many requests".to_owned())));
-        let (mut more, _) = metered(&world, &lane, message(100_000));
+        let (mut more, _) = metered(&world, &request_accounts, message(100_000));
         assert_eq!(poll(&mut more), refused);
         assert_eq!(poll(&mut more), Poll::Ready(None));
         let elsewhere = world.intake.open();
@@ -431,10 +447,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn room_is_for_others_when_the_request_does_not_come() {
+    async fn reservation_is_released_if_the_request_does_not_arrive() {
         let world = world();
-        let lane = world.intake.open();
-        let (mut body, taken_in) = metered(&world, &lane, message(1_000_000)[..50].to_vec());
+        let request_accounts = world.intake.open();
+        let (mut body, request_permit) =
+            metered(&world, &request_accounts, message(1_000_000)[..50].to_vec());
         let half = futures_util::stream::iter([Ok::<_, std::io::Error>(Bytes::from(
             message(1_000_000)[..50].to_vec(),
         ))]);
@@ -442,25 +459,25 @@ mod tests {
         body.body = Body::from_stream(half.chain(futures_util::stream::pending()));
         assert_eq!(poll(&mut body), Poll::Ready(Some(Ok(50))));
         assert_eq!(poll(&mut body), Poll::Pending);
-        assert!(taken_in.lock().is_some());
+        assert!(request_permit.lock().is_some());
         world.manual.advance(limits::REQUEST_ARRIVAL_MAX);
         let late = "Unavailable: etcdserver: request timed out".to_owned();
         assert_eq!(poll(&mut body), Poll::Ready(Some(Err(late))));
-        assert!(taken_in.lock().is_none());
+        assert!(request_permit.lock().is_none());
     }
 
     #[tokio::test]
-    async fn stream_holds_room_for_one_message_at_a_time() {
+    async fn stream_reserves_memory_for_one_message_at_a_time() {
         let world = world();
-        let lane = world.intake.open();
+        let request_accounts = world.intake.open();
         let pieces = [message(100_000), message(10), message(200_000)].map(Ok::<_, std::io::Error>);
-        let (mut body, taken_in) = metered(&world, &lane, Vec::new());
+        let (mut body, request_permit) = metered(&world, &request_accounts, Vec::new());
         body.body = Body::from_stream(futures_util::stream::iter(pieces));
         for (bytes, held) in [(100_005, 100_000), (15, 100_000), (200_005, 200_000)] {
             assert_eq!(poll(&mut body), Poll::Ready(Some(Ok(bytes))));
             assert_eq!(world.intake.bulk.used(), held);
         }
-        drop(taken_in);
+        drop(request_permit);
         assert_eq!(world.intake.bulk.used(), 200_000, "the stream goes on");
         drop(body);
         assert_eq!(world.intake.bulk.used(), 0);

@@ -12,8 +12,8 @@ use super::api::{Api, Call, Extent, Freshness, Read, wrong_reply};
 use super::budget::Permit;
 use super::list;
 use super::range_stream;
-use super::response_body::{self, Held, NoMessages};
-use super::timeout::asked_timeout;
+use super::response_body::{self, MeteredResponse, NoMessages};
+use super::timeout::client_timeout;
 use super::validate::{self, Previous};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::kv_server::Kv;
@@ -30,15 +30,15 @@ impl Api {
         &self,
         request: pb::RangeRequest,
         call: &Call,
-    ) -> Result<Held<pb::RangeResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::RangeResponse>, Status> {
         let freshness = self.begin_range(&request, call).await?;
         let (extent, request) = (extent(&request), Arc::new(request));
         let read =
-            move |view: &_, room: &_| apply::range_within(view, &request, Counting::Whole, room);
+            move |view: &_, meter: &_| apply::range_within(view, &request, Counting::Whole, meter);
         let read = self.read(call, &freshness, extent, read).await?;
         let (mut response, revision, permit) = read;
         response.header = self.header_at(revision);
-        Ok(Held::new(response, permit))
+        Ok(MeteredResponse::new(response, permit))
     }
 
     /// Serves a range of any size, with key-values that the store has already encoded.
@@ -81,8 +81,9 @@ impl Api {
         call: &Call,
     ) -> Result<Read<List>, Status> {
         let (extent, request) = (extent(request), Arc::clone(request));
-        let read =
-            move |view: &_, room: &_| apply::list_within(view, &request, counting, half_max, room);
+        let read = move |view: &_, meter: &_| {
+            apply::list_within(view, &request, counting, half_max, meter)
+        };
         self.read(call, freshness, extent, read).await
     }
 
@@ -91,18 +92,22 @@ impl Api {
     ///
     /// The response cannot be postponed once the write is in the log, so its size is estimated
     /// beforehand from the current store. Any difference is charged when the response exists.
-    async fn room_for(&self, answer: Previous, call: &Call) -> Result<Option<Permit>, Status> {
-        if answer.ranges.is_empty() {
+    async fn reserve_for_response(
+        &self,
+        previous: Previous,
+        call: &Call,
+    ) -> Result<Option<Permit>, Status> {
+        if previous.ranges.is_empty() {
             return Ok(None);
         }
-        let ranges = Arc::new(answer.ranges);
+        let ranges = Arc::new(previous.ranges);
         let few = ranges.iter().all(|range| range.range_end.is_empty()) && ranges.len() <= 4;
         let extent = if few { Extent::FewKeys } else { Extent::ManyKeys };
-        let measure = move |view: &_, room: &_| {
+        let measure = move |view: &_, meter: &_| {
             for range in ranges.iter() {
                 // A range that is refused adds nothing to the estimate. Applying the write decides
                 // whether it is really refused.
-                drop(apply::range_within(view, range, Counting::Skipped, room)?);
+                drop(apply::range_within(view, range, Counting::Skipped, meter)?);
             }
             Ok(Ok(()))
         };
@@ -114,15 +119,15 @@ impl Api {
         &self,
         request: pb::PutRequest,
         call: &Call,
-    ) -> Result<Held<pb::PutResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::PutResponse>, Status> {
         self.check_quota(&request).await?;
         validate::put(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
-        let permit = self.room_for(Previous::of_put(&request), call).await?;
+        let permit = self.reserve_for_response(Previous::of_put(&request), call).await?;
         match self.write(Command::Put(request), call).await? {
             (Reply::Put(mut response), revision) => {
                 response.header = self.header_at(revision);
-                Ok(Held { answer: response, permit })
+                Ok(MeteredResponse { payload: response, permit })
             }
             (other, _) => Err(wrong_reply(&other)),
         }
@@ -132,14 +137,14 @@ impl Api {
         &self,
         request: pb::DeleteRangeRequest,
         call: &Call,
-    ) -> Result<Held<pb::DeleteRangeResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::DeleteRangeResponse>, Status> {
         validate::delete_range(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
-        let permit = self.room_for(Previous::of_delete(&request), call).await?;
+        let permit = self.reserve_for_response(Previous::of_delete(&request), call).await?;
         match self.write(Command::DeleteRange(request), call).await? {
             (Reply::DeleteRange(mut response), revision) => {
                 response.header = self.header_at(revision);
-                Ok(Held { answer: response, permit })
+                Ok(MeteredResponse { payload: response, permit })
             }
             (other, _) => Err(wrong_reply(&other)),
         }
@@ -149,18 +154,18 @@ impl Api {
         &self,
         request: pb::TxnRequest,
         call: &Call,
-    ) -> Result<Held<pb::TxnResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::TxnResponse>, Status> {
         self.check_quota(&request).await?;
         validate::txn(&request, self.settings().txn_ops_max)?;
         if apply::is_read_only(&request) {
             return self.read_txn(request, call).await;
         }
         validate::size(&request, self.settings().request_bytes_max)?;
-        let permit = self.room_for(Previous::of_txn(&request), call).await?;
+        let permit = self.reserve_for_response(Previous::of_txn(&request), call).await?;
         match self.write(Command::Txn(request), call).await? {
             (Reply::Txn(mut response), revision) => {
                 response.header = self.header_at(revision);
-                Ok(Held { answer: response, permit })
+                Ok(MeteredResponse { payload: response, permit })
             }
             (other, _) => Err(wrong_reply(&other)),
         }
@@ -171,16 +176,16 @@ impl Api {
         &self,
         request: pb::TxnRequest,
         call: &Call,
-    ) -> Result<Held<pb::TxnResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::TxnResponse>, Status> {
         let serializable = validate::is_serializable(&request);
         let freshness = self.freshness(serializable, call.deadline).await?;
         let request = Arc::new(request);
-        let read = move |view: &_, room: &_| apply::read_only_txn_within(view, &request, room);
+        let read = move |view: &_, meter: &_| apply::read_only_txn_within(view, &request, meter);
         let (mut response, revision, permit) =
             self.read(call, &freshness, Extent::ManyKeys, read).await?;
         self.parts().node.count(Operations::of_txn(&response));
         response.header = self.header_at(revision);
-        Ok(Held::new(response, permit))
+        Ok(MeteredResponse::new(response, permit))
     }
 }
 
@@ -237,7 +242,7 @@ impl Kv for KvService {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let patience = asked_timeout(request.metadata().as_ref());
-        Ok(Response::new(self.0.compact(request.into_inner(), patience).await?))
+        let wait_limit = client_timeout(request.metadata().as_ref());
+        Ok(Response::new(self.0.compact(request.into_inner(), wait_limit).await?))
     }
 }

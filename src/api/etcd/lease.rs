@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::api::{Api, Call, Extent, Freshness, wrong_reply};
 use super::error::{EtcdError, store_failed};
-use super::response_body::{Held, Meter};
+use super::response_body::{Meter, MeteredResponse};
 use super::{LeaderLeases, gate, validate};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::lease_server::Lease;
@@ -30,7 +30,7 @@ use k3s_server_store::mvcc::ReadTxn;
 const NO_SUCH_LEASE: i64 = -1;
 
 /// The delay before a lease request is retried, unless the node's status changes sooner.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The gRPC service for etcd's Lease API.
 #[derive(Debug)]
@@ -107,7 +107,7 @@ impl Api {
             };
             match renewed {
                 Ok(ttl) => break ttl,
-                Err(status) => self.wait_for_keeper(status, deadline).await?,
+                Err(status) => self.wait_before_retry(status, deadline).await?,
             }
         };
         Ok(pb::LeaseKeepAliveResponse { header, id: request.id, ttl })
@@ -116,7 +116,7 @@ impl Api {
     /// Waits before a failed lease request is retried, or returns the error if it must not be
     /// retried. These requests are idempotent, and there is no leader during an election. As in
     /// etcd, the client therefore sees no error before the deadline.
-    async fn wait_for_keeper(&self, status: Status, deadline: Instant) -> Result<(), Status> {
+    async fn wait_before_retry(&self, status: Status, deadline: Instant) -> Result<(), Status> {
         let clock = &self.parts().env.clock;
         let stopped = status.message() == EtcdError::Stopped.text();
         if status.code() != Code::Unavailable || stopped || deadline <= clock.now() {
@@ -126,7 +126,7 @@ impl Api {
         tokio::select! {
             // The channel closes when this node stops.
             changed = node.changed() => changed.map_err(|_closed| EtcdError::Stopped.into()),
-            () = clock.sleep(PAUSE) => Ok(()),
+            () = clock.sleep(RETRY_DELAY) => Ok(()),
         }
     }
 
@@ -179,78 +179,82 @@ impl Api {
         deadline: Instant,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
         let call = Call { deadline, latest: deadline, account: self.budget().open() };
-        Ok(self.own_time_to_live(request, &call).await?.answer)
+        Ok(self.own_time_to_live(request, &call).await?.payload)
     }
 
     async fn own_time_to_live(
         &self,
         request: &pb::LeaseTimeToLiveRequest,
         call: &Call,
-    ) -> Result<Held<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::LeaseTimeToLiveResponse>, Status> {
         let term = self.confirm_term(call.deadline).await?;
         let id = LeaseId::new(request.id);
         let header = self.header_now()?;
         let lease = self.parts().leases.lease(id, term).map_err(|_| EtcdError::LeaderChanged)?;
-        let mut answer =
+        let mut payload =
             pb::LeaseTimeToLiveResponse { header, id: request.id, ..Default::default() };
         let Some(lease) = lease else {
-            answer.ttl = NO_SUCH_LEASE;
-            return Ok(Held { answer, permit: None });
+            payload.ttl = NO_SUCH_LEASE;
+            return Ok(MeteredResponse { payload, permit: None });
         };
-        answer.ttl = lease.remaining_secs;
-        answer.granted_ttl = lease.ttl_secs;
+        payload.ttl = lease.remaining_secs;
+        payload.granted_ttl = lease.ttl_secs;
         if !request.keys {
-            return Ok(Held { answer, permit: None });
+            return Ok(MeteredResponse { payload, permit: None });
         }
-        let keys = move |view: &ReadTxn, room: &Meter| {
+        let keys = move |view: &ReadTxn, meter: &Meter| {
             let keys = view.lease_keys(id)?;
             let bytes = keys.iter().map(|key| 2 * key.len() + size_of::<Bytes>()).sum();
-            if room.keep(bytes) { Ok(Ok(keys)) } else { Err(ReadFailure::NoRoom) }
+            if meter.keep(bytes) { Ok(Ok(keys)) } else { Err(ReadFailure::NoRoom) }
         };
         // Everything that was committed before the confirmation is applied, so the local store is
         // recent enough.
         let read = self.read(call, &Freshness::Serializable, Extent::ManyKeys, keys).await?;
         let (keys, _, permit) = read;
-        answer.keys = keys;
-        Ok(Held::new(answer, permit))
+        payload.keys = keys;
+        Ok(MeteredResponse::new(payload, permit))
     }
 
     async fn time_to_live(
         &self,
         request: pb::LeaseTimeToLiveRequest,
         call: &Call,
-    ) -> Result<Held<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::LeaseTimeToLiveResponse>, Status> {
         loop {
-            let answered = match (self.host(), &self.parts().leader_leases) {
+            let result = match (self.host(), &self.parts().leader_leases) {
                 (Ok(LeaseHost::Here), _) => self.own_time_to_live(&request, call).await,
                 (Ok(LeaseHost::There(leader)), Some(leases)) => {
-                    self.their_time_to_live(leader, &**leases, request, call).await
+                    self.forward_time_to_live(leader, &**leases, request, call).await
                 }
                 (Ok(LeaseHost::There(_)), None) => Err(EtcdError::LeaderChanged.into()),
                 (Err(error), _) => Err(error.into()),
             };
-            match answered {
-                Ok(answer) => return Ok(answer),
-                Err(status) => self.wait_for_keeper(status, call.deadline).await?,
+            match result {
+                Ok(payload) => return Ok(payload),
+                Err(status) => self.wait_before_retry(status, call.deadline).await?,
             }
         }
     }
 
-    async fn their_time_to_live(
+    async fn forward_time_to_live(
         &self,
         leader: NodeId,
         leases: &dyn LeaderLeases,
         request: pb::LeaseTimeToLiveRequest,
         call: &Call,
-    ) -> Result<Held<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> Result<MeteredResponse<pb::LeaseTimeToLiveResponse>, Status> {
         let revision = self.revision()?;
-        let mut answer = leases.time_to_live(leader, request, call.deadline).await?;
-        answer.header = self.header_at(revision);
-        let permit = call.account.reserve(answer.encoded_len() as u64, Some(call.deadline)).await?;
-        Ok(Held::new(answer, permit))
+        let mut payload = leases.time_to_live(leader, request, call.deadline).await?;
+        payload.header = self.header_at(revision);
+        let permit =
+            call.account.reserve(payload.encoded_len() as u64, Some(call.deadline)).await?;
+        Ok(MeteredResponse::new(payload, permit))
     }
 
-    async fn leases(&self, call: &Call) -> Result<Held<pb::LeaseLeasesResponse>, Status> {
+    async fn leases(
+        &self,
+        call: &Call,
+    ) -> Result<MeteredResponse<pb::LeaseLeasesResponse>, Status> {
         const BYTES_PER_LEASE: u64 = 64;
         let bytes = self.parts().leases.statistics().alive as u64 * BYTES_PER_LEASE;
         let permit = call.account.reserve(bytes, Some(call.deadline)).await?;
@@ -263,7 +267,7 @@ impl Api {
         };
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id: id.get() }).collect();
         let header = self.header_at(view.revision());
-        Ok(Held::new(pb::LeaseLeasesResponse { header, leases }, permit))
+        Ok(MeteredResponse::new(pb::LeaseLeasesResponse { header, leases }, permit))
     }
 }
 
@@ -324,7 +328,7 @@ impl Lease for LeaseService {
             }
         };
         let state = (api, request.into_inner(), end.boxed());
-        let answers = stream::try_unfold(state, |(api, mut requests, mut end)| async move {
+        let responses = stream::try_unfold(state, |(api, mut requests, mut end)| async move {
             let request = tokio::select! {
                 request = requests.message() => request?,
                 error = &mut end => return Err(error.into()),
@@ -336,7 +340,7 @@ impl Lease for LeaseService {
             };
             Ok(Some((response, (api, requests, end))))
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lease_time_to_live(

@@ -11,7 +11,7 @@ use prost::Message;
 use tonic::Response;
 
 use super::budget::Permit;
-use super::response_body::{PREFIX_BYTES, charged, prefix, stand_in};
+use super::response_body::{PREFIX_BYTES, charged, prefix, with_encoded_body};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_store::apply::List;
 
@@ -25,7 +25,7 @@ const RANGE_RESPONSE_TAG: u8 = 1 << 3 | 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Within {
     /// A `RangeResponse`.
-    Answer,
+    Unary,
     /// A `RangeStreamResponse`.
     Stream,
 }
@@ -36,8 +36,8 @@ pub(super) fn respond(
     list: List,
     permit: Permit,
 ) -> Response<pb::RangeResponse> {
-    let frames = frames(Within::Answer, header, list, permit);
-    stand_in(pb::RangeResponse::default(), stream::iter(frames).map(Ok).boxed())
+    let frames = frames(Within::Unary, header, list, permit);
+    with_encoded_body(pb::RangeResponse::default(), stream::iter(frames).map(Ok).boxed())
 }
 
 /// Returns the frames of one message that contains the list. A protobuf message is the
@@ -102,13 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_one_message_and_share_its_room() {
+    fn frames_form_one_message_and_share_its_permit() {
         let budget = Budget::new(host::env().clock);
         for (keys, value_bytes) in [(0, 0), (1, 10), (1, 100_000), (7, 10), (7, 30_000)] {
             let (list, message) = list(keys, value_bytes);
             let stream = pb::RangeStreamResponse { range_response: Some(message.clone()) };
             let expected = [
-                (Within::Answer, response_body::frame(vec![message.clone()], permit(&budget))),
+                (Within::Unary, response_body::frame(vec![message.clone()], permit(&budget))),
                 (Within::Stream, response_body::frame(vec![stream], permit(&budget))),
             ];
             for (within, expected) in expected {
@@ -120,7 +120,7 @@ mod tests {
                 drop(expected);
                 let last = frames.last().cloned();
                 drop(frames);
-                assert_ne!(budget.used(), 0, "a part of it is still somewhere");
+                assert_ne!(budget.used(), 0, "a frame of the list still exists");
                 drop(last);
             }
             assert_eq!(budget.used(), 0);

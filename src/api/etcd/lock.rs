@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 use super::api::Api;
 use super::budget::Account;
 use super::concurrency::{Entry, Queue, Waiting, created_at, get, kvs, op, put, revision_of};
-use super::error::{EtcdError, through_own_client};
+use super::error::{EtcdError, as_unknown_status};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::request_op::Request as Op;
 use k3s_server_base::proto::v3lockpb::lock_server::Lock;
@@ -37,7 +37,7 @@ impl LockService {
         let lease = api.session(request.lease).await?;
         let queue = Queue::new(&request.name);
         let key = queue.key(lease);
-        let joined = api.txn(join(&queue, &key, lease), &api.own_call(caller)).await?.answer;
+        let joined = api.txn(join(&queue, &key, lease), &api.own_call(caller)).await?.payload;
         let created = if joined.succeeded {
             revision_of(joined.header.as_ref())
         } else {
@@ -51,7 +51,7 @@ impl LockService {
             Waiting::new(api.clone(), caller.clone(), Entry { key: key.clone(), created });
         api.wait_for_turn(&queue, created - 1, caller).await?;
         // The lease may have expired during the wait, which deletes the key.
-        let mine = api.range(get(&key), &api.own_call(caller)).await?.answer;
+        let mine = api.range(get(&key), &api.own_call(caller)).await?.payload;
         if mine.kvs.is_empty() {
             return Err(EtcdError::SessionExpired.into());
         }
@@ -65,7 +65,7 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let caller = self.0.call(&request).account;
         let acquired = self.acquire(request.into_inner(), &caller).await;
-        acquired.map(Response::new).map_err(|status| through_own_client(&status))
+        acquired.map(Response::new).map_err(|status| as_unknown_status(&status))
     }
 
     async fn unlock(
@@ -76,7 +76,7 @@ impl Lock for LockService {
         let key = request.into_inner().key;
         let delete = pb::DeleteRangeRequest { key, ..Default::default() };
         let deleted = self.0.delete_range(delete, &call).await;
-        let deleted = deleted.map_err(|status| through_own_client(&status))?.answer;
+        let deleted = deleted.map_err(|status| as_unknown_status(&status))?.payload;
         Ok(Response::new(UnlockResponse { header: deleted.header }))
     }
 }

@@ -25,7 +25,7 @@ use k3s_server_store::command::Command;
 const BLOB_BYTES: usize = 32 << 10;
 
 /// The longest time that a member tries to catch up with the cluster before it hashes its keys.
-const HASH_PATIENCE: Duration = Duration::from_secs(1);
+const HASH_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The gRPC service for etcd's Maintenance API.
 #[derive(Debug)]
@@ -107,8 +107,8 @@ impl Api {
         // The caller compares members, so each one first catches up with the acknowledged writes. A
         // member that cannot catch up hashes its local state, as in etcd, because that is when the
         // hash is most useful.
-        let patience = call.deadline.min(self.now() + HASH_PATIENCE);
-        let freshness = self.barrier(patience).await.unwrap_or(Freshness::Serializable);
+        let barrier_deadline = call.deadline.min(self.now() + HASH_BARRIER_TIMEOUT);
+        let freshness = self.barrier(barrier_deadline).await.unwrap_or(Freshness::Serializable);
         let view = self.view(&freshness)?;
         let header = self.header_at(view.revision());
         let at = (0 < at).then(|| Revision::new(at));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn downgrades_are_answered_but_never_begun() {
+    fn downgrades_are_validated_but_never_started() {
         let ask = |action, version: &str| {
             downgrade(&pb::DowngradeRequest { action, version: version.to_owned() })
         };

@@ -10,8 +10,8 @@
 //! - `validate` and `error` check requests and convert errors, without a node.
 //! - [`serve`] runs the services on connections, behind `gate`, which passes requests other than
 //!   gRPC to the server's HTTP endpoints.
-//! - `budget` limits the memory of responses, and `response_body` ties each reservation to the response's
-//!   bytes.
+//! - `budget` limits the memory of responses, and `response_body` ties each reservation to the
+//!   response's bytes.
 //! - [`Leases`] runs the lease timers. The apply path must update it, like
 //!   [`k3s_server_store::watch::Hub`].
 //!

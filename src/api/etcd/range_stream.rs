@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_grow_twofold_towards_the_message_size_and_shrink_at_once() {
+    fn chunks_double_up_to_the_message_size_and_shrink_at_once() {
         let mut pieces = Pieces::new(1_000_000);
         assert_eq!(pieces.keys(0), 10);
         pieces.sent(10, 10_000);

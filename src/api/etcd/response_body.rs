@@ -7,11 +7,11 @@
 //!
 //! # Structure
 //!
-//! A [`Meter`] grows a [`Permit`] while a response is built ([`ResponseBudget`]). [`Held`] is a
-//! response together with its permit. [`Held::respond`] and [`stream`] create tonic responses with
-//! an empty message, and store the encoded bytes in an extension. [`unwrap_body`] runs outside
-//! tonic's services, and makes those bytes the body. The store encodes long lists itself
-//! ([`super::list`]).
+//! A [`Meter`] grows a [`Permit`] while a response is built ([`ResponseBudget`]).
+//! [`MeteredResponse`] is a response together with its permit. [`MeteredResponse::respond`] and
+//! [`stream`] create tonic responses with an empty message, and store the encoded bytes in an
+//! extension. [`unwrap_body`] runs outside tonic's services, and makes those bytes the body. The
+//! store encodes long lists itself ([`super::list`]).
 //!
 //! # Invariants
 //!
@@ -65,7 +65,7 @@ impl Meter {
 
     /// Returns whether the response exceeds the absolute size limit. No client would accept it, and
     /// a small machine could not hold it.
-    pub(super) fn is_absurd(&self) -> bool {
+    pub(super) fn exceeds_limit(&self) -> bool {
         limits::ANSWER_BYTES_LARGEST < self.used()
     }
 
@@ -81,7 +81,7 @@ impl ResponseBudget for Meter {
         if used <= self.granted.load(Ordering::Relaxed) {
             return true;
         }
-        if self.is_absurd() {
+        if self.exceeds_limit() {
             return false;
         }
         let mut permit = self.permit.lock().unwrap_or_else(PoisonError::into_inner);
@@ -101,29 +101,29 @@ impl ResponseBudget for Meter {
 
 /// A response together with the permit for its memory. A response of a few bytes has no permit.
 #[derive(Debug)]
-pub(super) struct Held<T> {
-    pub(super) answer: T,
+pub(super) struct MeteredResponse<T> {
+    pub(super) payload: T,
     pub(super) permit: Option<Permit>,
 }
 
-impl<T> Held<T> {
-    pub(super) const fn new(answer: T, permit: Permit) -> Self {
-        Self { answer, permit: Some(permit) }
+impl<T> MeteredResponse<T> {
+    pub(super) const fn new(payload: T, permit: Permit) -> Self {
+        Self { payload, permit: Some(permit) }
     }
 
     /// Transforms the response and keeps the permit. The result must not be larger than the
     /// original.
-    pub(super) fn map<U>(self, change: impl FnOnce(T) -> U) -> Held<U> {
-        Held { answer: change(self.answer), permit: self.permit }
+    pub(super) fn map<U>(self, change: impl FnOnce(T) -> U) -> MeteredResponse<U> {
+        MeteredResponse { payload: change(self.payload), permit: self.permit }
     }
 }
 
-impl<T: Message + Default> Held<T> {
+impl<T: Message + Default> MeteredResponse<T> {
     /// Converts this into the tonic response of a unary call.
     pub(super) fn respond(self) -> Response<T> {
-        let Some(permit) = self.permit else { return Response::new(self.answer) };
-        let frame = frame(vec![self.answer], permit);
-        stand_in(T::default(), stream::once(async { Ok(frame) }).boxed())
+        let Some(permit) = self.permit else { return Response::new(self.payload) };
+        let frame = frame(vec![self.payload], permit);
+        with_encoded_body(T::default(), stream::once(async { Ok(frame) }).boxed())
     }
 }
 
@@ -175,7 +175,7 @@ pub(super) type NoMessages<T> = stream::Empty<Result<T, Status>>;
 pub(super) fn stream<T>(
     frames: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<NoMessages<T>> {
-    stand_in(stream::empty(), frames.boxed())
+    with_encoded_body(stream::empty(), frames.boxed())
 }
 
 type Frames = BoxStream<'static, Result<Bytes, Status>>;
@@ -183,20 +183,20 @@ type Frames = BoxStream<'static, Result<Bytes, Status>>;
 /// Pre-encoded frames that replace a response's body. They are taken once; the `Arc` is needed
 /// because extensions must be `Clone`.
 #[derive(Clone)]
-struct StandIn(Arc<Mutex<Option<Frames>>>);
+struct EncodedBody(Arc<Mutex<Option<Frames>>>);
 
-pub(super) fn stand_in<T>(message: T, frames: Frames) -> Response<T> {
+pub(super) fn with_encoded_body<T>(message: T, frames: Frames) -> Response<T> {
     let mut response = Response::new(message);
-    response.extensions_mut().insert(StandIn(Arc::new(Mutex::new(Some(frames)))));
+    response.extensions_mut().insert(EncodedBody(Arc::new(Mutex::new(Some(frames)))));
     response
 }
 
 /// Replaces the body of a response by the pre-encoded frames in its extension, if it has any.
 pub(super) fn unwrap_body(response: http::Response<Body>) -> http::Response<Body> {
     let (mut parts, body) = response.into_parts();
-    let stand_in = parts.extensions.remove::<StandIn>();
+    let encoded = parts.extensions.remove::<EncodedBody>();
     let frames =
-        stand_in.and_then(|one| one.0.lock().unwrap_or_else(PoisonError::into_inner).take());
+        encoded.and_then(|one| one.0.lock().unwrap_or_else(PoisonError::into_inner).take());
     let body = match frames {
         Some(frames) => Body::new(FrameBody { frames, ended: false }),
         None => body,
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_is_what_grpc_sends_and_its_room_lives_as_long_as_any_part_of_it() {
+    fn frame_has_grpc_framing_and_holds_its_permit_while_any_slice_exists() {
         let budget = budget();
         let (one, two) = (range(100), range(3));
         let bytes = frame(vec![one.clone(), two.clone()], permit(&budget, 1 << 20));
@@ -340,9 +340,9 @@ mod tests {
     }
 
     #[test]
-    fn unary_answer_is_its_message_and_an_ok_status() {
+    fn unary_response_is_its_message_and_an_ok_status() {
         let budget = budget();
-        let response = Held::new(range(5_000), permit(&budget, 10_000)).respond();
+        let response = MeteredResponse::new(range(5_000), permit(&budget, 10_000)).respond();
         assert_eq!(response.get_ref(), &pb::RangeResponse::default());
         let mut body = body_of(response);
         let data = next(&mut body).into_data().unwrap();
@@ -352,20 +352,20 @@ mod tests {
         assert_eq!(trailers["grpc-status"], "0");
         assert!(body.is_end_stream());
         drop(body);
-        assert_ne!(budget.used(), 0, "the bytes are still somewhere");
+        assert_ne!(budget.used(), 0, "a slice of the frame still exists");
         drop(data);
         assert_eq!(budget.used(), 0);
     }
 
     #[test]
-    fn answer_that_is_never_sent_gives_its_room_back() {
+    fn unsent_response_releases_its_memory() {
         let budget = budget();
-        drop(Held::new(range(5_000), permit(&budget, 10_000)).respond());
+        drop(MeteredResponse::new(range(5_000), permit(&budget, 10_000)).respond());
         assert_eq!(budget.used(), 0);
     }
 
     #[test]
-    fn stream_that_fails_says_why_in_its_trailers() {
+    fn failed_stream_reports_its_status_in_the_trailers() {
         let failed = Status::out_of_range("etcdserver: mvcc: required revision has been compacted");
         let frames = [Ok(Bytes::from_static(b"frame")), Err(failed)];
         let mut body = body_of(stream::<pb::RangeResponse>(stream::iter(frames)));
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn meter_asks_for_more_in_steps_and_says_no_when_there_is_none() {
+    fn meter_grows_its_permit_in_steps_and_fails_without_memory() {
         let budget = budget();
         let account = budget.open();
         let reserve = |bytes| account.reserve(bytes, None).now_or_never();
@@ -393,19 +393,19 @@ mod tests {
 
         let second = Meter::new(reserve(0).unwrap().unwrap(), 0);
         assert!(!second.keep(1));
-        assert!(meter.keep(2_000), "the one large answer");
-        assert!(second.keep(share - 1), "its room is free then");
-        assert!(!second.keep(1), "there is one place only");
+        assert!(meter.keep(2_000), "the first large response gets the slot");
+        assert!(second.keep(share - 1), "the large slot releases its share");
+        assert!(!second.keep(1), "there is only one large slot");
         drop(meter);
         assert!(second.keep(1));
     }
 
     #[test]
-    fn answer_beyond_all_measure_is_refused_even_with_all_the_room() {
+    fn response_above_the_absolute_limit_is_refused_even_with_free_memory() {
         let budget = budget();
         let meter = Meter::new(permit(&budget, 1), 1);
         let most = usize::try_from(limits::ANSWER_BYTES_LARGEST).unwrap();
-        assert!(meter.keep(most) && !meter.is_absurd());
-        assert!(!meter.keep(usize::MAX / 2) && meter.is_absurd());
+        assert!(meter.keep(most) && !meter.exceeds_limit());
+        assert!(!meter.keep(usize::MAX / 2) && meter.exceeds_limit());
     }
 }

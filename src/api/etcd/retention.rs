@@ -26,31 +26,31 @@ pub enum Retention {
 const TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// The number of times that the revision is sampled per compaction interval.
-const NOTES: u32 = 10;
+const SAMPLES: u32 = 10;
 
 /// The interval between revision-based compactions.
-const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
+const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Decides when to compact, and to which revision.
 #[derive(Debug)]
 struct Schedule {
     retention: Retention,
     /// The samples of the newest revision during the retention period, oldest first.
-    notes: VecDeque<(Instant, i64)>,
+    samples: VecDeque<(Instant, i64)>,
     /// The time of the last compaction, or of the schedule's creation.
     last: Instant,
 }
 
 impl Schedule {
     const fn new(retention: Retention, now: Instant) -> Self {
-        Self { retention, notes: VecDeque::new(), last: now }
+        Self { retention, samples: VecDeque::new(), last: now }
     }
 
     /// Returns the time until the schedule should be polled again.
-    fn pause(&self) -> Duration {
+    fn interval(&self) -> Duration {
         match self.retention {
-            Retention::Time(time) => time.min(TIME_MAX) / NOTES,
-            Retention::Revisions(_) => REVISIONS_PAUSE,
+            Retention::Time(time) => time.min(TIME_MAX) / SAMPLES,
+            Retention::Revisions(_) => REVISIONS_INTERVAL,
         }
     }
 
@@ -60,14 +60,14 @@ impl Schedule {
             Retention::Revisions(kept) => return Some(newest - kept).filter(|to| 0 < *to),
             Retention::Time(time) => time,
         };
-        self.notes.push_back((now, newest));
-        let is_old = |note: &(Instant, i64)| time <= now.saturating_duration_since(note.0);
+        self.samples.push_back((now, newest));
+        let is_old = |sample: &(Instant, i64)| time <= now.saturating_duration_since(sample.0);
         // Keep only the newest of the samples that are older than the retention period.
-        while self.notes.get(1).is_some_and(is_old) {
-            self.notes.pop_front();
+        while self.samples.get(1).is_some_and(is_old) {
+            self.samples.pop_front();
         }
         let is_time = time.min(TIME_MAX) <= now.saturating_duration_since(self.last);
-        self.notes.front().filter(|note| is_time && is_old(note)).map(|note| note.1)
+        self.samples.front().filter(|sample| is_time && is_old(sample)).map(|sample| sample.1)
     }
 
     const fn compacted(&mut self, now: Instant) {
@@ -79,7 +79,7 @@ impl Schedule {
 pub async fn keep(api: Api, retention: Retention) {
     let mut schedule = Schedule::new(retention, api.now());
     loop {
-        task_health::rest(&*api.parts().env.clock, schedule.pause()).await;
+        task_health::rest(&*api.parts().env.clock, schedule.interval()).await;
         task_health::allow(Duration::from_hours(1));
         let Ok(view) = api.parts().node.store().read() else { continue };
         let (newest, compacted) = (view.revision(), view.compacted().get());
@@ -110,7 +110,7 @@ mod tests {
         let mut schedule = Schedule::new(retention, start);
         let (mut passed, mut found) = (Duration::ZERO, Vec::new());
         while passed.as_secs() < seconds {
-            passed += schedule.pause();
+            passed += schedule.interval();
             let newest = i64::try_from(passed.as_secs()).unwrap();
             if let Some(to) = schedule.due(start + passed, newest) {
                 schedule.compacted(start + passed);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_in_the_time_is_kept() {
+    fn revisions_within_the_retention_period_are_kept() {
         let minutes = Retention::Time(Duration::from_secs(600));
         assert_eq!(compactions(minutes, 1_900), [(660, 60), (1_260, 660), (1_860, 1_260)]);
         // With a retention of one day, a compaction runs every hour.
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_revisions_are_kept() {
+    fn configured_number_of_revisions_is_kept() {
         assert_eq!(compactions(Retention::Revisions(500), 900), [(600, 100), (900, 400)]);
         assert_eq!(compactions(Retention::Revisions(500), 300), []);
     }

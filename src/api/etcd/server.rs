@@ -25,7 +25,7 @@ use tower::{Layer, Service};
 use super::admin::AdminService;
 use super::api::Api;
 use super::auth::AuthService;
-use super::budget::{Observed, Payer};
+use super::budget::{ConnectionAccounts, TrackedConnection};
 use super::cluster::ClusterService;
 use super::election::ElectionService;
 use super::gate::Gate;
@@ -104,8 +104,8 @@ where
     let budget = api.budget().clone();
     let accounts = budget.clone();
     let intake = api.intake().clone();
-    let incoming =
-        incoming.map(move |io| io.map(|io| Observed::new(io, accounts.open(), intake.open())));
+    let incoming = incoming
+        .map(move |io| io.map(|io| TrackedConnection::new(io, accounts.open(), intake.open())));
     let stopping = api.clone();
     let begun = Arc::new(Notify::new());
     let stopped = Arc::clone(&begun);
@@ -118,9 +118,11 @@ where
     // Store each part as a separate extension, which is where the services look for it.
     let unpack = |mut request: Request<tonic::body::Body>| {
         let extensions = request.extensions_mut();
-        if let Some(Payer { account, lane, info }) = extensions.remove::<Payer<IO::ConnectInfo>>() {
+        if let Some(ConnectionAccounts { account, request_accounts, info }) =
+            extensions.remove::<ConnectionAccounts<IO::ConnectInfo>>()
+        {
             extensions.insert(account);
-            extensions.insert(lane);
+            extensions.insert(request_accounts);
             extensions.insert(info);
         }
         request.map(axum::body::Body::new)
@@ -145,7 +147,7 @@ where
     };
     tokio::select! {
         served = served => Ok(served?),
-        () = cut => unreachable!("this future never completes, because closing the connections ends the server"),
+        () = cut => unreachable!("closing the connections ends the server first"),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Returns the timeout that the client sent in its request headers.
-pub(super) fn asked_timeout(headers: &http::HeaderMap) -> Option<Duration> {
+pub(super) fn client_timeout(headers: &http::HeaderMap) -> Option<Duration> {
     parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grpc_timeouts_are_read_and_nonsense_is_not() {
+    fn valid_grpc_timeouts_are_parsed_and_invalid_ones_ignored() {
         assert_eq!(parse_timeout("5S"), Some(Duration::from_secs(5)));
         assert_eq!(parse_timeout("100m"), Some(Duration::from_millis(100)));
         assert_eq!(parse_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));

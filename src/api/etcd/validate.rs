@@ -200,11 +200,11 @@ const TTL_SECS_MIN: i64 = 2;
 
 /// Returns the TTL to grant for a requested TTL. As in etcd, a value that is too small or negative
 /// is raised to the minimum.
-pub fn ttl(asked_secs: i64) -> Result<i64, EtcdError> {
-    if LEASE_TTL_SECS_MAX < asked_secs {
+pub fn ttl(requested_secs: i64) -> Result<i64, EtcdError> {
+    if LEASE_TTL_SECS_MAX < requested_secs {
         return Err(EtcdError::LeaseTtlTooLarge);
     }
-    Ok(asked_secs.max(TTL_SECS_MIN))
+    Ok(requested_secs.max(TTL_SECS_MIN))
 }
 
 /// Returns whether a read-only transaction may read stale data, because all its operations are

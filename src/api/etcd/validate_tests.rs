@@ -53,7 +53,7 @@ fn range_needs_a_key_and_known_sort_options() {
 }
 
 #[test]
-fn put_refuses_what_contradicts_itself() {
+fn put_with_contradictory_options_is_refused() {
     let good = pb::PutRequest { key: bytes("k"), ..Default::default() };
     assert_eq!(put(&good), Ok(()));
     assert_eq!(put(&pb::PutRequest::default()), Err(EtcdError::EmptyKey));
@@ -227,7 +227,7 @@ fn one_linearizable_range_makes_the_transaction_linearizable() {
 }
 
 #[test]
-fn cost_is_that_of_the_dearer_branch_with_nested_puts() {
+fn cost_is_that_of_the_larger_branch_including_nested_puts() {
     let put_cost = pb::PutRequest { key: bytes("abc"), ..Default::default() }.cost();
     assert_eq!(put_cost, 259);
     let request = pb::TxnRequest {

@@ -47,7 +47,7 @@ const INLINE_LOOKUPS_MAX: usize = 8;
 /// The timeout for reserving more memory when `prev_kv` makes a message larger than estimated. It
 /// is short, because the stream holds memory while it waits. After the timeout, the stream ends and
 /// the client resumes on a new one.
-const MORE_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+const GROW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// etcd's shortest progress interval.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -129,9 +129,9 @@ impl Session {
             future::pending().boxed()
         };
         tokio::pin!(leader_lost);
-        let mut may_ask = true;
+        let mut requests_open = true;
         loop {
-            let listen = may_ask && self.stream.backlog() < BACKLOG_BYTES_MAX;
+            let listen = requests_open && self.stream.backlog() < BACKLOG_BYTES_MAX;
             tokio::select! {
                 next = next_messages(&self.stream, &self.call.account) => {
                     let (messages, permit) = next?;
@@ -142,7 +142,7 @@ impl Session {
                 request = requests.message(), if listen => match request? {
                     Some(request) => self.api.look_up(|| self.take(request)).await?,
                     // The client has closed its side of the stream, but still receives events.
-                    None => may_ask = false,
+                    None => requests_open = false,
                 },
                 _ = progress.tick() => self.stream.tick(),
                 () = &mut leader_lost => return Err(EtcdError::NoLeader.into()),
@@ -191,7 +191,7 @@ impl Session {
         }
         let bytes = pieces.iter().map(|piece| piece.encoded_len() as u64).sum();
         if !permit.grow(bytes) {
-            let deadline = self.api.now() + MORE_ROOM_TIMEOUT;
+            let deadline = self.api.now() + GROW_TIMEOUT;
             let more = self.call.account.reserve(bytes, Some(deadline)).await;
             // Use an error after which the client reconnects.
             let more = more.map_err(|_| EtcdError::TimedOut)?;

@@ -13,11 +13,11 @@ use openraft::{ChangeMembers, ServerState};
 use prost::Message;
 
 use super::plan::{Change, ChangeError, Plan, Roster, leaving, plan};
-use super::wire::{reply, wanted};
+use super::wire::{decode_change, reply};
 use crate::Node;
 use crate::quorum::QuorumNumbers;
-use crate::replication::wire::{LeaderNews, decode_following_reply, encode_following};
-use crate::requests::forward::asked_timeout;
+use crate::replication::wire::{ProbeFlags, decode_following_reply, encode_following};
+use crate::requests::forward::peer_timeout;
 use crate::storage::free_space::Health;
 use crate::transport::{Method, Refused};
 use crate::types::{self, Contact, TypeConfig};
@@ -36,10 +36,10 @@ pub(crate) const LAG_MAX: u64 = 256;
 pub(crate) const PROBE: Duration = Duration::from_secs(1);
 
 /// The delay before a change is retried because another change was in progress.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The timeout for recording that a node has left. The leader's periodic tasks retry it.
-const RETIRE: Duration = Duration::from_secs(10);
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Changed<T> = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
@@ -67,18 +67,18 @@ fn outcome<T>(result: Changed<T>) -> Result<(), ChangeError> {
 
 impl Node {
     /// Handles a [`Method::ChangeMembers`] request.
-    pub(crate) async fn answer_change_members(&self, request: Bytes) -> Result<Bytes, Refused> {
+    pub(crate) async fn handle_change_members(&self, request: Bytes) -> Result<Bytes, Refused> {
         let request = wire::ChangeMembersRequest::decode(request)
             .map_err(|error| Refused::Malformed(error.to_string()))?;
-        let change = request.change.map(wanted);
+        let change = request.change.map(decode_change);
         let change = change.ok_or_else(|| {
             Refused::Malformed("the request contains no membership change".to_owned())
         })?;
-        let timeout = asked_timeout(request.timeout_millis);
+        let timeout = peer_timeout(request.timeout_millis);
         let done = async {
             loop {
-                match self.change_to_its_end(change.clone()).await {
-                    Err(ChangeError::Busy) => tokio::time::sleep(PAUSE).await,
+                match self.change_in_background_task(change.clone()).await {
+                    Err(ChangeError::Busy) => tokio::time::sleep(RETRY_DELAY).await,
                     result => return result,
                 }
             }
@@ -93,14 +93,17 @@ impl Node {
 
     /// Makes a change in a separate task, which continues if the caller is cancelled. Otherwise the
     /// change could remain half done until a leader completes it.
-    pub(crate) async fn change_to_its_end(&self, change: Change) -> Result<(), ChangeError> {
+    pub(crate) async fn change_in_background_task(
+        &self,
+        change: Change,
+    ) -> Result<(), ChangeError> {
         let node = self.clone();
-        let made = tokio::spawn(async move { node.change_here(&change).await });
+        let made = tokio::spawn(async move { node.change_as_leader(&change).await });
         made.await.unwrap_or(Err(ChangeError::Stopped))
     }
 
     /// Checks and proposes a change on this node, which must be the leader.
-    async fn change_here(&self, change: &Change) -> Result<(), ChangeError> {
+    async fn change_as_leader(&self, change: &Change) -> Result<(), ChangeError> {
         let roster = self.roster().await?;
         if let Change::TransferLeader(to) = change {
             return self.hand_over(*to, &roster).await;
@@ -117,13 +120,13 @@ impl Node {
         let leaves = plan.retires.as_ref().is_some_and(|(leaving, _)| *leaving == self.id());
         // Prefer that another leader removes this node, because that leader remains a member and
         // can record the retirement.
-        if leaves && self.step_aside(&roster).await.is_ok() {
+        if leaves && self.transfer_to_best_successor(&roster).await.is_ok() {
             return Err(ChangeError::NoLeader);
         }
         let (first, then) = plan.retires.into_iter().partition(|_| plan.retires_first);
         self.retire_all(first).await?;
         self.propose_members(plan.change, &roster).await?;
-        announce!(EventId::MembersChanged, "members changed: {}", plan.words);
+        announce!(EventId::MembersChanged, "members changed: {}", plan.description);
         // If this fails, the leader's periodic tasks record the retirement later.
         drop(self.retire_all(then).await);
         Ok(())
@@ -142,7 +145,7 @@ impl Node {
         if plan.ready.is_some_and(|id| !alive.contains(&id)) {
             return Err(ChangeError::NotReady);
         }
-        let numbers = QuorumNumbers::of(plan.words.clone(), &roster.voters(), after, &alive);
+        let numbers = QuorumNumbers::of(plan.description.clone(), &roster.voters(), after, &alive);
         if !numbers.keeps_quorum() {
             announce!(
                 EventId::ChangeRefused,
@@ -174,7 +177,7 @@ impl Node {
         self.propose_members(ChangeMembers::AddVoterIds(BTreeSet::new()), roster).await?;
         for id in &roster.leaving {
             // If this fails, the leader's periodic tasks record the retirement later.
-            drop(self.retire(*id, roster.why_left(*id)).await);
+            drop(self.retire(*id, roster.retirement_reason(*id)).await);
         }
         Ok(())
     }
@@ -190,9 +193,13 @@ impl Node {
     pub(crate) async fn retire(&self, id: NodeId, reason: String) -> Result<(), ChangeError> {
         let retire = cluster_change::Change::Retire(wire::Retire { node: id.get(), reason });
         let command = Command::Cluster(wire::ClusterChange { change: Some(retire) });
-        let written = self.propose(command, self.env().clock.now() + RETIRE).await;
+        let written = self.propose(command, self.env().clock.now() + RETIRE_TIMEOUT).await;
         written.map(drop).map_err(|error| {
-            tracing::warn!(node = %id, %error, "failed to record a removed member as retired; will retry");
+            tracing::warn!(
+                node = %id,
+                %error,
+                "failed to record a removed member as retired; will retry"
+            );
             ChangeError::TimedOut
         })
     }
@@ -200,7 +207,7 @@ impl Node {
     /// Returns the current membership. Fails with `NoLeader` if this node is not the leader.
     pub(crate) async fn roster(&self) -> Result<Roster, ChangeError> {
         let id = self.id();
-        let look = self.raft().with_raft_state(move |state| {
+        let query = self.raft().with_raft_state(move |state| {
             let vote = types::vote(state.vote_ref());
             if state.server_state != ServerState::Leader || vote.node != id {
                 return None;
@@ -219,7 +226,7 @@ impl Node {
                 log_id: *membership.log_id(),
             })
         });
-        look.await.map_err(|_fatal| ChangeError::Stopped)?.ok_or(ChangeError::NoLeader)
+        query.await.map_err(|_fatal| ChangeError::Stopped)?.ok_or(ChangeError::NoLeader)
     }
 
     /// Returns the last index that each other member is known to have durably. Only a leader knows
@@ -238,27 +245,30 @@ impl Node {
     /// Probes all members as their leader. Returns the health of those that respond, including this
     /// node.
     pub(crate) async fn probe(&self, roster: &Roster) -> BTreeMap<NodeId, Health> {
-        self.probe_telling(roster, false).await
+        self.send_probes(roster, false).await
     }
 
     /// Notifies the followers that this leader resigns, so that they elect another one.
-    pub(crate) async fn tell_resignation(&self, roster: &Roster) {
-        self.probe_telling(roster, true).await;
+    pub(crate) async fn announce_resignation(&self, roster: &Roster) {
+        self.send_probes(roster, true).await;
     }
 
-    async fn probe_telling(&self, roster: &Roster, resigns: bool) -> BTreeMap<NodeId, Health> {
-        let news = LeaderNews { room: self.room().has_majority(self.env().clock.now()), resigns };
-        let request = encode_following(roster.vote, roster.find(self.id()).ok(), news);
+    async fn send_probes(&self, roster: &Roster, resigns: bool) -> BTreeMap<NodeId, Health> {
+        let flags = ProbeFlags {
+            has_space: self.space_reports().has_majority(self.env().clock.now()),
+            resigns,
+        };
+        let request = encode_following(roster.vote, roster.find(self.id()).ok(), flags);
         let others = roster.members.iter().filter(|member| member.id != self.id());
-        let answers = others.map(|member| {
+        let responses = others.map(|member| {
             let call = self.transport().call(member, Method::Following, request.clone(), PROBE);
             async move {
-                let answer = tokio::time::timeout(PROBE, call).await.ok()?.ok()?;
-                let (_follows, health) = decode_following_reply(answer).ok()?;
+                let response = tokio::time::timeout(PROBE, call).await.ok()?.ok()?;
+                let (_follows, health) = decode_following_reply(response).ok()?;
                 Some((member.id, health))
             }
         });
         let own = (self.id(), self.health());
-        join_all(answers).await.into_iter().flatten().chain([own]).collect()
+        join_all(responses).await.into_iter().flatten().chain([own]).collect()
     }
 }

@@ -3,10 +3,11 @@
 //!
 //! # Structure
 //!
-//! `plan` defines the changes, and derives the proposal from the current membership. `request` sends a
-//! change to the leader. `execute` runs on the leader, and checks a change of voters against the
-//! members that respond at that moment. `wire` converts the messages between the two. If a leader
-//! dies in the middle of a change, the next leader completes it (`leadership::leader_tasks`).
+//! `plan` defines the changes, and derives the proposal from the current membership. `request`
+//! sends a change to the leader. `execute` runs on the leader, and checks a change of voters
+//! against the members that respond at that moment. `wire` converts the messages between the two.
+//! If a leader dies in the middle of a change, the next leader completes it
+//! (`leadership::leader_tasks`).
 //!
 //! # Invariants
 //!

@@ -74,19 +74,19 @@ impl Leaving {
 
     /// Returns whether a retirement reason means that a reset excluded the node. Unlike the other
     /// reasons, this is an operator's decision that no quorum has agreed to.
-    pub fn was_reset(words: &str) -> bool {
-        words.starts_with(RESET_TO)
+    pub fn was_reset(reason: &str) -> bool {
+        reason.starts_with(RESET_TO)
     }
 
     /// Returns whether a retirement reason means that a new node with the same name replaced the
     /// node.
-    pub fn was_replaced(words: &str) -> bool {
-        words.starts_with(REPLACED_BY)
+    pub fn was_replaced(reason: &str) -> bool {
+        reason.starts_with(REPLACED_BY)
     }
 
     /// Returns whether a node with this retirement reason may rejoin without an operator's action.
-    pub fn may_join_again(words: &str) -> bool {
-        words == Self::GivenUp.words() || words == Self::SetAside.words()
+    pub fn may_join_again(reason: &str) -> bool {
+        reason == Self::GivenUp.words() || reason == Self::SetAside.words()
     }
 }
 
@@ -135,7 +135,7 @@ impl Roster {
     }
 
     /// Returns the reason why a node has left, for a leader that finishes its predecessor's change.
-    pub(crate) fn why_left(&self, id: NodeId) -> String {
+    pub(crate) fn retirement_reason(&self, id: NodeId) -> String {
         match self.members.iter().find(|member| member.replaces == Some(id) && !member.learner) {
             Some(successor) => format!("{REPLACED_BY}{}", successor.id),
             None => Leaving::Removed.words().to_owned(),
@@ -163,7 +163,7 @@ pub(super) fn leaving(sets: &[BTreeSet<u64>]) -> BTreeSet<NodeId> {
 pub(super) struct Plan {
     pub(super) change: ChangeMembers<u64, Contact>,
     /// A description of the change, for messages.
-    pub(super) words: String,
+    pub(super) description: String,
     /// The voters after the change, or `None` if the voters do not change.
     pub(super) voters: Option<BTreeSet<NodeId>>,
     /// The node that must respond and have caught up before the change is proposed.
@@ -175,8 +175,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    const fn new(change: ChangeMembers<u64, Contact>, words: String) -> Self {
-        Self { change, words, voters: None, ready: None, retires: None, retires_first: false }
+    const fn new(change: ChangeMembers<u64, Contact>, description: String) -> Self {
+        Self { change, description, voters: None, ready: None, retires: None, retires_first: false }
     }
 }
 
@@ -193,8 +193,8 @@ pub(super) fn plan(change: &Change, roster: &Roster) -> Result<Option<Plan>, Cha
                 return Ok(None);
             }
             let nodes = BTreeMap::from([(member.id.get(), Contact::of(member))]);
-            let words = format!("updating {}", roster.name(member.id));
-            Ok(Some(Plan::new(ChangeMembers::SetNodes(nodes), words)))
+            let description = format!("updating {}", roster.name(member.id));
+            Ok(Some(Plan::new(ChangeMembers::SetNodes(nodes), description)))
         }
         Change::Remove(id, why) => plan_removal(*id, *why, roster).map(Some),
         Change::Promote(id) => {
@@ -203,8 +203,8 @@ pub(super) fn plan(change: &Change, roster: &Roster) -> Result<Option<Plan>, Cha
             }
             let mut voters = roster.voters();
             voters.insert(*id);
-            let words = format!("promoting {}", roster.name(*id));
-            let plan = Plan::new(ChangeMembers::AddVoterIds(one(*id)), words);
+            let description = format!("promoting {}", roster.name(*id));
+            let plan = Plan::new(ChangeMembers::AddVoterIds(one(*id)), description);
             Ok(Some(Plan { voters: Some(voters), ready: Some(*id), ..plan }))
         }
         Change::Replace { old, new } => plan_replacement(*old, *new, roster),
@@ -221,22 +221,22 @@ fn plan_learner(member: &Member, roster: &Roster) -> Result<Option<Plan>, Change
         return Err(ChangeError::TooManyLearners);
     }
     let nodes = BTreeMap::from([(member.id.get(), Contact::of(member))]);
-    let words = format!("adding {}", member.name);
-    Ok(Some(Plan::new(ChangeMembers::AddNodes(nodes), words)))
+    let description = format!("adding {}", member.name);
+    Ok(Some(Plan::new(ChangeMembers::AddNodes(nodes), description)))
 }
 
 fn plan_removal(id: NodeId, why: Leaving, roster: &Roster) -> Result<Plan, ChangeError> {
     let leaving = roster.find(id)?;
-    let words = format!("removing {}", roster.name(id));
+    let description = format!("removing {}", roster.name(id));
     let retires = Some((id, why.words().to_owned()));
     let retires_first = why != Leaving::Removed;
     if leaving.learner {
-        let plan = Plan::new(ChangeMembers::RemoveNodes(one(id)), words);
+        let plan = Plan::new(ChangeMembers::RemoveNodes(one(id)), description);
         return Ok(Plan { retires, retires_first, ..plan });
     }
     let mut voters = roster.voters();
     voters.remove(&id);
-    let plan = Plan::new(ChangeMembers::RemoveVoters(one(id)), words);
+    let plan = Plan::new(ChangeMembers::RemoveVoters(one(id)), description);
     Ok(Plan { retires, retires_first, voters: Some(voters), ..plan })
 }
 
@@ -266,8 +266,8 @@ fn plan_replacement(
                 ChangeMembers::RemoveVoters(one(old))
             };
             let change = ChangeMembers::Batch(vec![ChangeMembers::AddVoterIds(one(new)), drop_old]);
-            let words = format!("replacing {} by {new}", roster.name(old));
-            let plan = Plan::new(change, words);
+            let description = format!("replacing {} by {new}", roster.name(old));
+            let plan = Plan::new(change, description);
             Ok(Some(Plan { voters: Some(voters), ready: Some(new), retires, ..plan }))
         }
     }
@@ -308,15 +308,15 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_retires_and_tells_which_voters_remain() {
+    fn removal_retires_the_node_and_lists_the_remaining_voters() {
         let three = roster(&[1, 2, 3], &[4]);
         let voter = planned(&Change::Remove(id(2), Leaving::Removed), &three);
         assert_eq!(voter.change, ChangeMembers::RemoveVoters([2].into()));
-        assert_eq!((voter.voters, voter.words.as_str()), (ids(&[1, 3]), "removing pi-2"));
+        assert_eq!((voter.voters, voter.description.as_str()), (ids(&[1, 3]), "removing pi-2"));
         assert_eq!(voter.retires.unwrap().0, id(2));
         let learner = planned(&Change::Remove(id(4), Leaving::Removed), &three);
         assert_eq!(learner.change, ChangeMembers::RemoveNodes([4].into()));
-        assert_eq!(learner.voters, None, "nobody's majority changes");
+        assert_eq!(learner.voters, None, "the voters do not change");
         assert_eq!(
             plan(&Change::Remove(id(9), Leaving::Removed), &three),
             Err(ChangeError::NotFound)
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_is_written_down_before_it_goes_and_in_words_it_knows() {
+    fn node_that_may_rejoin_is_retired_before_its_removal() {
         let three = roster(&[1, 2, 3], &[4]);
         for (who, why, first) in [
             (2, Leaving::Removed, false),
@@ -335,14 +335,14 @@ mod tests {
             (4, Leaving::GivenUp, true),
         ] {
             let plan = planned(&Change::Remove(id(who), why), &three);
-            let (leaving, words) = plan.retires.unwrap();
+            let (leaving, reason) = plan.retires.unwrap();
             assert_eq!((leaving, plan.retires_first), (id(who), first), "{why:?}");
-            assert_eq!(Leaving::may_join_again(&words), first, "{words}");
+            assert_eq!(Leaving::may_join_again(&reason), first, "{reason}");
         }
     }
 
     #[test]
-    fn a_vote_is_for_a_learner_that_is_ready() {
+    fn promotion_requires_a_learner_that_is_ready() {
         let three = roster(&[1, 2], &[3]);
         let plan_of = planned(&Change::Promote(id(3)), &three);
         assert_eq!((plan_of.voters, plan_of.ready), (ids(&[1, 2, 3]), Some(id(3))));
@@ -351,12 +351,12 @@ mod tests {
     }
 
     #[test]
-    fn adding_is_repeatable_and_bounded() {
+    fn adding_a_learner_is_idempotent_and_limited() {
         let again = Change::AddLearner(member(2, true));
         assert_eq!(plan(&again, &roster(&[1], &[2])), Ok(None));
         let full: Vec<u64> = (10..).take(limits::LEARNERS_MAX).collect();
         assert_eq!(plan(&again, &roster(&[1], &full)), Err(ChangeError::TooManyLearners));
-        assert_eq!(plan(&again, &roster(&[1, 2], &full)), Ok(None), "it is in already");
+        assert_eq!(plan(&again, &roster(&[1, 2], &full)), Ok(None), "the node is already a member");
         assert!(plan(&again, &roster(&[1], &full[1..])).unwrap().is_some());
     }
 
@@ -386,13 +386,17 @@ mod tests {
     }
 
     #[test]
-    fn node_has_left_by_replacement_if_a_voter_has_taken_its_place() {
+    fn node_counts_as_replaced_once_its_successor_is_a_voter() {
         let mut roster = roster(&[1, 2], &[3]);
         for member in &mut roster.members {
             member.replaces = Some(id(member.id.get() + 10));
         }
-        assert!(Leaving::was_replaced(&roster.why_left(id(12))));
-        assert_eq!(roster.why_left(id(13)), Leaving::Removed.words(), "a learner has not yet");
-        assert_eq!(roster.why_left(id(9)), Leaving::Removed.words());
+        assert!(Leaving::was_replaced(&roster.retirement_reason(id(12))));
+        assert_eq!(
+            roster.retirement_reason(id(13)),
+            Leaving::Removed.words(),
+            "a learner has not replaced it yet"
+        );
+        assert_eq!(roster.retirement_reason(id(9)), Leaving::Removed.words());
     }
 }

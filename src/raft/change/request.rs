@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use prost::Message;
 
 use super::plan::{Change, ChangeError, Leaving};
-use super::wire::{asked, read_reply};
-use crate::requests::forward::{Trail, millis_until};
+use super::wire::{encode_change, read_reply};
+use crate::requests::forward::{LeaderLocator, millis_until};
 use crate::transport::{CallError, Method, Refused};
 use crate::types::Contact;
 use crate::{Member, Node, ProposeError, Status};
@@ -32,10 +32,10 @@ fn is_visible(change: &Change, status: &Status) -> bool {
 }
 
 /// The timeout for another member to remove this node so that it can quarantine its data.
-const ANSWER_MILLIS: u64 = 5_000;
+const REMOVAL_TIMEOUT_MILLIS: u64 = 5_000;
 
 /// The delay before the request is retried with the next member.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Adds a member as a learner. The call is idempotent.
@@ -66,8 +66,9 @@ impl Node {
         let others: Vec<&Member> = members.iter().filter(|one| one.id != self.id()).collect();
         let (mut next, mut last) = (0, ChangeError::NoLeader);
         while let (Some(to), true) = (others.get(next), self.env().clock.now() < deadline) {
-            let timeout_millis = millis_until(self.env().clock.now(), deadline).min(ANSWER_MILLIS);
-            let change = Some(asked(&Change::Remove(self.id(), Leaving::SetAside)));
+            let timeout_millis =
+                millis_until(self.env().clock.now(), deadline).min(REMOVAL_TIMEOUT_MILLIS);
+            let change = Some(encode_change(&Change::Remove(self.id(), Leaving::SetAside)));
             let request = wire::ChangeMembersRequest { change, timeout_millis };
             let (request, timeout) =
                 (request.encode_to_vec().into(), Duration::from_millis(timeout_millis));
@@ -89,7 +90,7 @@ impl Node {
             };
             let leader = others.iter().position(|one| Some(one.id) == named);
             next = leader.unwrap_or((next + 1) % others.len());
-            self.env().clock.sleep(PAUSE).await;
+            self.env().clock.sleep(RETRY_DELAY).await;
         }
         Err(last)
     }
@@ -143,16 +144,16 @@ impl Node {
         deadline: Instant,
         last: &mut ChangeError,
     ) -> Result<(), ChangeError> {
-        let mut trail = Trail::new(self.watch_status());
-        let (mut turn, mut may_be_done, mut is_unknown) = (0, false, false);
+        let mut locator = LeaderLocator::new(self.watch_status());
+        let (mut attempt, mut may_be_done, mut is_unknown) = (0, false, false);
         loop {
             let mut named = None;
-            let result = match trail.target() {
+            let result = match locator.target() {
                 None => Err(ChangeError::NoLeader),
                 Some(leader) => {
                     *last = ChangeError::TimedOut;
                     if leader.id == self.id() {
-                        self.change_to_its_end(change.clone()).await
+                        self.change_in_background_task(change.clone()).await
                     } else {
                         self.forward_change(&leader, change, deadline, &mut named).await
                     }
@@ -169,18 +170,18 @@ impl Node {
                 // The leader closes the connections of a node that it removes before it responds.
                 Err(ChangeError::TimedOut) if self.is_own_removal(change) => {
                     (may_be_done, is_unknown) = (true, true);
-                    if !trail.missed(None).await {
+                    if !locator.missed(None).await {
                         return Err(ChangeError::Stopped);
                     }
                 }
                 Err(again @ (ChangeError::NoLeader | ChangeError::Busy)) => {
                     if again == ChangeError::NoLeader && !self.follows_another() {
-                        turn += 1;
-                        named = named.or_else(|| self.another(turn));
+                        attempt += 1;
+                        named = named.or_else(|| self.another(attempt));
                     }
                     *last = if is_unknown { ChangeError::TimedOut } else { again };
                     may_be_done = true;
-                    if !trail.missed(named).await {
+                    if !locator.missed(named).await {
                         return Err(ChangeError::Stopped);
                     }
                 }
@@ -207,11 +208,11 @@ impl Node {
 
     /// Returns one of the other members, in round-robin order. A node that was removed while it was
     /// the leader receives no further messages, so it has to query the others.
-    fn another(&self, turn: usize) -> Option<NodeId> {
+    fn another(&self, attempt: usize) -> Option<NodeId> {
         let status = self.status();
         let others = status.members.iter().map(|member| member.id).filter(|id| *id != self.id());
         let others: Vec<NodeId> = others.collect();
-        others.get(turn % others.len().max(1)).copied()
+        others.get(attempt % others.len().max(1)).copied()
     }
 
     async fn wait_visible(&self, change: &Change) -> Result<(), ChangeError> {
@@ -232,17 +233,18 @@ impl Node {
         named: &mut Option<NodeId>,
     ) -> Result<(), ChangeError> {
         let timeout_millis = millis_until(self.env().clock.now(), deadline);
-        let request = wire::ChangeMembersRequest { change: Some(asked(change)), timeout_millis };
+        let request =
+            wire::ChangeMembersRequest { change: Some(encode_change(change)), timeout_millis };
         let timeout = Duration::from_millis(timeout_millis);
         let request = request.encode_to_vec().into();
         let call = self.transport().call(leader, Method::ChangeMembers, request, timeout);
-        let answer = tokio::select! {
-            answer = call => answer,
+        let response = tokio::select! {
+            response = call => response,
             // The deposed leader may have made the change. Sending the same change to the new
             // leader is harmless.
             () = self.relay().deposed(leader.id) => return Err(ChangeError::NoLeader),
         };
-        match answer {
+        match response {
             Ok(bytes) => read_reply(wire::ChangeMembersReply::decode(bytes).unwrap_or_default()),
             Err(CallError::Interrupted(_)) => Err(ChangeError::TimedOut),
             Err(CallError::Refused(Refused::Removed(why)))

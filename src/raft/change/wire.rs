@@ -4,69 +4,71 @@ use super::plan::{Change, ChangeError, Leaving};
 use crate::quorum::QuorumNumbers;
 use crate::types;
 use k3s_server_base::proto::node as wire;
-use k3s_server_base::proto::node::change_members_reply::Result as Answer;
-use k3s_server_base::proto::node::change_members_request::Change as Asked;
+use k3s_server_base::proto::node::change_members_reply::Result as WireResult;
+use k3s_server_base::proto::node::change_members_request::Change as WireChange;
 use k3s_server_base::types::NodeId;
 
-pub(super) fn asked(change: &Change) -> Asked {
+pub(super) fn encode_change(change: &Change) -> WireChange {
     match change {
-        Change::AddLearner(member) => Asked::AddLearner(types::wire_member(member)),
-        Change::Remove(id, Leaving::SetAside) => Asked::SetAside(id.get()),
+        Change::AddLearner(member) => WireChange::AddLearner(types::wire_member(member)),
+        Change::Remove(id, Leaving::SetAside) => WireChange::SetAside(id.get()),
         // Only the leader abandons a learner, so `GivenUp` is never sent to a peer.
-        Change::Remove(id, Leaving::Removed | Leaving::GivenUp) => Asked::Remove(id.get()),
-        Change::Promote(id) => Asked::Promote(id.get()),
-        Change::Update(member) => Asked::Update(types::wire_member(member)),
+        Change::Remove(id, Leaving::Removed | Leaving::GivenUp) => WireChange::Remove(id.get()),
+        Change::Promote(id) => WireChange::Promote(id.get()),
+        Change::Update(member) => WireChange::Update(types::wire_member(member)),
         Change::Replace { old, new } => {
-            Asked::Replace(wire::Replacement { old: old.get(), new: new.get() })
+            WireChange::Replace(wire::Replacement { old: old.get(), new: new.get() })
         }
-        Change::TransferLeader(to) => Asked::TransferLeader(to.get()),
+        Change::TransferLeader(to) => WireChange::TransferLeader(to.get()),
     }
 }
 
-pub(super) fn wanted(asked: Asked) -> Change {
-    match asked {
-        Asked::AddLearner(member) => Change::AddLearner(types::member_from_wire(member)),
-        Asked::Remove(id) => Change::Remove(NodeId::new(id), Leaving::Removed),
-        Asked::SetAside(id) => Change::Remove(NodeId::new(id), Leaving::SetAside),
-        Asked::Promote(id) => Change::Promote(NodeId::new(id)),
-        Asked::Update(member) => Change::Update(types::member_from_wire(member)),
-        Asked::Replace(wire::Replacement { old, new }) => {
+pub(super) fn decode_change(wire_change: WireChange) -> Change {
+    match wire_change {
+        WireChange::AddLearner(member) => Change::AddLearner(types::member_from_wire(member)),
+        WireChange::Remove(id) => Change::Remove(NodeId::new(id), Leaving::Removed),
+        WireChange::SetAside(id) => Change::Remove(NodeId::new(id), Leaving::SetAside),
+        WireChange::Promote(id) => Change::Promote(NodeId::new(id)),
+        WireChange::Update(member) => Change::Update(types::member_from_wire(member)),
+        WireChange::Replace(wire::Replacement { old, new }) => {
             Change::Replace { old: NodeId::new(old), new: NodeId::new(new) }
         }
-        Asked::TransferLeader(to) => Change::TransferLeader(NodeId::new(to)),
+        WireChange::TransferLeader(to) => Change::TransferLeader(NodeId::new(to)),
     }
 }
 
 pub(super) fn reply(result: Result<(), ChangeError>) -> wire::ChangeMembersReply {
     let (result, numbers) = match result {
-        Ok(()) => (Answer::Done, None),
-        Err(ChangeError::NotFound) => (Answer::NotFound, None),
-        Err(ChangeError::NotLearner) => (Answer::NotLearner, None),
-        Err(ChangeError::NotReady) => (Answer::NotReady, None),
-        Err(ChangeError::TooManyLearners) => (Answer::TooManyLearners, None),
-        Err(ChangeError::QuorumLost(numbers)) => (Answer::QuorumLost, Some(numbers.to_wire())),
-        Err(ChangeError::Busy) => (Answer::Busy, None),
-        Err(ChangeError::NoLeader) => (Answer::NoLeader, None),
-        Err(ChangeError::TimedOut) => (Answer::TimedOut, None),
-        Err(ChangeError::Stopped) => (Answer::Stopped, None),
+        Ok(()) => (WireResult::Done, None),
+        Err(ChangeError::NotFound) => (WireResult::NotFound, None),
+        Err(ChangeError::NotLearner) => (WireResult::NotLearner, None),
+        Err(ChangeError::NotReady) => (WireResult::NotReady, None),
+        Err(ChangeError::TooManyLearners) => (WireResult::TooManyLearners, None),
+        Err(ChangeError::QuorumLost(numbers)) => (WireResult::QuorumLost, Some(numbers.to_wire())),
+        Err(ChangeError::Busy) => (WireResult::Busy, None),
+        Err(ChangeError::NoLeader) => (WireResult::NoLeader, None),
+        Err(ChangeError::TimedOut) => (WireResult::TimedOut, None),
+        Err(ChangeError::Stopped) => (WireResult::Stopped, None),
     };
     wire::ChangeMembersReply { result: result.into(), numbers }
 }
 
 pub(super) fn read_reply(reply: wire::ChangeMembersReply) -> Result<(), ChangeError> {
-    Err(match Answer::try_from(reply.result) {
-        Ok(Answer::Done) => return Ok(()),
-        Ok(Answer::NotFound) => ChangeError::NotFound,
-        Ok(Answer::NotLearner) => ChangeError::NotLearner,
-        Ok(Answer::NotReady) => ChangeError::NotReady,
-        Ok(Answer::TooManyLearners) => ChangeError::TooManyLearners,
-        Ok(Answer::QuorumLost) => {
+    Err(match WireResult::try_from(reply.result) {
+        Ok(WireResult::Done) => return Ok(()),
+        Ok(WireResult::NotFound) => ChangeError::NotFound,
+        Ok(WireResult::NotLearner) => ChangeError::NotLearner,
+        Ok(WireResult::NotReady) => ChangeError::NotReady,
+        Ok(WireResult::TooManyLearners) => ChangeError::TooManyLearners,
+        Ok(WireResult::QuorumLost) => {
             ChangeError::QuorumLost(QuorumNumbers::of_wire(reply.numbers.unwrap_or_default()))
         }
-        Ok(Answer::Busy) => ChangeError::Busy,
-        Ok(Answer::NoLeader) => ChangeError::NoLeader,
+        Ok(WireResult::Busy) => ChangeError::Busy,
+        Ok(WireResult::NoLeader) => ChangeError::NoLeader,
         // `Stopped` refers to the peer and not to this node. The result of the change is unknown.
-        Ok(Answer::TimedOut | Answer::Stopped | Answer::Unknown) | Err(_) => ChangeError::TimedOut,
+        Ok(WireResult::TimedOut | WireResult::Stopped | WireResult::Unknown) | Err(_) => {
+            ChangeError::TimedOut
+        }
     })
 }
 
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_and_every_answer_survives_the_way() {
+    fn every_change_and_result_round_trips() {
         for change in [
             Change::AddLearner(Member { replaces: Some(id(1)), ..member(2, true) }),
             Change::Remove(id(2), Leaving::Removed),
@@ -94,7 +96,7 @@ mod tests {
             Change::Replace { old: id(5), new: id(6) },
             Change::TransferLeader(id(7)),
         ] {
-            assert_eq!(wanted(asked(&change)), change);
+            assert_eq!(decode_change(encode_change(&change)), change);
         }
         let lost = QuorumNumbers { voters: 3, alive: 2, ..QuorumNumbers::default() };
         for error in [

@@ -39,21 +39,21 @@ impl CheckQuorum {
     }
 
     /// Returns whether this node, which has been the leader since `since`, may send heartbeats.
-    pub(crate) fn may_speak(&self, since: Now) -> bool {
-        let answered = self.raft.get().and_then(|raft| raft.borrow_watched().last_quorum_acked);
-        let answered = answered.map_or(since, |answered| since.max(*answered));
-        speaks(answered.elapsed(), self.silent_max)
+    pub(crate) fn may_send_heartbeats(&self, since: Now) -> bool {
+        let acknowledged = self.raft.get().and_then(|raft| raft.borrow_watched().last_quorum_acked);
+        let acknowledged = acknowledged.map_or(since, |acknowledged| since.max(*acknowledged));
+        sends_heartbeats(acknowledged.elapsed(), self.silent_max)
     }
 }
 
 /// Returns whether to send heartbeats after this long without a response from a quorum. Periods
 /// without and with heartbeats alternate, so that followers that become reachable again can keep
 /// this leader if they have not elected another one.
-fn speaks(unanswered: Duration, silent_max: Duration) -> bool {
-    let turn = (silent_max * 3 / 2).as_millis().max(1);
-    match unanswered.checked_sub(silent_max) {
+fn sends_heartbeats(unacknowledged: Duration, silent_max: Duration) -> bool {
+    let period = (silent_max * 3 / 2).as_millis().max(1);
+    match unacknowledged.checked_sub(silent_max) {
         None => true,
-        Some(more) => (more.as_millis() / turn) % 2 == 1,
+        Some(more) => (more.as_millis() / period) % 2 == 1,
     }
 }
 
@@ -62,9 +62,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_that_nobody_answers_is_silent_and_tries_again_later() {
+    fn leader_without_a_quorum_suspends_heartbeats_and_resumes_later() {
         let silent_max = Duration::from_millis(3_400);
-        for (unanswered, expected) in [
+        for (unacknowledged, expected) in [
             (0, true),
             (3_399, true),
             (3_400, false),
@@ -72,8 +72,12 @@ mod tests {
             (8_500, true),
             (13_600, false),
         ] {
-            let unanswered = Duration::from_millis(unanswered);
-            assert_eq!(speaks(unanswered, silent_max), expected, "{unanswered:?}");
+            let unacknowledged = Duration::from_millis(unacknowledged);
+            assert_eq!(
+                sends_heartbeats(unacknowledged, silent_max),
+                expected,
+                "{unacknowledged:?}"
+            );
         }
     }
 }

@@ -31,8 +31,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use crate::node::Shared;
-use crate::quorum::{Tally, Verdict};
-use crate::replication::wire::{self, AskVote, Transfer, Voted};
+use crate::quorum::{PollResult, Tally};
+use crate::replication::wire::{self, RaftVoteRequest, RaftVoteResponse, Transfer};
 use crate::transport::{Method, Refused, Transport};
 use crate::types;
 use crate::{Member, Node, Role, Status};
@@ -41,7 +41,7 @@ use k3s_server_base::types::{LogId, NodeId, Term, Vote};
 
 /// The delays before each round of pre-votes. Other voters may detect the loss of the leader
 /// slightly later, or not at all.
-const PAUSES: [Duration; 8] = [
+const ROUND_DELAYS: [Duration; 8] = [
     Duration::ZERO,
     Duration::from_millis(10),
     Duration::from_millis(20),
@@ -59,10 +59,10 @@ const ROUND: Duration = Duration::from_millis(500);
 const ELECTION: Duration = Duration::from_secs(1);
 
 /// The delay before probing a silent leader's host again after it has responded.
-const HOST_ANSWERED: Duration = Duration::from_millis(250);
+const HOST_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The backoff after all rounds of pre-votes have failed to elect a leader.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The failover state of a node: the leader that it considers lost, and the last leader that
 /// resigned.
@@ -101,7 +101,7 @@ struct Voter {
     /// The id of the last entry in the node's log.
     last: Option<LogId>,
     /// Whether the node may become the leader.
-    stands: bool,
+    is_eligible: bool,
 }
 
 /// Returns whether `voter` grants a pre-vote to a candidate that requests the vote `wants` and
@@ -110,8 +110,11 @@ struct Voter {
 /// vote.
 fn elects(voter: &Voter, lost: Option<Vote>, wants: Vote, last: Option<LogId>) -> bool {
     let same = lost == Some(voter.vote) && wants.term == next(voter.vote.term);
-    let better =
-        if voter.stands { (voter.last, voter.id) < (last, wants.node) } else { voter.last <= last };
+    let better = if voter.is_eligible {
+        (voter.last, voter.id) < (last, wants.node)
+    } else {
+        voter.last <= last
+    };
     same && better
 }
 
@@ -161,34 +164,37 @@ pub(crate) struct LeaderMonitor {
 impl LeaderMonitor {
     /// Monitors the leader and starts failovers until the node is dropped.
     pub(crate) async fn run(self, mut status: watch::Receiver<Status>) {
-        let mut rest = Duration::ZERO;
+        let mut delay = Duration::ZERO;
         loop {
             let leader = followed(&status.borrow_and_update());
             tokio::select! {
                 biased;
                 changed = status.changed() => {
-                    rest = Duration::ZERO;
+                    delay = Duration::ZERO;
                     if changed.is_err() {
                         return;
                     }
                 }
-                (lost, how) = self.loses(leader, rest) => {
+                (lost, how) = self.wait_for_loss(leader, delay) => {
                     let Some(shared) = self.node.upgrade() else { return };
                     let node = Node::of(shared);
                     node.failover().note(Some(lost));
-                    let filled = node.fill(lost, &*self.clock, &mut status).await;
+                    let replaced = node.try_to_succeed(lost, &*self.clock, &mut status).await;
                     node.failover().note(None);
-                    rest = if filled { Duration::ZERO } else { RETRY_PAUSE };
+                    delay = if replaced { Duration::ZERO } else { RETRY_BACKOFF };
                     if how == Loss::Host {
                         // Otherwise, calls on connections to the dead host would block for seconds.
                         self.transport.hang_up(lost.node);
                     }
-                    if filled {
+                    if replaced {
                         tracing::info!(leader = %lost.node, "the leader's {how}");
                     } else {
                         // A sole surviving node gets here repeatedly. `quorum_loss` reports that
                         // situation once.
-                        tracing::debug!(leader = %lost.node, "the leader's {how}; no successor was elected");
+                        tracing::debug!(
+                            leader = %lost.node,
+                            "the leader's {how}; no successor was elected"
+                        );
                     }
                 }
             }
@@ -196,11 +202,11 @@ impl LeaderMonitor {
     }
 
     /// Completes when `leader` is lost, and returns the way in which it was lost.
-    async fn loses(&self, leader: Option<Vote>, rest: Duration) -> (Vote, Loss) {
+    async fn wait_for_loss(&self, leader: Option<Vote>, delay: Duration) -> (Vote, Loss) {
         let Some(leader) = leader else { return std::future::pending().await };
         tokio::select! {
             () = self.transport.gone(leader.node) => (leader, Loss::Process),
-            () = self.is_off(leader.node, rest) => (leader, Loss::Host),
+            () = self.is_off(leader.node, delay) => (leader, Loss::Host),
             () = self.resigns(leader) => (leader, Loss::Links),
         }
     }
@@ -218,26 +224,28 @@ impl LeaderMonitor {
         std::future::pending().await
     }
 
-    /// Waits for `rest`, and then completes when the leader is silent and its host does not respond
-    /// either. The host is probed because a busy leader may be silent while its host still
+    /// Waits for `delay`, and then completes when the leader is silent and its host does not
+    /// respond either. The host is probed because a busy leader may be silent while its host still
     /// responds.
-    async fn is_off(&self, leader: NodeId, mut rest: Duration) {
+    async fn is_off(&self, leader: NodeId, mut delay: Duration) {
         loop {
-            self.clock.sleep(rest).await;
-            let Some(silence) = self.silence().await else { return std::future::pending().await };
-            rest = self.host_silent.saturating_sub(silence);
-            if rest.is_zero() {
+            self.clock.sleep(delay).await;
+            let Some(elapsed) = self.time_without_contact().await else {
+                return std::future::pending().await;
+            };
+            delay = self.host_silent.saturating_sub(elapsed);
+            if delay.is_zero() {
                 let is_off = self.transport.is_off(leader).await;
-                if is_off && self.silence().await.is_some_and(|now| silence <= now) {
+                if is_off && self.time_without_contact().await.is_some_and(|now| elapsed <= now) {
                     return;
                 }
-                rest = HOST_ANSWERED;
+                delay = HOST_PROBE_INTERVAL;
             }
         }
     }
 
     /// Returns the time since the last contact with the leader, or `None` if this node is stopping.
-    async fn silence(&self) -> Option<Duration> {
+    async fn time_without_contact(&self) -> Option<Duration> {
         Node::of(self.node.upgrade()?).leader_silent_for().await
     }
 }
@@ -246,14 +254,14 @@ impl Node {
     /// Runs rounds of pre-votes and tries to become the successor of `lost`. Returns true once this
     /// node no longer follows `lost`, and false if the rounds run out, in which case the election
     /// timeout applies.
-    async fn fill(
+    async fn try_to_succeed(
         &self,
         lost: Vote,
         clock: &dyn Clock,
         status: &mut watch::Receiver<Status>,
     ) -> bool {
-        for pause in PAUSES {
-            clock.sleep(pause).await;
+        for round_delay in ROUND_DELAYS {
+            clock.sleep(round_delay).await;
             if followed(&status.borrow()) != Some(lost) {
                 return true;
             }
@@ -277,48 +285,52 @@ impl Node {
     /// elect this node.
     async fn would_be_elected(&self, lost: Vote) -> bool {
         let Ok((own, members, sets)) = self.voter().await else { return false };
-        if own.vote != lost || !own.stands {
+        if own.vote != lost || !own.is_eligible {
             return false;
         }
         let mut tally = Tally::new(sets);
-        tally.heard(own.id, true);
-        tally.heard(lost.node, false);
+        tally.record(own.id, true);
+        tally.record(lost.node, false);
         let wants = Vote { term: next(lost.term), node: own.id, committed: false };
-        let mut ask = AskVote::new(types::raft_vote(wants), own.last.map(types::raft_log_id));
-        ask.leadership_transfer = true;
-        let request = wire::encode_vote(&ask);
+        let mut pre_vote =
+            RaftVoteRequest::new(types::raft_vote(wants), own.last.map(types::raft_log_id));
+        pre_vote.leadership_transfer = true;
+        let request = wire::encode_vote(&pre_vote);
         let others = members.iter().filter(|one| one.id != own.id && one.id != lost.node);
-        let mut answers: FuturesUnordered<_> = others
+        let mut responses: FuturesUnordered<_> = others
             .map(|member| {
                 let call = self.transport().call(member, Method::PreVote, request.clone(), ROUND);
                 async move {
-                    let answer = call.await.ok().and_then(|it| wire::decode_vote_reply(it).ok());
-                    (member.id, answer.is_some_and(|answer| answer.vote_granted))
+                    let response = call.await.ok().and_then(|it| wire::decode_vote_reply(it).ok());
+                    (member.id, response.is_some_and(|response| response.vote_granted))
                 }
             })
             .collect();
-        while tally.verdict() == Verdict::Open
-            && let Some((voter, granted)) = answers.next().await
+        while tally.poll_result() == PollResult::Open
+            && let Some((voter, granted)) = responses.next().await
         {
-            tally.heard(voter, granted);
+            tally.record(voter, granted);
         }
-        tally.verdict() == Verdict::Won
+        tally.poll_result() == PollResult::Won
     }
 
     /// Handles a pre-vote request that is marked as a leadership transfer.
-    pub(crate) async fn answer_successor(&self, request: &AskVote) -> Result<Bytes, Refused> {
+    pub(crate) async fn handle_failover_pre_vote(
+        &self,
+        request: &RaftVoteRequest,
+    ) -> Result<Bytes, Refused> {
         let (own, _members, _sets) = self.voter().await?;
         let (wants, last) = (types::vote(&request.vote), request.last_log_id.as_ref());
         let granted = elects(&own, self.failover().lost(), wants, last.map(types::log_id));
         let (vote, end) = (types::raft_vote(own.vote), own.last.map(types::raft_log_id));
-        Ok(wire::encode_vote_reply(&Voted::new(vote, end, granted)))
+        Ok(wire::encode_vote_reply(&RaftVoteResponse::new(vote, end, granted)))
     }
 
     /// Returns this node's election state, the voting members, and the voter sets of the
     /// membership.
     async fn voter(&self) -> Result<(Voter, Vec<Member>, Vec<BTreeSet<NodeId>>), Refused> {
-        let (id, stands) = (self.id(), self.vote_guard().is_over());
-        let look = self.raft().with_raft_state(move |state| {
+        let (id, is_eligible) = (self.id(), self.vote_guard().is_over());
+        let query = self.raft().with_raft_state(move |state| {
             let membership = state.membership_state.effective();
             let sets = membership.membership().get_joint_config().iter();
             let sets: Vec<BTreeSet<NodeId>> =
@@ -326,11 +338,11 @@ impl Node {
             let votes = |id: NodeId| sets.iter().any(|set| set.contains(&id));
             let mut members = types::members(membership.membership());
             members.retain(|member| votes(member.id));
-            let stands = stands && votes(id);
+            let is_eligible = is_eligible && votes(id);
             let last = state.log_ids.last().map(types::log_id);
-            (Voter { id, vote: types::vote(state.vote_ref()), last, stands }, members, sets)
+            (Voter { id, vote: types::vote(state.vote_ref()), last, is_eligible }, members, sets)
         });
-        look.await.map_err(|_fatal| Refused::NotReady("stopping".to_owned()))
+        query.await.map_err(|_fatal| Refused::NotReady("stopping".to_owned()))
     }
 }
 
@@ -351,9 +363,9 @@ mod tests {
     /// candidate's log, and whether the pre-vote is granted. The voter is node 2, which follows
     /// node 1 in term 3, and whose log ends at index 7.
     #[test]
-    fn only_who_lost_the_same_leader_elects_and_only_the_best() {
+    fn pre_vote_requires_the_same_lost_leader_and_the_best_candidate() {
         let leader = vote(3, 1, true);
-        let voter = Voter { id: NodeId::new(2), vote: leader, last: end(7), stands: true };
+        let voter = Voter { id: NodeId::new(2), vote: leader, last: end(7), is_eligible: true };
         for (lost, wants, last, expected) in [
             (Some(leader), vote(4, 3, false), end(7), true),
             (Some(leader), vote(4, 3, false), end(8), true),
@@ -365,8 +377,11 @@ mod tests {
             assert_eq!(elects(&voter, lost, wants, last), expected, "{lost:?} {wants} {last:?}");
         }
         let equal = Voter { id: NodeId::new(4), ..voter };
-        assert!(!elects(&equal, Some(leader), vote(4, 3, false), end(7)), "it stands itself");
-        let cautious = Voter { stands: false, ..equal };
+        assert!(
+            !elects(&equal, Some(leader), vote(4, 3, false), end(7)),
+            "the voter is a candidate itself"
+        );
+        let cautious = Voter { is_eligible: false, ..equal };
         assert!(elects(&cautious, Some(leader), vote(4, 3, false), end(7)));
     }
 

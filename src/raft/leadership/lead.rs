@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::leader_tasks::{Duties, Duty, Peer, View, is_backed, successor};
+use super::leader_tasks::{LeaderTask, LeaderTasks, Peer, View, is_backed, successor};
 use crate::change::{Change, ChangeError, Leaving, Roster};
 use crate::node::Shared;
 use crate::quorum::majority;
@@ -30,20 +30,20 @@ use k3s_server_store::command::Command;
 const TICK: Duration = Duration::from_secs(1);
 
 /// The timeout of one leader task.
-const DUTY: Duration = Duration::from_secs(10);
+const TASK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a stopping leader waits for its successor.
-const STEP_ASIDE: Duration = Duration::from_secs(2);
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for transferring leadership to a named successor.
-const HAND_OVER: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time that accepted proposals get to finish before a leadership transfer.
-const LAST_OFFERS: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs the periodic checks and the leader's tasks until the node is dropped.
 pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>, learner_silent_max: Duration) {
-    let mut duties = (Term::default(), Duties::new(learner_silent_max));
+    let mut tasks = (Term::default(), LeaderTasks::new(learner_silent_max));
     let mut warned = None;
     loop {
         clock.sleep(TICK).await;
@@ -53,13 +53,13 @@ pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>, learner_silen
         warn_of_even_voters(&status, &mut warned);
         if status.role != Role::Leader {
             node.wal().set_backed(false);
-            node.look_for_a_leader(&status).await;
+            node.check_leader_contact(&status).await;
             continue;
         }
-        if duties.0 != status.term {
-            duties = (status.term, Duties::new(learner_silent_max));
+        if tasks.0 != status.term {
+            tasks = (status.term, LeaderTasks::new(learner_silent_max));
         }
-        node.look_and_act(&mut duties.1).await;
+        node.run_leader_tasks(&mut tasks.1).await;
     }
 }
 
@@ -72,12 +72,12 @@ fn warn_of_even_voters(status: &Status, warned: &mut Option<usize>) {
         return;
     }
     if warned.replace(voters) != Some(voters) {
-        let bears = voters.div_ceil(2) - 1;
+        let tolerated = voters.div_ceil(2) - 1;
         announce!(
             EventId::EvenVoters,
             { fields::COUNT } = voters,
             "the cluster has an even number of voters ({voters}): it tolerates the loss of \
-             {bears}, the same as with {}",
+             {tolerated}, the same as with {}",
             voters - 1
         );
     }
@@ -106,7 +106,7 @@ impl Node {
         alive
     }
 
-    async fn look_and_act(&self, duties: &mut Duties) {
+    async fn run_leader_tasks(&self, tasks: &mut LeaderTasks) {
         let Ok(roster) = self.roster().await else { return };
         let alive = self.probe(&roster).await;
         self.check_links_of_leader(&roster, &alive);
@@ -115,7 +115,7 @@ impl Node {
         }
         if !roster.settled {
             self.wal().set_backed(false);
-            self.hear_of(&roster, &alive);
+            self.update_quorum_state(&roster, &alive);
             return;
         }
         let view = match self.view_of(&roster, &alive) {
@@ -125,42 +125,50 @@ impl Node {
                 return;
             }
         };
-        self.take_notice(&roster, &view);
-        self.hear_of(&roster, &alive);
+        self.update_free_space(&roster, &view);
+        self.update_quorum_state(&roster, &alive);
         self.wal().set_backed(is_backed(&view));
-        for duty in duties.decide(self.env().clock.now(), &view) {
-            match tokio::time::timeout(DUTY, self.carry_out(duty, &roster)).await {
+        for task in tasks.decide(self.env().clock.now(), &view) {
+            match tokio::time::timeout(TASK_TIMEOUT, self.run_task(task, &roster)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(?duty, %error, "a leader task failed and will be retried")
+                    tracing::debug!(
+                        duty = ?task,
+                        %error,
+                        "a leader task failed and will be retried"
+                    );
                 }
                 Err(_elapsed) => {
-                    tracing::debug!(?duty, "a leader task timed out after {} s", DUTY.as_secs())
+                    tracing::debug!(
+                        duty = ?task,
+                        "a leader task timed out after {} s",
+                        TASK_TIMEOUT.as_secs()
+                    );
                 }
             }
         }
     }
 
     /// Records whether a quorum of the voters responds and has free space.
-    fn take_notice(&self, roster: &Roster, view: &View) {
-        let there = view.peers.iter().filter(|peer| peer.stalled.is_some());
-        let has_room = there.filter(|peer| !peer.full).map(|peer| peer.id);
-        let others: BTreeSet<NodeId> = has_room.collect();
+    fn update_free_space(&self, roster: &Roster, view: &View) {
+        let responding = view.peers.iter().filter(|peer| peer.stalled.is_some());
+        let with_space = responding.filter(|peer| !peer.full).map(|peer| peer.id);
+        let others: BTreeSet<NodeId> = with_space.collect();
 
         let voters = roster.voters();
         let others = voters.intersection(&others).count();
         let all = others + usize::from(!view.full && voters.contains(&self.id()));
         let needed = majority(voters.len());
         if needed <= all {
-            self.room().note(self.env().clock.now(), needed <= others);
+            self.space_reports().note(self.env().clock.now(), needed <= others);
         }
     }
 
     /// Updates the detection of quorum loss. A voter that receives no entries counts as missing,
     /// because it cannot acknowledge writes any more than a voter that is down.
-    fn hear_of(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
-        let there = alive.keys().copied().filter(|id| !self.loses_entries_to(*id)).collect();
-        self.hear(&roster.voters(), &there, true);
+    fn update_quorum_state(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
+        let responding = alive.keys().copied().filter(|id| !self.loses_entries_to(*id)).collect();
+        self.record_probe(&roster.voters(), &responding, true);
     }
 
     /// Collects the cluster view from which the leader's tasks are decided.
@@ -200,16 +208,20 @@ impl Node {
             full: self.is_full(),
             joint: roster.joint,
             peers: peers.collect(),
-            strangers: ids(|member, retired| !member && !retired),
-            ghosts: ids(|member, retired| member && retired),
+            unretired: ids(|member, retired| !member && !retired),
+            retired_members: ids(|member, retired| member && retired),
             format_due: format_due(self.format(), &members, &known),
         })
     }
 
-    pub(crate) async fn carry_out(&self, duty: Duty, roster: &Roster) -> Result<(), ChangeError> {
-        match duty {
-            Duty::FinishChange => self.finish_change(roster).await,
-            Duty::HandOver(to) => {
+    pub(crate) async fn run_task(
+        &self,
+        task: LeaderTask,
+        roster: &Roster,
+    ) -> Result<(), ChangeError> {
+        match task {
+            LeaderTask::FinishChange => self.finish_change(roster).await,
+            LeaderTask::HandOver(to) => {
                 self.hand_over(to, roster).await?;
                 let stalled = self.wal().stalled_for().unwrap_or_default();
                 let millis = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);
@@ -224,12 +236,12 @@ impl Node {
                 );
                 Ok(())
             }
-            Duty::Promote(id) => self.change_to_its_end(Change::Promote(id)).await,
-            Duty::Replace { old, new } => {
-                self.change_to_its_end(Change::Replace { old, new }).await
+            LeaderTask::Promote(id) => self.change_in_background_task(Change::Promote(id)).await,
+            LeaderTask::Replace { old, new } => {
+                self.change_in_background_task(Change::Replace { old, new }).await
             }
-            Duty::GiveUp(id, idle) => {
-                self.change_to_its_end(Change::Remove(id, Leaving::GivenUp)).await?;
+            LeaderTask::GiveUp(id, idle) => {
+                self.change_in_background_task(Change::Remove(id, Leaving::GivenUp)).await?;
                 announce!(
                     EventId::LearnerGivenUp,
                     { fields::PEER } = %roster.name(id),
@@ -239,9 +251,11 @@ impl Node {
                 );
                 Ok(())
             }
-            Duty::Retire(id) => self.retire(id, roster.why_left(id)).await,
-            Duty::Evict(id) => self.change_to_its_end(Change::Remove(id, Leaving::Removed)).await,
-            Duty::RaiseFormat(format) => self.raise_format(format).await,
+            LeaderTask::Retire(id) => self.retire(id, roster.retirement_reason(id)).await,
+            LeaderTask::Evict(id) => {
+                self.change_in_background_task(Change::Remove(id, Leaving::Removed)).await
+            }
+            LeaderTask::RaiseFormat(format) => self.raise_format(format).await,
         }
     }
 
@@ -259,7 +273,7 @@ impl Node {
         let release = versions::own().name.to_owned();
         let raise = cluster_change::Change::RaiseFormat(RaiseFormat { format, release });
         let command = Command::Cluster(ClusterChange { change: Some(raise) });
-        let deadline = self.env().clock.now() + DUTY;
+        let deadline = self.env().clock.now() + TASK_TIMEOUT;
         let proposed = self.propose(command, deadline).await;
         proposed.map(drop).map_err(|error| match error {
             ProposeError::TimedOut => ChangeError::TimedOut,
@@ -282,12 +296,12 @@ impl Node {
             return Err(ChangeError::NotFound);
         }
         let view = self.view(roster).await.map_err(|_store| ChangeError::Stopped)?;
-        self.hand_over_as_seen(to, &view).await
+        self.hand_over_with_view(to, &view).await
     }
 
     /// Transfers leadership based on an existing cluster view. The view is reused because
     /// collecting one takes a second if a member does not respond.
-    async fn hand_over_as_seen(&self, to: NodeId, view: &View) -> Result<(), ChangeError> {
+    async fn hand_over_with_view(&self, to: NodeId, view: &View) -> Result<(), ChangeError> {
         let able = |peer: &Peer| peer.id == to && peer.can_lead(view.last_index);
         if !view.peers.iter().any(able) {
             return Err(ChangeError::NotReady);
@@ -295,14 +309,14 @@ impl Node {
         // New commands wait for the next leader, while this node completes those that it has
         // accepted. The lock blocks new commands from its first poll until this function returns,
         // even if waiting for the accepted commands times out.
-        let mut closing = std::pin::pin!(self.offers().write());
-        let _closed = tokio::time::timeout(LAST_OFFERS, &mut closing).await;
+        let mut closing = std::pin::pin!(self.proposal_lock().write());
+        let _closed = tokio::time::timeout(DRAIN_TIMEOUT, &mut closing).await;
         let mut status = self.watch_status();
         let triggered = self.raft().trigger().transfer_leader(to.get()).await;
         triggered.map_err(|_fatal| ChangeError::Stopped)?;
         let me = self.id();
         let taken = status.wait_for(|status| status.leader.is_some_and(|leader| leader != me));
-        match tokio::time::timeout(HAND_OVER, taken).await {
+        match tokio::time::timeout(TRANSFER_TIMEOUT, taken).await {
             Ok(Ok(status)) if status.leader == Some(to) => Ok(()),
             // A different node won the election. The caller retries with that leader.
             Ok(Ok(_)) => Err(ChangeError::NoLeader),
@@ -312,10 +326,13 @@ impl Node {
     }
 
     /// Transfers leadership to the most suitable other voter.
-    pub(crate) async fn step_aside(&self, roster: &Roster) -> Result<(), ChangeError> {
+    pub(crate) async fn transfer_to_best_successor(
+        &self,
+        roster: &Roster,
+    ) -> Result<(), ChangeError> {
         let view = self.view(roster).await.map_err(|_store| ChangeError::Stopped)?;
         let to = successor(&view).ok_or(ChangeError::NotReady)?;
-        self.hand_over_as_seen(to, &view).await
+        self.hand_over_with_view(to, &view).await
     }
 
     /// Sets whether this node is about to stop. A leader does not transfer leadership to such a
@@ -335,12 +352,12 @@ impl Node {
             if let Ok(roster) = self.roster().await
                 && 1 < roster.voters().len()
             {
-                let left = self.step_aside(&roster).await;
+                let left = self.transfer_to_best_successor(&roster).await;
                 tracing::debug!(?left, "attempted to transfer leadership before stopping");
             }
         };
         // If the transfer times out, the other voters elect a leader as usual.
-        let _elapsed = tokio::time::timeout(STEP_ASIDE, leave).await;
+        let _elapsed = tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, leave).await;
     }
 }
 
@@ -353,16 +370,16 @@ mod tests {
 
     /// `hand_over` relies on this behaviour of the lock that counts the proposals in progress.
     #[test]
-    fn door_is_closed_from_the_first_look_until_the_one_who_closed_it_goes() {
-        let offers = RwLock::new(());
-        let inside = offers.try_read().unwrap();
+    fn pending_write_lock_blocks_readers_until_it_is_dropped() {
+        let proposal_lock = RwLock::new(());
+        let inside = proposal_lock.try_read().unwrap();
         {
-            let mut closing = pin!(offers.write());
-            assert!(closing.as_mut().now_or_never().is_none(), "one is inside");
-            assert!(offers.try_read().is_err());
+            let mut closing = pin!(proposal_lock.write());
+            assert!(closing.as_mut().now_or_never().is_none(), "a reader still holds the lock");
+            assert!(proposal_lock.try_read().is_err());
             drop(inside);
             assert!(closing.as_mut().now_or_never().is_some());
         }
-        assert!(offers.try_read().is_ok(), "open again");
+        assert!(proposal_lock.try_read().is_ok(), "readers are admitted again");
     }
 }

@@ -2,8 +2,8 @@
 //! stuck, or transferring leadership.
 //!
 //! This is a state machine without I/O. [`super::lead`] passes it a view of the cluster once a
-//! second, and performs each [`Duty`] that it returns. `change` checks every membership change
-//! again, against the same members, before it is proposed.
+//! second, and performs each [`LeaderTask`] that it returns. `change` checks every membership
+//! change again, against the same members, before it is proposed.
 //!
 //! # Invariants
 //!
@@ -77,16 +77,16 @@ pub(crate) struct View {
     pub(crate) joint: bool,
     pub(crate) peers: Vec<Peer>,
     /// The nodes that have started at some time, are not members, and are not recorded as retired.
-    pub(crate) strangers: BTreeSet<NodeId>,
+    pub(crate) unretired: BTreeSet<NodeId>,
     /// The members that are recorded as retired but have not been removed yet.
-    pub(crate) ghosts: BTreeSet<NodeId>,
+    pub(crate) retired_members: BTreeSet<NodeId>,
     /// The newest data format that all members can read, if it is newer than the current one.
     pub(crate) format_due: Option<u32>,
 }
 
 /// A maintenance task for the leader to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Duty {
+pub(crate) enum LeaderTask {
     /// Complete the second step of a joint membership change.
     FinishChange,
     /// Transfer leadership to this voter.
@@ -112,11 +112,11 @@ pub(crate) enum Duty {
 
 /// The state that the leader keeps between checks. It is reset in every term.
 #[derive(Clone, Debug)]
-pub(crate) struct Duties {
+pub(crate) struct LeaderTasks {
     /// The time without a response after which a learner is removed.
     silent_max: Duration,
     joint_before: bool,
-    strangers_before: BTreeSet<NodeId>,
+    unretired_before: BTreeSet<NodeId>,
     format_due_before: Option<u32>,
     handed_over_at: Option<Instant>,
     progress: BTreeMap<NodeId, Progress>,
@@ -127,21 +127,21 @@ pub(crate) struct Duties {
 struct Progress {
     matched: Option<LogIndex>,
     moved_at: Instant,
-    heard_at: Instant,
+    responded_at: Instant,
 }
 
-impl Default for Duties {
+impl Default for LeaderTasks {
     fn default() -> Self {
         Self::new(limits::LEARNER_SILENT_MAX)
     }
 }
 
-impl Duties {
+impl LeaderTasks {
     pub(crate) const fn new(silent_max: Duration) -> Self {
         Self {
             silent_max,
             joint_before: false,
-            strangers_before: BTreeSet::new(),
+            unretired_before: BTreeSet::new(),
             format_due_before: None,
             handed_over_at: None,
             progress: BTreeMap::new(),
@@ -149,27 +149,28 @@ impl Duties {
     }
 
     /// Returns the tasks that are due now.
-    pub(crate) fn decide(&mut self, now: Instant, view: &View) -> Vec<Duty> {
-        let mut duties = Vec::new();
-        duties.extend(self.hand_over(now, view));
+    pub(crate) fn decide(&mut self, now: Instant, view: &View) -> Vec<LeaderTask> {
+        let mut tasks = Vec::new();
+        tasks.extend(self.hand_over(now, view));
         let joint_before = std::mem::replace(&mut self.joint_before, view.joint);
         if view.joint {
             // No other membership change is possible until the joint membership is completed.
-            duties.extend(joint_before.then_some(Duty::FinishChange));
-            return duties;
+            tasks.extend(joint_before.then_some(LeaderTask::FinishChange));
+            return tasks;
         }
-        self.judge_learners(now, view, &mut duties);
-        duties.extend(view.ghosts.iter().copied().map(Duty::Evict));
-        let seen_twice = view.strangers.intersection(&self.strangers_before);
-        duties.extend(seen_twice.copied().map(Duty::Retire));
-        self.strangers_before.clone_from(&view.strangers);
+        self.check_learners(now, view, &mut tasks);
+        tasks.extend(view.retired_members.iter().copied().map(LeaderTask::Evict));
+        let seen_twice = view.unretired.intersection(&self.unretired_before);
+        tasks.extend(seen_twice.copied().map(LeaderTask::Retire));
+        self.unretired_before.clone_from(&view.unretired);
         let due_before = std::mem::replace(&mut self.format_due_before, view.format_due);
-        duties
-            .extend(view.format_due.filter(|due| due_before == Some(*due)).map(Duty::RaiseFormat));
-        duties
+        tasks.extend(
+            view.format_due.filter(|due| due_before == Some(*due)).map(LeaderTask::RaiseFormat),
+        );
+        tasks
     }
 
-    fn hand_over(&mut self, now: Instant, view: &View) -> Option<Duty> {
+    fn hand_over(&mut self, now: Instant, view: &View) -> Option<LeaderTask> {
         let hangs = limits::HAND_OVER_STALL <= view.stalled;
         let fills = limits::HAND_OVER_STALL_MIN <= view.stalled
             && limits::HAND_OVER_BYTES <= view.waiting_bytes;
@@ -179,49 +180,49 @@ impl Duties {
         }
         let to = successor(view)?;
         self.handed_over_at = Some(now);
-        Some(Duty::HandOver(to))
+        Some(LeaderTask::HandOver(to))
     }
 
-    fn judge_learners(&mut self, now: Instant, view: &View, duties: &mut Vec<Duty>) {
-        let stays = |peer: &&Peer| peer.learner && !view.ghosts.contains(&peer.id);
+    fn check_learners(&mut self, now: Instant, view: &View, tasks: &mut Vec<LeaderTask>) {
+        let stays = |peer: &&Peer| peer.learner && !view.retired_members.contains(&peer.id);
         let learners = || view.peers.iter().filter(stays);
         self.progress.retain(|id, _| learners().any(|learner| learner.id == *id));
         for learner in learners() {
             let progress = self.progress.entry(learner.id).or_insert(Progress {
                 matched: learner.matched,
                 moved_at: now,
-                heard_at: now,
+                responded_at: now,
             });
             if learner.is_alive() {
-                progress.heard_at = now;
+                progress.responded_at = now;
             }
             if progress.matched != learner.matched || learner.has_caught_up(view.last_index) {
                 *progress = Progress { matched: learner.matched, moved_at: now, ..*progress };
             }
-            duties.extend(judge(now, view, learner, *progress, self.silent_max));
+            tasks.extend(task_for_learner(now, view, learner, *progress, self.silent_max));
         }
     }
 }
 
-fn judge(
+fn task_for_learner(
     now: Instant,
     view: &View,
     learner: &Peer,
     progress: Progress,
     silent_max: Duration,
-) -> Option<Duty> {
+) -> Option<LeaderTask> {
     if learner.is_alive() && learner.has_caught_up(view.last_index) {
         return Some(match learner.replaces {
-            Some(old) => Duty::Replace { old, new: learner.id },
-            None => Duty::Promote(learner.id),
+            Some(old) => LeaderTask::Replace { old, new: learner.id },
+            None => LeaderTask::Promote(learner.id),
         });
     }
-    let silent = now.saturating_duration_since(progress.heard_at);
+    let silent = now.saturating_duration_since(progress.responded_at);
     let stuck = now.saturating_duration_since(progress.moved_at);
     if silent_max <= silent {
-        Some(Duty::GiveUp(learner.id, silent))
+        Some(LeaderTask::GiveUp(learner.id, silent))
     } else if limits::LEARNER_STUCK_MAX <= stuck {
-        Some(Duty::GiveUp(learner.id, stuck))
+        Some(LeaderTask::GiveUp(learner.id, stuck))
     } else {
         None
     }
@@ -293,90 +294,90 @@ mod tests {
     }
 
     #[test]
-    fn learner_gets_its_vote_when_it_has_the_log_and_answers() {
+    fn learner_is_promoted_when_it_has_caught_up_and_responds() {
         let start = Instant::now();
         for (peer, expected) in [
-            (learner(2, Some(1_000)), vec![Duty::Promote(id(2))]),
-            (learner(2, Some(1_000 - LAG_MAX)), vec![Duty::Promote(id(2))]),
+            (learner(2, Some(1_000)), vec![LeaderTask::Promote(id(2))]),
+            (learner(2, Some(1_000 - LAG_MAX)), vec![LeaderTask::Promote(id(2))]),
             (learner(2, Some(999 - LAG_MAX)), vec![]),
             (learner(2, None), vec![]),
             (dead(learner(2, Some(1_000))), vec![]),
             (voter(2), vec![]),
             (
                 Peer { replaces: Some(id(7)), ..learner(2, Some(1_000)) },
-                vec![Duty::Replace { old: id(7), new: id(2) }],
+                vec![LeaderTask::Replace { old: id(7), new: id(2) }],
             ),
         ] {
-            let decided = Duties::default().decide(start, &view(&[voter(3), peer.clone()]));
+            let decided = LeaderTasks::default().decide(start, &view(&[voter(3), peer.clone()]));
             assert_eq!(decided, expected, "{peer:?}");
         }
     }
 
     #[test]
-    fn learner_that_is_stuck_is_given_up_and_delays_nobody() {
-        let (mut duties, start) = (Duties::default(), Instant::now());
+    fn stuck_learner_is_removed_and_delays_no_other() {
+        let (mut tasks, start) = (LeaderTasks::default(), Instant::now());
         let silent = dead(learner(2, None));
-        assert_eq!(duties.decide(start, &view(std::slice::from_ref(&silent))), []);
+        assert_eq!(tasks.decide(start, &view(std::slice::from_ref(&silent))), []);
         let other = learner(3, Some(1_000));
         let both = view(&[silent.clone(), other]);
-        assert_eq!(duties.decide(start + secs(60), &both), [Duty::Promote(id(3))]);
+        assert_eq!(tasks.decide(start + secs(60), &both), [LeaderTask::Promote(id(3))]);
         let late = start + limits::LEARNER_SILENT_MAX;
-        let decided = duties.decide(late, &view(&[silent]));
-        assert_eq!(decided, [Duty::GiveUp(id(2), limits::LEARNER_SILENT_MAX)]);
+        let decided = tasks.decide(late, &view(&[silent]));
+        assert_eq!(decided, [LeaderTask::GiveUp(id(2), limits::LEARNER_SILENT_MAX)]);
     }
 
     #[test]
-    fn learner_that_moves_or_is_being_filled_keeps_its_place() {
-        let (mut duties, start) = (Duties::default(), Instant::now());
+    fn learner_that_progresses_or_receives_a_snapshot_is_kept() {
+        let (mut tasks, start) = (LeaderTasks::default(), Instant::now());
         let minutes = |minutes: u64| start + secs(60 * minutes);
         for minute in 0..60 {
             let moving = learner(2, Some(minute));
-            assert_eq!(duties.decide(minutes(minute), &view(&[moving])), [], "{minute}");
+            assert_eq!(tasks.decide(minutes(minute), &view(&[moving])), [], "{minute}");
         }
         // The learner responds but makes no progress, as during a snapshot transfer. It gets a
         // longer timeout, but not an unlimited one.
-        let standing = view(&[learner(2, Some(59))]);
+        let stuck_view = view(&[learner(2, Some(59))]);
         let give_up = limits::LEARNER_STUCK_MAX;
-        assert_eq!(duties.decide(minutes(59) + give_up - secs(1), &standing), []);
-        let decided = duties.decide(minutes(59) + give_up, &standing);
-        assert_eq!(decided, [Duty::GiveUp(id(2), give_up)]);
+        assert_eq!(tasks.decide(minutes(59) + give_up - secs(1), &stuck_view), []);
+        let decided = tasks.decide(minutes(59) + give_up, &stuck_view);
+        assert_eq!(decided, [LeaderTask::GiveUp(id(2), give_up)]);
     }
 
     #[test]
-    fn a_learner_that_has_all_waits_for_its_vote_for_as_long_as_it_takes() {
-        let (mut duties, start) = (Duties::default(), Instant::now());
+    fn caught_up_learner_never_times_out() {
+        let (mut tasks, start) = (LeaderTasks::default(), Instant::now());
         let ready = view(&[dead(voter(3)), learner(2, Some(1_000))]);
         for hour in 0..3 {
-            let decided = duties.decide(start + secs(3_600 * hour), &ready);
-            assert_eq!(decided, [Duty::Promote(id(2))]);
+            let decided = tasks.decide(start + secs(3_600 * hour), &ready);
+            assert_eq!(decided, [LeaderTask::Promote(id(2))]);
         }
     }
 
     #[test]
-    fn a_card_that_pauses_moves_no_leadership_and_one_that_hangs_does() {
+    fn leadership_is_transferred_for_a_hung_card_but_not_for_a_short_stall() {
         let start = Instant::now();
         let hand_over = |stalled, waiting_bytes| {
             let view = View { stalled, waiting_bytes, ..view(&[voter(2), voter(3)]) };
-            Duties::default().decide(start, &view)
+            LeaderTasks::default().decide(start, &view)
         };
-        assert_eq!(hand_over(secs(12), 1 << 20), [], "the others bridge it");
-        assert_eq!(hand_over(limits::HAND_OVER_STALL, 0), [Duty::HandOver(id(2))]);
-        assert_eq!(hand_over(secs(4), limits::HAND_OVER_BYTES), [Duty::HandOver(id(2))]);
+        assert_eq!(hand_over(secs(12), 1 << 20), [], "the followers' cards cover the stall");
+        assert_eq!(hand_over(limits::HAND_OVER_STALL, 0), [LeaderTask::HandOver(id(2))]);
+        assert_eq!(hand_over(secs(4), limits::HAND_OVER_BYTES), [LeaderTask::HandOver(id(2))]);
         assert_eq!(hand_over(secs(2), limits::HAND_OVER_BYTES), []);
     }
 
     #[test]
-    fn a_hand_over_that_failed_rests_before_the_next() {
-        let (mut duties, start) = (Duties::default(), Instant::now());
+    fn failed_transfer_is_retried_only_after_a_cooldown() {
+        let (mut tasks, start) = (LeaderTasks::default(), Instant::now());
         let hung = View { stalled: limits::HAND_OVER_STALL, ..view(&[voter(2), voter(3)]) };
-        assert_eq!(duties.decide(start, &hung), [Duty::HandOver(id(2))]);
-        assert_eq!(duties.decide(start + secs(1), &hung), []);
+        assert_eq!(tasks.decide(start, &hung), [LeaderTask::HandOver(id(2))]);
+        assert_eq!(tasks.decide(start + secs(1), &hung), []);
         let rested = start + limits::HAND_OVER_COOLDOWN;
-        assert_eq!(duties.decide(rested, &hung), [Duty::HandOver(id(2))]);
+        assert_eq!(tasks.decide(rested, &hung), [LeaderTask::HandOver(id(2))]);
     }
 
     #[test]
-    fn the_voter_that_lacks_least_succeeds_if_its_card_answers() {
+    fn successor_is_the_voter_with_the_longest_log_and_a_responsive_card() {
         let behind =
             |number, by| Peer { matched: Some(LogIndex::new(1_000 - by)), ..voter(number) };
         let slow = |number| Peer { stalled: Some(limits::CARD_SLOW), ..voter(number) };
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_backed_by_a_majority_without_it_that_writes_at_once() {
+    fn leader_is_backed_if_its_followers_are_a_quorum_without_stalls() {
         let behind = Peer { matched: Some(LogIndex::new(1)), ..voter(3) };
         let slow = Peer { stalled: Some(2 * limits::WAL_GRACE), ..voter(3) };
         for (peers, expected) in [
@@ -425,41 +426,37 @@ mod tests {
     }
 
     #[test]
-    fn format_that_everybody_reads_is_raised_at_the_second_look() {
-        let (mut duties, start) = (Duties::default(), Instant::now());
+    fn format_that_all_members_read_is_raised_at_the_second_check() {
+        let (mut tasks, start) = (LeaderTasks::default(), Instant::now());
         let due = |format_due| View { format_due, ..view(&[voter(2), voter(3)]) };
         for (format_due, expected) in [
             (Some(2), vec![]),
-            (Some(2), vec![Duty::RaiseFormat(2)]),
+            (Some(2), vec![LeaderTask::RaiseFormat(2)]),
             (Some(3), vec![]),
             (None, vec![]),
             (Some(3), vec![]),
-            (Some(3), vec![Duty::RaiseFormat(3)]),
+            (Some(3), vec![LeaderTask::RaiseFormat(3)]),
         ] {
-            assert_eq!(duties.decide(start, &due(format_due)), expected, "{format_due:?}");
+            assert_eq!(tasks.decide(start, &due(format_due)), expected, "{format_due:?}");
         }
         let joint = View { joint: true, ..due(Some(3)) };
-        assert_eq!(
-            duties.decide(start, &joint),
-            [],
-            "while members change nobody is sure who they are"
-        );
+        assert_eq!(tasks.decide(start, &joint), [], "the membership is joint");
     }
 
     #[test]
-    fn what_a_dead_leader_left_half_done_is_finished_after_a_second_look() {
-        let (mut duties, start) = (Duties::default(), Instant::now());
+    fn incomplete_change_is_finished_at_the_second_check() {
+        let (mut tasks, start) = (LeaderTasks::default(), Instant::now());
         let joint = View { joint: true, ..view(&[voter(2), learner(3, Some(1_000))]) };
-        assert_eq!(duties.decide(start, &joint), [], "perhaps it is being done now");
-        assert_eq!(duties.decide(start, &joint), [Duty::FinishChange], "and no promotion");
-        let gone = View { strangers: [id(9)].into(), ..view(&[voter(2)]) };
-        assert_eq!(duties.decide(start, &gone), []);
-        assert_eq!(duties.decide(start, &gone), [Duty::Retire(id(9))]);
-        let back = View { ghosts: [id(2)].into(), ..view(&[voter(2)]) };
-        assert_eq!(duties.decide(start, &back), [Duty::Evict(id(2))]);
+        assert_eq!(tasks.decide(start, &joint), [], "another node may be completing the change");
+        assert_eq!(tasks.decide(start, &joint), [LeaderTask::FinishChange], "and no promotion");
+        let gone = View { unretired: [id(9)].into(), ..view(&[voter(2)]) };
+        assert_eq!(tasks.decide(start, &gone), []);
+        assert_eq!(tasks.decide(start, &gone), [LeaderTask::Retire(id(9))]);
+        let back = View { retired_members: [id(2)].into(), ..view(&[voter(2)]) };
+        assert_eq!(tasks.decide(start, &back), [LeaderTask::Evict(id(2))]);
         // The learner is recorded as retired but not yet removed, and now responds. It must rejoin
         // under a new id.
-        let late = View { ghosts: [id(2)].into(), ..view(&[learner(2, Some(1_000))]) };
-        assert_eq!(duties.decide(start, &late), [Duty::Evict(id(2))]);
+        let late = View { retired_members: [id(2)].into(), ..view(&[learner(2, Some(1_000))]) };
+        assert_eq!(tasks.decide(start, &late), [LeaderTask::Evict(id(2))]);
     }
 }

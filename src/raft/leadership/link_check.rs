@@ -28,7 +28,7 @@ use crate::{Member, Node, Role, Status};
 
 /// The minimum time for which a link must fail to count as broken. It is longer than reopening all
 /// streams after a network outage takes.
-const PATIENCE_MIN: Duration = Duration::from_secs(4);
+const TIMEOUT_MIN: Duration = Duration::from_secs(4);
 
 /// The time for which a forwarded read or write proves that a follower can reach its leader, even
 /// if the follower's ping times out behind such requests.
@@ -39,10 +39,10 @@ const PROBED: Duration = Duration::from_secs(2);
 
 /// The maximum interval at which a server without a leader queries the other voters
 /// (`quorum_loss`).
-const LOOKS_FOR_A_LEADER: Duration = Duration::from_secs(4);
+const LEADER_SEARCH_INTERVAL_MAX: Duration = Duration::from_secs(4);
 
 /// The time that writes in progress get to finish before a leader resigns.
-const LAST_WRITES: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The time allowed for the followers to elect a new leader.
 const ELECTION: Duration = Duration::from_secs(2);
@@ -57,7 +57,7 @@ pub(crate) struct LinkCheck {
 
 impl LinkCheck {
     pub(crate) fn new(leader_silent_max: Duration) -> Self {
-        let links = Links::new(PATIENCE_MIN.max(leader_silent_max));
+        let links = Links::new(TIMEOUT_MIN.max(leader_silent_max));
         Self { decisions: Mutex::new((links, Resignation::default())), probed: Mutex::default() }
     }
 
@@ -107,11 +107,14 @@ impl Node {
         let was_broken = |id| broken.iter().any(|one| one.link == Link::calls(own, id));
         let others = || status.members.iter().filter(|member| member.id != own);
         let pinged = others().filter(|member| member.id == leader || was_broken(member.id));
-        let answers = join_all(pinged.map(|to| async move { (to.id, self.ping(to).await) })).await;
+        let responses =
+            join_all(pinged.map(|to| async move { (to.id, self.ping(to).await) })).await;
         // A failure counts only for the leader, because any other server that does not respond may
         // be down.
-        let told = answers.into_iter().filter(|(to, answered)| *answered || *to == leader);
-        let outgoing = told.map(|(to, answered)| (Link::calls(own, to), observed(!answered)));
+        let conclusive =
+            responses.into_iter().filter(|(to, responded)| *responded || *to == leader);
+        let outgoing =
+            conclusive.map(|(to, responded)| (Link::calls(own, to), observed(!responded)));
         // A recent probe from the leader proves that the port is open. Contact alone does not,
         // because a deposed leader may know of its successor only from a response.
         let is_open = self.link_check().was_probed_lately(self.env().clock.now());
@@ -139,33 +142,34 @@ impl Node {
         let (own, matched) = (self.id(), self.matched());
         // While the leader's card is stalled, entries cannot be read and resent, so a missing
         // acknowledgement does not indicate a broken link.
-        let card_answers = self.health().stalled < limits::CARD_SLOW;
-        let mut look = BTreeMap::new();
+        let card_is_responsive = self.health().stalled < limits::CARD_SLOW;
+        let mut observations = BTreeMap::new();
         for id in roster.members.iter().map(|member| member.id).filter(|id| *id != own) {
             let Some(health) = alive.get(&id) else {
-                if self.askers().has_asked(id, LOOKS_FOR_A_LEADER) {
-                    look.insert(Link::calls(own, id), Observed::Fails);
+                if self.follower_activity().was_active_within(id, LEADER_SEARCH_INTERVAL_MAX) {
+                    observations.insert(Link::calls(own, id), Observed::Fails);
                 }
                 continue;
             };
-            look.insert(Link::calls(own, id), Observed::Works);
-            let is_locked_out = health.misses_leader && !self.askers().has_asked(id, FORWARDED);
-            look.insert(Link::calls(id, own), observed(is_locked_out));
+            observations.insert(Link::calls(own, id), Observed::Works);
+            let is_locked_out =
+                health.misses_leader && !self.follower_activity().was_active_within(id, FORWARDED);
+            observations.insert(Link::calls(id, own), observed(is_locked_out));
             let lacks_entries = matched.get(&id).is_none_or(|matched| *matched < roster.last_index);
-            let unanswered = self.deliveries().unanswered_for(id).filter(|_| lacks_entries);
-            if card_answers {
-                let entries = unanswered.map_or(Observed::Works, Observed::Unanswered);
-                look.insert(Link::entries(own, id), entries);
+            let unacknowledged = self.deliveries().unacknowledged_for(id).filter(|_| lacks_entries);
+            if card_is_responsive {
+                let entries = unacknowledged.map_or(Observed::Works, Observed::Unacknowledged);
+                observations.insert(Link::entries(own, id), entries);
             }
         }
-        self.note_links(&look);
+        self.note_links(&observations);
     }
 
-    fn note_links(&self, look: &BTreeMap<Link, Observed>) {
-        let news = self.link_check().lock().0.look(self.env().clock.now(), look);
+    fn note_links(&self, observations: &BTreeMap<Link, Observed>) {
+        let changes = self.link_check().lock().0.update(self.env().clock.now(), observations);
         let status = self.status();
         let other = |link: &Link| if link.from == self.id() { link.to } else { link.from };
-        for link in news.broken {
+        for link in changes.broken {
             announce!(
                 EventId::LinkBroken,
                 fix: link.remedy(),
@@ -174,7 +178,7 @@ impl Node {
                 link.sentence(&status)
             );
         }
-        for link in news.mended {
+        for link in changes.recovered {
             let (from, to) = (status.name_of(link.from), status.name_of(link.to));
             tracing::info!("the link from {from} to {to} works again");
         }
@@ -188,10 +192,10 @@ impl Node {
         alive: &BTreeMap<NodeId, Health>,
     ) -> bool {
         let (own, voters) = (self.id(), roster.voters());
-        let answering: BTreeSet<NodeId> =
+        let responding: BTreeSet<NodeId> =
             voters.iter().copied().filter(|id| *id != own && alive.contains_key(id)).collect();
         let those = |wanted: &dyn Fn(NodeId) -> bool| -> BTreeSet<NodeId> {
-            answering.iter().copied().filter(|id| wanted(*id)).collect()
+            responding.iter().copied().filter(|id| wanted(*id)).collect()
         };
         let is_due = {
             let (links, resignation) = &mut *self.link_check().lock();
@@ -200,7 +204,7 @@ impl Node {
             });
             let needing_snapshot = those(&|id| self.deliveries().needs_snapshot(id));
             let followers =
-                Followers { voters: voters.len(), answering, cut_off, needing_snapshot };
+                Followers { voters: voters.len(), responding, cut_off, needing_snapshot };
             resignation.is_due(self.env().clock.now(), &followers)
         };
         if is_due && self.resign(roster).await {
@@ -216,9 +220,9 @@ impl Node {
     async fn resign(&self, roster: &Roster) -> bool {
         // Block new writes. The followers compare their logs, so no entry may reach only some of
         // them during the election.
-        let mut closing = std::pin::pin!(self.offers().write());
-        let _closed = tokio::time::timeout(LAST_WRITES, &mut closing).await;
-        self.tell_resignation(roster).await;
+        let mut closing = std::pin::pin!(self.proposal_lock().write());
+        let _closed = tokio::time::timeout(DRAIN_TIMEOUT, &mut closing).await;
+        self.announce_resignation(roster).await;
         let mut status = self.watch_status();
         let deposed = status.wait_for(|status| status.role != Role::Leader);
         matches!(tokio::time::timeout(ELECTION, deposed).await, Ok(Ok(_)))

@@ -66,14 +66,14 @@ impl Link {
     pub fn sentence(&self, status: &Status) -> String {
         let (from, to) = (status.name_of(self.from), status.name_of(self.to));
         let url = status.member(self.to).and_then(|member| member.peer_urls.first());
-        let place = url.map(|url| format!(" ({})", url.trim_start_matches("https://")));
-        let place = place.unwrap_or_default();
+        let address = url.map(|url| format!(" ({})", url.trim_start_matches("https://")));
+        let address = address.unwrap_or_default();
         match self.fault {
             LinkFault::OneWay => {
-                format!("{from} does not reach {to}{place}, although {to} reaches {from}")
+                format!("{from} does not reach {to}{address}, although {to} reaches {from}")
             }
             LinkFault::LosesEntries => {
-                format!("entries from {from} do not reach {to}{place}, although heartbeats do")
+                format!("entries from {from} do not reach {to}{address}, although heartbeats do")
             }
         }
     }
@@ -103,7 +103,7 @@ pub(super) enum Observed {
     Works,
     Fails,
     /// Nothing has been acknowledged for this long. A short time is normal.
-    Unanswered(Duration),
+    Unacknowledged(Duration),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -117,42 +117,48 @@ struct Record {
 
 /// The changes that a check found, for logging.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct News {
+pub(super) struct LinkChanges {
     pub(super) broken: Vec<Link>,
-    pub(super) mended: Vec<Link>,
+    pub(super) recovered: Vec<Link>,
 }
 
 /// The known state of a server's links to its peers.
 #[derive(Debug)]
 pub(super) struct Links {
-    patience: Duration,
+    timeout: Duration,
     records: BTreeMap<Link, Record>,
 }
 
 impl Links {
-    pub(super) const fn new(patience: Duration) -> Self {
-        Self { patience, records: BTreeMap::new() }
+    pub(super) const fn new(timeout: Duration) -> Self {
+        Self { timeout, records: BTreeMap::new() }
     }
 
     /// Records the results of one check, and returns the links that have broken or recovered. A
     /// link that is missing from `observed` could not be observed.
-    pub(super) fn look(&mut self, now: Instant, observed: &BTreeMap<Link, Observed>) -> News {
-        let mut news = News::default();
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        observed: &BTreeMap<Link, Observed>,
+    ) -> LinkChanges {
+        let mut changes = LinkChanges::default();
         for (link, observed) in observed {
             let at_most = match observed {
                 Observed::Works => {
                     let record = self.records.remove(link);
-                    news.mended.extend(record.and_then(|record| record.broken_at).map(|_| *link));
+                    changes
+                        .recovered
+                        .extend(record.and_then(|record| record.broken_at).map(|_| *link));
                     continue;
                 }
                 Observed::Fails => Duration::MAX,
-                Observed::Unanswered(time) => *time,
+                Observed::Unacknowledged(time) => *time,
             };
             let record = self.records.entry(*link).or_default();
             let failing = now.saturating_duration_since(*record.failing_since.get_or_insert(now));
-            record.is_broken = self.patience <= failing.min(at_most);
+            record.is_broken = self.timeout <= failing.min(at_most);
             if record.is_broken && record.broken_at.replace(now).is_none() {
-                news.broken.push(*link);
+                changes.broken.push(*link);
             }
         }
         self.records.retain(|link, record| {
@@ -162,7 +168,7 @@ impl Links {
             }
             record.failing_since.is_some() || record.broken_at.is_some()
         });
-        news
+        changes
     }
 
     /// Returns whether the link failed the latest check, even if it does not count as broken yet.
@@ -190,7 +196,7 @@ pub(super) struct Followers {
     /// The number of voters, including the leader.
     pub(super) voters: usize,
     /// The followers that respond.
-    pub(super) answering: BTreeSet<NodeId>,
+    pub(super) responding: BTreeSet<NodeId>,
     /// The followers that respond but have a broken link to or from the leader.
     pub(super) cut_off: BTreeSet<NodeId>,
     /// The followers that are waiting for a snapshot, which a broken link can lose just like
@@ -203,8 +209,8 @@ impl Followers {
         let is_served =
             |id: &&NodeId| !self.cut_off.contains(id) && !self.needing_snapshot.contains(id);
         let (served, quorum) =
-            (self.answering.iter().filter(is_served).count(), majority(self.voters));
-        !self.cut_off.is_empty() && served + 1 < quorum && quorum <= self.answering.len()
+            (self.responding.iter().filter(is_served).count(), majority(self.voters));
+        !self.cut_off.is_empty() && served + 1 < quorum && quorum <= self.responding.len()
     }
 }
 
@@ -222,12 +228,12 @@ impl Resignation {
             self.tried = None;
             return false;
         }
-        let pause = match self.tried {
-            Some((at, pause)) if now < at + pause => return false,
-            Some((_, pause)) => RETRY_MAX.min(pause * 2),
+        let backoff = match self.tried {
+            Some((at, backoff)) if now < at + backoff => return false,
+            Some((_, backoff)) => RETRY_MAX.min(backoff * 2),
             None => RETRY_MIN,
         };
-        self.tried = Some((now, pause));
+        self.tried = Some((now, backoff));
         true
     }
 }
@@ -236,69 +242,69 @@ impl Resignation {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(4);
+    const TIMEOUT: Duration = Duration::from_secs(4);
     const LINK: Link = Link::entries(NodeId::new(1), NodeId::new(2));
 
     /// Runs one check per character, a second apart: `x` fails, `o` works, `.` is not observed, and
     /// a digit is unacknowledged for that many seconds. The result has `B` where the link breaks,
     /// `b` where it stays broken, `s` where it is only still reported, and `M` where it recovers.
-    fn looks(observed: &str) -> String {
-        let (mut links, start) = (Links::new(PATIENCE), Instant::now());
-        let look = |(second, sign): (u64, char)| {
+    fn run_checks(observed: &str) -> String {
+        let (mut links, start) = (Links::new(TIMEOUT), Instant::now());
+        let update = |(second, sign): (u64, char)| {
             let observed = match (sign, sign.to_digit(10)) {
-                (_, Some(age)) => Some(Observed::Unanswered(Duration::from_secs(age.into()))),
+                (_, Some(age)) => Some(Observed::Unacknowledged(Duration::from_secs(age.into()))),
                 ('x', _) => Some(Observed::Fails),
                 ('o', _) => Some(Observed::Works),
                 _ => None,
             };
             let observed = observed.map(|observed| (LINK, observed)).into_iter().collect();
-            let news = links.look(start + Duration::from_secs(second), &observed);
+            let changes = links.update(start + Duration::from_secs(second), &observed);
             match links.broken().first() {
-                _ if news.broken == [LINK] => 'B',
-                _ if news.mended == [LINK] => 'M',
+                _ if changes.broken == [LINK] => 'B',
+                _ if changes.recovered == [LINK] => 'M',
                 Some(BrokenLink { last_seen: None, .. }) => 'b',
                 Some(_) => 's',
                 None => '-',
             }
         };
-        (0..).zip(observed.chars()).map(look).collect()
+        (0..).zip(observed.chars()).map(update).collect()
     }
 
     #[test]
-    fn link_is_broken_when_it_fails_at_every_look_for_the_whole_patience() {
+    fn link_is_broken_when_it_fails_every_check_for_the_whole_timeout() {
         for (what, observed, expected) in [
             ("a firewall comes and goes", "oxxxxxxoo", "-----BbM-"),
             ("it works in between", "xxxxoxxxx", "---------"),
             ("the other server is silent in between", "xxx.xxxx", "--------"),
-            ("a busy link always owes an answer", "0101201012", "----------"),
+            ("a busy link always has a pending request", "0101201012", "----------"),
             ("entries are lost", "012345", "----Bb"),
             ("a server is back, and its stream is not yet", "...999o", "-------"),
             ("the leader has resigned", "01234..", "----Bss"),
         ] {
-            assert_eq!(looks(observed), expected, "{what}");
+            assert_eq!(run_checks(observed), expected, "{what}");
         }
     }
 
     #[test]
     fn link_that_cannot_be_observed_is_forgotten_after_a_while() {
         let unobserved = ".".repeat(usize::try_from(SHOWN_FOR.as_secs()).unwrap() + 1);
-        assert!(looks(&format!("xxxxx{unobserved}")).ends_with("ss-"));
+        assert!(run_checks(&format!("xxxxx{unobserved}")).ends_with("ss-"));
     }
 
-    fn followers(voters: usize, answering: &[u64], cut_off: &[u64], empty: &[u64]) -> Followers {
+    fn followers(voters: usize, responding: &[u64], cut_off: &[u64], empty: &[u64]) -> Followers {
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect();
-        let (answering, cut_off, needing_snapshot) = (ids(answering), ids(cut_off), ids(empty));
-        Followers { voters, answering, cut_off, needing_snapshot }
+        let (responding, cut_off, needing_snapshot) = (ids(responding), ids(cut_off), ids(empty));
+        Followers { voters, responding, cut_off, needing_snapshot }
     }
 
     #[test]
-    fn leader_resigns_when_it_serves_no_quorum_and_the_others_are_one() {
+    fn leader_resigns_when_it_serves_no_quorum_and_the_followers_form_one() {
         for (what, followers, expected) in [
-            ("all is well", followers(3, &[2, 3], &[], &[]), false),
+            ("no link is broken", followers(3, &[2, 3], &[], &[]), false),
             ("one link of two", followers(3, &[2, 3], &[2], &[]), false),
             ("both links", followers(3, &[2, 3], &[2, 3], &[]), true),
-            ("the other one is off", followers(3, &[2], &[2], &[]), false),
-            ("the other one is empty", followers(3, &[2, 3], &[2], &[3]), true),
+            ("the other follower is down", followers(3, &[2], &[2], &[]), false),
+            ("the other follower needs a snapshot", followers(3, &[2, 3], &[2], &[3]), true),
             ("snapshots alone", followers(3, &[2, 3], &[], &[2, 3]), false),
             ("two servers", followers(2, &[2], &[2], &[]), false),
             ("two links of four", followers(5, &[2, 3, 4, 5], &[2, 3], &[]), false),
@@ -313,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn resignation_that_elects_no_leader_is_repeated_ever_more_seldom() {
+    fn unsuccessful_resignation_is_retried_with_exponential_backoff() {
         let (mut resignation, start) = (Resignation::default(), Instant::now());
         let cut_off = followers(3, &[2, 3], &[2, 3], &[]);
         let is_due =

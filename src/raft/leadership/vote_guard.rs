@@ -28,7 +28,7 @@ use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::LogId;
 
 /// The interval at which a guarded node checks whether it has recovered its lost entries.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Blocks votes for candidates that lack the tail which this node has lost.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl VoteGuard {
 pub(crate) async fn run(node: Weak<Shared>, clock: Arc<dyn Clock>) {
     let begin = clock.now();
     loop {
-        clock.sleep(LOOK).await;
+        clock.sleep(CHECK_INTERVAL).await;
         let Some(shared) = node.upgrade() else { return };
         let node = Node::of(shared);
         let vote_guard = node.vote_guard();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_lacks_what_it_led_to_is_cautious() {
+    fn only_a_node_that_lost_its_own_entries_is_guarded() {
         let over = |led_to, end| VoteGuard::new(led_to, end).is_over();
         assert!(over(None, None));
         assert!(over(Some(id(3, 7)), Some(id(3, 7))));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn it_helps_those_who_have_the_entries_and_nobody_else() {
+    fn guarded_node_votes_only_for_candidates_that_have_the_entries() {
         let vote_guard = VoteGuard::new(Some(id(3, 7)), Some(id(3, 6)));
         for good in [id(3, 7), id(3, 9), id(4, 1)] {
             assert_eq!(vote_guard.allows(Some(good)), Ok(()), "{good}");

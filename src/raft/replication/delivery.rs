@@ -13,7 +13,7 @@ use k3s_server_base::types::NodeId;
 use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum UnderWay {
+enum InFlight {
     /// Entries are in flight, with the time of the last sign of progress. This outlasts their
     /// stream.
     Entries(Instant),
@@ -22,24 +22,24 @@ enum UnderWay {
 
 /// Tracks the entries or snapshot in flight to each follower. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Deliveries(Arc<Mutex<BTreeMap<NodeId, UnderWay>>>);
+pub(crate) struct Deliveries(Arc<Mutex<BTreeMap<NodeId, InFlight>>>);
 
 impl Deliveries {
     /// Returns how long entries to this follower have been unacknowledged, or `None` if none are.
-    pub(crate) fn unanswered_for(&self, to: NodeId) -> Option<Duration> {
+    pub(crate) fn unacknowledged_for(&self, to: NodeId) -> Option<Duration> {
         match self.lock().get(&to)? {
-            UnderWay::Entries(since) => Some(since.elapsed()),
-            UnderWay::Snapshot => None,
+            InFlight::Entries(since) => Some(since.elapsed()),
+            InFlight::Snapshot => None,
         }
     }
 
     /// Returns whether the follower is being sent a snapshot instead of entries.
     pub(crate) fn needs_snapshot(&self, to: NodeId) -> bool {
-        self.lock().get(&to) == Some(&UnderWay::Snapshot)
+        self.lock().get(&to) == Some(&InFlight::Snapshot)
     }
 
     pub(super) fn snapshot_begins(&self, to: NodeId) {
-        self.lock().insert(to, UnderWay::Snapshot);
+        self.lock().insert(to, InFlight::Snapshot);
     }
 
     pub(super) fn snapshot_arrived(&self, to: NodeId) {
@@ -48,10 +48,10 @@ impl Deliveries {
 
     /// Returns the tracker for one append stream to this follower.
     pub(super) fn stream(&self, to: NodeId) -> Delivery {
-        Delivery { all: self.clone(), to, unanswered: VecDeque::new() }
+        Delivery { all: self.clone(), to, in_flight: VecDeque::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, UnderWay>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, InFlight>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -62,31 +62,31 @@ pub(crate) struct Delivery {
     all: Deliveries,
     to: NodeId,
     /// For each pending request, oldest first, whether it contains entries.
-    unanswered: VecDeque<bool>,
+    in_flight: VecDeque<bool>,
 }
 
 impl Delivery {
     pub(super) fn sent(&mut self, has_entries: bool) {
-        self.unanswered.push_back(has_entries);
+        self.in_flight.push_back(has_entries);
         if has_entries {
             let mut all = self.all.lock();
-            if !matches!(all.get(&self.to), Some(UnderWay::Entries(_))) {
-                all.insert(self.to, UnderWay::Entries(Instant::now()));
+            if !matches!(all.get(&self.to), Some(InFlight::Entries(_))) {
+                all.insert(self.to, InFlight::Entries(Instant::now()));
             }
         }
     }
 
     /// Records the response to the oldest pending request.
-    pub(super) fn answered(&mut self) {
-        if self.unanswered.pop_front() == Some(true) {
+    pub(super) fn responded(&mut self) {
+        if self.in_flight.pop_front() == Some(true) {
             self.working();
         }
     }
 
     /// Records that the follower is receiving entries, even if it is still waiting for its card.
     pub(super) fn working(&self) {
-        if self.unanswered.contains(&true) {
-            self.all.lock().insert(self.to, UnderWay::Entries(Instant::now()));
+        if self.in_flight.contains(&true) {
+            self.all.lock().insert(self.to, InFlight::Entries(Instant::now()));
         } else {
             self.all.lock().remove(&self.to);
         }
@@ -103,33 +103,33 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn lost_entries_stay_unanswered_across_streams_and_small_answers() {
+    async fn lost_entries_stay_unacknowledged_across_streams_and_empty_appends() {
         let deliveries = Deliveries::default();
         for _ in 0..3 {
             let mut stream = deliveries.stream(FOLLOWER);
             stream.sent(false);
             stream.sent(true);
-            stream.answered();
+            stream.responded();
             advance(SECOND).await;
         }
-        assert_eq!(deliveries.unanswered_for(FOLLOWER), Some(3 * SECOND));
+        assert_eq!(deliveries.unacknowledged_for(FOLLOWER), Some(3 * SECOND));
         deliveries.snapshot_begins(FOLLOWER);
-        assert_eq!(deliveries.unanswered_for(FOLLOWER), None);
+        assert_eq!(deliveries.unacknowledged_for(FOLLOWER), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn follower_that_waits_for_its_card_has_got_the_entries() {
+    async fn keepalive_counts_as_receipt_of_the_entries() {
         let deliveries = Deliveries::default();
         let mut stream = deliveries.stream(FOLLOWER);
         stream.sent(true);
         stream.sent(true);
         advance(12 * SECOND).await;
         stream.working();
-        assert_eq!(deliveries.unanswered_for(FOLLOWER), Some(Duration::ZERO));
-        stream.answered();
+        assert_eq!(deliveries.unacknowledged_for(FOLLOWER), Some(Duration::ZERO));
+        stream.responded();
         advance(SECOND).await;
-        assert_eq!(deliveries.unanswered_for(FOLLOWER), Some(SECOND), "the second request");
-        stream.answered();
-        assert_eq!(deliveries.unanswered_for(FOLLOWER), None);
+        assert_eq!(deliveries.unacknowledged_for(FOLLOWER), Some(SECOND), "the second request");
+        stream.responded();
+        assert_eq!(deliveries.unacknowledged_for(FOLLOWER), None);
     }
 }

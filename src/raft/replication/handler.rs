@@ -20,7 +20,7 @@ use openraft::errors::{Fatal, RaftError};
 
 use super::pipeline;
 use super::snapshot;
-use super::wire::{self, Append, AppendReply, Appended, AskVote, Voted};
+use super::wire::{self, Append, AppendReply, Appended, RaftVoteRequest, RaftVoteResponse};
 use crate::Node;
 use crate::requests::relayed;
 use crate::storage::promise::Promise;
@@ -31,7 +31,7 @@ use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::NodeId;
 
 /// The longest time that the response to a heartbeat waits for the card.
-const CARD_PATIENCE: Duration = Duration::from_millis(100);
+const HEARTBEAT_FSYNC_WAIT: Duration = Duration::from_millis(100);
 
 impl Answer for Node {
     fn answer(
@@ -44,19 +44,19 @@ impl Answer for Node {
         Box::pin(async move {
             node.ready()?;
             match method {
-                Method::Append => node.answer_append(from, request).await,
-                Method::Vote => node.answer_vote(from, request).await,
-                Method::PreVote => node.answer_pre_vote(from, request).await,
-                Method::TransferLeader => node.answer_transfer(from, request).await,
+                Method::Append => node.handle_append(from, request).await,
+                Method::Vote => node.handle_vote(from, request).await,
+                Method::PreVote => node.handle_pre_vote(from, request).await,
+                Method::TransferLeader => node.handle_transfer(from, request).await,
                 Method::Following => {
                     node.link_check().note_probe(node.env().clock.now());
-                    node.answer_following(from, request).await
+                    node.handle_following(from, request).await
                 }
                 Method::ReadIndex => {
-                    node.askers().note(from);
-                    node.answer_read_index().await
+                    node.follower_activity().note(from);
+                    node.handle_read_index().await
                 }
-                Method::ChangeMembers => node.answer_change_members(request).await,
+                Method::ChangeMembers => node.handle_change_members(request).await,
                 Method::Ping => Ok(Bytes::new()),
                 Method::Hello | Method::Admit | Method::Lease | Method::Report => {
                     Err(Refused::NotReady(format!(
@@ -77,9 +77,9 @@ impl Answer for Node {
             return Box::pin(stream::iter([Err(refused)]));
         }
         match method {
-            StreamMethod::Append => self.answer_appends(from, requests),
-            StreamMethod::Snapshot => snapshot::answer(self.clone(), from, requests),
-            StreamMethod::Propose => relayed::answer(self.clone(), from, requests),
+            StreamMethod::Append => self.handle_append_stream(from, requests),
+            StreamMethod::Snapshot => snapshot::handle_stream(self.clone(), from, requests),
+            StreamMethod::Propose => relayed::handle_stream(self.clone(), from, requests),
         }
     }
 }
@@ -99,12 +99,12 @@ impl Node {
     /// openraft responds only after all earlier entries are durable. A heartbeat does not need to
     /// wait for that if what it acknowledges is already durable, and a leader that gets no
     /// responses from a quorum suspends its heartbeats.
-    async fn answer_append(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
+    async fn handle_append(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = read_append(from, request)?;
         let (vote, is_heartbeat) = (request.vote, request.entries.is_empty());
         let promise = Promise { vote: Some(vote), upto: request.prev_log_id };
         let mut replies = Box::pin(self.raft().stream_append(stream::iter([request])));
-        let reply = match tokio::time::timeout(CARD_PATIENCE, replies.next()).await {
+        let reply = match tokio::time::timeout(HEARTBEAT_FSYNC_WAIT, replies.next()).await {
             Ok(reply) => reply,
             Err(_elapsed) if is_heartbeat && self.follows(&vote).await? && self.has(promise) => {
                 Some(Ok(Ok(promise.upto)))
@@ -128,34 +128,34 @@ impl Node {
         Ok(wire::encode_append_reply(&AppendReply::Done(appended)))
     }
 
-    async fn answer_vote(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
+    async fn handle_vote(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = read_vote(from, request)?;
-        let asked = request.vote;
+        let requested = request.vote;
         self.allows(&request)?;
         let reply = self.raft().vote(request).await.map_err(failed)?;
         // A candidate counts the response by the vote that it contains, regardless of
         // `vote_granted`.
-        let granted = reply.vote_granted || reply.is_granted_to(&asked);
-        let promise = Promise { vote: granted.then_some(asked), upto: None };
+        let granted = reply.vote_granted || reply.is_granted_to(&requested);
+        let promise = Promise { vote: granted.then_some(requested), upto: None };
         self.keep(promise)?;
         Ok(wire::encode_vote_reply(&reply))
     }
 
-    fn allows(&self, request: &AskVote) -> Result<(), Refused> {
+    fn allows(&self, request: &RaftVoteRequest) -> Result<(), Refused> {
         self.vote_guard().allows(request.last_log_id.as_ref().map(types::log_id))
     }
 
-    async fn answer_pre_vote(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
+    async fn handle_pre_vote(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = read_vote(from, request)?;
         self.allows(&request)?;
         if request.leadership_transfer {
-            return self.answer_successor(&request).await;
+            return self.handle_failover_pre_vote(&request).await;
         }
-        let reply: Voted = self.raft().pre_vote(request).await.map_err(failed)?;
+        let reply: RaftVoteResponse = self.raft().pre_vote(request).await.map_err(failed)?;
         Ok(wire::encode_vote_reply(&reply))
     }
 
-    async fn answer_transfer(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
+    async fn handle_transfer(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = wire::decode_transfer(request)?;
         wire::caller(from, request.from_leader())?;
         // The target of a transfer starts an election immediately, so the vote guard applies.
@@ -164,19 +164,19 @@ impl Node {
         done.map(|reply| wire::encode_transfer_reply(&reply)).map_err(|fatal| stopped(&fatal))
     }
 
-    fn answer_appends(
+    fn handle_append_stream(
         &self,
         from: NodeId,
         requests: BoxStream<Result<Bytes, CallError>>,
     ) -> BoxStream<Result<Bytes, Refused>> {
-        let owed = Owed::default();
-        let input = accepted_requests(from, requests, owed.clone());
+        let pending = PendingResponses::default();
+        let input = accepted_requests(from, requests, pending.clone());
         let replies = Box::pin(self.raft().stream_append(input));
-        let open = (self.clone(), owed, replies);
+        let open = (self.clone(), pending, replies);
         Box::pin(stream::unfold(Some(open), |open| async move {
-            let (node, owed, mut replies) = open?;
-            match node.next_append_reply(&owed, &mut replies).await? {
-                Ok(reply) => Some((Ok(reply), Some((node, owed, replies)))),
+            let (node, pending, mut replies) = open?;
+            match node.next_append_reply(&pending, &mut replies).await? {
+                Ok(reply) => Some((Ok(reply), Some((node, pending, replies)))),
                 Err(refused) => Some((Err(refused), None)),
             }
         }))
@@ -185,20 +185,20 @@ impl Node {
     /// Returns the next response of an append stream, or `None` at the end of the stream.
     async fn next_append_reply(
         &self,
-        owed: &Owed,
+        pending: &PendingResponses,
         replies: &mut (impl Stream<Item = Result<Appended, Fatal<TypeConfig>>> + Unpin),
     ) -> Option<Result<Bytes, Refused>> {
         loop {
-            match tokio::time::timeout(pipeline::SIGN_OF_LIFE, replies.next()).await {
+            match tokio::time::timeout(pipeline::KEEPALIVE_INTERVAL, replies.next()).await {
                 Ok(Some(Ok(appended))) => {
-                    let Some(vote) = owed.lock().votes.pop_front() else {
+                    let Some(vote) = pending.lock().votes.pop_front() else {
                         unreachable!("openraft responded to an append that it was not sent")
                     };
                     return Some(self.append_reply(vote, appended));
                 }
                 Ok(Some(Err(fatal))) => return Some(Err(stopped(&fatal))),
-                Ok(None) => return owed.lock().refused.take().map(Err),
-                Err(_elapsed) if owed.lock().votes.is_empty() => {}
+                Ok(None) => return pending.lock().refused.take().map(Err),
+                Err(_elapsed) if pending.lock().votes.is_empty() => {}
                 Err(_elapsed) => return Some(Ok(wire::encode_append_reply(&AppendReply::Working))),
             }
         }
@@ -207,18 +207,18 @@ impl Node {
 
 /// The pending responses of an append stream.
 #[derive(Clone, Debug, Default)]
-struct Owed(Arc<Mutex<Answers>>);
+struct PendingResponses(Arc<Mutex<PendingState>>);
 
 #[derive(Debug, Default)]
-struct Answers {
+struct PendingState {
     /// The votes of the pending requests, oldest first.
     votes: VecDeque<RaftVote>,
     /// The refusal of the request that follows the pending ones. It is the stream's last response.
     refused: Option<Refused>,
 }
 
-impl Owed {
-    fn lock(&self) -> MutexGuard<'_, Answers> {
+impl PendingResponses {
+    fn lock(&self) -> MutexGuard<'_, PendingState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -228,18 +228,18 @@ impl Owed {
 fn accepted_requests(
     from: NodeId,
     requests: BoxStream<Result<Bytes, CallError>>,
-    owed: Owed,
+    pending: PendingResponses,
 ) -> BoxStream<Append> {
-    Box::pin(stream::unfold((requests, owed), move |(mut requests, owed)| async move {
+    Box::pin(stream::unfold((requests, pending), move |(mut requests, pending)| async move {
         // A caller that has disconnected needs no response.
         let message = requests.next().await?.ok()?;
         match read_append(from, message) {
             Ok(request) => {
-                owed.lock().votes.push_back(request.vote);
-                Some((request, (requests, owed)))
+                pending.lock().votes.push_back(request.vote);
+                Some((request, (requests, pending)))
             }
             Err(refused) => {
-                owed.lock().refused = Some(refused);
+                pending.lock().refused = Some(refused);
                 None
             }
         }
@@ -256,7 +256,7 @@ fn read_append(from: NodeId, message: Bytes) -> Result<Append, Refused> {
     Ok(request)
 }
 
-fn read_vote(from: NodeId, message: Bytes) -> Result<AskVote, Refused> {
+fn read_vote(from: NodeId, message: Bytes) -> Result<RaftVoteRequest, Refused> {
     let mut request = wire::decode_vote(message)?;
     if is_planted(Mutant::VoteForShorterLog) {
         request.last_log_id = Some(types::raft_log_id(k3s_server_base::types::LogId {

@@ -30,11 +30,11 @@ use openraft::type_config::alias::InstantOf;
 use openraft::{OptionalSend, RaftNetworkFactory};
 
 use super::delivery::Deliveries;
-use super::notice::{self, Askers};
+use super::notice::{self, FollowerActivity};
 use super::pipeline;
-use super::rpc_error::{RpcError, network_error, not_understood, rpc_error};
+use super::rpc_error::{RpcError, network_error, rpc_error, undecodable_response};
 use super::snapshot::{self, Snapshot, SnapshotData};
-use super::wire::{self, Append, AppendReply, Appended, AskVote, Transfer, Transferred};
+use super::wire::{self, Append, AppendReply, Appended, RaftVoteRequest, Transfer, Transferred};
 use crate::Member;
 use crate::leadership::check_quorum::CheckQuorum;
 use crate::stats::Counters;
@@ -43,8 +43,8 @@ use crate::types::{Contact, RaftVote, TypeConfig};
 use k3s_server_base::types::NodeId;
 
 /// The minimum and maximum backoff before an unreachable peer is retried.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The factory of openraft's connections to peers.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ pub(crate) struct Peers {
     id: NodeId,
     counters: Arc<Counters>,
     check_quorum: CheckQuorum,
-    askers: Askers,
+    follower_activity: FollowerActivity,
     deliveries: Deliveries,
 }
 
@@ -64,8 +64,8 @@ impl Peers {
         counters: Arc<Counters>,
         check_quorum: CheckQuorum,
     ) -> Self {
-        let (askers, deliveries) = (Askers::default(), Deliveries::default());
-        Self { transport, id, counters, check_quorum, askers, deliveries }
+        let (follower_activity, deliveries) = (FollowerActivity::default(), Deliveries::default());
+        Self { transport, id, counters, check_quorum, follower_activity, deliveries }
     }
 
     /// Returns the tracker of the data in flight on these connections.
@@ -75,8 +75,8 @@ impl Peers {
 
     /// Returns the tracker of followers with active clients, whose commit notices are never
     /// delayed.
-    pub(crate) fn askers(&self) -> Askers {
-        self.askers.clone()
+    pub(crate) fn follower_activity(&self) -> FollowerActivity {
+        self.follower_activity.clone()
     }
 
     fn client(&self, target: u64, contact: &Contact, purpose: Purpose) -> Peer {
@@ -114,7 +114,7 @@ impl Peer {
         let call = self.peers.transport.call(&self.to, method, request, timeout);
         // Enforce the timeout here too, because the transport's timer may be coarser.
         match tokio::time::timeout(timeout, call).await {
-            Ok(answer) => answer.map_err(rpc_error),
+            Ok(response) => response.map_err(rpc_error),
             Err(_elapsed) => Err(self.timed_out(action, timeout)),
         }
     }
@@ -136,7 +136,7 @@ impl Peer {
         Box::pin(input.then(move |request| {
             let option = option.clone();
             async move {
-                if !self.peers.check_quorum.may_speak(self.since) {
+                if !self.peers.check_quorum.may_send_heartbeats(self.since) {
                     return Err(network_error(
                         "heartbeats are suspended, because no quorum responds to this leader",
                     ));
@@ -144,7 +144,7 @@ impl Peer {
                 let request = wire::encode_append(&request);
                 let reply =
                     self.call(Method::Append, request, RPCTypes::AppendEntries, &option).await?;
-                match wire::decode_append_reply(reply).map_err(not_understood)? {
+                match wire::decode_append_reply(reply).map_err(undecodable_response)? {
                     AppendReply::Done(appended) => Ok(appended),
                     AppendReply::Working => Err(network_error(
                         "the peer sent a keepalive in response to a single append call",
@@ -171,9 +171,9 @@ impl Peer {
         // While openraft searches for the end of a follower's log, each stream has only one
         // request.
         let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
-        let input = notice::thinned(input, self.to.id, self.peers.askers());
+        let input = notice::thinned(input, self.to.id, self.peers.follower_activity());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
-        let least = if is_lasting { pipeline::PATIENCE } else { Duration::ZERO };
+        let least = if is_lasting { pipeline::IDLE_TIMEOUT } else { Duration::ZERO };
         let setup = option.soft_ttl().max(least);
         let (transport, delivery) =
             (&*self.peers.transport, self.peers.deliveries.stream(self.to.id));
@@ -200,9 +200,9 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 
 impl NetBackoff<TypeConfig> for Peer {
     fn backoff(&self) -> Option<Backoff> {
-        let pauses =
-            std::iter::successors(Some(PAUSE_MIN), |pause| Some(PAUSE_MAX.min(*pause * 2)));
-        Some(Backoff::new(pauses))
+        let delays =
+            std::iter::successors(Some(BACKOFF_MIN), |delay| Some(BACKOFF_MAX.min(*delay * 2)));
+        Some(Backoff::new(delays))
     }
 }
 
@@ -229,20 +229,24 @@ impl NetStreamAppend<TypeConfig> for Peer {
 }
 
 impl NetVote<TypeConfig> for Peer {
-    async fn vote(&mut self, request: AskVote, option: RPCOption) -> Result<wire::Voted, RpcError> {
+    async fn vote(
+        &mut self,
+        request: RaftVoteRequest,
+        option: RPCOption,
+    ) -> Result<wire::RaftVoteResponse, RpcError> {
         let message = wire::encode_vote(&request);
         let reply = self.call(Method::Vote, message, RPCTypes::Vote, &option).await?;
-        wire::decode_vote_reply(reply).map_err(not_understood)
+        wire::decode_vote_reply(reply).map_err(undecodable_response)
     }
 
     async fn pre_vote(
         &mut self,
-        request: AskVote,
+        request: RaftVoteRequest,
         option: RPCOption,
-    ) -> Result<wire::Voted, RpcError> {
+    ) -> Result<wire::RaftVoteResponse, RpcError> {
         let message = wire::encode_vote(&request);
         let reply = self.call(Method::PreVote, message, RPCTypes::Vote, &option).await?;
-        wire::decode_vote_reply(reply).map_err(not_understood)
+        wire::decode_vote_reply(reply).map_err(undecodable_response)
     }
 }
 
@@ -255,7 +259,7 @@ impl NetTransferLeader<TypeConfig> for Peer {
         let message = wire::encode_transfer(&request);
         let action = RPCTypes::TransferLeader;
         let reply = self.call(Method::TransferLeader, message, action, &option).await?;
-        wire::decode_transfer_reply(reply, &request).map_err(not_understood)
+        wire::decode_transfer_reply(reply, &request).map_err(undecodable_response)
     }
 }
 

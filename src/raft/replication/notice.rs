@@ -30,13 +30,13 @@ use k3s_server_base::types::NodeId;
 const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The time within which a follower that made a request for a client is expected to make another.
-const ASKING: Duration = Duration::from_millis(100);
+const ACTIVE_FOR: Duration = Duration::from_millis(100);
 
 /// The time of each follower's last request on behalf of a client. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Askers(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+pub(crate) struct FollowerActivity(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 
-impl Askers {
+impl FollowerActivity {
     /// Records that the follower has forwarded a client's request. That client waits until the
     /// follower has applied the committed entries.
     pub(crate) fn note(&self, follower: NodeId) {
@@ -44,12 +44,12 @@ impl Askers {
     }
 
     /// Returns whether the follower has forwarded a read or a write within the given time.
-    pub(crate) fn has_asked(&self, follower: NodeId, within: Duration) -> bool {
-        self.lock().get(&follower).is_some_and(|asked| asked.elapsed() < within)
+    pub(crate) fn was_active_within(&self, follower: NodeId, within: Duration) -> bool {
+        self.lock().get(&follower).is_some_and(|last_request| last_request.elapsed() < within)
     }
 
     fn has(&self, follower: NodeId, now: Instant) -> bool {
-        self.lock().get(&follower).is_some_and(|asked| now < *asked + ASKING)
+        self.lock().get(&follower).is_some_and(|last_request| now < *last_request + ACTIVE_FOR)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
@@ -62,10 +62,15 @@ impl Askers {
 pub(crate) fn thinned(
     requests: BoxStream<Append>,
     to: NodeId,
-    askers: Askers,
+    follower_activity: FollowerActivity,
 ) -> BoxStream<Append> {
-    let thinned =
-        Thinned { requests: requests.fuse(), to, askers, noticed: None, is_series: false };
+    let thinned = Thinned {
+        requests: requests.fuse(),
+        to,
+        follower_activity,
+        noticed: None,
+        is_series: false,
+    };
     Box::pin(stream::unfold(Box::new(thinned), |mut thinned| async move {
         Some((thinned.next().await?, thinned))
     }))
@@ -74,7 +79,7 @@ pub(crate) fn thinned(
 struct Thinned {
     requests: Fuse<BoxStream<Append>>,
     to: NodeId,
-    askers: Askers,
+    follower_activity: FollowerActivity,
     /// The time of the first commit notice that no entries have followed yet.
     noticed: Option<Instant>,
     /// Whether entries followed the previous notice within [`WAIT_MAX`].
@@ -97,7 +102,7 @@ impl Thinned {
     fn waits_until(&mut self, request: &Append, now: Instant) -> Option<Instant> {
         if request.entries.is_empty() {
             let until = *self.noticed.get_or_insert(now) + WAIT_MAX;
-            let waits = self.is_series && now < until && !self.askers.has(self.to, now);
+            let waits = self.is_series && now < until && !self.follower_activity.has(self.to, now);
             return waits.then_some(until);
         }
         if let Some(noticed) = self.noticed.take() {
@@ -117,7 +122,7 @@ mod tests {
 
     /// Offers one character per millisecond: `E` for entries, `n` for a notice, or nothing.
     /// Returns, for each request that is sent, the milliseconds at which it was offered and sent.
-    async fn sent(offered: &'static str, askers: Askers) -> Vec<(u64, u128)> {
+    async fn sent(offered: &'static str, follower_activity: FollowerActivity) -> Vec<(u64, u128)> {
         let begin = Instant::now();
         let requests =
             stream::iter((0..).zip(offered.chars())).filter_map(move |(at, kind)| async move {
@@ -132,38 +137,38 @@ mod tests {
                     leader_commit: Some(log_id),
                 })
             });
-        thinned(Box::pin(requests), FOLLOWER, askers)
+        thinned(Box::pin(requests), FOLLOWER, follower_activity)
             .map(|request| (request.leader_commit.unwrap().index, begin.elapsed().as_millis()))
             .collect()
             .await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_series_of_writes_needs_its_first_notice_and_its_last() {
-        let sent = sent("EnEnEnEn....", Askers::default()).await;
+    async fn series_of_writes_sends_only_its_first_and_last_notice() {
+        let sent = sent("EnEnEnEn....", FollowerActivity::default()).await;
         assert_eq!(sent, [(0, 0), (1, 1), (2, 2), (4, 4), (6, 6), (7, 9)]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notices_of_isolated_writes_leave_at_once_also_after_a_series() {
-        let sent = sent("nEn....En....En....", Askers::default()).await;
+    async fn notices_of_isolated_writes_are_sent_at_once_even_after_a_series() {
+        let sent = sent("nEn....En....En....", FollowerActivity::default()).await;
         assert_eq!(sent, [(0, 0), (1, 1), (2, 4), (7, 7), (8, 8), (13, 13), (14, 14)]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notices_do_not_put_each_other_off_and_the_end_of_the_stream_loses_none() {
-        let many = sent("nEnn..n....", Askers::default()).await;
+    async fn notices_do_not_delay_each_other_and_none_is_lost_at_the_end() {
+        let many = sent("nEnn..n....", FollowerActivity::default()).await;
         assert_eq!(many, [(0, 0), (1, 1), (3, 4), (6, 6)]);
-        assert_eq!(sent("nEn", Askers::default()).await, [(0, 0), (1, 1), (2, 2)]);
+        assert_eq!(sent("nEn", FollowerActivity::default()).await, [(0, 0), (1, 1), (2, 2)]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_follower_gets_every_notice_at_once_for_as_long_as_its_own_clients_ask() {
-        let askers = Askers::default();
-        askers.note(FOLLOWER);
-        assert_eq!(sent("nEnE", askers.clone()).await, [(0, 0), (1, 1), (2, 2), (3, 3)]);
-        tokio::time::sleep(ASKING).await;
-        askers.note(NodeId::new(3));
-        assert_eq!(sent("nEnE", askers).await, [(0, 0), (1, 1), (3, 3)]);
+    async fn notices_are_not_delayed_while_the_follower_has_active_clients() {
+        let follower_activity = FollowerActivity::default();
+        follower_activity.note(FOLLOWER);
+        assert_eq!(sent("nEnE", follower_activity.clone()).await, [(0, 0), (1, 1), (2, 2), (3, 3)]);
+        tokio::time::sleep(ACTIVE_FOR).await;
+        follower_activity.note(NodeId::new(3));
+        assert_eq!(sent("nEnE", follower_activity).await, [(0, 0), (1, 1), (3, 3)]);
     }
 }

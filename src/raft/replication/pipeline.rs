@@ -7,11 +7,11 @@
 //!
 //! # Invariants
 //!
-//! - At most [`UNANSWERED_MAX`] requests, or [`UNANSWERED_BYTES_MAX`] bytes plus one request, are
+//! - At most [`IN_FLIGHT_MAX`] requests, or [`IN_FLIGHT_BYTES_MAX`] bytes plus one request, are
 //!   in flight. This bounds the follower's memory, and the data that is resent after a connection
 //!   breaks.
-//! - The stream ends if a peer with pending requests sends nothing for [`PATIENCE`]. A peer whose
-//!   card is slow sends keepalives.
+//! - The stream ends if a peer with pending requests sends nothing for [`IDLE_TIMEOUT`]. A peer
+//!   whose card is slow sends keepalives.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,54 +23,54 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::delivery::Delivery;
-use super::rpc_error::{RpcError, network_error, not_understood, rpc_error};
+use super::rpc_error::{RpcError, network_error, rpc_error, undecodable_response};
 use super::wire::{self, Append, AppendReply, Appended};
 use crate::Member;
 use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
 
 /// The maximum number of requests in flight. openraft's receiving side accepts 64.
-const UNANSWERED_MAX: usize = 48;
-const UNANSWERED_BYTES_MAX: usize = 2 << 20;
+const IN_FLIGHT_MAX: usize = 48;
+const IN_FLIGHT_BYTES_MAX: usize = 2 << 20;
 
 /// The minimum timeout for a peer's response. A full request takes this long on a slow wireless
 /// link, and resending it would not help.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval at which a follower with a pending response sends a keepalive.
-pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The requests that were sent and have no response yet.
 #[derive(Debug, Default)]
-struct Unanswered {
+struct InFlight {
     sizes: VecDeque<usize>,
     bytes: usize,
     /// The start of the idle timeout: the time of the peer's last message, or of the first pending
     /// request. It is `None` while no request is pending.
-    heard: Option<Instant>,
+    idle_since: Option<Instant>,
 }
 
-impl Unanswered {
-    fn has_room(&self) -> bool {
+impl InFlight {
+    fn has_capacity(&self) -> bool {
         self.sizes.is_empty()
-            || (self.sizes.len() < UNANSWERED_MAX && self.bytes < UNANSWERED_BYTES_MAX)
+            || (self.sizes.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX)
     }
 
     fn sent(&mut self, now: Instant, bytes: usize) {
         if self.sizes.is_empty() {
-            self.heard = Some(now);
+            self.idle_since = Some(now);
         }
         self.sizes.push_back(bytes);
         self.bytes += bytes;
     }
 
-    fn answered(&mut self, now: Instant) {
+    fn responded(&mut self, now: Instant) {
         self.bytes -= self.sizes.pop_front().unwrap_or(0);
         self.working(now);
     }
 
     /// Restarts the idle timeout after a message from the peer.
     fn working(&mut self, now: Instant) {
-        self.heard = (!self.sizes.is_empty()).then_some(now);
+        self.idle_since = (!self.sizes.is_empty()).then_some(now);
     }
 }
 
@@ -87,7 +87,7 @@ pub(crate) async fn open(
     let (queue, requests) = mpsc::channel(1);
     let requests = Box::pin(ReceiverStream::new(requests));
     let mut outgoing =
-        Outgoing { source: Some((input, queue)), unanswered: Unanswered::default(), delivery };
+        Outgoing { source: Some((input, queue)), in_flight: InFlight::default(), delivery };
     let mut opening = if is_lasting {
         transport.lasting_stream(to, StreamMethod::Append, requests)
     } else {
@@ -100,7 +100,7 @@ pub(crate) async fn open(
             () = outgoing.send_next() => {}
         }
     };
-    let open = Open { replies, outgoing, patience: soft_ttl.max(PATIENCE) };
+    let open = Open { replies, outgoing, idle_timeout: soft_ttl.max(IDLE_TIMEOUT) };
     Ok(Box::pin(stream::unfold(Some(open), |open| async move {
         let mut open = open?;
         match open.next().await? {
@@ -114,7 +114,7 @@ pub(crate) async fn open(
 struct Outgoing {
     /// The stream of append requests and the channel to the peer, until the requests end.
     source: Option<(BoxStream<Append>, mpsc::Sender<Bytes>)>,
-    unanswered: Unanswered,
+    in_flight: InFlight,
     delivery: Delivery,
 }
 
@@ -122,17 +122,17 @@ impl Outgoing {
     /// Passes one request to the transport. Stays pending while there is no request, or while too
     /// many requests are in flight.
     async fn send_next(&mut self) {
-        let Some((input, queue)) = self.source.as_mut().filter(|_| self.unanswered.has_room())
+        let Some((input, queue)) = self.source.as_mut().filter(|_| self.in_flight.has_capacity())
         else {
             return std::future::pending().await;
         };
-        if let Ok(place) = queue.reserve().await
+        if let Ok(permit) = queue.reserve().await
             && let Some(request) = input.next().await
         {
             let message = wire::encode_append(&request);
-            self.unanswered.sent(Instant::now(), message.len());
+            self.in_flight.sent(Instant::now(), message.len());
             self.delivery.sent(!request.entries.is_empty());
-            place.send(message);
+            permit.send(message);
             return;
         }
         self.source = None;
@@ -142,7 +142,7 @@ impl Outgoing {
 struct Open {
     replies: BoxStream<Result<Bytes, CallError>>,
     outgoing: Outgoing,
-    patience: Duration,
+    idle_timeout: Duration,
 }
 
 impl Open {
@@ -150,41 +150,41 @@ impl Open {
     /// the end of the stream.
     async fn next(&mut self) -> Option<Result<Appended, RpcError>> {
         loop {
-            let silence = silence(self.outgoing.unanswered.heard, self.patience);
+            let idle_expiry = idle_expiry(self.outgoing.in_flight.idle_since, self.idle_timeout);
             let reply = tokio::select! {
                 biased;
                 reply = self.replies.next() => reply?,
                 () = self.outgoing.send_next() => continue,
-                () = silence => {
-                    let patience = self.patience;
-                    return Some(Err(network_error(format!("no response for {patience:?}"))));
+                () = idle_expiry => {
+                    let idle_timeout = self.idle_timeout;
+                    return Some(Err(network_error(format!("no response for {idle_timeout:?}"))));
                 }
             };
             let reply = match reply {
                 Ok(reply) => reply,
                 Err(error) => return Some(Err(rpc_error(error))),
             };
-            let Outgoing { unanswered, delivery, .. } = &mut self.outgoing;
+            let Outgoing { in_flight, delivery, .. } = &mut self.outgoing;
             match wire::decode_append_reply(reply) {
                 Ok(AppendReply::Working) => {
-                    unanswered.working(Instant::now());
+                    in_flight.working(Instant::now());
                     delivery.working();
                 }
                 Ok(AppendReply::Done(appended)) => {
-                    unanswered.answered(Instant::now());
-                    delivery.answered();
+                    in_flight.responded(Instant::now());
+                    delivery.responded();
                     return Some(Ok(appended));
                 }
-                Err(error) => return Some(Err(not_understood(error))),
+                Err(error) => return Some(Err(undecodable_response(error))),
             }
         }
     }
 }
 
 /// Completes when a peer with pending requests has sent nothing for the timeout.
-async fn silence(heard: Option<Instant>, patience: Duration) {
-    match heard {
-        Some(heard) => tokio::time::sleep_until(heard + patience).await,
+async fn idle_expiry(idle_since: Option<Instant>, idle_timeout: Duration) {
+    match idle_since {
+        Some(idle_since) => tokio::time::sleep_until(idle_since + idle_timeout).await,
         None => std::future::pending().await,
     }
 }
@@ -194,38 +194,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_for_so_many_requests_and_bytes_and_always_for_one() {
+    fn in_flight_requests_and_bytes_are_limited_but_one_always_fits() {
         let now = Instant::now();
-        let mut unanswered = Unanswered::default();
-        unanswered.sent(now, 10 * UNANSWERED_BYTES_MAX);
-        assert!(!unanswered.has_room());
-        unanswered.answered(now);
-        assert!(unanswered.has_room());
-        for _ in 0..UNANSWERED_MAX {
-            assert!(unanswered.has_room());
-            unanswered.sent(now, 1);
+        let mut in_flight = InFlight::default();
+        in_flight.sent(now, 10 * IN_FLIGHT_BYTES_MAX);
+        assert!(!in_flight.has_capacity());
+        in_flight.responded(now);
+        assert!(in_flight.has_capacity());
+        for _ in 0..IN_FLIGHT_MAX {
+            assert!(in_flight.has_capacity());
+            in_flight.sent(now, 1);
         }
-        assert!(!unanswered.has_room());
-        unanswered.answered(now);
-        assert!(unanswered.has_room());
-        assert_eq!(unanswered.bytes, UNANSWERED_MAX - 1);
+        assert!(!in_flight.has_capacity());
+        in_flight.responded(now);
+        assert!(in_flight.has_capacity());
+        assert_eq!(in_flight.bytes, IN_FLIGHT_MAX - 1);
     }
 
     #[test]
-    fn silence_counts_from_the_last_word_and_only_while_an_answer_is_owed() {
+    fn idle_time_counts_from_the_last_message_and_only_with_pending_requests() {
         let start = Instant::now();
         let later = |seconds| start + Duration::from_secs(seconds);
-        let mut unanswered = Unanswered::default();
-        unanswered.working(later(1));
-        assert_eq!(unanswered.heard, None);
-        unanswered.sent(later(2), 1);
-        unanswered.sent(later(3), 1);
-        assert_eq!(unanswered.heard, Some(later(2)));
-        unanswered.working(later(4));
-        assert_eq!(unanswered.heard, Some(later(4)));
-        unanswered.answered(later(5));
-        assert_eq!(unanswered.heard, Some(later(5)));
-        unanswered.answered(later(6));
-        assert_eq!(unanswered.heard, None);
+        let mut in_flight = InFlight::default();
+        in_flight.working(later(1));
+        assert_eq!(in_flight.idle_since, None);
+        in_flight.sent(later(2), 1);
+        in_flight.sent(later(3), 1);
+        assert_eq!(in_flight.idle_since, Some(later(2)));
+        in_flight.working(later(4));
+        assert_eq!(in_flight.idle_since, Some(later(4)));
+        in_flight.responded(later(5));
+        assert_eq!(in_flight.idle_since, Some(later(5)));
+        in_flight.responded(later(6));
+        assert_eq!(in_flight.idle_since, None);
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn network_error(what: impl ToString) -> RpcError {
 
 /// Returns the error for a response that cannot be decoded. openraft backs off after it, because
 /// the peer may run another release and an immediate retry would not help.
-pub(crate) fn not_understood(error: Malformed) -> RpcError {
+pub(crate) fn undecodable_response(error: Malformed) -> RpcError {
     rpc_error(CallError::Refused(Refused::Malformed(format!(
         "cannot decode the peer's response: {error}"
     ))))
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_interrupted_call_is_tried_again_at_once() {
+    fn only_an_interrupted_call_is_retried_without_backoff() {
         let text = || "why".to_owned();
         let interrupted = rpc_error(CallError::Interrupted(text()));
         assert!(matches!(interrupted, RPCError::Network(_)));

@@ -14,8 +14,8 @@
 //! - A snapshot is completely verified and durable before it is installed. A crash at any point
 //!   leaves either the old state or the new one.
 //! - A node receives one snapshot at a time.
-//! - Either side aborts if it receives nothing for [`PATIENCE`]. A busy receiver sends a keepalive
-//!   every [`SIGN_OF_LIFE`].
+//! - Either side aborts if it receives nothing for [`IDLE_TIMEOUT`]. A busy receiver sends a
+//!   keepalive every [`KEEPALIVE_INTERVAL`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::rpc_error::{RpcError, not_understood, rpc_error};
+use super::rpc_error::{RpcError, rpc_error, undecodable_response};
 use super::wire::{self, SnapshotHeader, SnapshotReply};
-use crate::stats::{Counters, Moving};
+use crate::stats::{Counters, SnapshotTransfer};
 use crate::storage::promise::Promise;
 use crate::transport::{BoxStream, CallError, Refused, StreamMethod, Transport};
 use crate::types::{self, RaftVote, TypeConfig};
@@ -44,15 +44,15 @@ use k3s_server_store::mvcc::{DumpStream, ReadTxn, Received, Receiving, Store, St
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The idle timeout of a snapshot transfer, on both sides.
-const PATIENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which the receiver sends a keepalive.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The snapshot handle that openraft passes around.
 #[derive(Debug)]
 pub enum SnapshotData {
     /// A consistent view of the local store, from which a sender reads.
-    Moment(Box<ReadTxn>),
+    View(Box<ReadTxn>),
     /// A complete and durable file that was received from another node and is not installed yet.
     Received(Received),
 }
@@ -81,7 +81,7 @@ pub(crate) async fn send(
     cancel: impl Future<Output = ReplicationClosed>,
     counters: &Arc<Counters>,
 ) -> Result<RaftVote, SendError> {
-    let SnapshotData::Moment(view) = snapshot.snapshot else {
+    let SnapshotData::View(view) = snapshot.snapshot else {
         unreachable!("only a view of the local store is sent, never a received snapshot")
     };
     // The count is used only to report progress.
@@ -93,7 +93,7 @@ pub(crate) async fn send(
         units: view.into_stream(),
         free_at: Instant::now(),
         failed: Some(failed),
-        moving: counters.sends_snapshot(records),
+        transfer: counters.sends_snapshot(records),
     };
     tokio::select! {
         biased;
@@ -120,21 +120,21 @@ async fn deliver(
     to: &Member,
     requests: Sending,
 ) -> Result<RaftVote, SendError> {
-    let moving = requests.moving.clone();
-    let silent = |_elapsed| SendError::Silent(PATIENCE);
+    let transfer = requests.transfer.clone();
+    let silent = |_elapsed| SendError::Silent(IDLE_TIMEOUT);
     let opened = transport.stream(to, StreamMethod::Snapshot, requests.into_stream());
-    let opened = tokio::time::timeout(PATIENCE, opened).await.map_err(silent)?;
+    let opened = tokio::time::timeout(IDLE_TIMEOUT, opened).await.map_err(silent)?;
     let mut replies = opened.map_err(rpc_error)?;
     loop {
-        let reply = tokio::time::timeout(PATIENCE, replies.next()).await.map_err(silent)?;
+        let reply = tokio::time::timeout(IDLE_TIMEOUT, replies.next()).await.map_err(silent)?;
         let cut = || {
             Err(CallError::Interrupted("the snapshot stream ended without a response".to_owned()))
         };
         let reply = reply.unwrap_or_else(cut).map_err(rpc_error)?;
-        match wire::decode_snapshot_reply(reply).map_err(not_understood)? {
+        match wire::decode_snapshot_reply(reply).map_err(undecodable_response)? {
             SnapshotReply::Working(_chunks) => {}
             SnapshotReply::Done(vote) => {
-                moving.done();
+                transfer.done();
                 return Ok(vote);
             }
         }
@@ -148,7 +148,7 @@ struct Sending {
     /// The time at which the rate limit allows the next chunk.
     free_at: Instant,
     failed: Option<oneshot::Sender<StoreError>>,
-    moving: Moving,
+    transfer: SnapshotTransfer,
 }
 
 impl Sending {
@@ -167,7 +167,7 @@ impl Sending {
         match self.units.next_unit() {
             Ok(unit) => {
                 let unit = unit?;
-                self.moving.moved(unit.len() as u64, self.units.records());
+                self.transfer.moved(unit.len() as u64, self.units.records());
                 // Count from the scheduled time, because a timer can fire late by as much as the
                 // whole budget of a small chunk.
                 self.free_at = (self.free_at + time_of(unit.len() as u64)).max(Instant::now());
@@ -209,13 +209,13 @@ type Requests = BoxStream<Result<Bytes, CallError>>;
 
 /// Receives and installs a snapshot. Returns the response stream, which consists of keepalives and
 /// then the result.
-pub(crate) fn answer(
+pub(crate) fn handle_stream(
     node: Node,
     from: NodeId,
     requests: Requests,
 ) -> BoxStream<Result<Bytes, Refused>> {
     let (chunks, stored) = watch::channel(0);
-    let work = OwnTask(tokio::spawn(accept(node, from, requests, chunks)));
+    let work = AbortOnDrop(tokio::spawn(accept(node, from, requests, chunks)));
     Box::pin(stream::unfold(Some((work, stored)), |state| async move {
         let (mut work, stored) = state?;
         tokio::select! {
@@ -228,7 +228,7 @@ pub(crate) fn answer(
                 };
                 Some((done, None))
             }
-            () = tokio::time::sleep(SIGN_OF_LIFE) => {
+            () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
                 let alive = SnapshotReply::Working(*stored.borrow());
                 Some((Ok(wire::encode_snapshot_reply(alive)), Some((work, stored))))
             }
@@ -237,9 +237,9 @@ pub(crate) fn answer(
 }
 
 /// A task handle that aborts the task when it is dropped.
-struct OwnTask<T>(JoinHandle<T>);
+struct AbortOnDrop<T>(JoinHandle<T>);
 
-impl<T> Drop for OwnTask<T> {
+impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -258,9 +258,9 @@ async fn accept(
     }
     let receiving = node.store().receive().map_err(|error| not_stored(&error))?;
     let Some(receiving) = receiving else { return Err(Refused::Busy) };
-    let moving = node.counters().receives_snapshot(header.records_estimate);
+    let transfer = node.counters().receives_snapshot(header.records_estimate);
     tracing::info!(%from, records = header.records_estimate, "receiving a snapshot");
-    let received = store_all(receiving, &mut requests, &stored, &moving).await?;
+    let received = store_all(receiving, &mut requests, &stored, &transfer).await?;
     let expected = (header.meta.last_log_id, node.status().cluster);
     let last = received.applied().map(types::raft_log_id);
     if let Some(cluster) = received.cluster_id().filter(|found| *found != expected.1) {
@@ -278,7 +278,7 @@ async fn accept(
     let vote = done.map_err(|fatal| Refused::NotReady(fatal.to_string()))?.vote;
     if vote == header.vote {
         node.keep(promise)?;
-        moving.done();
+        transfer.done();
         tracing::info!(%from, "snapshot installed");
     }
     Ok(vote)
@@ -308,13 +308,13 @@ async fn store_all(
     mut receiving: Receiving,
     requests: &mut Requests,
     stored: &watch::Sender<u64>,
-    moving: &Moving,
+    transfer: &SnapshotTransfer,
 ) -> Result<Received, Refused> {
     while !receiving.has_ended() {
         let unit = next(requests).await?;
         receiving.take(&unit).map_err(|error| not_stored(&error))?;
         stored.send_modify(|chunks| *chunks += 1);
-        moving.moved(unit.len() as u64, receiving.records());
+        transfer.moved(unit.len() as u64, receiving.records());
         // Let other tasks on this thread run between two chunks.
         tokio::task::yield_now().await;
     }
@@ -322,7 +322,7 @@ async fn store_all(
 }
 
 async fn next(requests: &mut Requests) -> Result<Bytes, Refused> {
-    match tokio::time::timeout(PATIENCE, requests.next()).await {
+    match tokio::time::timeout(IDLE_TIMEOUT, requests.next()).await {
         Ok(Some(Ok(message))) => Ok(message),
         Ok(Some(Err(error))) => {
             Err(Refused::Malformed(format!("the snapshot stream was cut off: {error}")))
@@ -331,7 +331,7 @@ async fn next(requests: &mut Requests) -> Result<Bytes, Refused> {
             Err(Refused::Malformed("the snapshot stream was cut off before its end".to_owned()))
         }
         Err(_elapsed) => {
-            Err(Refused::Malformed(format!("received no snapshot data for {PATIENCE:?}")))
+            Err(Refused::Malformed(format!("received no snapshot data for {IDLE_TIMEOUT:?}")))
         }
     }
 }

@@ -31,8 +31,8 @@ use k3s_server_base::types::{LogId, NodeId, Term, Vote};
 
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 pub(crate) type Appended = StreamAppendResult<TypeConfig>;
-pub(crate) type AskVote = VoteRequest<TypeConfig>;
-pub(crate) type Voted = VoteResponse<TypeConfig>;
+pub(crate) type RaftVoteRequest = VoteRequest<TypeConfig>;
+pub(crate) type RaftVoteResponse = VoteResponse<TypeConfig>;
 pub(crate) type Transfer = TransferLeaderRequest<TypeConfig>;
 pub(crate) type Transferred = TransferLeaderResponse<TypeConfig>;
 
@@ -189,7 +189,7 @@ pub(crate) fn decode_append_reply(message: Bytes) -> Result<AppendReply, Malform
     })
 }
 
-pub(crate) fn encode_vote(request: &AskVote) -> Bytes {
+pub(crate) fn encode_vote(request: &RaftVoteRequest) -> Bytes {
     bytes(&wire::VoteRequest {
         vote: vote(&request.vote),
         last: log_id(request.last_log_id.as_ref()),
@@ -197,7 +197,7 @@ pub(crate) fn encode_vote(request: &AskVote) -> Bytes {
     })
 }
 
-pub(crate) fn decode_vote(message: Bytes) -> Result<AskVote, Malformed> {
+pub(crate) fn decode_vote(message: Bytes) -> Result<RaftVoteRequest, Malformed> {
     let request = wire::VoteRequest::decode(message)?;
     let vote = read_vote(request.vote)?;
     if vote.committed {
@@ -205,12 +205,12 @@ pub(crate) fn decode_vote(message: Bytes) -> Result<AskVote, Malformed> {
             "the vote request contains the committed vote {vote} of a leader"
         ));
     }
-    let mut asked = AskVote::new(vote, read_log_id(request.last.as_ref()));
-    asked.leadership_transfer = request.leadership_transfer;
-    Ok(asked)
+    let mut decoded = RaftVoteRequest::new(vote, read_log_id(request.last.as_ref()));
+    decoded.leadership_transfer = request.leadership_transfer;
+    Ok(decoded)
 }
 
-pub(crate) fn encode_vote_reply(reply: &Voted) -> Bytes {
+pub(crate) fn encode_vote_reply(reply: &RaftVoteResponse) -> Bytes {
     bytes(&wire::VoteReply {
         vote: vote(&reply.vote),
         granted: reply.vote_granted,
@@ -218,10 +218,10 @@ pub(crate) fn encode_vote_reply(reply: &Voted) -> Bytes {
     })
 }
 
-pub(crate) fn decode_vote_reply(message: Bytes) -> Result<Voted, Malformed> {
+pub(crate) fn decode_vote_reply(message: Bytes) -> Result<RaftVoteResponse, Malformed> {
     let reply = wire::VoteReply::decode(message)?;
     let last = read_log_id(reply.last.as_ref());
-    Ok(Voted::new(read_vote(reply.vote)?, last, reply.granted))
+    Ok(RaftVoteResponse::new(read_vote(reply.vote)?, last, reply.granted))
 }
 
 pub(crate) fn encode_transfer(request: &Transfer) -> Bytes {
@@ -273,24 +273,24 @@ pub(crate) fn decode_transfer_reply(
 
 /// The information that a leader includes in its probe of a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LeaderNews {
+pub(crate) struct ProbeFlags {
     /// Whether a quorum of the voters has free space.
-    pub(crate) room: bool,
+    pub(crate) has_space: bool,
     /// Whether the leader resigns, so that the followers should elect another one.
     pub(crate) resigns: bool,
 }
 
 /// Decodes a leader's probe into the leader's vote and its flags.
-pub(crate) fn decode_following(message: Bytes) -> Result<(RaftVote, LeaderNews), Malformed> {
+pub(crate) fn decode_following(message: Bytes) -> Result<(RaftVote, ProbeFlags), Malformed> {
     let wire::FollowingRequest { vote, room, resigns, .. } =
         wire::FollowingRequest::decode(message)?;
-    Ok((read_leader(vote)?, LeaderNews { room, resigns }))
+    Ok((read_leader(vote)?, ProbeFlags { has_space: room, resigns }))
 }
 
 /// Encodes a leader's probe. `leader` is the sender's own member record, which gives the follower
 /// the leader's addresses.
-pub(crate) fn encode_following(vote: Vote, leader: Option<&Member>, told: LeaderNews) -> Bytes {
-    let (leader, LeaderNews { room, resigns }) = (leader.map(types::wire_member), told);
+pub(crate) fn encode_following(vote: Vote, leader: Option<&Member>, flags: ProbeFlags) -> Bytes {
+    let (leader, ProbeFlags { has_space: room, resigns }) = (leader.map(types::wire_member), flags);
     bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room, resigns })
 }
 

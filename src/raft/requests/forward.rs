@@ -1,8 +1,8 @@
 //! Proposes a command through any member, by forwarding it to the leader if necessary.
 //!
 //! [`Node::propose`] proposes locally if this node is the leader, and otherwise through `relay`.
-//! Each try results in an [`Attempt`], which [`judge`] derives from the transport's result. As in
-//! etcd, a member responds to its client after it has applied the entry itself, so that even a
+//! Each try results in an [`Attempt`], which [`classify`] derives from the transport's result. As
+//! in etcd, a member responds to its client after it has applied the entry itself, so that even a
 //! serializable read on that member sees the write. If the member's own card is stalled, it
 //! responds without waiting, and only linearizable reads wait.
 //!
@@ -33,14 +33,14 @@ use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
-use k3s_server_base::proto::node::proposed::Result as Answer;
+use k3s_server_base::proto::node::proposed::Result as WireResult;
 use k3s_server_base::types::{LogIndex, NodeId, Term};
 use k3s_server_store::apply::Outcome;
 use k3s_server_store::command::{Class, Command, Encoded};
 
 /// The delay before a command that entered no log is retried, unless the node's status changes
 /// sooner.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The outcome of an applied command, and the index of its log entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,9 +86,9 @@ impl Attempt {
 }
 
 /// Classifies the leader's response, or the transport's error, by what happened to the command.
-pub(crate) fn judge(answer: Result<wire::Proposed, CallError>) -> Attempt {
-    match answer {
-        Ok(proposed) => judge_reply(proposed),
+pub(crate) fn classify(response: Result<wire::Proposed, CallError>) -> Attempt {
+    match response {
+        Ok(proposed) => classify_reply(proposed),
         Err(CallError::Unreachable(_)) => Attempt::NotEntered(None),
         Err(CallError::Interrupted(_)) if is_planted(Mutant::UnknownProposedAgain) => {
             Attempt::NotEntered(None)
@@ -110,14 +110,14 @@ pub(crate) fn judge(answer: Result<wire::Proposed, CallError>) -> Attempt {
 
 /// Classifies a response. If it cannot be understood, the outcome is unknown, because the peer has
 /// received the command.
-fn judge_reply(reply: wire::Proposed) -> Attempt {
+fn classify_reply(reply: wire::Proposed) -> Attempt {
     let unknown = Attempt::Failed(ProposeError::LeaderChanged);
     match reply.result {
-        Some(Answer::Outcome(wire)) => match outcome::from_wire(wire) {
+        Some(WireResult::Outcome(wire)) => match outcome::from_wire(wire) {
             Some(outcome) => Attempt::Done(Accepted { outcome, index: LogIndex::new(reply.index) }),
             None => unknown,
         },
-        Some(Answer::Failure(failure)) => match ProposeFailure::try_from(failure) {
+        Some(WireResult::Failure(failure)) => match ProposeFailure::try_from(failure) {
             Ok(ProposeFailure::NotEntered) => {
                 Attempt::NotEntered((reply.leader != 0).then(|| NodeId::new(reply.leader)))
             }
@@ -139,21 +139,21 @@ pub(crate) fn millis_until(now: Instant, deadline: Instant) -> u64 {
 }
 
 /// The longest time that this node's own card may delay a response to a client.
-const OWN_CARD: Duration = Duration::from_millis(50);
-const OWN_CARD_LOOK: Duration = Duration::from_millis(10);
+const LOCAL_STALL_MAX: Duration = Duration::from_millis(50);
+const LOCAL_STALL_POLL: Duration = Duration::from_millis(10);
 
 /// Returns whether this node's card is delaying a response for too long. `barrier` is the age of
 /// the running fsync. The time that the client has `waited` counts too, because a log that catches
 /// up after a stall runs many short fsyncs in a row.
-fn is_card_in_the_way(barrier: Option<Duration>, waited: Duration) -> bool {
-    barrier.is_some_and(|barrier| OWN_CARD <= barrier.max(waited))
+fn is_delayed_by_card(barrier: Option<Duration>, waited: Duration) -> bool {
+    barrier.is_some_and(|barrier| LOCAL_STALL_MAX <= barrier.max(waited))
 }
 
 /// The upper limit for the timeout that a peer can set in a request.
-const ASKED_MAX: Duration = Duration::from_secs(60);
+const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-pub(crate) fn asked_timeout(millis: u64) -> Duration {
-    Duration::from_millis(millis).min(ASKED_MAX)
+pub(crate) fn peer_timeout(millis: u64) -> Duration {
+    Duration::from_millis(millis).min(PEER_TIMEOUT_MAX)
 }
 
 /// A reference to a member in a shared list. It avoids cloning the member for every write.
@@ -181,12 +181,12 @@ fn target(status: &Status, named: Option<NodeId>) -> Option<Target> {
 
 /// Chooses the node to which a request for the leader is sent. The first redirect is followed
 /// immediately. If that node redirects again, the next attempt is delayed.
-pub(crate) struct Trail {
+pub(crate) struct LeaderLocator {
     status: watch::Receiver<Status>,
     named: Option<NodeId>,
 }
 
-impl Trail {
+impl LeaderLocator {
     pub(crate) const fn new(status: watch::Receiver<Status>) -> Self {
         Self { status, named: None }
     }
@@ -199,12 +199,12 @@ impl Trail {
     /// Handles a node that did not take the request and may have named a leader. Waits until a
     /// retry makes sense, and returns false if this node is stopping.
     pub(crate) async fn missed(&mut self, named: Option<NodeId>) -> bool {
-        let rumour = self.named.is_some() || named.is_none();
-        self.named = if rumour { None } else { named };
-        if !rumour {
+        let must_wait = self.named.is_some() || named.is_none();
+        self.named = if must_wait { None } else { named };
+        if !must_wait {
             return true;
         }
-        let changed = tokio::time::timeout(PAUSE, self.status.changed()).await;
+        let changed = tokio::time::timeout(RETRY_DELAY, self.status.changed()).await;
         !matches!(changed, Ok(Err(_closed)))
     }
 }
@@ -255,8 +255,8 @@ impl Node {
         deadline: Instant,
         latest: Instant,
     ) -> Result<Outcome, ProposeError> {
-        let room = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
-        room.unwrap_or(Err(ProposeError::TooManyRequests))?;
+        let backlog_cleared = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
+        backlog_cleared.unwrap_or(Err(ProposeError::TooManyRequests))?;
         // Relaxed ordering is sufficient, because only this task accesses the flag.
         let entered = AtomicBool::new(false);
         let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
@@ -273,8 +273,8 @@ impl Node {
     }
 
     /// Returns whether this node is fenced and the command is a Kubernetes write.
-    fn holds_back(&self, encoded: &Encoded) -> bool {
-        self.is_fenced(self.id()) && fence::is_of_kubernetes(encoded)
+    fn is_blocked_by_own_fence(&self, encoded: &Encoded) -> bool {
+        self.is_fenced(self.id()) && fence::is_kubernetes_write(encoded)
     }
 
     /// Retries a proposal until a leader accepts it or it fails. Keeps `entered` set while the
@@ -284,18 +284,19 @@ impl Node {
         encoded: Encoded,
         entered: &AtomicBool,
     ) -> Result<Outcome, ProposeError> {
-        let mut trail = Trail::new(self.watch_status());
+        let mut locator = LeaderLocator::new(self.watch_status());
         loop {
-            let attempt = match trail.target().filter(|_| !self.holds_back(&encoded)) {
+            let attempt = match locator.target().filter(|_| !self.is_blocked_by_own_fence(&encoded))
+            {
                 None => Attempt::NotEntered(None),
                 Some(leader) => {
                     entered.store(true, Relaxed);
                     if leader.id != self.id() {
-                        judge(self.relay().carry(&leader, encoded.bytes().clone()).await)
-                    } else if self.fences_off(self.id(), &encoded).await {
+                        classify(self.relay().send_command(&leader, encoded.bytes().clone()).await)
+                    } else if self.is_blocked_by_fence(self.id(), &encoded).await {
                         Attempt::NotEntered(None)
                     } else {
-                        self.offer(&encoded, None).await
+                        self.append_locally(&encoded, None).await
                     }
                 }
             };
@@ -307,7 +308,7 @@ impl Node {
                 Attempt::Failed(error) => return Err(error),
                 Attempt::NotEntered(named) => {
                     entered.store(false, Relaxed);
-                    if !trail.missed(named).await {
+                    if !locator.missed(named).await {
                         return Err(ProposeError::Stopped);
                     }
                 }
@@ -349,7 +350,7 @@ impl Node {
     ) -> Result<Accepted, ProposeError> {
         loop {
             *entered = true;
-            let attempt = self.offer(encoded, term).await;
+            let attempt = self.append_locally(encoded, term).await;
             match attempt {
                 Attempt::Done(accepted) => return Ok(accepted),
                 Attempt::Failed(error) => return Err(error),
@@ -357,32 +358,32 @@ impl Node {
             }
             // A leadership transfer is in progress. The local openraft may not learn its result
             // while this node's card hangs.
-            if self.offers().try_read().is_err() {
+            if self.proposal_lock().try_read().is_err() {
                 return Err(ProposeError::NoLeader);
             }
             if !self.leads(term).await? {
                 return Err(ProposeError::NoLeader);
             }
             // This node is still the leader, but has had no recent response from a quorum.
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns whether this node is currently the leader, and in `term` if one is given.
     pub(crate) async fn leads(&self, term: Option<Term>) -> Result<bool, ProposeError> {
         let id = self.id();
-        let look = self.raft().with_raft_state(move |state| {
+        let query = self.raft().with_raft_state(move |state| {
             let vote = types::vote(state.vote_ref());
             let leads = state.server_state == openraft::ServerState::Leader && vote.node == id;
             leads && term.is_none_or(|term| vote.term == term)
         });
-        look.await.map_err(|_fatal| ProposeError::Stopped)
+        query.await.map_err(|_fatal| ProposeError::Stopped)
     }
 
     /// Makes one attempt to append a command to this node's own log.
-    async fn offer(&self, encoded: &Encoded, term: Option<Term>) -> Attempt {
-        let Ok(_inside) = self.offers().try_read() else { return Attempt::NotEntered(None) };
-        let (waiter, answer) = oneshot::channel();
+    async fn append_locally(&self, encoded: &Encoded, term: Option<Term>) -> Attempt {
+        let Ok(_inside) = self.proposal_lock().try_read() else { return Attempt::NotEntered(None) };
+        let (waiter, response) = oneshot::channel();
         let mut write = self.raft().write(encoded.clone()).responder(Waiter::Alone(waiter));
         if let Some(term) = term {
             write = write.with_leader(types::leadership(term, self.id()));
@@ -390,7 +391,7 @@ impl Node {
         if write.await.is_err() {
             return Attempt::Failed(ProposeError::Stopped);
         }
-        match answer.await.map(Attempt::of) {
+        match response.await.map(Attempt::of) {
             // openraft names this node itself if it is the leader but cannot currently confirm
             // that.
             Ok(Attempt::NotEntered(named)) => {
@@ -430,8 +431,8 @@ impl Node {
         }
         let mut applied = std::pin::pin!(self.wait_applied(index));
         let (clock, begin) = (&self.env().clock, self.env().clock.now());
-        while !is_card_in_the_way(self.wal().stalled_for(), clock.now() - begin) {
-            if let Ok(result) = tokio::time::timeout(OWN_CARD_LOOK, &mut applied).await {
+        while !is_delayed_by_card(self.wal().stalled_for(), clock.now() - begin) {
+            if let Ok(result) = tokio::time::timeout(LOCAL_STALL_POLL, &mut applied).await {
                 return result;
             }
             if self.store().waits_for_card() {
@@ -459,20 +460,20 @@ mod tests {
         Err(CallError::Refused(refused))
     }
 
-    fn reply(result: Option<Answer>) -> Result<wire::Proposed, CallError> {
+    fn reply(result: Option<WireResult>) -> Result<wire::Proposed, CallError> {
         Ok(wire::Proposed { result, index: 7, ..Default::default() })
     }
 
     fn not_entered(leader: u64) -> Result<wire::Proposed, CallError> {
-        let result = Some(Answer::Failure(ProposeFailure::NotEntered.into()));
+        let result = Some(WireResult::Failure(ProposeFailure::NotEntered.into()));
         Ok(wire::Proposed { result, leader, ..Default::default() })
     }
 
     #[test]
-    fn only_what_surely_entered_no_log_is_offered_again() {
+    fn only_a_command_that_certainly_entered_no_log_is_retried() {
         let other = Some(NodeId::new(9));
         let text = String::new;
-        for (answer, leader) in [
+        for (response, leader) in [
             (Err(CallError::Unreachable(text())), None),
             (refused(Refused::NotLeader(other)), other),
             (refused(Refused::NotLeader(None)), None),
@@ -482,43 +483,43 @@ mod tests {
             (not_entered(0), None),
             (not_entered(9), other),
         ] {
-            assert_eq!(judge(answer.clone()), Attempt::NotEntered(leader), "{answer:?}");
+            assert_eq!(classify(response.clone()), Attempt::NotEntered(leader), "{response:?}");
         }
         let unknown = ProposeError::LeaderChanged;
-        for (answer, error) in [
+        for (response, error) in [
             (Err(CallError::Interrupted(text())), unknown.clone()),
             (reply(None), unknown.clone()),
-            (reply(Some(Answer::Failure(99))), unknown.clone()),
-            (reply(Some(Answer::Failure(ProposeFailure::Stopped.into()))), unknown.clone()),
-            (reply(Some(Answer::Failure(ProposeFailure::LeaderChanged.into()))), unknown),
+            (reply(Some(WireResult::Failure(99))), unknown.clone()),
+            (reply(Some(WireResult::Failure(ProposeFailure::Stopped.into()))), unknown.clone()),
+            (reply(Some(WireResult::Failure(ProposeFailure::LeaderChanged.into()))), unknown),
             (
-                reply(Some(Answer::Failure(ProposeFailure::TooManyRequests.into()))),
+                reply(Some(WireResult::Failure(ProposeFailure::TooManyRequests.into()))),
                 ProposeError::TooManyRequests,
             ),
         ] {
-            assert_eq!(judge(answer.clone()), Attempt::Failed(error), "{answer:?}");
+            assert_eq!(classify(response.clone()), Attempt::Failed(error), "{response:?}");
         }
     }
 
     #[test]
-    fn a_client_is_answered_early_only_because_of_the_card() {
-        let short = OWN_CARD / 2;
-        assert!(is_card_in_the_way(Some(OWN_CARD), Duration::ZERO));
-        assert!(is_card_in_the_way(Some(short), OWN_CARD));
-        assert!(!is_card_in_the_way(Some(short), short));
-        assert!(!is_card_in_the_way(None, 100 * OWN_CARD));
+    fn client_gets_an_early_response_only_if_the_card_is_stalled() {
+        let short = LOCAL_STALL_MAX / 2;
+        assert!(is_delayed_by_card(Some(LOCAL_STALL_MAX), Duration::ZERO));
+        assert!(is_delayed_by_card(Some(short), LOCAL_STALL_MAX));
+        assert!(!is_delayed_by_card(Some(short), short));
+        assert!(!is_delayed_by_card(None, 100 * LOCAL_STALL_MAX));
     }
 
     #[test]
-    fn an_outcome_comes_with_its_place_in_the_log() {
+    fn outcome_includes_its_log_index() {
         let outcome = Outcome { revision: Revision::new(3), reply: Err(Refusal::NoSpace) };
-        let answer = reply(Some(Answer::Outcome(outcome::to_wire(outcome.clone()))));
+        let response = reply(Some(WireResult::Outcome(outcome::to_wire(outcome.clone()))));
         let accepted = Accepted { outcome, index: LogIndex::new(7) };
-        assert_eq!(judge(answer), Attempt::Done(accepted));
+        assert_eq!(classify(response), Attempt::Done(accepted));
     }
 
     #[test]
-    fn one_who_is_named_is_tried_before_the_one_who_is_followed() {
+    fn redirect_target_is_tried_before_the_known_leader() {
         let member = |id| Member { id: NodeId::new(id), ..Member::default() };
         let status = Status {
             leader: Some(NodeId::new(1)),
@@ -533,13 +534,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn two_who_name_each_other_are_not_asked_in_a_circle() {
+    async fn redirect_loop_is_delayed() {
         let (_status, watched) = watch::channel(Status::default());
-        let mut trail = Trail::new(watched);
+        let mut locator = LeaderLocator::new(watched);
         let start = tokio::time::Instant::now();
         for _ in 0..10 {
-            assert!(trail.missed(Some(NodeId::new(1))).await);
+            assert!(locator.missed(Some(NodeId::new(1))).await);
         }
-        assert_eq!(start.elapsed(), 5 * PAUSE, "every other name rests");
+        assert_eq!(start.elapsed(), 5 * RETRY_DELAY, "every second redirect is delayed");
     }
 }

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn every_outcome_survives_the_way() {
+    fn every_outcome_round_trips() {
         let replies = every_reply().into_iter().map(Ok).chain(REFUSALS.into_iter().map(Err));
         for reply in replies {
             let outcome = Outcome { revision: Revision::new(42), reply };
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_refusals_are_for_ever() {
+    fn numbers_of_refusals_are_stable() {
         let numbers: Vec<u32> = REFUSALS.iter().map(number).collect();
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9]);
     }
 
     #[test]
-    fn what_a_later_release_says_is_not_guessed() {
+    fn unknown_outcome_of_a_later_release_is_not_guessed() {
         let unknown = wire::Outcome { revision: 1, reply: Some(Wire::Refusal(77)) };
         assert_eq!(from_wire(unknown), None);
         assert_eq!(from_wire(wire::Outcome::default()), None);

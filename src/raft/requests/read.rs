@@ -50,7 +50,7 @@ use openraft::ServerState;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::quorum::{Tally, Verdict};
+use crate::quorum::{PollResult, Tally};
 use crate::replication::wire;
 use crate::storage::free_space::Health;
 use crate::storage::state_machine::Raft;
@@ -66,11 +66,11 @@ use k3s_server_base::types::{LogIndex, NodeId, Term, Vote};
 const ROUND: Duration = Duration::from_millis(500);
 
 /// The delay after a round that failed to confirm the reads.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The time that a leader spends on a follower's read index request before the follower has to
 /// retry.
-const FOR_FOLLOWER: Duration = Duration::from_millis(1_000);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The capacity of the queue of reads. Further reads wait until the queue has space.
 pub(crate) const WAITING_MAX: usize = 4_096;
@@ -80,7 +80,7 @@ pub(crate) struct Request {
     /// Whether the request fails on a follower instead of being forwarded. A request from another
     /// node is never forwarded to a third.
     leading_only: bool,
-    answer: oneshot::Sender<Result<LogIndex, NotLeading>>,
+    response: oneshot::Sender<Result<LogIndex, NotLeading>>,
 }
 
 /// The error that this node is not the leader, with the leader's id if it is known.
@@ -98,7 +98,7 @@ enum Round {
 
 /// This node's role at the start of a round.
 #[derive(Clone, Debug)]
-enum Standing {
+enum RoundRole {
     /// The node is the leader and has committed an entry in its term.
     Leads(Position),
     /// The node is the leader, but does not know the commit index yet.
@@ -135,7 +135,7 @@ impl Reader {
             while let Ok(request) = self.requests.try_recv() {
                 waiting.push(request);
             }
-            waiting.retain(|request| !request.answer.is_closed());
+            waiting.retain(|request| !request.response.is_closed());
             if waiting.is_empty() {
                 continue;
             }
@@ -143,55 +143,55 @@ impl Reader {
                 Round::Confirmed(index) => {
                     for request in waiting.drain(..) {
                         // The reader may have been cancelled.
-                        let _gone = request.answer.send(Ok(index));
+                        let _gone = request.response.send(Ok(index));
                     }
                 }
-                Round::NotConfirmed => tokio::time::sleep(PAUSE).await,
+                Round::NotConfirmed => tokio::time::sleep(RETRY_DELAY).await,
                 Round::Over => return,
             }
         }
     }
 
     async fn round(&self, waiting: &mut Vec<Request>) -> Round {
-        let Ok(standing) = standing(&self.raft, self.id).await else { return Round::Over };
-        match standing {
-            Standing::Leads(position) => self.ask_voters(position).await,
-            Standing::Unsettled => Round::NotConfirmed,
-            Standing::Follows(leader) => {
+        let Ok(round_role) = round_role(&self.raft, self.id).await else { return Round::Over };
+        match round_role {
+            RoundRole::Leads(position) => self.confirm_with_quorum(position).await,
+            RoundRole::Unsettled => Round::NotConfirmed,
+            RoundRole::Follows(leader) => {
                 let hint = NotLeading(leader.as_ref().map(|leader| leader.id));
                 for request in waiting.extract_if(.., |request| request.leading_only) {
-                    let _gone = request.answer.send(Err(hint));
+                    let _gone = request.response.send(Err(hint));
                 }
                 match leader {
-                    Some(leader) if !waiting.is_empty() => self.ask_leader(&leader).await,
+                    Some(leader) if !waiting.is_empty() => self.request_read_index(&leader).await,
                     _ => Round::NotConfirmed,
                 }
             }
         }
     }
 
-    async fn ask_voters(&self, position: Position) -> Round {
+    async fn confirm_with_quorum(&self, position: Position) -> Round {
         let Position { vote, index, sets, members } = position;
         let mut tally = Tally::new(sets);
         // Reading its own state at the start of this round counts as the leader's confirmation.
-        tally.heard(self.id, true);
-        if tally.verdict() == Verdict::Won || is_planted(Mutant::ReadWithoutQuorum) {
+        tally.record(self.id, true);
+        if tally.poll_result() == PollResult::Won || is_planted(Mutant::ReadWithoutQuorum) {
             return Round::Confirmed(index);
         }
-        let request = wire::encode_following(vote, None, wire::LeaderNews::default());
-        let mut answers: FuturesUnordered<_> = tally
+        let request = wire::encode_following(vote, None, wire::ProbeFlags::default());
+        let mut responses: FuturesUnordered<_> = tally
             .voters()
             .into_iter()
             .filter(|voter| *voter != self.id)
-            .map(|voter| self.ask_voter(voter, &members, request.clone()))
+            .map(|voter| self.confirm_with_voter(voter, &members, request.clone()))
             .collect();
         let decide = async {
-            while let Some((voter, follows)) = answers.next().await {
-                tally.heard(voter, follows);
-                match tally.verdict() {
-                    Verdict::Open => {}
-                    Verdict::Won => return Round::Confirmed(index),
-                    Verdict::Lost => return Round::NotConfirmed,
+            while let Some((voter, follows)) = responses.next().await {
+                tally.record(voter, follows);
+                match tally.poll_result() {
+                    PollResult::Open => {}
+                    PollResult::Won => return Round::Confirmed(index),
+                    PollResult::Lost => return Round::NotConfirmed,
                 }
             }
             Round::NotConfirmed
@@ -199,53 +199,58 @@ impl Reader {
         tokio::time::timeout(ROUND, decide).await.unwrap_or(Round::NotConfirmed)
     }
 
-    async fn ask_voter(&self, voter: NodeId, members: &[Member], request: Bytes) -> (NodeId, bool) {
+    async fn confirm_with_voter(
+        &self,
+        voter: NodeId,
+        members: &[Member],
+        request: Bytes,
+    ) -> (NodeId, bool) {
         let Some(member) = members.iter().find(|member| member.id == voter) else {
             return (voter, false);
         };
-        let answer = self.transport.call(member, Method::Following, request, ROUND).await;
-        let follows = answer.ok().and_then(|bytes| wire::decode_following_reply(bytes).ok());
+        let response = self.transport.call(member, Method::Following, request, ROUND).await;
+        let follows = response.ok().and_then(|bytes| wire::decode_following_reply(bytes).ok());
         (voter, follows.is_some_and(|(follows, _)| follows))
     }
 
     /// Requests one read index from the leader for all waiting reads.
-    async fn ask_leader(&self, leader: &Member) -> Round {
-        let call = self.transport.call(leader, Method::ReadIndex, Bytes::new(), FOR_FOLLOWER);
-        let answer: Result<Bytes, CallError> = call.await;
-        let index = answer.ok().and_then(|bytes| node::ReadIndexReply::decode(bytes).ok());
+    async fn request_read_index(&self, leader: &Member) -> Round {
+        let call = self.transport.call(leader, Method::ReadIndex, Bytes::new(), READ_INDEX_TIMEOUT);
+        let response: Result<Bytes, CallError> = call.await;
+        let index = response.ok().and_then(|bytes| node::ReadIndexReply::decode(bytes).ok());
         index.map_or(Round::NotConfirmed, |reply| Round::Confirmed(LogIndex::new(reply.index)))
     }
 }
 
 /// Reads this node's role from Raft's state. The closure runs in openraft's main loop, so it sees a
 /// consistent state.
-async fn standing(raft: &Raft, id: NodeId) -> Result<Standing, ()> {
-    let look = raft.with_raft_state(move |state| {
+async fn round_role(raft: &Raft, id: NodeId) -> Result<RoundRole, ()> {
+    let query = raft.with_raft_state(move |state| {
         let vote = types::vote(state.vote_ref());
         let membership = state.membership_state.effective();
         let members = types::members(membership.membership());
         if state.server_state != ServerState::Leader || vote.node != id {
             let leader = vote.committed.then_some(vote.node).filter(|leader| *leader != id);
             let leader = leader.and_then(|id| members.into_iter().find(|member| member.id == id));
-            return Standing::Follows(leader);
+            return RoundRole::Follows(leader);
         }
         let Some(committed) = state.cluster_committed().map(types::log_id) else {
-            return Standing::Unsettled;
+            return RoundRole::Unsettled;
         };
         if (committed.term, committed.leader) != (vote.term, vote.node) {
-            return Standing::Unsettled;
+            return RoundRole::Unsettled;
         }
         let sets = membership.membership().get_joint_config().iter();
         let sets = sets.map(|set| set.iter().copied().map(NodeId::new).collect()).collect();
-        Standing::Leads(Position { vote, index: committed.index, sets, members })
+        RoundRole::Leads(Position { vote, index: committed.index, sets, members })
     });
-    look.await.map_err(|_fatal| ())
+    query.await.map_err(|_fatal| ())
 }
 
-/// Returns whether a node with the vote `own` follows the leader with the vote `asked`. Any other
-/// vote, older or newer, means that it does not.
-fn follows(own: Vote, asked: Vote) -> bool {
-    (own.term, own.node) == (asked.term, asked.node)
+/// Returns whether a node with the vote `own` follows the leader with the vote `leader_vote`. Any
+/// other vote, older or newer, means that it does not.
+fn follows(own: Vote, leader_vote: Vote) -> bool {
+    (own.term, own.node) == (leader_vote.term, leader_vote.node)
 }
 
 impl Node {
@@ -304,8 +309,8 @@ impl Node {
     }
 
     async fn read_index(&self, leading_only: bool) -> Result<LogIndex, ReadError> {
-        let (answer, index) = oneshot::channel();
-        let request = Request { leading_only, answer };
+        let (response, index) = oneshot::channel();
+        let request = Request { leading_only, response };
         self.reads().send(request).await.map_err(|_closed| ReadError::Stopped)?;
         match index.await {
             Ok(Ok(index)) => Ok(index),
@@ -315,8 +320,8 @@ impl Node {
     }
 
     /// Handles a [`Method::ReadIndex`] request.
-    pub(crate) async fn answer_read_index(&self) -> Result<Bytes, Refused> {
-        let index = tokio::time::timeout(FOR_FOLLOWER, self.read_index(true)).await;
+    pub(crate) async fn handle_read_index(&self) -> Result<Bytes, Refused> {
+        let index = tokio::time::timeout(READ_INDEX_TIMEOUT, self.read_index(true)).await;
         match index {
             Ok(Ok(index)) => Ok(node::ReadIndexReply { index: index.get() }.encode_to_vec().into()),
             Ok(Err(ReadError::NoLeader)) => Err(Refused::NotLeader(self.status().leader)),
@@ -327,18 +332,18 @@ impl Node {
 
     /// Handles a [`Method::Following`] request from memory, without accessing the card or the
     /// store.
-    pub(crate) async fn answer_following(
+    pub(crate) async fn handle_following(
         &self,
         from: NodeId,
         request: Bytes,
     ) -> Result<Bytes, Refused> {
-        let (leader, news) = wire::decode_following(request)?;
+        let (leader, flags) = wire::decode_following(request)?;
         wire::caller(from, &leader)?;
         let follows = self.follows(&leader).await?;
-        if follows && news.room {
-            self.room().note(self.env().clock.now(), true);
+        if follows && flags.has_space {
+            self.space_reports().note(self.env().clock.now(), true);
         }
-        if follows && news.resigns {
+        if follows && flags.resigns {
             self.failover().leader_resigns(types::vote(&leader));
         }
         let health = Health { misses_leader: self.fails_to_reach(from), ..self.health() };
@@ -362,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_promised_nobody_else_follows() {
+    fn node_follows_only_the_leader_that_it_voted_for() {
         let leader = vote(3, 1, true);
         for (own, expected) in [
             (vote(3, 1, true), true),

@@ -49,9 +49,9 @@ const WAITING_MAX: usize = 512;
 const DEPOSED: Duration = Duration::from_millis(500);
 
 /// A command to forward, and the channel to the caller that waits for its outcome.
-struct Errand {
+struct QueuedCommand {
     command: Bytes,
-    answer: oneshot::Sender<Result<wire::Proposed, CallError>>,
+    respond: oneshot::Sender<Result<wire::Proposed, CallError>>,
 }
 
 /// Forwards commands to the leader, with one lane for each target node.
@@ -59,7 +59,7 @@ pub(crate) struct Relay {
     transport: Arc<dyn Transport>,
     /// The leader that this node follows.
     leader: watch::Receiver<Option<NodeId>>,
-    lanes: Mutex<BTreeMap<NodeId, mpsc::Sender<Errand>>>,
+    lanes: Mutex<BTreeMap<NodeId, mpsc::Sender<QueuedCommand>>>,
 }
 
 impl Relay {
@@ -72,18 +72,18 @@ impl Relay {
 
     /// Sends a command to `leader`, and returns the response. As with a call, any error other than
     /// `Interrupted` means that the peer did not accept the command.
-    pub(crate) async fn carry(
+    pub(crate) async fn send_command(
         &self,
         leader: &Member,
         command: Bytes,
     ) -> Result<wire::Proposed, CallError> {
-        let (answer, answered) = oneshot::channel();
-        let mut errand = Errand { command, answer };
+        let (respond, response_receiver) = oneshot::channel();
+        let mut queued = QueuedCommand { command, respond };
         // A lane may close between the lookup and the send.
-        while let Err(mpsc::error::SendError(back)) = self.lane(leader).send(errand).await {
-            errand = back;
+        while let Err(mpsc::error::SendError(back)) = self.lane(leader).send(queued).await {
+            queued = back;
         }
-        answered.await.unwrap_or_else(|_| Err(stopping()))
+        response_receiver.await.unwrap_or_else(|_| Err(stopping()))
     }
 
     /// Completes [`DEPOSED`] after a node other than `leader` has become the leader.
@@ -92,22 +92,22 @@ impl Relay {
         tokio::time::sleep(DEPOSED).await;
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, mpsc::Sender<Errand>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, mpsc::Sender<QueuedCommand>>> {
         self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lane(&self, to: &Member) -> mpsc::Sender<Errand> {
+    fn lane(&self, to: &Member) -> mpsc::Sender<QueuedCommand> {
         let mut lanes = self.lock();
         if let Some(lane) = lanes.get(&to.id).filter(|lane| !lane.is_closed()) {
             return lane.clone();
         }
         lanes.retain(|_, lane| !lane.is_closed());
-        let (sender, errands) = mpsc::channel(WAITING_MAX);
+        let (sender, queued_commands) = mpsc::channel(WAITING_MAX);
         let (queue, requests) = mpsc::channel(1);
         let lane = Lane {
             to: to.id,
             leader: self.leader.clone(),
-            errands,
+            queued_commands,
             loading: Vec::new(),
             queue,
             sent: Sent::default(),
@@ -126,9 +126,9 @@ type Replies = BoxStream<Result<Bytes, CallError>>;
 struct Lane {
     to: NodeId,
     leader: watch::Receiver<Option<NodeId>>,
-    errands: mpsc::Receiver<Errand>,
+    queued_commands: mpsc::Receiver<QueuedCommand>,
     /// The commands collected for the next message.
-    loading: Vec<Errand>,
+    loading: Vec<QueuedCommand>,
     queue: mpsc::Sender<Bytes>,
     sent: Sent,
 }
@@ -143,7 +143,7 @@ impl Lane {
             Ok(replies) => self.serve(replies).await,
             Err(error) => error,
         };
-        self.turn_away(&over).await;
+        self.reject_unsent(&over).await;
         self.sent.lose(&over);
     }
 
@@ -163,14 +163,14 @@ impl Lane {
                 },
             }
         };
-        self.turn_away(&other).await;
-        let rest = async {
+        self.reject_unsent(&other).await;
+        let remaining = async {
             while !self.sent.is_empty() {
                 self.sent.take(replies.next().await)?;
             }
             Ok(())
         };
-        match tokio::time::timeout(DEPOSED, rest).await {
+        match tokio::time::timeout(DEPOSED, remaining).await {
             Ok(Err(over)) => over,
             Ok(Ok(())) | Err(_) => other,
         }
@@ -180,40 +180,40 @@ impl Lane {
     /// commands can arrive. The future is cancel safe.
     async fn send_next(&mut self) -> bool {
         if self.loading.is_empty() {
-            let Some(errand) = self.errands.recv().await else { return false };
-            self.loading.push(errand);
+            let Some(queued) = self.queued_commands.recv().await else { return false };
+            self.loading.push(queued);
             // Let other ready tasks add their commands to this message.
             yield_now().await;
         }
-        let Ok(place) = self.queue.reserve().await else {
+        let Ok(permit) = self.queue.reserve().await else {
             // The response stream reports why the stream ended.
             return std::future::pending().await;
         };
-        let mut bytes: usize = self.loading.iter().map(|errand| errand.command.len()).sum();
+        let mut bytes: usize = self.loading.iter().map(|queued| queued.command.len()).sum();
         while bytes < MESSAGE_BYTES
-            && let Ok(errand) = self.errands.try_recv()
+            && let Ok(queued) = self.queued_commands.try_recv()
         {
-            bytes += errand.command.len();
-            self.loading.push(errand);
+            bytes += queued.command.len();
+            self.loading.push(queued);
         }
         // A command whose caller has given up by now need not be sent.
-        let wanted = self.loading.drain(..).filter(|errand| !errand.answer.is_closed());
+        let wanted = self.loading.drain(..).filter(|queued| !queued.respond.is_closed());
         if let Some(message) = self.sent.number(wanted) {
-            place.send(message);
+            permit.send(message);
         }
         true
     }
 
     /// Closes the queue, and fails all unsent commands with an error that allows a retry.
-    async fn turn_away(&mut self, over: &CallError) {
-        self.errands.close();
+    async fn reject_unsent(&mut self, over: &CallError) {
+        self.queued_commands.close();
         let why = not_sent(over);
-        while let Some(errand) = self.errands.recv().await {
-            self.loading.push(errand);
+        while let Some(queued) = self.queued_commands.recv().await {
+            self.loading.push(queued);
         }
-        for errand in self.loading.drain(..) {
+        for queued in self.loading.drain(..) {
             // The caller may have given up.
-            errand.answer.send(Err(why.clone())).ok();
+            queued.respond.send(Err(why.clone())).ok();
         }
     }
 }
@@ -241,7 +241,7 @@ fn not_sent(over: &CallError) -> CallError {
 }
 
 /// Returns the error for a command that was sent but not answered before the stream failed.
-fn not_answered(over: &CallError) -> CallError {
+fn no_response(over: &CallError) -> CallError {
     match over {
         CallError::Unreachable(why) => CallError::Interrupted(why.clone()),
         CallError::Interrupted(_) | CallError::Refused(_) => over.clone(),
@@ -262,10 +262,10 @@ impl Sent {
 
     /// Numbers the commands, and encodes them as one message. Returns `None` if there are no
     /// commands.
-    fn number(&mut self, errands: impl Iterator<Item = Errand>) -> Option<Bytes> {
-        let proposals = errands.map(|Errand { command, answer }| {
+    fn number(&mut self, queued_commands: impl Iterator<Item = QueuedCommand>) -> Option<Bytes> {
+        let proposals = queued_commands.map(|QueuedCommand { command, respond }| {
             self.last += 1;
-            self.waiting.insert(self.last, answer);
+            self.waiting.insert(self.last, respond);
             wire::Proposal { number: self.last, command }
         });
         let request = wire::ProposeRequest { proposals: proposals.collect() };
@@ -281,9 +281,9 @@ impl Sent {
             interrupted(format!("cannot decode the leader's response: {error}"))
         })?;
         for proposed in reply.proposed {
-            if let Some(answer) = self.waiting.remove(&proposed.number) {
+            if let Some(respond) = self.waiting.remove(&proposed.number) {
                 // The caller may have given up.
-                answer.send(Ok(proposed)).ok();
+                respond.send(Ok(proposed)).ok();
             }
         }
         Ok(())
@@ -291,9 +291,9 @@ impl Sent {
 
     /// Fails all waiting callers after the stream has ended.
     fn lose(&mut self, over: &CallError) {
-        let why = not_answered(over);
-        for (_, answer) in std::mem::take(&mut self.waiting) {
-            answer.send(Err(why.clone())).ok();
+        let why = no_response(over);
+        for (_, respond) in std::mem::take(&mut self.waiting) {
+            respond.send(Err(why.clone())).ok();
         }
     }
 }

@@ -32,7 +32,7 @@ async fn a_new_leader_enforces_a_fence_that_it_has_not_applied_yet() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fence_holds_back_kubernetes_alone_also_on_a_member_that_does_not_know_of_it() {
+async fn fence_blocks_only_kubernetes_writes_even_on_an_unaware_member() {
     let cluster = Cluster::of(3, 6).await;
     let (leader, fenced) = (cluster.node(1), cluster.node(2));
     // A member whose card hangs soon stops receiving entries.

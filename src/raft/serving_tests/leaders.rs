@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_proposal_is_never_applied_twice_whatever_is_cut() {
+async fn proposal_is_never_applied_twice_under_partitions() {
     for seed in 100..102 {
         let cluster = Cluster::of(3, seed).await;
         let mut random = Random::new(seed);
@@ -43,7 +43,7 @@ async fn a_proposal_is_never_applied_twice_whatever_is_cut() {
             match result {
                 Ok(()) => assert_eq!(version, 1, "seed {seed}: {key} was acknowledged"),
                 Err(ProposeError::NoLeader | ProposeError::TooManyRequests) => {
-                    assert_eq!(version, 0, "seed {seed}: {key} is said not to be written");
+                    assert_eq!(version, 0, "seed {seed}: {key} was reported as not written");
                 }
                 Err(error) => assert!(version <= 1, "seed {seed}: {key} twice, {error}"),
             }
@@ -84,8 +84,7 @@ async fn leadership_moves_under_load_and_nothing_is_lost() {
 
 /// A card that is slower than the others' must not make its clients fail.
 #[tokio::test(start_paused = true)]
-async fn whoever_writes_through_a_node_that_lags_waits_for_it_and_is_refused_only_at_the_deadline()
-{
+async fn write_through_a_lagging_node_waits_and_fails_only_at_the_deadline() {
     let cluster = Cluster::of(1, 21).await;
     let node = cluster.node(1).clone();
     let mut writers = JoinSet::new();
@@ -121,7 +120,7 @@ async fn a_leader_hands_over_without_reading_its_state() {
     let begin = now();
     tokio::join!(node.leave_leadership(), async {
         cluster.until_leader(|other| other != leader).await;
-        assert!(now() - begin < secs(1), "the others waited for a silence");
+        assert!(now() - begin < secs(1), "the followers waited for the election timeout");
     });
 }
 

@@ -4,7 +4,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn removing_the_dead_one_of_three_is_fine_and_a_living_one_is_refused_with_the_numbers() {
+async fn with_one_of_three_down_only_that_member_can_be_removed() {
     let mut cluster = Cluster::of(3, 12).await;
     let leader = cluster.until_leader(|_| true).await;
     let [alive, dead] = cluster.others(leader)[..] else { unreachable!("three") };
@@ -33,7 +33,7 @@ async fn removing_the_dead_one_of_three_is_fine_and_a_living_one_is_refused_with
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_under_a_new_id_takes_its_old_vote() {
+async fn node_that_rejoins_under_a_new_id_replaces_its_old_member() {
     let mut cluster = Cluster::of(3, 13).await;
     let leader = cluster.until_leader(|_| true).await;
     let old = cluster.others(leader)[1];
@@ -50,7 +50,7 @@ async fn a_node_that_comes_back_under_a_new_id_takes_its_old_vote() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_learner_that_never_comes_delays_nobody_and_is_given_up() {
+async fn unreachable_learner_delays_no_other_and_is_removed() {
     let mut cluster = Cluster::of(1, 14).await;
     let node = cluster.node(1).clone();
     node.add_learner(&member(id(9)), deadline(secs(10))).await.unwrap();
@@ -61,7 +61,7 @@ async fn a_learner_that_never_comes_delays_nobody_and_is_given_up() {
     assert_eq!((voters(&node), node.status().members.len()), (2, 3));
     // `leader_tasks` tests the timing. Five minutes take too long here, even in simulated time.
     let roster = node.roster().await.unwrap();
-    node.carry_out(Duty::GiveUp(id(9), limits::LEARNER_SILENT_MAX), &roster).await.unwrap();
+    node.run_task(LeaderTask::GiveUp(id(9), limits::LEARNER_SILENT_MAX), &roster).await.unwrap();
     cluster.until_voters(&[1, 2], secs(1)).await;
     cluster.until_retired(id(9)).await;
     let reason = |node: NodeId| {
@@ -75,7 +75,7 @@ async fn a_learner_that_never_comes_delays_nobody_and_is_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_learner_that_was_given_up_halfway_is_still_known_as_given_up() {
+async fn interrupted_removal_of_a_learner_keeps_its_retirement_reason() {
     let mut cluster = Cluster::of(1, 17).await;
     let node = cluster.node(1).clone();
     node.add_learner(&member(id(9)), deadline(secs(10))).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_learner_that_was_given_up_halfway_is_still_known_as_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_sets_itself_aside_only_if_the_others_are_a_majority_without_it() {
+async fn node_leaves_to_rejoin_only_if_the_others_form_a_quorum() {
     let mut cluster = Cluster::of(3, 18).await;
     let leader = cluster.until_leader(|_| true).await;
     let [dead, other] = cluster.others(leader)[..] else { unreachable!("three") };
@@ -107,10 +107,10 @@ async fn a_node_sets_itself_aside_only_if_the_others_are_a_majority_without_it()
     let leader = cluster.until_leader(|_| true).await;
     let [one, last] = cluster.others(leader)[..] else { unreachable!("three") };
     let both = [leader, one].map(|id| cluster.boards[&id].node.clone());
-    let asides =
+    let removals =
         both.map(|node| tokio::spawn(async move { node.set_aside(deadline(secs(20))).await }));
-    for aside in asides {
-        aside.await.unwrap().unwrap();
+    for removal in removals {
+        removal.await.unwrap().unwrap();
     }
     for gone in [leader, one] {
         cluster.boards.remove(&gone);
@@ -127,7 +127,7 @@ async fn a_node_sets_itself_aside_only_if_the_others_are_a_majority_without_it()
 /// A write that was never sent must not wait for the connection to the dead leader, which would
 /// cost a second after the election and then fail the write.
 #[tokio::test(start_paused = true)]
-async fn a_write_that_waits_for_the_way_to_a_dead_leader_goes_to_the_next_one_at_once() {
+async fn unsent_write_for_a_dead_leader_goes_to_the_new_leader_at_once() {
     let mut cluster = Cluster::of(3, 19).await;
     let leader = cluster.until_leader(|_| true).await;
     let through = cluster.others(leader)[0];
@@ -149,19 +149,19 @@ async fn a_write_that_waits_for_the_way_to_a_dead_leader_goes_to_the_next_one_at
 /// The followers receive an entry before it is durable on the leader's card, which may still lose
 /// it.
 #[tokio::test(start_paused = true)]
-async fn nobody_counts_as_admitted_before_that_is_on_the_card() {
+async fn node_is_admitted_only_once_the_membership_is_durable() {
     let mut cluster = Cluster::of(1, 16).await;
     cluster.start(id(2)).await;
-    let (founder, joiner) = (cluster.node(1).clone(), cluster.node(2).clone());
+    let (first_server, joiner) = (cluster.node(1).clone(), cluster.node(2).clone());
     cluster.hang(id(1), true);
     let adding = tokio::spawn({
-        let founder = founder.clone();
-        async move { founder.add_learner(&member(id(2)), deadline(secs(15))).await }
+        let first_server = first_server.clone();
+        async move { first_server.add_learner(&member(id(2)), deadline(secs(15))).await }
     });
     let mut status = joiner.watch_status();
     drop(status.wait_for(|status| status.member(id(2)).is_some()).await.unwrap());
     tokio::time::sleep(secs(5)).await;
-    assert!(!joiner.status().has_admitted(id(2)) && !founder.status().has_admitted(id(2)));
+    assert!(!joiner.status().has_admitted(id(2)) && !first_server.status().has_admitted(id(2)));
 
     cluster.hang(id(1), false);
     drop(status.wait_for(|status| status.has_admitted(id(2))).await.unwrap());
@@ -181,7 +181,7 @@ async fn take_first_step_of_a_removal(node: &Node, leaving: NodeId) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_dead_leader_left_undone_is_finished() {
+async fn new_leader_finishes_the_changes_of_a_dead_leader() {
     let cluster = Cluster::of(3, 15).await;
     let leader = cluster.until_leader(|_| true).await;
     let node = &cluster.boards[&leader].node;

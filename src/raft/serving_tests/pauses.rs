@@ -17,8 +17,8 @@ async fn two_cards_that_hang_make_writes_wait_and_fail_none() {
         for number in 0..30_u64 {
             let node = cluster.node(1 + number % 3).clone();
             writes.spawn(async move {
-                let turn = Duration::from_millis(300) * u32::try_from(number).unwrap();
-                tokio::time::sleep(turn).await;
+                let offset = Duration::from_millis(300) * u32::try_from(number).unwrap();
+                tokio::time::sleep(offset).await;
                 node.propose(put(&format!("k{number}"), "v"), deadline(secs(30))).await
             });
         }
@@ -35,7 +35,7 @@ async fn two_cards_that_hang_make_writes_wait_and_fail_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leaders_card_pauses_and_nobody_notices() {
+async fn stall_of_the_leaders_card_does_not_delay_clients() {
     for pause in [7, 12] {
         let cluster = Cluster::of(3, pause).await;
         let leader = cluster.until_leader(|_| true).await;
@@ -51,7 +51,7 @@ async fn the_leaders_card_pauses_and_nobody_notices() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_followers_card_pauses_and_its_clients_do_not_wait_for_it() {
+async fn stall_of_a_followers_card_does_not_delay_its_clients() {
     let cluster = Cluster::of(3, 5).await;
     let leader = cluster.until_leader(|_| true).await;
     let follower = cluster.others(leader)[0];
@@ -65,7 +65,7 @@ async fn a_followers_card_pauses_and_its_clients_do_not_wait_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_followers_state_waits_for_the_card_and_its_clients_do_not() {
+async fn stalled_store_of_a_follower_does_not_delay_its_clients() {
     let cluster = Cluster::of(3, 5).await;
     let follower = cluster.others(cluster.until_leader(|_| true).await)[0];
     let Board { hangs, node } = &cluster.boards[&follower];
@@ -82,7 +82,7 @@ async fn a_followers_state_waits_for_the_card_and_its_clients_do_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_patient_write_outlasts_a_pause_of_any_majority_but_not_a_lost_quorum() {
+async fn write_with_an_extended_deadline_survives_stalls_but_not_a_lost_quorum() {
     for (voters, paused, through) in [(1, &[1][..], 1), (3, &[2, 3], 1), (3, &[1, 2], 3)] {
         let cluster = Cluster::of(voters, 4).await;
         let write = |latest| {
@@ -95,10 +95,10 @@ async fn a_patient_write_outlasts_a_pause_of_any_majority_but_not_a_lost_quorum(
             tokio::time::sleep(limits::CARD_PAUSE_MAX).await;
             hang(false);
         };
-        let (patient, usual, ()) =
+        let (extended, usual, ()) =
             tokio::join!(write(limits::WRITE_WAIT_MAX), write(secs(15)), pause);
         assert_eq!(
-            (patient.err(), usual.err()),
+            (extended.err(), usual.err()),
             (None, Some(ProposeError::TimedOut)),
             "{paused:?}"
         );

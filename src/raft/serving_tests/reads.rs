@@ -9,7 +9,11 @@ async fn a_write_through_any_member_is_read_through_any_member() {
         for writer in cluster.nodes() {
             let value = format!("{round}-{}", writer.status().node);
             write(writer, "a", &value).await;
-            assert_eq!(stored(writer, "a").unwrap().0, value, "who answered has applied it");
+            assert_eq!(
+                stored(writer, "a").unwrap().0,
+                value,
+                "the responding node has applied the write"
+            );
             for reader in cluster.nodes() {
                 assert_eq!(read(reader, "a").await.unwrap().unwrap(), value);
             }
@@ -23,7 +27,7 @@ async fn a_write_through_any_member_is_read_through_any_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_cut_off_never_serves_what_is_old() {
+async fn partitioned_leader_never_serves_a_stale_read() {
     let cluster = Cluster::of(3, 2).await;
     let old = cluster.until_leader(|_| true).await;
     write(&cluster.boards[&old].node, "a", "old").await;
@@ -36,7 +40,11 @@ async fn a_leader_that_was_cut_off_never_serves_what_is_old() {
     write(&cluster.boards[&new].node, "a", "new").await;
 
     let cut_off = &cluster.boards[&old].node;
-    assert_eq!(stored(cut_off, "a").unwrap().0, "old", "it has not heard of the other write");
+    assert_eq!(
+        stored(cut_off, "a").unwrap().0,
+        "old",
+        "the old leader has not received the new write"
+    );
     let (soon, late) = (read(cut_off, "a").await, cut_off.read_barrier(deadline(secs(1))).await);
     assert!(soon.is_err() && late.is_err(), "{soon:?} {late:?}");
     let waits = tokio::spawn({
@@ -51,7 +59,7 @@ async fn a_leader_that_was_cut_off_never_serves_what_is_old() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_card_that_hangs_delays_a_read() {
+async fn hung_cards_do_not_delay_reads() {
     let cluster = Cluster::of(3, 3).await;
     let leader = cluster.until_leader(|_| true).await;
     write(&cluster.boards[&leader].node, "a", "1").await;
@@ -79,7 +87,7 @@ async fn no_card_that_hangs_delays_a_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_that_wait_together_share_one_question() {
+async fn concurrent_reads_share_one_round() {
     let cluster = Cluster::of(3, 4).await;
     let mut readers = JoinSet::new();
     let start = now();

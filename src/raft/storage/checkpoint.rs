@@ -40,16 +40,16 @@ pub(crate) enum Pending {
 }
 
 /// The length of each member's time slot for starting a checkpoint.
-const TURN: Duration = Duration::from_secs(2);
+const SLOT: Duration = Duration::from_secs(2);
 
-/// Returns whether the member at position `place` in a list of `members` may start a checkpoint
-/// now.
+/// Returns whether the member at position `member_index` in a list of `members` may start a
+/// checkpoint now.
 ///
 /// All members write the same log, so their checkpoints would otherwise coincide. With time slots,
 /// a quorum of the cards is always free for the log. Clock skew only shifts the slots.
-pub(crate) fn has_turn(wall: SystemTime, place: usize, members: usize) -> bool {
-    let turns = unix_seconds(wall) / TURN.as_secs();
-    members < 2 || turns % members as u64 == place as u64
+pub(crate) fn is_in_slot(wall: SystemTime, member_index: usize, members: usize) -> bool {
+    let turns = unix_seconds(wall) / SLOT.as_secs();
+    members < 2 || turns % members as u64 == member_index as u64
 }
 
 /// Decides when a checkpoint is due, from the elapsed time and the growth of the log. It does no
@@ -73,7 +73,7 @@ impl Schedule {
         now: Instant,
         log_bytes: ByteCount,
         pending: Pending,
-        has_turn: bool,
+        is_in_slot: bool,
     ) -> bool {
         let logged = log_bytes.get().saturating_sub(self.last_log_bytes.get());
         let waited = now.saturating_duration_since(self.last_at);
@@ -86,7 +86,7 @@ impl Schedule {
             Pending::Compaction => self.policy.interval / 2,
         };
         let log_bytes = self.policy.log_bytes.get();
-        if has_turn {
+        if is_in_slot {
             interval <= waited || log_bytes <= logged
         } else {
             interval * 3 / 2 <= waited || log_bytes * 3 / 2 <= logged
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_its_turn_a_node_waits_a_while_and_not_for_ever() {
+    fn checkpoint_outside_the_time_slot_is_delayed_by_a_bounded_amount() {
         let start = Instant::now();
         let schedule = schedule(start);
         let due = |waited, log_bytes| {
@@ -208,13 +208,14 @@ mod tests {
     }
 
     #[test]
-    fn at_any_time_it_is_the_turn_of_one() {
+    fn exactly_one_member_has_the_time_slot() {
         for members in 1..=5 {
             let mut turns = vec![0; members];
-            for second in 0..TURN.as_secs() * members as u64 * 10 {
+            for second in 0..SLOT.as_secs() * members as u64 * 10 {
                 let wall = UNIX_EPOCH + Duration::from_secs(1_700_000_000 + second);
-                let whose: Vec<usize> =
-                    (0..members).filter(|place| has_turn(wall, *place, members)).collect();
+                let whose: Vec<usize> = (0..members)
+                    .filter(|member_index| is_in_slot(wall, *member_index, members))
+                    .collect();
                 assert_eq!(whose.len(), 1);
                 turns[whose[0]] += 1;
             }
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_brings_it_forward_but_not_at_any_rate() {
+    fn compaction_makes_a_checkpoint_due_earlier_but_at_a_limited_rate() {
         let start = Instant::now();
         let schedule = schedule(start);
         assert!(!schedule.due(start + INTERVAL / 3, ByteCount::new(0), Pending::Compaction, true));
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_started_checkpoint_begins_a_new_count() {
+    fn starting_a_checkpoint_resets_the_thresholds() {
         let start = Instant::now();
         let mut schedule = schedule(start);
         schedule.started(start + INTERVAL, ByteCount::new(5000));

@@ -62,7 +62,7 @@ impl Checkpointer {
             }
             let pending = self.mark.pending(*self.counters.applied.borrow());
             let (now, log_bytes) = (self.env.clock.now(), bytes_written(&self.wal));
-            if self.schedule.due(now, log_bytes, pending, self.has_turn())
+            if self.schedule.due(now, log_bytes, pending, self.is_in_slot())
                 && let Err(error) = self.checkpoint(false).await
             {
                 // The store's failure channel stops the node. The log is kept and will be replayed.
@@ -75,10 +75,12 @@ impl Checkpointer {
         }
     }
 
-    fn has_turn(&self) -> bool {
+    fn is_in_slot(&self) -> bool {
         let Status { members, node, .. } = &*self.status.borrow();
-        let place = members.iter().position(|member| member.id == *node);
-        place.is_none_or(|place| checkpoint::has_turn(self.env.clock.wall(), place, members.len()))
+        let member_index = members.iter().position(|member| member.id == *node);
+        member_index.is_none_or(|member_index| {
+            checkpoint::is_in_slot(self.env.clock.wall(), member_index, members.len())
+        })
     }
 
     async fn checkpoint(&mut self, is_awaited: bool) -> Result<(), StoreError> {

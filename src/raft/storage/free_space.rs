@@ -34,7 +34,7 @@ pub(crate) struct Health {
 
 /// The latest reports on the other members' free space.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct FreeSpaceReports {
     /// The last time that any quorum had free space.
     majority: Mutex<Option<Instant>>,
     /// The last time that a quorum without this node had free space.
@@ -49,7 +49,7 @@ fn is_fresh(time: &Mutex<Option<Instant>>, now: Instant) -> bool {
     lock(time).is_some_and(|noted| now.saturating_duration_since(noted) <= FRESH)
 }
 
-impl Room {
+impl FreeSpaceReports {
     /// Records that a quorum has free space. `without` is true if that quorum does not need this
     /// node.
     pub(crate) fn note(&self, now: Instant, without: bool) {
@@ -80,7 +80,7 @@ impl Node {
     /// Returns whether puts must be rejected, because this node's card is full and the other voters
     /// are not a quorum with free space. The check is very cheap while this node's card has space.
     pub fn is_short_of_room(&self) -> bool {
-        self.is_full() && !self.room().has_others(self.env().clock.now())
+        self.is_full() && !self.space_reports().has_others(self.env().clock.now())
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -98,13 +98,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_of_the_others_is_believed_for_as_long_as_somebody_repeats_it() {
-        let (room, start) = (Room::default(), Instant::now());
-        assert!(!room.has_others(start), "nobody has said anything");
-        room.note(start, false);
-        assert!(room.has_majority(start) && !room.has_others(start), "this node is one of them");
-        room.note(start, true);
-        assert!(room.has_others(start + FRESH));
-        assert!(!room.has_others(start + FRESH + Duration::from_millis(1)));
+    fn free_space_report_expires_unless_it_is_repeated() {
+        let (reports, start) = (FreeSpaceReports::default(), Instant::now());
+        assert!(!reports.has_others(start), "no report has arrived");
+        reports.note(start, false);
+        assert!(
+            reports.has_majority(start) && !reports.has_others(start),
+            "the quorum needs this node"
+        );
+        reports.note(start, true);
+        assert!(reports.has_others(start + FRESH));
+        assert!(!reports.has_others(start + FRESH + Duration::from_millis(1)));
     }
 }

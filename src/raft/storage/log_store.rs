@@ -274,7 +274,7 @@ mod tests {
 
     /// After a snapshot is installed, the purge point lies beyond the end of the log.
     #[tokio::test]
-    async fn purge_beyond_the_end_empties_the_log_and_lets_it_go_on_there() {
+    async fn purge_beyond_the_end_empties_the_log_which_continues_from_there() {
         let disk = FaultDisk::with_dir(Path::new("/db"));
         let (mut store, writer) = open(&disk).await;
         let blank =
@@ -284,7 +284,7 @@ mod tests {
         store.purge(types::raft_log_id(id(50))).await.unwrap();
         store.save_committed(Some(types::raft_log_id(id(60)))).await.unwrap();
         store.blocking_append([blank(51)]).await.unwrap();
-        assert_eq!(store.read_committed().await.unwrap(), None, "60 is not here");
+        assert_eq!(store.read_committed().await.unwrap(), None, "entry 60 is not in the log");
 
         store.wal.close().await.unwrap();
         writer.await.unwrap();

@@ -64,17 +64,21 @@ mod tests {
             assert_eq!(breach(upto(kept), &log, None), None, "{kept}");
         }
         for lost in [id(2, 8), id(3, 7)] {
-            let said = breach(upto(lost), &log, None).unwrap();
-            assert!(said.contains(&lost.to_string()), "{said}");
+            let message = breach(upto(lost), &log, None).unwrap();
+            assert!(message.contains(&lost.to_string()), "{message}");
         }
-        assert_eq!(breach(upto(id(3, 8)), &log, Some(id(3, 8))), None, "a snapshot brought it");
+        assert_eq!(
+            breach(upto(id(3, 8)), &log, Some(id(3, 8))),
+            None,
+            "the entry came with a snapshot"
+        );
         assert!(breach(upto(id(3, 9)), &log, Some(id(3, 8))).is_some());
         assert!(breach(upto(id(1, 0)), &HardState::default(), None).is_some());
         assert_eq!(breach(Promise::default(), &HardState::default(), None), None);
     }
 
     #[test]
-    fn votes_must_be_as_new() {
+    fn durable_vote_must_be_at_least_as_new_as_the_promised_one() {
         let log = HardState { vote: Some(vote(5, 2)), ..HardState::default() };
         let promised = |vote| Promise { vote: Some(types::raft_vote(vote)), upto: None };
         for kept in [vote(5, 2), vote(5, 1), vote(4, 9), Vote { committed: true, ..vote(5, 2) }] {

@@ -25,7 +25,10 @@ pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), WalOpenError> 
     if found.first().is_none_or(|entry| entry.id == applied) {
         return Ok(());
     }
-    tracing::info!(%applied, "dropping uncommitted log entries that an installed snapshot has replaced");
+    tracing::info!(
+        %applied,
+        "dropping uncommitted log entries that an installed snapshot has replaced"
+    );
     let records = vec![LogRecord::TruncateAfter(state.purged), LogRecord::Purge(applied)];
     let done = wal.append(records, Urgency::RideAlong, |_| ());
     done.map_err(|refused| failed(io::Error::other(refused)))

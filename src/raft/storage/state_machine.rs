@@ -48,10 +48,10 @@ const BATCH_BYTES_MAX: usize = 2 << 20;
 const SMALL_ENTRIES_MAX: usize = 64;
 const SMALL_BYTES_MAX: usize = 128 << 10;
 
-/// The log counts as busy if more than `BUSY_BYTES` are applied within `MOMENT`. The store must
-/// then write fast enough for its next checkpoint. Otherwise its writes are throttled, so that they
-/// do not delay clients.
-const MOMENT: Duration = Duration::from_millis(100);
+/// The log counts as busy if more than `BUSY_BYTES` are applied within `LOAD_WINDOW`. The store
+/// must then write fast enough for its next checkpoint. Otherwise its writes are throttled, so that
+/// they do not delay clients.
+const LOAD_WINDOW: Duration = Duration::from_millis(100);
 const BUSY_BYTES: usize = 100 << 10;
 /// The time for which the store's writes stay throttled after the last entry.
 const QUIET: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub struct StateMachine {
     followers: Vec<Arc<dyn Follow>>,
     counters: Arc<Counters>,
     /// The start of the current measurement window, and the bytes applied since then.
-    moment: (Instant, usize),
+    window: (Instant, usize),
 }
 
 /// The openraft instance that uses this state machine.
@@ -114,19 +114,19 @@ impl StateMachine {
         followers: Vec<Arc<dyn Follow>>,
         counters: Arc<Counters>,
     ) -> Self {
-        let moment = (counters.now(), 0);
-        Self { store, wal, checkpoint, followers, counters, moment }
+        let window = (counters.now(), 0);
+        Self { store, wal, checkpoint, followers, counters, window }
     }
 
     /// Throttles the store's background writes while the load is low, to leave the card free for
     /// the log.
-    fn share_card(&mut self, bytes: usize) {
-        let (now, (began, applied)) = (self.counters.now(), self.moment);
-        if now.saturating_duration_since(began) < MOMENT {
-            self.moment.1 += bytes;
+    fn throttle_store(&mut self, bytes: usize) {
+        let (now, (began, applied)) = (self.counters.now(), self.window);
+        if now.saturating_duration_since(began) < LOAD_WINDOW {
+            self.window.1 += bytes;
             return;
         }
-        self.moment = (now, bytes);
+        self.window = (now, bytes);
         let until = if applied + bytes < BUSY_BYTES { now + QUIET } else { now };
         self.store.take_time(until);
     }
@@ -277,7 +277,7 @@ fn snapshot_of(view: ReadTxn) -> io::Result<Snapshot> {
         last_log_id: view.applied().map(types::raft_log_id),
         last_membership: stored_membership(&view)?,
     };
-    Ok(Snapshot { meta, snapshot: SnapshotData::Moment(Box::new(view)) })
+    Ok(Snapshot { meta, snapshot: SnapshotData::View(Box::new(view)) })
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -306,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
         }
         self.apply_batch(batch).await.map_err(io::Error::other)?;
-        self.share_card(all);
+        self.throttle_store(all);
         Ok(())
     }
 
@@ -325,7 +325,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let received = match snapshot {
             SnapshotData::Received(received) => received,
-            SnapshotData::Moment(view) => {
+            SnapshotData::View(view) => {
                 snapshot::copy(*view, &self.store).await.map_err(io::Error::other)?
             }
         };

@@ -117,7 +117,7 @@ impl Cluster {
             )
         })
         .await;
-        self.until(20 * SECOND, "the learner has its vote", || {
+        self.until(20 * SECOND, "the learner is promoted", || {
             let leader = leader.clone();
             let votes = move |member: &Member| member.id == new && !member.learner;
             // Either this call or the leader's periodic task promotes the learner.
@@ -248,7 +248,7 @@ fn value(node: &Node, key: &str) -> Option<Bytes> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_elect_replicate_and_go_on_when_the_leader_dies() {
+async fn three_nodes_elect_replicate_and_survive_the_leaders_death() {
     let mut cluster = Cluster::of(3).await;
     write(&cluster.leader().await, "a", "1").await.unwrap();
     cluster.converge().await;
@@ -264,7 +264,11 @@ async fn three_elect_replicate_and_go_on_when_the_leader_dies() {
     cluster.start(old.node).await;
     cluster.converge().await;
     assert_eq!(value(cluster.node(old.node), "a").unwrap(), "2");
-    assert_eq!(cluster.node(old.node).stats().snapshots_received, 0, "the log had all of it");
+    assert_eq!(
+        cluster.node(old.node).stats().snapshots_received,
+        0,
+        "the log contained all entries"
+    );
 }
 
 /// Fills a few segments with incompressible data, and waits until the leader has purged the oldest
@@ -283,7 +287,7 @@ async fn outgrow(cluster: &Cluster) {
         leader.propose(Command::Put(put), deadline(10 * SECOND)).await.unwrap();
     }
     cluster
-        .until(10 * SECOND, "the leader forgets what a checkpoint covers", || {
+        .until(10 * SECOND, "the leader purges the entries that a checkpoint covers", || {
             let leader = leader.clone();
             Box::pin(async move {
                 leader.checkpoint().await.unwrap();
@@ -294,7 +298,7 @@ async fn outgrow(cluster: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_lags_behind_the_log_gets_a_snapshot_and_goes_on_from_it_after_a_power_cut() {
+async fn lagging_follower_gets_a_snapshot_that_survives_a_power_cut() {
     let mut cluster = Cluster::of(3).await;
     let late = cluster.others(cluster.leader().await.status().node)[0];
     cluster.kill(late).await;
@@ -312,7 +316,11 @@ async fn who_lags_behind_the_log_gets_a_snapshot_and_goes_on_from_it_after_a_pow
     write(&cluster.leader().await, "a", "2").await.unwrap();
     cluster.start(late).await;
     cluster.converge().await;
-    assert_eq!(cluster.node(late).stats().snapshots_received, 0, "the log goes on from it");
+    assert_eq!(
+        cluster.node(late).stats().snapshots_received,
+        0,
+        "the log continues after the snapshot"
+    );
     assert_eq!(value(cluster.node(late), "a").unwrap(), "2");
 }
 
@@ -334,11 +342,11 @@ async fn power_cuts_while_a_snapshot_arrives_leave_the_old_state_or_the_new() {
         if done {
             break;
         }
-        assert!(millis < 10_000, "it never arrives: {arrived:?}");
+        assert!(millis < 10_000, "the snapshot never arrived: {arrived:?}");
     }
     assert!(
         arrived.iter().flatten().any(|percent| 0 < *percent),
-        "never in the middle: {arrived:?}"
+        "no power cut interrupted the snapshot: {arrived:?}"
     );
 
     cluster.start(late).await;
@@ -349,7 +357,7 @@ async fn power_cuts_while_a_snapshot_arrives_leave_the_old_state_or_the_new() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_was_cut_off_does_not_disturb_the_leader_when_it_comes_back() {
+async fn node_that_returns_from_a_partition_does_not_depose_the_leader() {
     let cluster = Cluster::of(3).await;
     let before = cluster.leader().await.status();
     let cut = cluster.others(before.node)[0];
@@ -358,7 +366,7 @@ async fn who_was_cut_off_does_not_disturb_the_leader_when_it_comes_back() {
     }
     tokio::time::sleep(60 * SECOND).await;
     write(cluster.node(before.node), "a", "1").await.unwrap();
-    assert_eq!(cluster.node(cut).status().term, before.term, "it asked before it stood");
+    assert_eq!(cluster.node(cut).status().term, before.term, "the pre-vote prevented an election");
 
     cluster.network.heal();
     cluster.converge().await;
@@ -367,7 +375,7 @@ async fn who_was_cut_off_does_not_disturb_the_leader_when_it_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_that_is_whole_gets_a_leader_even_if_the_old_one_reaches_part_of_it() {
+async fn connected_quorum_elects_a_leader_even_if_the_old_one_reaches_part_of_it() {
     // The leader reaches only one follower, and that follower reaches all nodes.
     let cluster = Cluster::of(5).await;
     let old = cluster.leader().await.status();
@@ -418,7 +426,7 @@ async fn a_leader_whose_card_hangs_commits_through_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_whose_card_hangs_is_not_sent_the_same_entries_again_and_again() {
+async fn entries_are_not_resent_to_a_follower_whose_card_hangs() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let slow = cluster.others(leader.status().node)[0];
@@ -458,7 +466,7 @@ async fn leader_restore_does_not_give_a_committed_log_id_to_another_command() {
         cluster.kill(old.node).await;
         cluster.start(old.node).await;
         let leader = cluster.leader().await;
-        assert!(old.term < leader.status().term, "it went on leading in its old term");
+        assert!(old.term < leader.status().term, "the restarted leader resumed its old term");
         write(&leader, "b", "another command").await.unwrap();
         cluster.converge().await;
         for node in cluster.peers.values().filter_map(|peer| peer.node.as_ref()) {
@@ -485,11 +493,11 @@ async fn an_urgent_append_is_not_held_up_by_a_lingering_one_before_it() {
     let lingering =
         tokio::spawn(async move { renewing.propose(renewal(), deadline(60 * SECOND)).await });
     tokio::time::sleep(SECOND / 2).await;
-    assert!(!lingering.is_finished(), "it did not linger: the test shows nothing");
+    assert!(!lingering.is_finished(), "the renewal did not linger, so the test proves nothing");
     write(&leader, "a", "2").await.unwrap();
     assert!(start.elapsed() < SECOND, "the urgent entry took {:?}", start.elapsed());
     lingering.await.unwrap().unwrap();
-    assert!(start.elapsed() < SECOND, "and did not take the renewal along");
+    assert!(start.elapsed() < SECOND, "the urgent entry's fsync did not cover the renewal");
 }
 
 #[tokio::test(start_paused = true)]
@@ -513,7 +521,7 @@ async fn a_peer_that_dies_silently_is_noticed_and_found_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_promises_what_is_not_durable_stops_the_node_instead() {
+async fn node_stops_instead_of_acknowledging_what_is_not_durable() {
     let cluster = Cluster::of(3).await;
     let follower = cluster.node(cluster.others(cluster.leader().await.status().node)[0]).clone();
     let last = follower.wal().durable().last.unwrap();
@@ -527,11 +535,11 @@ async fn an_answer_that_promises_what_is_not_durable_stops_the_node_instead() {
     let reason = follower.failure().borrow().clone().unwrap();
     assert!(reason.contains(&ahead.to_string()), "{reason}");
     let asked = follower.answer(id(9), Method::Vote, Bytes::new()).await;
-    assert_eq!(asked, Err(refused), "and says nothing more");
+    assert_eq!(asked, Err(refused), "a failed node refuses all further requests");
 }
 
 #[tokio::test(start_paused = true)]
-async fn following_is_answered_from_memory_and_only_for_the_leader_that_is_followed() {
+async fn follower_confirms_only_its_own_leader_and_does_so_from_memory() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let status = leader.status();
@@ -588,7 +596,7 @@ impl Answer for Starting {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follower_that_refuses_every_stream_is_not_asked_all_the_time() {
+async fn refused_streams_are_reopened_with_backoff() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.others(leader.status().node)[0];

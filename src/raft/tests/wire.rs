@@ -8,7 +8,7 @@ use openraft::raft::{StreamAppendError, TransferLeaderError};
 use prost::Message;
 
 use crate::replication::wire::{
-    self, Append, AppendReply, AskVote, SnapshotHeader, SnapshotReply, Voted,
+    self, Append, AppendReply, RaftVoteRequest, RaftVoteResponse, SnapshotHeader, SnapshotReply,
 };
 use crate::types::{
     self, Contact, Entry, Membership, Payload, RaftLogId, RaftVote, SnapshotMeta, StoredMembership,
@@ -96,7 +96,7 @@ fn values_are_slices_of_the_message() {
 }
 
 #[test]
-fn answers_arrive_as_they_were_sent() {
+fn responses_arrive_as_they_were_sent() {
     for reply in [
         AppendReply::Working,
         AppendReply::Done(Ok(None)),
@@ -110,7 +110,7 @@ fn answers_arrive_as_they_were_sent() {
         assert_eq!(wire::decode_snapshot_reply(wire::encode_snapshot_reply(reply)), Ok(reply));
     }
     for granted in [false, true] {
-        let reply = Voted::new(leader(3), Some(id(3, 9)), granted);
+        let reply = RaftVoteResponse::new(leader(3), Some(id(3, 9)), granted);
         assert_eq!(wire::decode_vote_reply(wire::encode_vote_reply(&reply)), Ok(reply));
     }
     let request = wire::Transfer::new(leader(3), 0x22, Some(id(3, 9)));
@@ -127,7 +127,7 @@ fn answers_arrive_as_they_were_sent() {
 #[test]
 fn votes_and_transfers_arrive_as_they_were_sent() {
     for leadership_transfer in [false, true] {
-        let mut asked = AskVote::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
+        let mut asked = RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
         asked.leadership_transfer = leadership_transfer;
         assert_eq!(wire::decode_vote(wire::encode_vote(&asked)), Ok(asked));
     }
@@ -148,7 +148,7 @@ fn snapshot_header_arrives_as_it_was_sent() {
 
 /// Other releases read these bytes. Fields may be added, but the existing encoding must not change.
 #[test]
-fn messages_are_the_bytes_they_have_always_been() {
+fn encoding_of_messages_is_stable() {
     let hex = |bytes: Bytes| hex::encode(bytes);
     let expect = expect_test::expect![[r#"
         0a0d08031111000000000000001801120d080211110000000000000018061a120a0d080311110000000000000018071201001a280a0d0803111100000000000000180812170101000a0b2f72656769737472792f61120576616c75651a780a0d080311110000000000000018091267800a0a0a081100000000000000122b091100000000000000120470692d311a1168747470733a2f2f70692d313a32333830293300000000000000122b092200000000000000120470692d321a1168747470733a2f2f70692d323a32333830293300000000000000220d08021111000000000000001805
@@ -159,7 +159,7 @@ fn messages_are_the_bytes_they_have_always_been() {
         0a0d080311110000000000000018011122000000000000001a0d08031111000000000000001809
         0a0d08031111000000000000001801120d080311110000000000000018091a770a0d0801111100000000000000180212660a0a0a081100000000000000122b091100000000000000120470692d311a1168747470733a2f2f70692d313a32333830293300000000000000122b092200000000000000120470692d321a1168747470733a2f2f70692d323a3233383029330000000000000020e807
         0a0d08031111000000000000001801"#]];
-    let votes = AskVote::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
+    let votes = RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
     let transfer = wire::Transfer::new(leader(3), 0x22, Some(id(3, 9)));
     expect.assert_eq(
         &[
@@ -167,7 +167,7 @@ fn messages_are_the_bytes_they_have_always_been() {
             hex(wire::encode_append_reply(&AppendReply::Done(Ok(Some(id(3, 9)))))),
             hex(wire::encode_append_reply(&AppendReply::Working)),
             hex(wire::encode_vote(&votes)),
-            hex(wire::encode_vote_reply(&Voted::new(leader(3), None, true))),
+            hex(wire::encode_vote_reply(&RaftVoteResponse::new(leader(3), None, true))),
             hex(wire::encode_transfer(&transfer)),
             hex(wire::encode_snapshot_header(&header())),
             hex(wire::encode_snapshot_reply(SnapshotReply::Done(leader(3)))),
@@ -184,7 +184,7 @@ fn refused(change: impl FnOnce(&mut proto::AppendRequest)) -> String {
 }
 
 #[test]
-fn appends_that_would_break_a_log_are_refused_by_what_is_wrong() {
+fn invalid_appends_are_refused_with_the_reason() {
     let cases = [
         (refused(|request| request.vote = None), "no vote"),
         (
@@ -231,10 +231,10 @@ fn a_snapshot_from_before_its_leader_is_refused() {
 }
 
 #[test]
-fn whoever_sends_speaks_for_itself() {
+fn vote_in_a_request_must_belong_to_the_sender() {
     assert!(wire::caller(NodeId::new(LEADER), &leader(3)).is_ok());
     assert!(wire::caller(NodeId::new(0x22), &leader(3)).is_err());
-    assert!(wire::decode_vote(wire::encode_vote(&AskVote::new(leader(3), None))).is_err());
+    assert!(wire::decode_vote(wire::encode_vote(&RaftVoteRequest::new(leader(3), None))).is_err());
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn no_bytes_make_decoding_panic() {
     let seeds = [
         wire::encode_append(&append()),
         wire::encode_append_reply(&AppendReply::Done(Ok(Some(id(3, 9))))),
-        wire::encode_vote(&AskVote::new(RaftVote::new(4, 0x22), Some(id(3, 9)))),
+        wire::encode_vote(&RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)))),
         wire::encode_snapshot_header(&header()),
     ];
     let transfer = wire::Transfer::new(leader(3), 0x22, None);

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
 use super::Account;
-use crate::etcd::intake::Lane;
+use crate::etcd::intake::RequestAccounts;
 use k3s_server_base::env::Clock;
 
 /// The minimum size of a write that counts as progress. Smaller writes are ping acknowledgements or
@@ -80,17 +80,21 @@ impl Activity {
     }
 }
 
-/// A client connection that records its progress in its account. Its requests have a [`Payer`] in
-/// their extensions.
-pub(in crate::etcd) struct Observed<IO> {
+/// A client connection that records its progress in its account. Its requests have a
+/// [`ConnectionAccounts`] in their extensions.
+pub(in crate::etcd) struct TrackedConnection<IO> {
     io: IO,
     account: Account,
-    lane: Lane,
+    request_accounts: RequestAccounts,
 }
 
-impl<IO> Observed<IO> {
-    pub(in crate::etcd) const fn new(io: IO, account: Account, lane: Lane) -> Self {
-        Self { io, account, lane }
+impl<IO> TrackedConnection<IO> {
+    pub(in crate::etcd) const fn new(
+        io: IO,
+        account: Account,
+        request_accounts: RequestAccounts,
+    ) -> Self {
+        Self { io, account, request_accounts }
     }
 
     fn wrote(&self, result: &Poll<io::Result<usize>>) {
@@ -105,22 +109,22 @@ impl<IO> Observed<IO> {
 /// The accounts to which a connection's requests are charged, together with the underlying
 /// connection's own information.
 #[derive(Clone, Debug)]
-pub(in crate::etcd) struct Payer<Info> {
+pub(in crate::etcd) struct ConnectionAccounts<Info> {
     pub(in crate::etcd) account: Account,
-    pub(in crate::etcd) lane: Lane,
+    pub(in crate::etcd) request_accounts: RequestAccounts,
     pub(in crate::etcd) info: Info,
 }
 
-impl<IO: Connected> Connected for Observed<IO> {
-    type ConnectInfo = Payer<IO::ConnectInfo>;
+impl<IO: Connected> Connected for TrackedConnection<IO> {
+    type ConnectInfo = ConnectionAccounts<IO::ConnectInfo>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        let (account, lane) = (self.account.clone(), self.lane.clone());
-        Payer { account, lane, info: self.io.connect_info() }
+        let (account, request_accounts) = (self.account.clone(), self.request_accounts.clone());
+        ConnectionAccounts { account, request_accounts, info: self.io.connect_info() }
     }
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Observed<IO> {
+impl<IO: AsyncRead + Unpin> AsyncRead for TrackedConnection<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -132,7 +136,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Observed<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Observed<IO> {
+impl<IO: AsyncWrite + Unpin> AsyncWrite for TrackedConnection<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -178,7 +178,7 @@ impl Core {
         self.large = Some(account);
         self.subtract(account, part);
         *hold = Hold::Large;
-        Some(self.hand_out())
+        Some(self.grant_queued())
     }
 
     /// Resizes a reservation to exactly `bytes`, even beyond the limits, because the memory is
@@ -199,20 +199,20 @@ impl Core {
             }
         }
         *hold = Hold::Part(bytes);
-        self.hand_out()
+        self.grant_queued()
     }
 
     /// Releases a reservation, and returns the queued requests that are granted as a result.
     #[must_use]
-    pub(super) fn give_back(&mut self, account: AccountKey, hold: Hold) -> Granted {
+    pub(super) fn release(&mut self, account: AccountKey, hold: Hold) -> Granted {
         match hold {
             Hold::Part(bytes) => self.subtract(account, bytes),
             Hold::Large => self.large = None,
         }
-        self.hand_out()
+        self.grant_queued()
     }
 
-    fn hand_out(&mut self) -> Granted {
+    fn grant_queued(&mut self) -> Granted {
         let mut granted = Granted::new();
         let waiting = std::mem::take(&mut self.queue);
         for one in waiting {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn each_of_many_gets_less_and_the_last_room_is_nobodys_alone() {
+    fn shares_shrink_with_more_accounts_and_none_takes_the_last_memory() {
         let limits = Limits { total: 64 << 10, account: 16 << 10, account_min: 0 };
         let mut core = Core::new(limits);
         let accounts: Vec<_> = (0..9).map(|_| core.open()).collect();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn however_many_hold_on_to_theirs_everybody_gets_the_minimum() {
+    fn every_account_gets_the_minimum_however_much_others_hold() {
         let limits = Limits { total: 64 << 10, account: 16 << 10, account_min: 16 };
         let mut core = Core::new(limits);
         for hogs in 0..3_000 {
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn room_given_back_goes_to_those_who_fit_in_order_of_arrival() {
+    fn released_memory_goes_to_requests_that_fit_in_arrival_order() {
         let mut core = Core::new(LIMITS);
         let (a, b) = (core.open(), core.open());
         let first = core.take(a, 10).unwrap();
@@ -308,15 +308,15 @@ mod tests {
         let [large, small, tiny] = [8, 5, 2].map(|bytes| core.wait(a, bytes));
         let other = core.wait(b, 1);
 
-        let granted = core.give_back(a, second);
+        let granted = core.release(a, second);
         assert_eq!(granted, [(small, Hold::Part(5)), (other, Hold::Part(1))]);
         core.leave(tiny);
-        assert_eq!(core.give_back(a, first), [(large, Hold::Part(8))]);
+        assert_eq!(core.release(a, first), [(large, Hold::Part(8))]);
         assert_eq!(core.held(a), 13);
     }
 
     #[test]
-    fn answers_larger_than_an_account_go_one_at_a_time_whatever_else_is_held() {
+    fn large_responses_are_granted_one_at_a_time_regardless_of_other_reservations() {
         let mut core = Core::new(LIMITS);
         let accounts: Vec<_> = (0..9).map(|_| core.open()).collect();
         for account in &accounts {
@@ -328,11 +328,11 @@ mod tests {
         assert_eq!(core.take(accounts[1], 17), None);
         let next = core.wait(accounts[1], 17);
         assert!(core.is_kept_waiting(accounts[1], 17));
-        assert_eq!(core.give_back(accounts[0], first), [(next, Hold::Large)]);
+        assert_eq!(core.release(accounts[0], first), [(next, Hold::Large)]);
     }
 
     #[test]
-    fn growing_moves_to_the_large_place_and_settling_back_from_it() {
+    fn growing_takes_the_large_slot_and_shrinking_releases_it() {
         let mut core = Core::new(LIMITS);
         let account = core.open();
         let mut hold = core.take(account, 4).unwrap();
@@ -342,7 +342,7 @@ mod tests {
         }
         let waiting = core.wait(account, 9);
         assert_eq!(core.grow(account, &mut hold, 40), Some(vec![(waiting, Hold::Part(9))]));
-        drop(core.give_back(account, Hold::Part(9)));
+        drop(core.release(account, Hold::Part(9)));
         assert_eq!((&hold, core.used()), (&Hold::Large, 0));
         let mut second = core.take(account, 10).unwrap();
         assert_eq!(core.grow(account, &mut second, 17), None);
@@ -353,19 +353,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_memory_already_counts_even_where_there_was_no_room() {
+    fn allocated_memory_is_charged_even_above_the_limit() {
         let mut core = Core::new(LIMITS);
         let account = core.open();
         let mut hold = core.take(account, 16).unwrap();
         assert_eq!(core.force(account, &mut hold, 30), []);
         assert_eq!((core.held(account), core.take(account, 1)), (30, None));
-        assert!(!core.is_kept_waiting(account, 1), "it stands in its own way");
+        assert!(!core.is_kept_waiting(account, 1), "the account is blocked only by itself");
         let waiting = core.wait(account, 1);
-        assert_eq!(core.give_back(account, hold), [(waiting, Hold::Part(1))]);
+        assert_eq!(core.release(account, hold), [(waiting, Hold::Part(1))]);
     }
 
     #[test]
-    fn random_histories_keep_the_sums_and_leave_nobody_waiting_who_fits() {
+    fn random_histories_keep_the_sums_and_grant_every_request_that_fits() {
         let mut state = 11_u64;
         let mut random = move |below: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695);
@@ -405,7 +405,7 @@ mod tests {
                 }
                 _ if picked < holds.len() => {
                     let (account, hold) = holds.swap_remove(picked);
-                    core.give_back(account, hold)
+                    core.release(account, hold)
                 }
                 _ => Granted::new(),
             };
@@ -426,7 +426,7 @@ mod tests {
             }));
         }
         while let Some((account, hold)) = holds.pop() {
-            for (ticket, hold) in core.give_back(account, hold) {
+            for (ticket, hold) in core.release(account, hold) {
                 holds.push((waiting.remove(&ticket).unwrap(), hold));
             }
         }

@@ -13,8 +13,9 @@
 //!
 //! The process has one [`Budget`], and each connection has an [`Account`]. [`Account::reserve`]
 //! waits for a [`Permit`], which can grow while the response is built ([`Permit::grow`]), and which
-//! [`super::response_body`] ties to the response's bytes. `core` divides the memory among the accounts.
-//! [`connection`] closes a connection that does not read while others wait for its memory.
+//! [`super::response_body`] ties to the response's bytes. `core` divides the memory among the
+//! accounts. [`connection`] closes a connection that does not read while others wait for its
+//! memory.
 //!
 //! # Invariants
 //!
@@ -38,13 +39,13 @@ use super::error::EtcdError;
 use k3s_server_base::env::Clock;
 use k3s_server_base::limits;
 
-pub(super) use connection::{Observed, Payer};
+pub(super) use connection::{ConnectionAccounts, TrackedConnection};
 
 /// The maximum number of concurrent scans of many keys on one connection.
 const SCANS_PER_ACCOUNT: usize = 4;
 
 /// The interval at which a waiting call checks for stalled connections that hold memory.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time without progress after which a connection with pending responses counts as stalled. The
 /// kernel allows a client with a full socket twice as long (`listen::USER_TIMEOUT`), but a stalled
@@ -249,12 +250,13 @@ impl Account {
             if left.is_some_and(|left| left.is_zero()) {
                 return Err(EtcdError::TooManyRequests);
             }
+            let delay = left.map_or(STALL_CHECK_INTERVAL, |left| left.min(STALL_CHECK_INTERVAL));
             tokio::select! {
                 hold = &mut wait.grant => {
                     let hold = hold.map_err(|_closed| EtcdError::Stopped)?;
                     return Ok(self.permit(hold));
                 }
-                () = clock.sleep(left.map_or(PATIENCE, |left| left.min(PATIENCE))) => {}
+                () = clock.sleep(delay) => {}
             }
             if budget.0.closes && budget.lock().core.is_kept_waiting(self.0.key, bytes) {
                 budget.close_stalled();
@@ -287,7 +289,7 @@ impl Drop for Wait<'_> {
         state.waiting.remove(&self.ticket);
         // Grants are sent under the same lock, so none can arrive after this check.
         if let Ok(hold) = self.grant.try_recv() {
-            let granted = state.core.give_back(self.account.0.key, hold);
+            let granted = state.core.release(self.account.0.key, hold);
             Budget::deliver(&mut state, granted);
         }
     }
@@ -332,7 +334,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let Some(hold) = self.hold.take() else { return };
         let mut state = self.account.0.budget.lock();
-        let granted = state.core.give_back(self.account.0.key, hold);
+        let granted = state.core.release(self.account.0.key, hold);
         Budget::deliver(&mut state, granted);
     }
 }

@@ -32,7 +32,7 @@ fn soon(budget: &Budget, seconds: u64) -> Option<Instant> {
 }
 
 #[tokio::test]
-async fn room_is_waited_for_until_somebody_gives_it_back() {
+async fn reservation_waits_until_memory_is_released() {
     let budget = budget();
     let account = budget.open();
     let first = take(&account, 16 << 10).await;
@@ -62,7 +62,7 @@ async fn wait_ends_with_its_deadline() {
 }
 
 #[tokio::test]
-async fn wait_that_is_abandoned_leaves_nothing_behind_even_when_it_was_just_granted() {
+async fn cancelled_wait_releases_its_reservation_even_if_just_granted() {
     let budget = budget();
     let account = budget.open();
     let first = take(&account, 16 << 10).await;
@@ -78,7 +78,7 @@ async fn wait_that_is_abandoned_leaves_nothing_behind_even_when_it_was_just_gran
 }
 
 #[tokio::test]
-async fn everybody_who_waits_hears_that_the_server_stops() {
+async fn all_waiting_calls_fail_when_the_server_stops() {
     let budget = budget();
     let account = budget.open();
     let _held = take(&account, 16 << 10).await;
@@ -92,7 +92,7 @@ async fn everybody_who_waits_hears_that_the_server_stops() {
 }
 
 #[tokio::test]
-async fn settled_permit_gives_back_what_is_too_much_and_owes_what_is_too_little() {
+async fn settled_permit_releases_its_surplus_and_is_charged_for_a_shortfall() {
     let budget = budget();
     let account = budget.open();
     let mut permit = take(&account, 10 << 10).await;
@@ -106,10 +106,12 @@ async fn settled_permit_gives_back_what_is_too_much_and_owes_what_is_too_little(
 }
 
 /// Returns an in-memory connection: the client's end, and the server's end.
-fn connection(budget: &Budget) -> (tokio::io::DuplexStream, Observed<tokio::io::DuplexStream>) {
+fn connection(
+    budget: &Budget,
+) -> (tokio::io::DuplexStream, TrackedConnection<tokio::io::DuplexStream>) {
     let (far, near) = tokio::io::duplex(1 << 20);
-    let lane = Intake::new(&host::env().clock).open();
-    (far, Observed::new(near, budget.open(), lane))
+    let request_accounts = Intake::new(&host::env().clock).open();
+    (far, TrackedConnection::new(near, budget.open(), request_accounts))
 }
 
 /// Reserves as much memory as the account can get.
@@ -122,7 +124,7 @@ async fn hog(account: &Account) -> Vec<Permit> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connection_that_takes_nothing_is_ended_when_others_wait_and_not_before() {
+async fn stalled_connection_is_closed_only_when_others_wait() {
     let budget = budget();
     let mut deaf = Vec::new();
     for _ in 0..5 {
@@ -146,18 +148,18 @@ async fn connection_that_takes_nothing_is_ended_when_others_wait_and_not_before(
         }
     });
     tokio::time::sleep(STALLED * 3).await;
-    assert!(deaf.iter().all(|one| !one.is_finished()), "nobody waited, nobody was in the way");
+    assert!(deaf.iter().all(|one| !one.is_finished()), "no other connection was waiting");
 
     let start = budget.0.clock.now();
     let got = budget.open().reserve(16 << 10, soon(&budget, 7)).await;
 
     assert!(got.is_ok());
     let waited = budget.0.clock.now() - start;
-    assert!(waited <= PATIENCE * 2, "{waited:?}");
+    assert!(waited <= STALL_CHECK_INTERVAL * 2, "{waited:?}");
     for one in deaf {
         assert_eq!(one.await.unwrap(), std::io::ErrorKind::ConnectionAborted);
     }
-    assert!(!slow.is_finished(), "a slow client is not a deaf one");
+    assert!(!slow.is_finished(), "a slow client does not count as stalled");
     slow.abort();
     drop(far);
 }
@@ -165,7 +167,7 @@ async fn connection_that_takes_nothing_is_ended_when_others_wait_and_not_before(
 /// The time that a connection has waited for memory must not count as time in which it failed to
 /// read.
 #[tokio::test(start_paused = true)]
-async fn connection_that_was_just_given_room_is_not_ended_for_its_wait() {
+async fn waiting_for_memory_does_not_count_as_stalling() {
     let budget = budget();
     let (_far, mut near) = connection(&budget);
     let account = near.connect_info().account;
@@ -193,7 +195,7 @@ async fn connection_that_was_just_given_room_is_not_ended_for_its_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connection_that_leaves_a_large_answer_alone_is_ended_when_another_waits() {
+async fn connection_with_an_unread_large_response_is_closed_when_another_waits() {
     let budget = budget();
     let (_far, mut near) = connection(&budget);
     let large = take(&near.connect_info().account, 17 << 10).await;
@@ -211,7 +213,7 @@ async fn connection_that_leaves_a_large_answer_alone_is_ended_when_another_waits
 
 /// A connection that waits only for its own responses harms no other client.
 #[tokio::test(start_paused = true)]
-async fn connection_that_only_stands_in_its_own_way_is_left_alone() {
+async fn connection_that_blocks_only_itself_stays_open() {
     let budget = budget();
     let (_far, mut near) = connection(&budget);
     let account = near.connect_info().account;
@@ -222,7 +224,7 @@ async fn connection_that_only_stands_in_its_own_way_is_left_alone() {
 }
 
 #[tokio::test]
-async fn server_that_stops_ends_every_connection() {
+async fn stopping_the_server_closes_every_connection() {
     let budget = budget();
     let (_far, mut near) = connection(&budget);
     budget.end_connections();
