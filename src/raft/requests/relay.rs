@@ -240,7 +240,7 @@ fn not_sent(over: &CallError) -> CallError {
     }
 }
 
-/// Returns the error for a command that was sent but not answered before the stream failed.
+/// Returns the error for a command that was sent but got no response before the stream failed.
 fn no_response(over: &CallError) -> CallError {
     match over {
         CallError::Unreachable(why) => CallError::Interrupted(why.clone()),
