@@ -65,7 +65,7 @@ type Tap = Arc<dyn Fn(NodeId, NodeId, usize) + Send + Sync>;
 struct Wires {
     random: Random,
     tap: Option<Tap>,
-    answers: BTreeMap<NodeId, Arc<dyn Answer>>,
+    handlers: BTreeMap<NodeId, Arc<dyn Answer>>,
     links: BTreeMap<(NodeId, NodeId), TestLink>,
     /// The tasks that deliver messages between pairs of nodes.
     carriers: Vec<Carrier>,
@@ -90,7 +90,7 @@ impl TestNetwork {
         let wires = Wires {
             random: Random::new(seed),
             tap: None,
-            answers: BTreeMap::new(),
+            handlers: BTreeMap::new(),
             links: BTreeMap::new(),
             carriers: Vec::new(),
         };
@@ -103,13 +103,13 @@ impl TestNetwork {
     }
 
     /// Registers the handler for requests to a node.
-    pub fn join(&self, node: NodeId, answer: Arc<dyn Answer>) {
-        self.lock().answers.insert(node, answer);
+    pub fn join(&self, node: NodeId, handler: Arc<dyn Answer>) {
+        self.lock().handlers.insert(node, handler);
     }
 
     /// Removes a node. Calls to it fail, and all messages in flight from or to it are lost.
     pub fn leave(&self, node: NodeId) {
-        let gone = self.lock().answers.remove(&node);
+        let gone = self.lock().handlers.remove(&node);
         // The handler may own this network, so it must be dropped outside the lock.
         drop(gone);
         self.break_connections(|from, to| from == node || to == node);
@@ -211,8 +211,8 @@ impl TestNetwork {
     }
 
     fn handler_of(&self, to: NodeId) -> Result<Arc<dyn Answer>, CallError> {
-        let answer = self.lock().answers.get(&to).cloned();
-        answer.ok_or_else(|| CallError::Unreachable(format!("node {to} is down")))
+        let handler = self.lock().handlers.get(&to).cloned();
+        handler.ok_or_else(|| CallError::Unreachable(format!("node {to} is down")))
     }
 }
 
@@ -258,17 +258,17 @@ impl Transport for TestTransport {
                 if !network.deliver(from, to).await {
                     return std::future::pending().await;
                 }
-                let answer = network.handler_of(to)?.answer(from, method, request).await;
+                let response = network.handler_of(to)?.answer(from, method, request).await;
                 if !network.deliver(to, from).await {
                     return std::future::pending().await;
                 }
-                answer.map_err(CallError::Refused)
+                response.map_err(CallError::Refused)
             };
             // The call runs in its own task, so that breaking the connection can abort it.
             let (mut task, _) = carrier.spawn(from, to, tokio::time::timeout(timeout, call));
             let interrupted = |what: String| Err(CallError::Interrupted(what));
             match (&mut task.0).await {
-                Ok(Ok(answer)) => answer,
+                Ok(Ok(response)) => response,
                 Ok(Err(_elapsed)) => interrupted(format!("no response for {timeout:?}")),
                 Err(_aborted) => interrupted("the connection broke".to_owned()),
             }
@@ -285,7 +285,7 @@ impl Transport for TestTransport {
         Box::pin(async move {
             network.until_open(from, to).await;
             tokio::time::sleep_until(network.arrival(from, to)).await;
-            let answer = network.handler_of(to)?;
+            let handler = network.handler_of(to)?;
             let there = Pipe { network: network.clone(), from, to };
             let back = Pipe { network: network.clone(), from: to, to: from };
             let tapped = network.clone();
@@ -295,9 +295,9 @@ impl Transport for TestTransport {
                 Some(message) => Ok(message),
                 None => Err(CallError::Interrupted("the caller has disconnected".to_owned())),
             });
-            let (responding, answers) =
-                back.lay(answer.answer_stream(from, method, Box::pin(incoming)));
-            let answers = answers.map(move |message| {
+            let (responding, responses) =
+                back.lay(handler.answer_stream(from, method, Box::pin(incoming)));
+            let responses = responses.map(move |message| {
                 let _carried_until_dropped = (&sent, &responding);
                 match message {
                     Some(Ok(message)) => Ok(message),
@@ -305,8 +305,8 @@ impl Transport for TestTransport {
                     None => Err(CallError::Interrupted("the connection broke".to_owned())),
                 }
             });
-            let answers: BoxStream<_> = Box::pin(answers);
-            Ok(answers)
+            let responses: BoxStream<_> = Box::pin(responses);
+            Ok(responses)
         })
     }
 }
@@ -453,22 +453,22 @@ mod tests {
         let network = network();
         let jitter = Duration::from_millis(50);
         network.set_link(ONE, TWO, TestLink { jitter, ..TestLink::default() });
-        let answers: Vec<_> =
-            open(&network, 100).await.map(|answer| answer.unwrap()[0]).collect().await;
-        assert_eq!(answers, (0..100).collect::<Vec<u8>>());
+        let responses: Vec<_> =
+            open(&network, 100).await.map(|response| response.unwrap()[0]).collect().await;
+        assert_eq!(responses, (0..100).collect::<Vec<u8>>());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cut_link_holds_a_stream_and_a_broken_connection_ends_it() {
         let network = network();
-        let mut answers = open(&network, 3).await;
+        let mut responses = open(&network, 3).await;
         network.cut(ONE, TWO);
         let hour = Duration::from_secs(3600);
-        assert!(tokio::time::timeout(hour, answers.next()).await.is_err(), "nothing got through");
+        assert!(tokio::time::timeout(hour, responses.next()).await.is_err(), "nothing got through");
         network.heal();
-        assert_eq!(answers.next().await.unwrap().unwrap(), [0].as_slice());
+        assert_eq!(responses.next().await.unwrap().unwrap(), [0].as_slice());
         network.break_connections(|from, _| from == TWO);
-        let last = answers.by_ref().collect::<Vec<_>>().await.pop().unwrap();
+        let last = responses.by_ref().collect::<Vec<_>>().await.pop().unwrap();
         assert!(matches!(last, Err(CallError::Interrupted(_))), "{last:?}");
     }
 }

@@ -6,7 +6,7 @@
 //! leader until a new one is elected. Writes are blocked in both cases. Both nodes therefore query
 //! the other voters once a second; the leader uses its regular probe.
 //!
-//! [`QuorumLossDetector`] evaluates the responses, and [`Node::silence`] publishes the result.
+//! [`QuorumLossDetector`] evaluates the responses. [`Node::silence`] has the result.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};

@@ -534,8 +534,8 @@ async fn node_stops_instead_of_acknowledging_what_is_not_durable() {
     assert!(matches!(&refused, Refused::NotReady(why) if why.contains("persist before reply")));
     let reason = follower.failure().borrow().clone().unwrap();
     assert!(reason.contains(&ahead.to_string()), "{reason}");
-    let asked = follower.answer(id(9), Method::Vote, Bytes::new()).await;
-    assert_eq!(asked, Err(refused), "a failed node refuses all further requests");
+    let result = follower.answer(id(9), Method::Vote, Bytes::new()).await;
+    assert_eq!(result, Err(refused), "a failed node refuses all further requests");
 }
 
 #[tokio::test(start_paused = true)]

@@ -127,9 +127,9 @@ fn responses_arrive_as_they_were_sent() {
 #[test]
 fn votes_and_transfers_arrive_as_they_were_sent() {
     for leadership_transfer in [false, true] {
-        let mut asked = RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
-        asked.leadership_transfer = leadership_transfer;
-        assert_eq!(wire::decode_vote(wire::encode_vote(&asked)), Ok(asked));
+        let mut request = RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
+        request.leadership_transfer = leadership_transfer;
+        assert_eq!(wire::decode_vote(wire::encode_vote(&request)), Ok(request));
     }
     let request = wire::Transfer::new(leader(3), 0x22, None);
     assert_eq!(wire::decode_transfer(wire::encode_transfer(&request)), Ok(request));
