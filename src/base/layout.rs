@@ -1,47 +1,47 @@
-//! What is stored in the data directory (`db-dir`), and the names that several modules use. A name
-//! that one module uses stands there.
+//! The layout of the data directory (`db-dir`), and the file names that several modules share. A
+//! name that only one module uses is defined there.
 //!
 //! ```text
-//! <db-dir>/lock              held while a server runs
-//!          node.json         who this server is; written first, at the bootstrap
-//!          node.json.spare   a block with which a start is counted on a full card
-//!          token             what others join with; token.former: those that it had before
+//! <db-dir>/lock              locked while a server runs
+//!          node.json         this server's identity; written first, at the bootstrap
+//!          node.json.spare   a reserved block, to record a start on a full card
+//!          token             the join token; token.former has the previous ones
 //!          tls/              certificates and keys
 //!          wal/              the log since the last checkpoint
 //!          state.redb        the state at the last checkpoint
-//!          ballast           given back when the card is full
-//!          backups/          unless `etcd-snapshot-dir` names another place
+//!          ballast           reserved space, which is freed when the card is full
+//!          backups/          backups, unless `etcd-snapshot-dir` is set
 //!
-//!          contacts          where the others were, for a server without a membership
-//!          joining           the certificates are taken, the identity is not
-//!          leaving           the next start leaves this cluster
-//!          import.json       how far an import is; import-*: what it has made so far
-//!          restoring/        what a restore has made so far
-//!          reset-flag        `cluster-reset` was done
+//!          contacts          the peers' addresses, for a server without a membership
+//!          joining           marks a join that has certificates but no identity yet
+//!          leaving           marks that the next start leaves this cluster
+//!          import.json       the progress of an import; import-* is its partial output
+//!          restoring/        the partial output of a restore
+//!          reset-flag        marks that `cluster-reset` has been done
 //!
 //!          resets            the resets and restores that the data has gone through
-//!          yielded           changes when this server yields to the other side of a split
-//!          order             an operator's order to replace the data, until it is carried out
-//!          scrubbed          when the card was last checked
-//!          refilled          when the others last filled this server again
-//!          flags             the critical flags as seen last; a hint
-//!          bearer            which card and board it was on last; a hint
+//!          yielded           changes when this server's data is replaced after a split brain
+//!          order             an operator's pending order to replace the data
+//!          scrubbed          the time of the last scrub
+//!          refilled          the time of the last resync for card damage
+//!          flags             the last known critical flags; only a hint
+//!          bearer            the card and board that last held the data; only a hint
 //!
-//!          quarantine-*/     log and state of a voter that had forgotten what it promised
-//!          given-up/         those of a learner that the leader has given up
-//!          former-*/         everything of a cluster that this server has left
-//!          wal.damaged-*/    a log before it started over
+//!          quarantine-*/     the log and state of a voter that lost acknowledged data
+//!          given-up/         the log and state of a learner that the leader removed
+//!          former-*/         all data of a cluster that this server has left
+//!          wal.damaged-*/    a damaged log that was replaced by a new one
 //! ```
 
 use std::path::{Path, PathBuf};
 
-/// Held while a server runs.
+/// The lock file, which is held while a server runs.
 pub const LOCK: &str = "lock";
 
 /// The file with the join token.
 pub const TOKEN: &str = "token";
 
-/// The tokens that the cluster had before.
+/// The file with the cluster's previous join tokens.
 pub const FORMER_TOKENS: &str = "token.former";
 
 /// The directory of certificates and keys.
@@ -50,7 +50,7 @@ pub const TLS: &str = "tls";
 /// The log's directory.
 pub const LOG: &str = "wal";
 
-/// The state's file. What is written beside it begins with the same name.
+/// The state file. Its temporary files have this name as their prefix.
 pub const STATE: &str = "state.redb";
 
 /// A reserve file that is deleted to free space when the card is full.
@@ -65,7 +65,7 @@ pub const RESTORING: &str = "restoring";
 /// The name prefix of a quarantine directory.
 pub const QUARANTINE: &str = "quarantine-";
 
-/// The data of a learner that was given up.
+/// The directory with the data of a learner that the leader removed for lack of progress.
 pub const GIVEN_UP: &str = "given-up";
 
 /// The name prefix of a directory with the data of a previous cluster.
@@ -74,7 +74,7 @@ pub const FORMER: &str = "former-";
 /// The name prefix of a damaged log that was replaced by a new one.
 pub const DAMAGED_LOG: &str = "wal.damaged-";
 
-/// The log's directory inside a data directory.
+/// Returns the log's directory inside the data directory `path`.
 pub fn log_dir(path: &Path) -> PathBuf {
     path.join(LOG)
 }

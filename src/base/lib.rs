@@ -1,4 +1,5 @@
-//! What every layer uses: types, limits, protocol messages, events, metrics, and the host.
+//! The types and services that every layer uses: limits, protocol messages, events, metrics, and
+//! access to the host.
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.
 

@@ -17,12 +17,12 @@ pub const HEARTBEAT: Duration = Duration::from_millis(500);
 /// starts an election, and one of 3.4 s always does. docs/decisions.md explains the narrow range.
 pub const ELECTION_MIN: Duration = election_min(HEARTBEAT);
 
-/// The shortest election timeout that goes with a heartbeat interval.
+/// Returns the minimum election timeout for a heartbeat interval.
 pub const fn election_min(heartbeat: Duration) -> Duration {
     heartbeat.saturating_mul(3)
 }
 
-/// The longest election timeout that goes with a shortest one.
+/// Returns the maximum election timeout for a minimum one.
 pub const fn election_max(election_min: Duration) -> Duration {
     match election_min.saturating_mul(17).checked_div(15) {
         Some(max) => max,
@@ -49,32 +49,35 @@ pub const fn leader_silent_max(election_max: Duration) -> Duration {
 /// exceeds a board's boot time.
 pub const VOTE_GUARD_MAX: Duration = Duration::from_secs(60);
 
-/// Largest client request: etcd's default, which clients have been built against
-/// (`max-request-bytes`).
+/// The size of the largest client request (`max-request-bytes`). It is etcd's default, which
+/// clients expect.
 pub const REQUEST_BYTES_MAX: u64 = 3 * MIB / 2;
 
-/// What etcd allows above the request for gRPC's own framing.
+/// The allowance for gRPC's framing on top of the request size, as in etcd.
 pub const GRPC_OVERHEAD_BYTES: u64 = 512 * KIB;
 
-/// Most operations in one transaction, nested ones included (`max-txn-ops`).
+/// The maximum number of operations in one transaction, including nested ones (`max-txn-ops`).
 pub const TXN_OPS_MAX: usize = 128;
 
-/// Deepest nesting of transactions, the outermost one included. etcd has no limit of its own: each
-/// level must hold an operation, and nested levels get what is left of `max-txn-ops`, so there it
-/// is 129 at most. Here it is what the protobuf decoder accepts, which stops at 100 messages within
-/// each other, two of them for a level: without that limit, 2 MiB of nested prefixes would be
-/// 250,000 calls of it on one stack. No client is known to nest deeper than two or three.
+/// The maximum nesting depth of transactions, including the outermost one.
+///
+/// etcd has no explicit limit, but each level must hold an operation and counts against
+/// `max-txn-ops`, which gives at most 129. This limit is that of the protobuf decoder, which stops
+/// at 100 nested messages, two for each level. Without it, 2 MiB of nested prefixes would recurse
+/// 250,000 times. No known client nests deeper than two or three levels.
 pub const TXN_DEPTH_MAX: usize = 50;
 
-/// Calls that one connection may have open (`max-concurrent-streams`). etcd has no limit; but each
-/// costs 10 KiB even when nothing follows its headers. A client that wants more waits, or opens
-/// another connection.
+/// The maximum number of open calls on one connection (`max-concurrent-streams`). etcd has no
+/// limit, but each call costs 10 KiB even if only its headers arrive. A client that needs more
+/// waits, or opens another connection.
 pub const CONCURRENT_STREAMS_MAX: u32 = 4_096;
 
-/// Memory for answers that are being made or wait for their clients, of all connections. A Pi has 1
-/// to 4 GiB and shares it with Kubernetes; the unit's `MemoryHigh` is 256 MiB, and caches, log and
-/// watchers need about as much as is left. One answer larger than a connection's share may be in
-/// memory besides (`etcd::budget`).
+/// The memory budget, across all connections, for responses that are being built or are waiting for
+/// their clients.
+///
+/// A Pi has 1 to 4 GiB, which it shares with Kubernetes. The unit's `MemoryHigh` is 256 MiB, and
+/// the caches, the log and the watchers need about the rest of that. One response that exceeds a
+/// connection's share may be in memory in addition (`etcd::budget`).
 pub const ANSWER_BYTES_MAX: u64 = 64 * MIB;
 
 /// The share of the response memory that one connection may hold: enough to encode a list of 8 MiB,
@@ -85,13 +88,13 @@ pub const ANSWER_BYTES_PER_CONNECTION_MAX: u64 = 16 * MIB;
 /// possible connections together have 32 MiB of it.
 pub const ANSWER_BYTES_PER_CONNECTION_MIN: u64 = 16 * KIB;
 
-/// Connections that may gather what they write in 64 KiB each, at a time. No other budget counts
-/// these 4 MiB, and clients that do not read can take them up. The other connections then write
-/// frame by frame.
+/// The maximum number of connections that have a 64 KiB write buffer at the same time. No other
+/// budget counts these 4 MiB, and clients that do not read can occupy all of them. The other
+/// connections then write each frame separately.
 pub const GATHERING_CONNECTIONS_MAX: usize = 64;
 
-/// A single answer may take this much while it is made; the message is about half of it. gRPC stops
-/// at 2 GiB, but a transaction may ask 128 times for everything there is.
+/// The memory limit for building a single response, whose message is about half as large. gRPC's
+/// own limit is 2 GiB, but one transaction can request the whole store 128 times.
 pub const ANSWER_BYTES_LARGEST: u64 = 1024 * MIB;
 
 /// The size up to which a request bypasses the request budget. This covers renewals, watches and
@@ -131,44 +134,48 @@ pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The time within which a request must arrive once it has budget, or else lose it.
 pub const REQUEST_ARRIVAL_MAX: Duration = Duration::from_secs(30);
 
-/// Largest lease TTL in seconds that etcd accepts.
+/// The largest lease TTL in seconds, as in etcd.
 pub const LEASE_TTL_SECS_MAX: i64 = 9_000_000_000;
 
-/// Default for `quota-backend-bytes`: etcd's.
+/// The default for `quota-backend-bytes`, as in etcd.
 pub const QUOTA_BACKEND_BYTES: u64 = 2 * 1024 * MIB;
 
-/// Entries that may be committed but not applied before new proposals wait, where etcd refuses them
-/// at once.
+/// The number of committed but unapplied entries at which new proposals wait. etcd rejects them
+/// immediately instead.
 pub const APPLY_BACKLOG_MAX: u64 = 5_000;
 
-/// One card block. Every frame starts and ends on this boundary, so a torn write can only hurt a
-/// frame that was never acknowledged.
+/// The size of a log block. Every frame starts and ends on a block boundary, so a torn write can
+/// only damage a frame that was never acknowledged.
 pub const WAL_BLOCK_BYTES: u64 = 4 * KIB;
 
-/// Size a segment file is preallocated to, so that appending never changes file metadata.
+/// The size to which a log file is preallocated, so that appending never changes file metadata.
 pub const WAL_SEGMENT_BYTES: u64 = 8 * MIB;
 
-/// Largest gathered batch before an fsync starts at once.
+/// The batch size at which an fsync starts without further waiting.
 pub const WAL_BATCH_BYTES_MAX: u64 = 256 * KIB;
 
-/// Largest record: one request plus the entry's own fields.
+/// The size of the largest log record, which is one request plus the entry's own fields.
 pub const WAL_RECORD_BYTES_MAX: u64 = 2 * MIB;
 
-/// Largest frame on disk: a full batch and one more record of the largest size.
+/// The size of the largest frame on disk, which is a full batch plus one record of the largest
+/// size.
 pub const WAL_FRAME_BYTES_MAX: u64 = 3 * MIB;
 
-/// Newest segments that stay although a checkpoint covers them, so that a follower that lags needs
-/// no snapshot.
+/// The number of recent segments that are kept although a checkpoint covers them, so that a lagging
+/// follower needs no snapshot.
 pub const WAL_SEGMENTS_KEPT: usize = 4;
 
-/// Slots the log fills ahead: those kept, what piles up until a checkpoint is on the card, and a
-/// spare. With fewer, a burst of writes would have to wait for slots that are filled in a hurry.
+/// The number of slots that the log preallocates: the kept segments, those that fill until a
+/// checkpoint is durable, and a spare. With fewer, a burst of writes would have to wait for slots
+/// to be filled.
 pub const WAL_SLOTS_MIN: usize = 9;
 
-/// Slots kept for reuse. More exist only while their entries may not be purged.
+/// The number of slots that are kept for reuse. More exist only while their entries cannot be
+/// purged.
 pub const WAL_SLOTS_MAX: usize = 16;
 
-/// Newest entries kept in memory for followers and for applying, beside those not yet durable.
+/// The size of the memory cache of recent entries, for replication and applying. Entries that are
+/// not durable yet stay cached even above this size.
 pub const WAL_CACHE_BYTES: u64 = 8 * MIB;
 
 /// The time that lease renewals may wait to share an fsync with other entries (`wal-linger`).
@@ -180,31 +187,32 @@ pub const WAL_LINGER_MAX: Duration = Duration::from_millis(700);
 
 const _: () = assert!(WAL_LINGER_MAX.as_millis() + WAL_GRACE.as_millis() < 1_000);
 
-/// How much longer a leader's own card waits than those of its followers, which normally have a
-/// renewal before that, also on slow cards.
+/// The time by which a leader delays a lease renewal's fsync beyond that of its followers. They
+/// normally store the renewal within this time, even on slow cards.
 pub const WAL_GRACE: Duration = Duration::from_millis(250);
 
-/// Longest time for which a renewal that a majority of cards has may be missing on the leader's.
-/// Memory is not what bounds it: a full batch does not wait.
+/// The longest time for which a leader defers writing a lease renewal that a majority has already
+/// stored. Memory use is bounded separately, because a full batch never waits.
 pub const WAL_SPARED_MAX: Duration = Duration::from_secs(5);
 
-/// Log that may pile up before a checkpoint is due.
+/// The amount of new log at which a checkpoint is due.
 pub const CHECKPOINT_LOG_BYTES: u64 = 16 * MIB;
 
-/// Longest time between checkpoints while there is something to write. An idle cluster rewrites the
-/// same few objects, so a checkpoint costs its card as much after half an hour as after five
-/// minutes; what is replayed after a power cut is bounded by the log's bytes.
+/// The longest time between checkpoints while there are changes. An idle cluster rewrites the same
+/// few objects, so a checkpoint writes as much after half an hour as after five minutes. The replay
+/// after a power cut is bounded by [`CHECKPOINT_LOG_BYTES`].
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1800);
 
-/// Page cache of the state machine on a board with little memory. redb's own default is 1 GiB, more
-/// than a Pi has.
+/// The page cache of the state machine on a board with little memory. redb's own default of 1 GiB
+/// is too large for a Pi.
 pub const STATE_CACHE_BYTES: usize = 16 << 20;
 
 /// The page cache of the state machine on a board with ample memory. It holds 5,000 objects of 2
 /// KiB, one per page. Listing them from the file takes twice as long.
 pub const STATE_CACHE_BYTES_MAX: usize = 24 << 20;
 
-/// Memory that is ample for K3s and for us: a board sold with 4 GB keeps some for its graphics.
+/// The memory size from which a board counts as having ample memory. It is below 4 GB, because such
+/// a board reserves some memory for graphics.
 pub const MEMORY_AMPLE_BYTES: u64 = 3 << 30;
 
 /// Returns the page cache size for a board with `memory` bytes of RAM.
@@ -212,15 +220,15 @@ pub const fn state_cache_bytes(memory: u64) -> usize {
     if MEMORY_AMPLE_BYTES <= memory { STATE_CACHE_BYTES_MAX } else { STATE_CACHE_BYTES }
 }
 
-/// Fastest that a snapshot is sent: half of what a Pi's card can write, so that its log finds the
-/// other half.
+/// The maximum rate at which a snapshot is sent. It is half of what a Pi's card can write, which
+/// leaves the other half for the log.
 pub const SNAPSHOT_BYTES_PER_SECOND: u64 = 8 * MIB;
 
-/// A file that is given back when the card is full, so that deletes and compaction still work.
+/// The size of the ballast, a file that is deleted when the card is full so that deletes and
+/// compaction still work.
 pub const BALLAST_BYTES: u64 = 32 * MIB;
 
-/// With less free space than this on the card, clients may not put: what is left is for deletes and
-/// compaction.
+/// The free space below which puts are rejected. The rest is reserved for deletes and compaction.
 pub const SPACE_LOW_BYTES: u64 = 32 * MIB;
 
 /// The free space, not counting the ballast, at which puts are allowed again.
@@ -246,8 +254,8 @@ pub const REFILL_RETRY: Duration = Duration::from_secs(600);
 /// The read rate of a scrub, about a twentieth of a card's speed.
 pub const SCRUB_BYTES_PER_SECOND: u64 = MIB;
 
-/// Writes to the state machine's file that may be held in memory while the card is slow, or full.
-/// Half as much again does not improve the p99 of writes.
+/// The size of the state file's write buffer, which fills while the card is slow or full. A buffer
+/// that is 50 % larger does not improve the p99 latency of writes.
 pub const STATE_HELD_BYTES_MAX: usize = 2 * STATE_CACHE_BYTES;
 
 /// The maximum number of learners. Each receives its data from the leader's card.
@@ -276,20 +284,21 @@ pub const HAND_OVER_BYTES: u64 = 32 * MIB;
 /// The minimum interval between attempts to transfer leadership.
 pub const HAND_OVER_COOLDOWN: Duration = Duration::from_secs(60);
 
-/// The longest pause of cards that only delays writes: none fails, and no server or K3s ends.
+/// The longest card stall that only delays writes, without failing any of them or stopping a server
+/// or K3s.
 pub const CARD_PAUSE_MAX: Duration = Duration::from_secs(25);
 
-/// Longest that a write waits for the cards of a quorum, if its client says that it has so much
-/// time. Kubernetes' API server has 34 s.
+/// The longest time that a write waits for a quorum's cards, if the client's deadline allows.
+/// Kubernetes' API server allows 34 s.
 pub const WRITE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A card that has not answered an fsync for so long will not: the node exits, and systemd starts
-/// it again.
+/// The fsync stall after which the card is considered hung. The node then exits, and systemd
+/// restarts it.
 pub const CARD_HUNG_EXIT: Duration = Duration::from_secs(30);
 
 const _: () = {
-    // A leader may be held up for so long, wherever in its beat that begins, without a follower
-    // standing for election.
+    // A leader may stall for 2.7 s, starting anywhere in its heartbeat interval, without causing an
+    // election.
     let silence = ELECTION_MIN.as_millis() + election_max(ELECTION_MIN).as_millis();
     assert!(2_700 <= silence - HEARTBEAT.as_millis());
     // No follower votes while it trusts the leader.
@@ -300,29 +309,32 @@ const _: () = {
     assert!(CARD_PAUSE_MAX.as_secs() + 5 <= CARD_HUNG_EXIT.as_secs());
     assert!(CARD_PAUSE_MAX.as_secs() + 5 <= WRITE_WAIT_MAX.as_secs());
     assert!(LEARNER_SILENT_MAX.as_secs() < LEARNER_STUCK_MAX.as_secs());
-    // The next check after a resync must not start another one again.
+    // The first scrub after a resync must not trigger another resync.
     assert!(SCRUB_INTERVAL.as_secs() < REFILL_REST.as_secs());
     assert!(REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES <= WAL_RECORD_BYTES_MAX);
-    // Two connections that never read must leave the others more than they take.
+    // Two connections that never read must leave at least half of the budget to the others.
     assert!(2 * ANSWER_BYTES_PER_CONNECTION_MAX <= ANSWER_BYTES_MAX / 2);
-    // However many requests wait, a quarter of the connection's window is for others.
+    // Waiting requests must leave a quarter of the connection's window to other requests.
     assert!(
         REQUESTS_WAITING_PER_CONNECTION_MAX as u64 * STREAM_WINDOW_BYTES as u64
             <= 3 * CONNECTION_WINDOW_BYTES as u64 / 4
     );
     assert!(REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES <= BULK_BYTES_PER_CONNECTION_MAX);
-    // A value, what it was before, and both encoded.
+    // A response must be able to hold a value and its previous value, each both decoded and
+    // encoded.
     assert!(4 * REQUEST_BYTES_MAX <= ANSWER_BYTES_PER_CONNECTION_MAX);
     assert!(WAL_BATCH_BYTES_MAX + WAL_RECORD_BYTES_MAX + WAL_BLOCK_BYTES <= WAL_FRAME_BYTES_MAX);
     assert!(WAL_FRAME_BYTES_MAX * 2 <= WAL_SEGMENT_BYTES);
     assert!(WAL_SEGMENT_BYTES.is_multiple_of(WAL_BLOCK_BYTES));
-    // Out of its turn a member lets half as much again pile up: see `raft::storage::checkpoint`.
+    // A member lets 50 % more log accumulate while it waits for its turn to checkpoint; see
+    // `raft::storage::checkpoint`.
     assert!(
         WAL_SEGMENTS_KEPT as u64 + (CHECKPOINT_LOG_BYTES * 3 / 2).div_ceil(WAL_SEGMENT_BYTES) + 2
             <= WAL_SLOTS_MIN as u64
     );
     assert!(WAL_SLOTS_MIN <= WAL_SLOTS_MAX);
-    // Giving the ballast back must not look like enough room, and must make room for what is held.
+    // Releasing the ballast must not be enough to allow puts again, but must free enough space for
+    // the write buffer.
     assert!(SPACE_LOW_BYTES + BALLAST_BYTES < SPACE_ENOUGH_BYTES);
     assert!(STATE_HELD_BYTES_MAX as u64 <= BALLAST_BYTES);
 };

@@ -1,20 +1,20 @@
-//! Planted faults, to prove that the simulator sees them. Nothing of this is in a build without the
-//! feature `mutants`.
+//! Deliberate bugs, which prove that the simulator detects them. A build without the feature
+//! `mutants` contains none of them.
 //!
-//! A test that has never failed proves little. Each [`Mutant`] is one mistake that is easy to make
-//! in code like this; with the feature, a run switches one on, and some run must then fail. Without
-//! it, [`is_planted`] is `false` at compile time.
+//! Each [`Mutant`] is a mistake that is easy to make in this kind of code. With the feature, a run
+//! enables one of them, and at least one simulation must then fail. Without the feature,
+//! [`is_planted`] is `false` at compile time.
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)+) => {
-        /// A mistake that can be planted.
+        /// A deliberate bug that a simulation run can enable.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Mutant {
             $($(#[$doc])* $variant,)+
         }
 
         impl Mutant {
-            /// All of them.
+            /// Every mutant.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)+];
 
             /// Returns the mutant's name on the command line.
@@ -28,25 +28,25 @@ macro_rules! mutants {
 mutants! {
     /// An appended entry is acknowledged before its fsync.
     AckEarly = "ack-early",
-    /// A vote is answered before its fsync.
+    /// A vote is granted before its fsync.
     VoteNotSynced = "vote-not-synced",
-    /// An fsync that failed counts as one that returned.
+    /// A failed fsync is treated as successful.
     SyncErrorIgnored = "sync-error-ignored",
     /// A damaged frame in the middle of the log ends the log, as if it were torn.
     DamageTakenForTear = "damage-taken-for-tear",
     /// Opening the log does not repeat the last frame, which may be in the page cache only.
     LastFrameNotRepeated = "last-frame-not-repeated",
-    /// A truncation is not written down.
+    /// A truncation is not written to the log.
     TruncationLost = "truncation-lost",
-    /// The log forgets entries that no checkpoint covers.
+    /// The log purges entries that no checkpoint covers.
     PurgeBeyondCheckpoint = "purge-beyond-checkpoint",
     /// After a restart, entries that the state has are applied again.
     AppliedTwice = "applied-twice",
-    /// A restarted leader leads on in the same term.
+    /// A restarted leader continues to lead in the same term.
     LeaderRestored = "leader-restored",
     /// A vote is granted to a candidate whose log is shorter.
     VoteForShorterLog = "vote-for-shorter-log",
-    /// A follower takes for committed what it has just been sent.
+    /// A follower treats entries as committed as soon as it receives them.
     CommittedEarly = "committed-early",
     /// Compaction removes the newest revision of a key as well.
     CompactionRemovesLive = "compaction-removes-live",
@@ -54,32 +54,33 @@ mutants! {
     NameNotSynced = "name-not-synced",
     /// A command whose outcome is unknown is proposed again.
     UnknownProposedAgain = "unknown-proposed-again",
-    /// A linearizable read does not ask a quorum.
+    /// A linearizable read does not confirm the leadership with a quorum.
     ReadWithoutQuorum = "read-without-quorum",
     /// A linearizable read does not wait until what is committed is applied.
     ReadBeforeApplied = "read-before-applied",
     /// A snapshot is installed without the membership in it.
     SnapshotWithoutMembership = "snapshot-without-membership",
-    /// A node elects others, or itself, without the entries that it led to and lost.
+    /// A former leader that has lost entries votes for a candidate that lacks them, including
+    /// itself.
     LostLeadIgnored = "lost-lead-ignored",
-    /// A node goes on with an old image of its card.
+    /// A node keeps running from an old image of its card.
     RollbackAccepted = "rollback-accepted",
-    /// A node takes entries from another one of which it has never heard.
+    /// A node accepts entries from an unknown peer.
     StrangerHeard = "stranger-heard",
     /// A restore keeps only the members of the data that it replaces, not its resets and former
     /// nodes.
     RestoreForgetsPast = "restore-forgets-past",
-    /// A node believes one that a reset has left behind.
+    /// A node trusts a peer that a reset has excluded from the cluster.
     LeftBehindHeard = "left-behind-heard",
-    /// A node does not carry out the order that it holds.
+    /// A node does not carry out its order to replace its data.
     RestoreNotFollowed = "restore-not-followed",
-    /// A starting node takes the data of any restore that it meets, without an order.
+    /// A starting node takes the data of any restore that it encounters, without an order.
     RestoreAlwaysFollowed = "restore-always-followed",
     /// A node accepts an order without comparing the nonce.
     OrderReplayed = "order-replayed",
-    /// The turn of a board that does not come back passes to the next one.
+    /// A rollout moves on to the next board although the current one has not come back.
     TurnExpires = "turn-expires",
-    /// A board begins its job without a look at the others.
+    /// A board starts its rollout step without checking the other servers.
     TurnUnchecked = "turn-unchecked",
     /// A rollout that is stopped or cancelled leaves a node cordoned.
     CordonLeft = "cordon-left",
@@ -91,10 +92,10 @@ mod planted {
 
     use super::Mutant;
 
-    /// Position in [`Mutant::ALL`] plus one; 0 is none.
+    /// The active mutant's index in [`Mutant::ALL`] plus one, or 0 for none.
     static PLANTED: AtomicUsize = AtomicUsize::new(0);
 
-    /// Plants a mistake in this process.
+    /// Enables a mutant in this process.
     pub fn plant(mutant: Mutant) {
         let position = Mutant::ALL.iter().position(|one| *one == mutant);
         PLANTED.store(position.map_or(0, |position| position + 1), Relaxed);
@@ -110,7 +111,7 @@ mod planted {
 #[cfg(feature = "mutants")]
 pub use planted::{is_planted, plant};
 
-/// Whether a mistake is planted: never in this build.
+/// Returns `false`, because this build contains no mutants.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
 pub const fn is_planted(_mutant: Mutant) -> bool {

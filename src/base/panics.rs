@@ -1,4 +1,4 @@
-//! Tells a panic that is a library's way to report damaged input from one that is a bug.
+//! Distinguishes a panic by which a library reports damaged input from a panic that is a bug.
 
 use std::cell::Cell;
 use std::panic::UnwindSafe;
@@ -16,7 +16,7 @@ pub fn catch<T>(work: impl FnOnce() -> T + UnwindSafe) -> std::thread::Result<T>
     done
 }
 
-/// Whether a panic of this thread would end in [`catch`].
+/// Returns whether [`catch`] would catch a panic on this thread.
 pub fn is_caught() -> bool {
     IS_CAUGHT.get()
 }

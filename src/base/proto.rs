@@ -1,7 +1,7 @@
 //! Messages and services of the etcd v3 API, generated from `proto/*.proto` at build time.
 //!
-//! Request messages are also the vocabulary of our log: a command carries the request as etcd's
-//! clients sent it, so nothing is converted on the path of a write. See `command`.
+//! The log stores these request messages as etcd's clients sent them, so a write needs no
+//! conversion. See `command`.
 #![allow(
     missing_docs,
     clippy::all,

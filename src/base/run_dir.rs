@@ -1,25 +1,25 @@
-//! The files below `/run` by which the daemon and root's units tell each other things.
+//! The files below `/run` through which the daemon and root's units communicate.
 //!
 //! ```text
-//! /run/k3s-server/           the daemon's
-//!     phase.json             how far its start is
-//!     supply.json            under-voltage since the boot
-//!     hand-over-address      a socket: K3s' unit asks for the cluster address to move
-//!     server-address         on a worker, where the `.local` name of its server leads
+//! /run/k3s-server/           written by the daemon
+//!     phase.json             the startup phase
+//!     supply.json            the under-voltage events since the boot
+//!     hand-over-address      a socket on which K3s' unit requests a cluster address move
+//!     server-address         on a worker, the address of its server's `.local` name
 //!     server-link            on a worker, the result of its last report to a server
-//!     members                its own id, and those of removed members
+//!     members                this node's id, and the ids of removed members
 //!     handover, role, look   requests to root; see `k3s_server_host::root_requests`
-//!     order, abort           a job for root, and the id of a drain that is to end
-//!     removed                why the cluster has removed this server
-//! /run/k3s-server-handover/  root's, around K3s
+//!     order, abort           a job for root, and the id of a drain to abort
+//!     removed                the reason why the cluster has removed this server
+//! /run/k3s-server-handover/  written by root, when K3s starts and stops
 //!     terms.json             what the datastore may do when this board is lost
-//!     conflicts              the settings of K3s that contradict ours
-//!     k3s-lease.env          variables for K3s' unit
-//!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit keeps
-//!     own-address, server-address           what K3s has started with
-//!     farewell               the board shuts down
-//!     stopped-together       K3s starts with the datastore
-//! /run/k3s-server-turn/state root's facts, and its last job
+//!     conflicts              the settings of K3s that contradict those of k3s-server
+//!     k3s-lease.env          environment variables for K3s' unit
+//!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit maintains
+//!     own-address, server-address           the addresses with which K3s was started
+//!     farewell               marks that the board is shutting down
+//!     stopped-together       marks that K3s is to start with the datastore
+//! /run/k3s-server-turn/state written by root: facts about the board, and its last job
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -38,12 +38,13 @@ static OWN: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     std::env::var_os("RUNTIME_DIRECTORY").filter(|path| !path.is_empty()).map(PathBuf::from)
 });
 
-/// The runtime directory of this process' unit; `None` where systemd has not started it.
+/// Returns the runtime directory of this process's unit, or `None` if systemd did not start the
+/// process.
 pub fn own() -> Option<&'static Path> {
     OWN.as_deref()
 }
 
-/// [`HANDOVER`], for the daemon: beside its own directory.
+/// Returns the [`HANDOVER`] directory that is next to the daemon's own runtime directory.
 pub fn of_handover() -> Option<PathBuf> {
     Some(own()?.with_file_name(Path::new(HANDOVER).file_name()?))
 }

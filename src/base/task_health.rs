@@ -146,7 +146,7 @@ pub fn name() -> Option<&'static str> {
 /// Reports that the current iteration failed. The text is shown to the operator, so it must hold no
 /// secret.
 pub fn failed(why: impl Display) {
-    tracing::debug!("a round has failed: {why}");
+    tracing::debug!("an iteration of a background task failed: {why}");
     OWN.try_with(|pulse| {
         let mut state = pulse.state();
         let since = state.failing.as_ref().map_or_else(|| pulse.clock.now(), |(since, _)| *since);
@@ -160,16 +160,17 @@ pub fn allow(time: Duration) {
     OWN.try_with(|pulse| pulse.state().due = Some(pulse.clock.now() + time)).unwrap_or_default();
 }
 
-/// Faults that a test plants in a running server.
+/// Faults that a test injects into a running server.
 #[cfg(feature = "testkit")]
 pub mod planted {
     use std::time::Duration;
 
-    /// Names a file. Once that holds `hang NAME` or `panic NAME`, that task does.
+    /// The environment variable that names the fault file. When that file contains `hang NAME` or
+    /// `panic NAME`, the named task hangs or panics.
     pub const VARIABLE: &str = "K3S_SERVER_TEST_FAULT";
 
-    /// The work, until a fault is planted in it. One that hangs has ended its wait, and never comes
-    /// to the next.
+    /// Runs `work` until a fault is injected into the task `name`. A hang starts an iteration that
+    /// never ends.
     pub async fn in_task(name: &str, work: impl Future<Output = ()>) {
         let Some(file) = std::env::var_os(VARIABLE) else { return work.await };
         // A test finds the names of the running tasks as files in this directory.

@@ -1,18 +1,18 @@
-//! The waits and sizes that a test of whole processes may reduce. A release has the usual ones and
-//! reads none of the variables named here.
+//! The delays and sizes that process-level tests may reduce. A release build uses the defaults, and
+//! reads none of the environment variables named here.
 //!
-//! Election timeouts are not among them: a busy machine stalls a process for longer than a short
-//! timeout, and tests would see elections that they did not cause.
+//! Election timeouts are not included, because a busy machine can stall a process for longer than a
+//! short timeout, which would cause unintended elections.
 
 use std::time::Duration;
 
 use crate::limits;
 
-/// Set to anything, this variable selects [`Timings::small`].
+/// The environment variable that selects [`Timings::small`] when it is set to any value.
 #[cfg(feature = "testkit")]
 pub const SMALL: &str = "K3S_SERVER_TEST_SMALL";
 
-/// The waits and sizes that a test of whole processes may reduce.
+/// The delays and sizes that process-level tests may reduce.
 #[derive(Clone, Copy, Debug)]
 pub struct Timings {
     /// The time after which an unresponsive learner is removed.
@@ -34,11 +34,11 @@ pub struct Timings {
     /// Time that is added to every fence. Zero in a release; a test uses it to keep a fence from
     /// expiring on a slow machine.
     pub fence_extension: Duration,
-    /// Slots that the log fills ahead.
+    /// The number of slots that the log preallocates.
     pub wal_slots_min: usize,
-    /// Size of the ballast.
+    /// The size of the ballast file.
     pub ballast_bytes: u64,
-    /// See [`Self::pause`].
+    /// The divisor that [`Self::pause`] applies.
     pause_divisor: u32,
 }
 
@@ -61,14 +61,15 @@ impl Timings {
         }
     }
 
-    /// A new server writes 17 MiB instead of 104, and polls five times as often.
+    /// Returns the timings for fast tests. A new server then writes 17 MiB instead of 104, and
+    /// polls five times as often.
     #[cfg(feature = "testkit")]
     pub const fn small() -> Self {
         Self { wal_slots_min: 2, ballast_bytes: 1 << 20, pause_divisor: 5, ..Self::usual() }
     }
 
-    /// The length of a pause between two polls or retries. Not for timeouts: a busy machine needs
-    /// those whole.
+    /// Scales the interval between two polls or retries. Do not use this for timeouts, which a busy
+    /// machine needs in full.
     pub fn pause(&self, usual: Duration) -> Duration {
         usual / self.pause_divisor
     }

@@ -1,12 +1,12 @@
-//! Gives every quantity of the system its own type, so that a term cannot be passed for an index.
+//! Gives every quantity its own type, so that, for example, a term cannot be passed as an index.
 //!
-//! No I/O, no async, no serialisation: what goes to disk or over the wire is written out by hand in
-//! the `format.rs` of the module that owns the file.
+//! These types have no I/O and no serialisation. The `format.rs` of the module that owns a file or
+//! message encodes them explicitly.
 
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Declares a newtype over an integer: private field, `new`, `get`, ordered, printed as the number.
+/// Declares an ordered newtype over an integer, with `new` and `get`, that is displayed in decimal.
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($raw:ty)) => {
         $(#[$doc])*
@@ -19,7 +19,7 @@ macro_rules! number {
                 Self(raw)
             }
 
-            /// The raw number.
+            /// Returns the raw number.
             pub const fn get(self) -> $raw {
                 self.0
             }
@@ -33,7 +33,7 @@ macro_rules! number {
     };
 }
 
-/// Identifiers that people read are printed in hexadecimal, as etcd does.
+/// Declares a newtype for an id, which is displayed in hexadecimal as in etcd.
 macro_rules! identifier {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -46,7 +46,7 @@ macro_rules! identifier {
                 Self(raw)
             }
 
-            /// The raw number.
+            /// Returns the raw number.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -61,28 +61,30 @@ macro_rules! identifier {
 }
 
 identifier!(
-    /// A Raft participant. Random, made once, never reused; in etcd's API the *member id*.
+    /// The id of a Raft participant, which etcd's API calls the *member id*. It is random and never
+    /// reused.
     NodeId
 );
 identifier!(
-    /// A cluster. Random, made when the cluster is bootstrapped.
+    /// The id of a cluster, which is chosen at random when the cluster is bootstrapped.
     ClusterId
 );
 
 number!(
-    /// Raft's election epoch.
+    /// A Raft term, which is the number of an election.
     Term(u64)
 );
 number!(
-    /// Position of an entry in the Raft log. The first entry has index 0 or 1, as Raft chooses.
+    /// The position of an entry in the Raft log. The first entry has index 0 or 1, as Raft chooses.
     LogIndex(u64)
 );
 number!(
-    /// Order of writes to the log files. Never goes back, unlike [`LogIndex`] after a truncation.
+    /// The sequence number of a record that is written to the log. Unlike a [`LogIndex`], it does
+    /// not go back after a truncation.
     WriteSeq(u64)
 );
 number!(
-    /// Number of a log file, counting up.
+    /// The sequence number of a log segment.
     SegmentNo(u64)
 );
 number!(
@@ -90,16 +92,18 @@ number!(
     ByteCount(u64)
 );
 number!(
-    /// MVCC time: one per transaction that wrote something. etcd's *main revision*.
+    /// An MVCC revision, which grows by one with each transaction that changes a key. etcd calls it
+    /// the *main revision*.
     Revision(i64)
 );
 number!(
-    /// A lease. Positive; 0 on the wire means "none" or "choose one for me".
+    /// The id of a lease, which is positive. In the API, 0 means no lease, or lets the server
+    /// choose an id.
     LeaseId(i64)
 );
 
 impl WriteSeq {
-    /// The write after this one.
+    /// Returns the next sequence number.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -107,7 +111,7 @@ impl WriteSeq {
 }
 
 impl SegmentNo {
-    /// The segment after this one.
+    /// Returns the next segment number.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -115,7 +119,7 @@ impl SegmentNo {
 }
 
 impl LogIndex {
-    /// The entry after this one.
+    /// Returns the next index.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -123,7 +127,7 @@ impl LogIndex {
 }
 
 impl Revision {
-    /// The revision after this one.
+    /// Returns the next revision.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -131,24 +135,24 @@ impl Revision {
 }
 
 impl ByteCount {
-    /// The sum, at most the largest count there is.
+    /// Returns the sum of both counts, saturating at the maximum.
     #[must_use]
     pub const fn saturating_add(self, other: Self) -> Self {
         Self(self.0.saturating_add(other.0))
     }
 }
 
-/// Names one entry for ever: entries with equal log ids are equal.
+/// The unique id of a log entry. Entries with equal ids are equal.
 ///
-/// Ordered by term, then leader, then index, as Raft compares logs.
+/// Ids are ordered by term, then leader, then index, which is how Raft compares logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
-    /// Term of the leader that wrote the entry.
+    /// The term of the leader that wrote the entry.
     pub term: Term,
-    /// The leader that wrote the entry. Terms may have several candidates' leaders in openraft's
-    /// advanced mode, so the node is part of the identity.
+    /// The leader that wrote the entry. It is part of the id because a term may have several
+    /// leaders in openraft's advanced mode.
     pub leader: NodeId,
-    /// Position in the log.
+    /// The position of the entry in the log.
     pub index: LogIndex,
 }
 
@@ -158,12 +162,12 @@ impl fmt::Display for LogId {
     }
 }
 
-/// A promise to follow no leader older than this.
+/// A Raft vote, which commits a node to reject any leader with a lower vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Vote {
-    /// Term the vote is for.
+    /// The term of the election.
     pub term: Term,
-    /// Candidate the vote is for.
+    /// The candidate that received the vote.
     pub node: NodeId,
     /// Whether a quorum is known to have granted it.
     pub committed: bool,
@@ -176,7 +180,7 @@ impl fmt::Display for Vote {
     }
 }
 
-/// Whole seconds since 1970; 0 for a time before that.
+/// Returns the whole seconds since 1970, or 0 for an earlier time.
 pub fn unix_seconds(wall: SystemTime) -> u64 {
     wall.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -1,35 +1,35 @@
-//! Which versions of messages and of data this release works with: the one place where a release
-//! says so.
+//! Declares the protocol and data versions that this release supports.
 //!
-//! # How releases of different age live together
+//! # Clusters with mixed releases
 //!
-//! - **Messages.** A release reads a range of versions. Two nodes talk in the newest that both
-//!   read; each connection finds it by itself (`peers::call_metadata`). Nodes without a common one
-//!   refuse each other, and say which versions they have.
-//! - **Data.** The *format* is one number for everything that outlives a process and that others
-//!   may have to read: commands in the log, the replicated state, snapshots. A release reads its
-//!   own and all older ones. What is *written* is the cluster's format, which is part of the
-//!   replicated state: 1 when it is bootstrapped, raised by the leader when every member has
-//!   announced that it reads more (`raft::leadership::duties`). Until then every member can go back
-//!   to the release it came from; afterwards a release that reads less is refused before it touches
+//! - **Messages.** A release supports a range of protocol versions. Each connection negotiates the
+//!   newest that both nodes support (`peers::call_metadata`). Nodes without a common version reject
+//!   each other, and report their versions.
+//! - **Data.** The *format* is one number for all persistent data that other nodes may have to
+//!   read: commands in the log, the replicated state, and snapshots. A release reads its own format
+//!   and all older ones. It *writes* the cluster's format, which is part of the replicated state.
+//!   That starts at 1, and the leader raises it when every member has announced support for a newer
+//!   one (`raft::leadership::duties`). Until then, every member can be downgraded to its previous
+//!   release. Afterwards, a release that cannot read the format is rejected before it changes
 //!   anything.
 //!
 //! # Rules for a new release
 //!
-//! - A new kind of command, a new meaning of an old one, a new record in the state: a new format,
-//!   written only by nodes whose store says that the cluster has it.
-//! - A new message that an older node would misunderstand: a new message version; the range keeps
-//!   the former one for a release.
-//! - Files of one node alone (`node.json`, the log's segments, the state's blocks) have versions of
-//!   their own. A new one is written only when the cluster's format is the one that came with it.
+//! - A new kind of command, a new meaning for an existing one, or a new record in the state
+//!   requires a new format. A node writes it only when its store shows that the cluster has that
+//!   format.
+//! - A new message that an older node would misunderstand requires a new protocol version. The
+//!   supported range keeps the previous version for one release.
+//! - Local files (`node.json`, the log's segments, the state's blocks) have their own versions. A
+//!   new version is written only once the cluster has the format that was introduced with it.
 
 use std::ops::RangeInclusive;
 
 /// The format in which every cluster is bootstrapped.
 pub const FORMAT_FIRST: u32 = 1;
 
-/// While the datastore has this key, the format does not rise: an upgrade has begun and has not
-/// ended well, so every member must still be able to go back.
+/// The key whose presence prevents the format from being raised. It exists while an upgrade has
+/// started but not succeeded, so that every member can still be downgraded.
 pub const FORMAT_HOLD_KEY: &str = "/k3s-server/format-hold";
 
 /// The protocol and data versions that a release supports.
@@ -37,25 +37,26 @@ pub const FORMAT_HOLD_KEY: &str = "/k3s-server/format-hold";
 pub struct Release {
     /// The release's version number.
     pub name: &'static str,
-    /// Versions of the messages between nodes that it reads. Raised when an older node would
-    /// misunderstand, not for every new field.
+    /// The supported versions of the peer protocol. The version is raised only when an older node
+    /// would misunderstand a message, not for every new field.
     pub wire: RangeInclusive<u32>,
-    /// The newest format that it reads; it reads all older ones, too.
+    /// The newest data format that the release reads. It also reads all older ones.
     pub format: u32,
 }
 
 const THIS: Release =
     Release { name: env!("CARGO_PKG_VERSION"), wire: 1..=1, format: FORMAT_FIRST };
 
-/// This release.
+/// Returns the versions of this release.
 #[cfg(not(any(test, feature = "testkit")))]
 pub fn own() -> &'static Release {
     static OWN: Release = THIS;
     &OWN
 }
 
-/// This release, or one that a test has this process pretend to be: `next` has one more version of
-/// everything, `far` has none in common with this one. A release build does not look.
+/// Returns the versions of this release, or of one that a test simulates through an environment
+/// variable. `next` supports one more version of everything, and `far` shares no protocol version
+/// with this release. A release build ignores the variable.
 #[cfg(any(test, feature = "testkit"))]
 pub fn own() -> &'static Release {
     static OWN: std::sync::OnceLock<Release> = std::sync::OnceLock::new();
@@ -66,11 +67,11 @@ pub fn own() -> &'static Release {
     })
 }
 
-/// Names the release that a process of a test pretends to be: see [`own`].
+/// The environment variable that selects the release that a test process simulates; see [`own`].
 #[cfg(any(test, feature = "testkit"))]
 pub const PRETEND: &str = "K3S_SERVER_TEST_RELEASE";
 
-/// The newest version that both read, if there is one.
+/// Returns the newest version that is in both ranges, if any.
 pub fn common(ours: &RangeInclusive<u32>, theirs: &RangeInclusive<u32>) -> Option<u32> {
     let newest = *ours.end().min(theirs.end());
     (*ours.start() <= newest && *theirs.start() <= newest).then_some(newest)

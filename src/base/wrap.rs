@@ -1,15 +1,15 @@
-//! Breaks text so that it fits a terminal of 80 columns.
+//! Wraps text so that it fits a terminal of 80 columns.
 //!
 //! # Invariants
 //!
-//! - Nothing is left out: the pieces in their order are the text, but for blanks where it was
-//!   broken.
-//! - A word stays whole, however long it is: paths and commands are there to be copied.
+//! - No text is lost, except for the spaces at which lines are broken.
+//! - A word is never split, however long it is, so that paths and commands can be copied.
 
-/// The narrowest terminal that is thought of.
+/// The terminal width to which output is wrapped.
 pub const COLUMNS: usize = 80;
 
-/// The text in pieces of at most `width` characters, as far as its words allow.
+/// Splits `text` at spaces into lines of at most `width` characters. A longer word gets its own
+/// line.
 pub fn fold(text: &str, width: usize) -> Vec<String> {
     let mut pieces = vec![String::new()];
     for word in text.split(' ') {
@@ -27,8 +27,8 @@ pub fn fold(text: &str, width: usize) -> Vec<String> {
     pieces
 }
 
-/// `lead` and the text behind it; what does not fit goes on below its beginning. Lines of the text
-/// stay lines, indented as they are.
+/// Returns `lead` followed by the wrapped `text`, with continuation lines aligned below the start
+/// of the text. Line breaks and indentation in the text are preserved.
 pub fn hanging(lead: &str, text: &str) -> String {
     let below = " ".repeat(lead.chars().count());
     let mut lines = Vec::new();

@@ -1,4 +1,4 @@
-//! What one server stores: the write-ahead log, the multi-version state, and the commands that
+//! The storage of one server: the write-ahead log, the multi-version state, and the commands that
 //! change it.
 //!
 //! The groups of modules below build on each other in this order; see docs/architecture.md.

@@ -98,7 +98,7 @@ impl<T> Deref for BlockingDrop<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().unwrap_or_else(|| unreachable!("only `drop` takes it"))
+        self.0.as_ref().unwrap_or_else(|| unreachable!("only `drop` removes the value"))
     }
 }
 

@@ -120,10 +120,10 @@ pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
     if facts.memory_controller == Some(false) {
         let fix = match &facts.command_line {
             Some(file) if facts.awaits_reboot => {
-                format!("reboot: {} switches it on already", file.display())
+                format!("reboot, because {} already enables the memory controller", file.display())
             }
             Some(file) => format!(
-                "add ` cgroup_enable=memory` at the end of the one line in {}, and reboot",
+                "add ` cgroup_enable=memory` to the end of the single line in {}, and reboot",
                 file.display()
             ),
             None => {
@@ -142,9 +142,10 @@ pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
     }
     if let Some(mib) = facts.memory_mib.filter(|mib| *mib < SERVER_MEMORY_MIB) {
         let what = format!(
-            "this board has {mib} MiB of memory, and a server with K3s takes up to 1.2 GB without apps"
+            "this board has {mib} MiB of memory, but a server with K3s needs up to 1.2 GB \
+             without any workloads"
         );
-        let fix = "use a board with 2 GB for a server; this one can be a worker".to_owned();
+        let fix = "use a board with at least 2 GB as a server; this one can be a worker".to_owned();
         missing.push(Missing { weight: Weight::Advised, what, fix });
     }
     if let Some(mount) = facts.mount
@@ -168,7 +169,7 @@ fn mount_options(mount: &Mount) -> Option<Missing> {
     (!wanted.is_empty()).then(|| Missing {
         weight: Weight::Advised,
         what: format!(
-            "{point} is mounted without {}: the card wears more than it has to",
+            "{point} is mounted without {}, which causes unnecessary wear on the card",
             wanted.join(",")
         ),
         fix: format!(

@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime};
 /// The state of the cluster's backups as known to this process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupsSeen {
-    /// Backups that this server has made since its start.
+    /// The number of backups that this server has created since it started.
     pub made: u64,
     /// The number of backups that this server failed to create or to copy elsewhere.
     pub failed: u64,
-    /// The newest scheduled or other backup of the cluster, and the server that has it.
+    /// The cluster's newest backup, scheduled or not, and the servers that have it.
     pub newest: Option<Newest>,
-    /// The newest one that is in S3, as far as this server has looked.
+    /// The name of the newest backup that this server has seen in S3.
     pub in_s3: Option<String>,
     /// The time by which the scheduled backup is overdue.
     pub overdue: Duration,
@@ -20,7 +20,7 @@ pub struct BackupsSeen {
     pub trouble: Option<String>,
 }
 
-/// The newest backup.
+/// A description of the cluster's newest backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newest {
     pub name: String,
@@ -28,7 +28,7 @@ pub struct Newest {
     pub made: SystemTime,
     /// The file size.
     pub bytes: u64,
-    /// Names of the servers that have it.
+    /// The names of the servers that have the backup.
     pub servers: Vec<String>,
 }
 

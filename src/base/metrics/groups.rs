@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
-/// Makes a metric, registers it and hands it back. Counters get their `_total` from the encoder.
+/// Registers a metric and returns it. The encoder appends `_total` to the names of counters.
 fn add<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
     registry.register(name, help, metric.clone());
     metric
@@ -20,12 +20,12 @@ fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
     add(registry, name, help, Gauge::default())
 }
 
-/// Bytes to and from clients.
+/// The counters of the bytes that are exchanged with clients.
 #[derive(Clone, Debug)]
 pub struct NetworkMetrics {
-    /// Bytes of gRPC messages from clients.
+    /// The bytes of gRPC messages received from clients.
     pub client_received_bytes: Counter,
-    /// Bytes of gRPC messages to clients.
+    /// The bytes of gRPC messages sent to clients.
     pub client_sent_bytes: Counter,
 }
 
@@ -46,16 +46,16 @@ impl NetworkMetrics {
     }
 }
 
-/// Accepted and refused connections, all ports together.
+/// The counters of accepted and refused connections, across all ports.
 #[derive(Clone, Debug)]
 pub struct ConnectionMetrics {
-    /// Connections open now.
+    /// The number of currently open connections.
     pub open: Gauge,
-    /// Connections accepted and authenticated.
+    /// The number of connections that were accepted and authenticated.
     pub accepted: Counter,
-    /// Connections closed at once because a cap was reached.
+    /// The number of connections that were closed immediately because a limit was reached.
     pub refused: Counter,
-    /// TLS handshakes that failed or took too long.
+    /// The number of TLS handshakes that failed or timed out.
     pub handshakes_failed: Counter,
 }
 
@@ -82,12 +82,12 @@ impl ConnectionMetrics {
     }
 }
 
-/// Health checks answered.
+/// The counters of the health checks that this server has served.
 #[derive(Clone, Debug)]
 pub struct HealthMetrics {
-    /// `/health` said true.
+    /// The number of `/health` requests that reported a healthy server.
     pub success: Counter,
-    /// `/health` said false.
+    /// The number of `/health` requests that reported an unhealthy server.
     pub failures: Counter,
     checks: Family<CheckResult, Counter>,
     current: Family<Check, Gauge>,

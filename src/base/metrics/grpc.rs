@@ -1,7 +1,8 @@
 //! Counts gRPC calls per method, under the names of the Go gRPC middleware that etcd uses.
 //!
-//! The methods are a fixed table: a client that calls made-up paths cannot create time series. A
-//! method's handles are made at its first call and found by one hash lookup afterwards.
+//! The methods are in a fixed table, so a client that calls unknown paths cannot create time
+//! series. A method's counters are created at its first call, and are then found with one hash
+//! lookup.
 //!
 //! Some calls are delayed on purpose, so that they share an fsync with other writes. etcd's alert
 //! rules would report that as a slow server. The planned delay is therefore left out of
@@ -32,14 +33,15 @@ pub fn mark_batched() {
     IS_BATCHED.try_with(|is_batched| is_batched.set(true)).ok();
 }
 
-/// Streams in neither direction.
+/// The type label of a method with one request and one response.
 const UNARY: &str = "unary";
-/// The server answers with a stream.
+/// The type label of a method that responds with a stream.
 const SERVER_STREAM: &str = "server_stream";
-/// Streams in both directions.
+/// The type label of a method that streams in both directions.
 const BIDI_STREAM: &str = "bidi_stream";
 
-/// Every method served on the client port. A test holds it against the compiled protocol.
+/// Every method that is served on the client port. A test compares the table with the compiled
+/// protocol.
 const METHODS: &[(&str, &[(&str, &str)])] = &[
     (
         "etcdserverpb.KV",
@@ -149,7 +151,7 @@ static HANDLING_MICROS: [u64; 11] = [
     10_000_000,
 ];
 
-/// The code of a call whose client went away.
+/// The gRPC status code of a call that the client has abandoned.
 pub const CANCELED: u16 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -177,14 +179,14 @@ struct Families {
     batching: Family<MethodLabels, Durations, fn() -> Durations>,
 }
 
-/// Call counters of all methods.
+/// The call counters of all gRPC methods.
 #[derive(Clone, Debug)]
 pub struct GrpcMetrics {
     families: Families,
     methods: Arc<HashMap<String, (MethodLabels, OnceLock<MethodMetrics>)>>,
 }
 
-/// Call counters of one method.
+/// The call counters of one gRPC method.
 #[derive(Clone, Debug)]
 pub struct MethodMetrics(Arc<MethodHandles>);
 
@@ -252,8 +254,8 @@ impl GrpcMetrics {
         Self { families, methods: Arc::new(methods) }
     }
 
-    /// The counters of the method at this path, such as `/etcdserverpb.KV/Range`, if it is one of
-    /// ours.
+    /// Returns the counters of the method at this path, such as `/etcdserverpb.KV/Range`, or `None`
+    /// for an unknown method.
     pub fn method(&self, path: &str) -> Option<&MethodMetrics> {
         let (labels, handles) = self.methods.get(path)?;
         Some(handles.get_or_init(|| MethodMetrics::new(labels.clone(), &self.families)))
@@ -279,7 +281,7 @@ impl MethodMetrics {
         self.0.received.inc_by(messages);
     }
 
-    /// Counts a call as started.
+    /// Counts a call as started, and returns the timer that records its end.
     pub fn call(&self) -> CallTimer {
         self.0.started.inc();
         CallTimer {
@@ -304,7 +306,8 @@ impl MethodLabels {
     }
 }
 
-/// A call in progress. Dropped before [`CallTimer::finish`], it counts as canceled by the client.
+/// A timer for a call in progress. If it is dropped before [`CallTimer::finish`], the call counts
+/// as canceled by the client.
 #[derive(Debug)]
 pub struct CallTimer {
     method: MethodMetrics,
@@ -327,7 +330,7 @@ impl CallTimer {
         self.method.0.sent.inc_by(messages);
     }
 
-    /// Counts the call as answered with this gRPC status. Only the first status counts.
+    /// Counts the call as completed with this gRPC status. Later statuses are ignored.
     pub fn finish(&mut self, code: u16) {
         if self.finished {
             return;
@@ -421,13 +424,13 @@ mod tests {
         );
     }
 
-    /// The table is written by hand; the compiled protocol says whether it is complete.
+    /// The table is maintained by hand, so it is compared with the compiled protocol.
     #[test]
     fn table_names_exactly_the_methods_of_the_protocol() {
         use prost::Message as _;
         let set = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).unwrap();
         let mut compiled = BTreeSet::new();
-        // What nodes and our own commands say is not a client's call.
+        // The services for peers and for k3s-server's own commands are not client calls.
         for file in set.file.iter().filter(|file| file.package() != "node") {
             for service in &file.service {
                 for method in &service.method {

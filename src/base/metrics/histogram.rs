@@ -1,7 +1,8 @@
-//! Counts observations in buckets: two atomic additions each, no lock and no allocation.
+//! A histogram that records an observation with two atomic additions, without locking or
+//! allocating.
 //!
-//! Values are whole numbers, records or microseconds; what is shown in seconds is divided only when
-//! the page is requested.
+//! Values are integers, such as record counts or microseconds. They are converted to seconds only
+//! when the metrics are scraped.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-/// Powers of two from one to 4 096.
+/// The bucket bounds for counts: the powers of two from 1 to 4,096.
 pub static COUNTS: [u64; 13] = {
     let mut bounds = [0; 13];
     let mut n = 0;
@@ -22,8 +23,8 @@ pub static COUNTS: [u64; 13] = {
     bounds
 };
 
-/// Microseconds from 15 µs to 33 s, doubling. etcd's bounds for the disk, 1 ms to 8.192 s, are
-/// among them; two more follow, because SD cards pause for longer than that.
+/// The bucket bounds for durations in microseconds, doubling from 15 µs to 33 s. They include
+/// etcd's disk bounds of 1 ms to 8.192 s, and two more, because SD cards can stall for longer.
 pub static MICROS: [u64; 22] = {
     let mut bounds = [0; 22];
     let mut n = 0;
@@ -34,18 +35,18 @@ pub static MICROS: [u64; 22] = {
     bounds
 };
 
-/// Observations in buckets.
+/// A lock-free histogram of integer values.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static [u64],
-    /// One more than bounds: the last takes what is above all of them.
+    /// One bucket for each bound, and a last one for values above all bounds.
     buckets: Box<[AtomicU64]>,
     sum: AtomicU64,
 }
 
 impl Histogram {
-    /// Starts without observations. A bucket holds values up to and including its bound; bounds
-    /// ascend.
+    /// Creates an empty histogram. The bounds must ascend, and each bucket includes its upper
+    /// bound.
     pub fn new(bounds: &'static [u64]) -> Self {
         let buckets = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Self { bounds, buckets, sum: AtomicU64::new(0) }
@@ -77,20 +78,21 @@ impl Histogram {
     }
 }
 
-/// A histogram at one moment.
+/// A snapshot of a histogram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observations {
     bounds: &'static [u64],
-    /// Observations per bucket, not cumulative; the last takes what is above all bounds.
+    /// The count in each bucket, not cumulative. The last bucket is for values above all bounds.
     pub buckets: Vec<u64>,
-    /// Number of observations.
+    /// The total number of observations.
     pub count: u64,
     /// The sum of all observed values.
     pub sum: u64,
 }
 
 impl Observations {
-    /// An upper bound for this share (0 to 1) of the observations, as exact as the buckets.
+    /// Returns the upper bound of the bucket that contains the quantile `share`, which is between 0
+    /// and 1.
     pub fn quantile(&self, share: f64) -> u64 {
         let mut seen = 0;
         for (bound, count) in self.bounds.iter().zip(&self.buckets) {
@@ -115,7 +117,7 @@ impl Observations {
         Self { bounds, buckets, count: self.count, sum: self.sum }
     }
 
-    /// Writes the samples, every value divided by `unit`.
+    /// Writes the histogram, with every value divided by `unit`.
     pub(super) fn encode(&self, encoder: &mut MetricEncoder<'_>, unit: f64) -> fmt::Result {
         let bounds = self.bounds.iter().map(|bound| *bound as f64 / unit);
         let bounds = bounds.chain([f64::INFINITY]);
@@ -125,15 +127,15 @@ impl Observations {
     }
 }
 
-/// Microseconds in a second.
+/// The number of microseconds in a second.
 pub(super) const MICROS_PER_SECOND: f64 = 1e6;
 
-/// A histogram of durations that a registry can show.
+/// A histogram of durations that can be added to a metrics registry.
 #[derive(Clone, Debug)]
 pub struct Durations(Arc<Histogram>);
 
 impl Durations {
-    /// Starts without observations. `bounds` are in microseconds.
+    /// Creates an empty histogram. The `bounds` are in microseconds.
     pub fn new(bounds: &'static [u64]) -> Self {
         Self(Arc::new(Histogram::new(bounds)))
     }

@@ -1,28 +1,28 @@
-//! Counts what the daemon does, under the names that etcd's dashboards and alerts already use.
+//! The daemon's Prometheus metrics, under the names that etcd's dashboards and alerts already use.
 //!
-//! Two ways lead onto the page. What a module knows anyway (the log its fsyncs, the store its size)
-//! stays there and is read when the page is asked for, by a collector that writes a [`Page`]; a
-//! module that needs buckets keeps a [`Histogram`]. What only exists to be shown is a handle here,
-//! taken by value from [`Metrics`]. Either way counting is a few atomic additions, without a lock
-//! and without allocation.
+//! Metrics reach the `/metrics` page in two ways. Values that a module tracks anyway, such as the
+//! log's fsyncs or the store's size, stay in that module, and a collector writes them to a [`Page`]
+//! at each scrape. Such a module uses a [`Histogram`] if it needs buckets. Values that exist only
+//! as metrics are handles that are cloned from [`Metrics`]. In both cases, counting takes a few
+//! atomic additions, without locking or allocating.
 //!
-//! What etcd has no word for carries the prefix `k3s_server_`.
+//! Metrics that etcd does not have use the prefix `k3s_server_`.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Metrics::new`] makes the handles, [`Metrics::collect`] adds collectors; then it is shared and
-//! the set of names is fixed. Labels are only ever values from a closed set, so a client cannot
-//! make the page grow. [`process`] is read from the kernel, [`grpc`] holds the per-method call
-//! counters.
+//! [`Metrics::new`] creates the handles, and [`Metrics::collect`] adds collectors. After that the
+//! registry is shared, and its set of names is fixed. Label values always come from a closed set,
+//! so a client cannot make the page grow. [`process`] reads its values from the kernel, and
+//! [`grpc`] holds the call counters of each method.
 //!
 //! # Invariants
 //!
-//! - Every name on the page is fed by running code; a golden list of them is part of the tests.
+//! - Running code updates every metric on the page. A golden test lists their names.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! HTTP (`telemetry::http`), what is collected (`server::wiring::metrics`), and any decision:
-//! nothing in the daemon reads a metric back.
+//! `telemetry::http` serves the page, and `server::wiring::metrics` defines the collectors. No
+//! decision in the daemon depends on a metric.
 
 pub mod backups;
 pub mod grpc;
@@ -49,18 +49,18 @@ pub use page::{Labelled, MetricRow, Page};
 use grpc::GrpcMetrics;
 use process::Process;
 
-/// Media type of [`Metrics::text`].
+/// The media type of [`Metrics::text`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Every handle of the process, and the page.
+/// The metrics registry of the process, with the handles that other modules update.
 pub struct Metrics {
-    /// Bytes to and from clients.
+    /// The bytes that are exchanged with clients.
     pub network: NetworkMetrics,
-    /// Accepted and refused connections.
+    /// The accepted and refused connections.
     pub connections: ConnectionMetrics,
-    /// Health checks answered.
+    /// The health checks that were served.
     pub health: HealthMetrics,
-    /// gRPC calls.
+    /// The gRPC calls of clients.
     pub grpc: GrpcMetrics,
     registry: Registry,
 }
@@ -76,15 +76,15 @@ impl fmt::Debug for Metrics {
 pub struct Versions {
     /// The etcd version whose behaviour this server has, such as `3.6.5`.
     pub server: &'static str,
-    /// The same as a cluster version, such as `3.6`.
+    /// The etcd cluster version, which has no patch number, such as `3.6`.
     pub cluster: &'static str,
     /// This daemon's own version.
     pub daemon: &'static str,
 }
 
 impl Metrics {
-    /// Makes every handle, at zero. `started` is when the process began, for people and for
-    /// Prometheus' detection of resets.
+    /// Creates the registry with all metrics at zero. `started` is the start time of the process,
+    /// which Prometheus uses to detect counter resets.
     pub fn new(versions: Versions, started: SystemTime) -> Self {
         let mut registry = Registry::default();
         register_versions(&mut registry, versions);
@@ -103,7 +103,8 @@ impl Metrics {
         self.registry.register_collector(Box::new(collector));
     }
 
-    /// The page that `/metrics` serves, in [`CONTENT_TYPE`]. Blocks as long as the collectors do.
+    /// Renders the page that `/metrics` serves, in the format [`CONTENT_TYPE`]. This blocks while
+    /// the collectors do.
     pub fn text(&self) -> String {
         let mut page = String::with_capacity(16 * 1024);
         match encode(&mut page, &self.registry) {

@@ -1,8 +1,7 @@
-//! Writes values that another module keeps onto the metrics page, at the moment when it is asked
-//! for.
+//! Writes values that other modules keep onto the metrics page during a scrape.
 //!
-//! For a collector: what a module counts anyway (sizes, positions, the log's own histograms) is
-//! read once per scrape instead of being copied all the time.
+//! Collectors use this for values that a module tracks anyway, such as sizes, positions and the
+//! log's histograms. These are read once per scrape instead of being copied continuously.
 
 use std::fmt;
 
@@ -12,24 +11,24 @@ use prometheus_client::metrics::counter::ConstCounter;
 
 use super::histogram::{MICROS_PER_SECOND, Observations};
 
-/// A name, what it means, and its value. Counters are named without `_total`.
+/// A metric's name, help text and value. Counters are named without `_total`.
 pub type MetricRow<V> = (&'static str, &'static str, V);
 
-/// Label names and values, and what was counted under them. Values come from a closed set, such as
-/// the members' ids.
+/// A set of label names and values, with the metric's value for them. Label values must come from a
+/// closed set, such as the members' ids.
 pub type Labelled<V> = (Vec<(&'static str, String)>, V);
 
-/// The page being written.
+/// A writer for a collector's part of the metrics page.
 #[derive(Debug)]
 pub struct Page<'a>(DescriptorEncoder<'a>);
 
 impl<'a> Page<'a> {
-    /// Writes to a collector's encoder.
+    /// Creates a page that writes to a collector's encoder.
     pub const fn new(encoder: DescriptorEncoder<'a>) -> Self {
         Self(encoder)
     }
 
-    /// Values that go up and down.
+    /// Writes one gauge for each row.
     pub fn gauges<V: EncodeGaugeValue>(&mut self, rows: &[MetricRow<V>]) -> fmt::Result {
         for (name, help, value) in rows {
             let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
@@ -38,7 +37,7 @@ impl<'a> Page<'a> {
         Ok(())
     }
 
-    /// Values that only go up while the process lives.
+    /// Writes one counter for each row.
     pub fn counters(&mut self, rows: &[MetricRow<u64>]) -> fmt::Result {
         for (name, help, value) in rows {
             self.counter(name, help, &ConstCounter::new(*value))?;
@@ -46,7 +45,7 @@ impl<'a> Page<'a> {
         Ok(())
     }
 
-    /// A counter that is not a whole number.
+    /// Writes a counter of seconds, which may be fractional.
     pub fn seconds_counter(&mut self, (name, help, seconds): MetricRow<f64>) -> fmt::Result {
         self.counter(name, help, &ConstCounter::new(seconds))
     }
@@ -55,7 +54,7 @@ impl<'a> Page<'a> {
         value.encode(self.0.encode_descriptor(name, help, None, MetricType::Counter)?)
     }
 
-    /// One gauge with a value per label.
+    /// Writes a gauge with one label, and one sample for each value of that label.
     pub fn labelled(
         &mut self,
         (name, help, label): MetricRow<&'static str>,
@@ -68,19 +67,19 @@ impl<'a> Page<'a> {
         Ok(())
     }
 
-    /// A histogram of numbers.
+    /// Writes a histogram of counts.
     pub fn counts(&mut self, (name, help, seen): MetricRow<&Observations>) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         seen.encode(&mut encoder, 1.0)
     }
 
-    /// A histogram of microseconds, shown in seconds.
+    /// Writes a histogram of microseconds, converted to seconds.
     pub fn seconds(&mut self, (name, help, seen): MetricRow<&Observations>) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
         seen.encode(&mut encoder, MICROS_PER_SECOND)
     }
 
-    /// One counter per set of labels.
+    /// Writes a counter with one sample for each set of labels.
     pub fn counters_by(&mut self, name: &str, help: &str, rows: &[Labelled<u64>]) -> fmt::Result {
         let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, value) in rows {
@@ -89,7 +88,7 @@ impl<'a> Page<'a> {
         Ok(())
     }
 
-    /// One gauge per set of labels.
+    /// Writes a gauge with one sample for each set of labels.
     pub fn gauges_by<V: EncodeGaugeValue>(
         &mut self,
         name: &str,
@@ -103,7 +102,7 @@ impl<'a> Page<'a> {
         Ok(())
     }
 
-    /// One histogram of microseconds per set of labels, shown in seconds.
+    /// Writes a histogram of microseconds, converted to seconds, for each set of labels.
     pub fn seconds_by(
         &mut self,
         name: &str,

@@ -1,7 +1,8 @@
-//! Reports the process itself (memory, files, processor time), read from the kernel at each scrape.
+//! Reports the memory, file descriptors and CPU time of this process, read from the kernel at each
+//! scrape.
 //!
-//! Only what an unprivileged process may read about itself is used, so it works under the unit's
-//! sandbox (`ProtectProc=`, `ProcSubset=pid`). What cannot be read is left out of the page.
+//! It uses only what an unprivileged process may read about itself, so it works in the unit's
+//! sandbox (`ProtectProc=`, `ProcSubset=pid`). Values that cannot be read are omitted.
 
 use std::fs;
 use std::time::SystemTime;
@@ -13,7 +14,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::page::Page;
 use crate::types::unix_seconds;
 
-/// Collects the process' own use of memory, files and the processor.
+/// The collector for this process's use of memory, file descriptors and CPU time.
 #[derive(Debug)]
 pub struct Process {
     started: SystemTime,
@@ -22,26 +23,26 @@ pub struct Process {
 /// The resource usage of this process at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ProcessUsage {
-    /// Memory in RAM.
+    /// The resident memory size.
     pub resident_bytes: Option<u64>,
-    /// Address space.
+    /// The size of the virtual address space.
     pub virtual_bytes: Option<u64>,
-    /// Open file descriptors.
+    /// The number of open file descriptors.
     pub open_fds: Option<u64>,
-    /// Most file descriptors allowed.
+    /// The soft limit for open file descriptors.
     pub max_fds: Option<u64>,
-    /// User and system time.
+    /// The sum of user and system CPU time.
     pub cpu_seconds: Option<f64>,
 }
 
 impl Process {
-    /// A collector for a process that began at `started`.
+    /// Creates a collector for a process that started at `started`.
     pub const fn new(started: SystemTime) -> Self {
         Self { started }
     }
 }
 
-/// Reads the kernel's tables about this process.
+/// Reads the current resource usage of this process from the kernel.
 pub fn read() -> ProcessUsage {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     ProcessUsage {
@@ -63,7 +64,8 @@ fn field<'t>(text: &'t str, name: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
-/// `VmRSS:    1234 kB` in bytes. The kernel's "kB" are 1 024 bytes on every page size.
+/// Parses a line such as `VmRSS:    1234 kB` into bytes. The kernel's "kB" always means 1,024
+/// bytes.
 fn field_bytes(status: &str, name: &str) -> Option<u64> {
     let kib: u64 = field(status, name)?.strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)

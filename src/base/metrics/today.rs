@@ -1,8 +1,8 @@
-//! Counts what this process has handed to the card since midnight (UTC).
+//! Counts the bytes that this process has written to the card since midnight (UTC).
 //!
-//! Wear is a matter of bytes a day, and a process counts from its start. So the count at midnight
-//! is kept, by calls of [`Today::look`] now and then; what the process wrote before its first look
-//! belongs to the day of that look.
+//! Card wear is measured in bytes per day, but the process counts from its start. Periodic calls of
+//! [`Today::look`] therefore record the total at midnight. Bytes that were written before the first
+//! call count towards the day of that call.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,14 +14,14 @@ const DAY: u64 = 24 * 60 * 60;
 /// The daily write counter of this process.
 pub static TODAY: Today = Today::new();
 
-/// The bytes that this process has handed to the card since midnight (UTC).
+/// A counter of the bytes that this process has written to the card since midnight (UTC).
 #[derive(Debug)]
 pub struct Today(Mutex<Option<Mark>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     day: u64,
-    /// The count when the day began, or zero for the day of the start.
+    /// The total at the start of the day, or zero on the day on which the process started.
     before: u64,
     /// The time at which counting began for this day.
     since: SystemTime,
@@ -58,7 +58,7 @@ impl Today {
             Some(mark) if mark.day + 1 == day => {
                 Mark { day, before: total, since: UNIX_EPOCH + Duration::from_secs(day * DAY) }
             }
-            // The clock was set: still the day of the start, under another name.
+            // The clock was set, so keep the count and only change its date.
             Some(mark) => Mark { day, since: wall, ..mark },
         };
         *mark = Some(now);

@@ -1,8 +1,8 @@
 //! The gRPC codec: tonic's encoding, with buffers sized to each message.
 //!
-//! tonic begins every call and stream with 8 KiB for what it reads and as much for what it writes.
-//! Most messages have a few hundred bytes, and allocators have a fast path for what is that small.
-//! A larger message gets a buffer of its size.
+//! By default, tonic starts every call and stream with 8 KiB each for reading and writing. Most
+//! messages have a few hundred bytes, for which allocators have a fast path. A larger message gets
+//! a buffer of its own size.
 
 use std::marker::PhantomData;
 
@@ -13,14 +13,16 @@ use tonic_prost::ProstCodec;
 /// The initial size of a buffer, and the step by which it grows.
 const BUFFER_BYTES: usize = 1 << 10;
 
-/// A stream gives away what it has encoded when it is this much: tonic's own value.
+/// The amount of encoded data at which a stream yields it to the transport. This is tonic's
+/// default.
 const YIELD_BYTES: usize = 32 << 10;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
 }
 
-/// Encodes `T` and decodes `U`, in buffers of each message's size. Named in `build.rs`.
+/// A codec that encodes `T` and decodes `U`, in buffers sized to each message. `build.rs` refers to
+/// it by name.
 #[derive(Debug)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 

@@ -9,14 +9,14 @@ pub enum Exit {
     Done,
     /// The command failed, and a retry may help.
     Failed,
-    /// The command line makes no sense (`EX_USAGE`). The unit is not restarted.
+    /// The command line is invalid (`EX_USAGE`). The unit is not restarted.
     Usage,
     /// The configuration is wrong (`EX_CONFIG`). The unit is not restarted.
     Configuration,
 }
 
 impl Exit {
-    /// The process' exit status. 64 and 78 are in `RestartPreventExitStatus=` of the unit.
+    /// Returns the numeric exit status. The unit lists 64 and 78 in `RestartPreventExitStatus=`.
     pub const fn status(self) -> u8 {
         match self {
             Self::Done => 0,

@@ -1,17 +1,17 @@
-//! Decides, after an update, whether this release may stay on this server.
+//! Decides, after an update, whether the new release may stay on this server.
 //!
-//! An image with two slots keeps a new one only when `boot-complete.target` is reached. What must
-//! not count against it is that other servers are down: after a power cut in the house every server
-//! starts alone, and every one of them would be rolled back.
+//! An image with two slots keeps the new one only if `boot-complete.target` is reached. Other
+//! servers being down must not count against the release, because after a power cut every server
+//! starts alone, and all of them would be rolled back.
 //!
-//! | the server | then |
+//! | State of the server | Result |
 //! |---|---|
-//! | serves | well |
-//! | has its own in order and waits for others, for [`STEADY`] | well |
-//! | was refused for good (exit status 64 or 78) | broken, at once |
-//! | failed otherwise, or is not there | systemd may start it again: broken when time is up |
-//! | still opens its log and state | broken when time is up |
-//! | was stopped by the operator | well when time is up |
+//! | serves clients | healthy |
+//! | has opened its data, and has waited for its peers for [`STEADY`] | healthy |
+//! | failed permanently (exit status 64 or 78) | broken, immediately |
+//! | failed otherwise, or is not running | broken at the timeout, as systemd may restart it |
+//! | is still opening its log and state | broken at the timeout |
+//! | was stopped by the operator | healthy at the timeout |
 
 use std::path::Path;
 use std::time::Duration;
@@ -54,24 +54,27 @@ fn judge(
     let detail = &report.detail;
     match (report.phase, alive) {
         (StartupPhase::Failed, _) if matches!(report.exit, Some(64 | 78)) => {
-            Some(ReleaseHealth::Broken(format!("the start is refused: {detail}")))
+            Some(ReleaseHealth::Broken(format!("k3s-server cannot start: {detail}")))
         }
-        (StartupPhase::Failed, _) => late(format!("k3s-server fails: {detail}")),
-        (StartupPhase::Stopping, _) => time_is_up
-            .then(|| ReleaseHealth::Well("k3s-server was stopped in good order".to_owned())),
-        (_, false) => late(format!("k3s-server has ended while {}", report.phase.word())),
-        (StartupPhase::Ready, true) => well("k3s-server serves".to_owned()),
+        (StartupPhase::Failed, _) => late(format!("k3s-server has failed: {detail}")),
+        (StartupPhase::Stopping, _) => {
+            time_is_up.then(|| ReleaseHealth::Well("k3s-server was stopped cleanly".to_owned()))
+        }
+        (_, false) => late(format!("k3s-server exited in the phase `{}`", report.phase.word())),
+        (StartupPhase::Ready, true) => well("k3s-server is serving clients".to_owned()),
         (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true)
             if STEADY <= steady =>
         {
-            well(format!("this server's own is in order; what is missing are the others: {detail}"))
+            well(format!(
+                "this server is healthy, and is only waiting for the other servers: {detail}"
+            ))
         }
         (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true) => None,
-        (StartupPhase::Opening, true) => late(format!("k3s-server still is {detail}")),
+        (StartupPhase::Opening, true) => late(format!("k3s-server is still {detail}")),
     }
 }
 
-/// Polls the phase file until the release's health is clear, with `patience` as the timeout.
+/// Polls the phase file until the release's health is clear, or until `patience` has elapsed.
 pub async fn watch(directory: &Path, clock: &dyn Clock, patience: Duration) -> ReleaseHealth {
     let begun = clock.now();
     let mut since = (None, begun);
@@ -106,7 +109,8 @@ mod tests {
         health.map(|health| matches!(health, ReleaseHealth::Well(_)))
     }
 
-    /// Columns: phase, exit status, alive, verdict at once, when steady, when time is up.
+    /// Columns: phase, exit status, alive, and the result immediately, when steady, and at the
+    /// timeout.
     #[test]
     fn only_what_is_this_servers_own_counts_against_a_release() {
         use StartupPhase::{Failed, Joining, Meeting, Opening, Ready, Settling, Stopping};

@@ -1,20 +1,21 @@
-//! Talks to the service manager: readiness, status, watchdog, signals.
+//! The integration with systemd: readiness, status, watchdog and signals.
 //!
-//! Everything works the same, silently, when no service manager is there.
+//! Without a service manager, everything still works, and no messages are sent.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Notifier`] sends the messages. [`Readiness`] says READY=1 once, when every part has reported
-//! in. [`Watchdog`] feeds systemd's watchdog for as long as the loop that matters has a
-//! [`LoopHeartbeat`]. [`Shutdown`] is the one path on which the process ends, whatever begins it.
-//! [`Phases`] leaves behind how far the server has come, and [`health`] decides with that whether a
-//! new release may stay. [`extend_while_moving`] asks for more time.
+//! [`Notifier`] sends the messages. [`Readiness`] sends READY=1 once every component is ready.
+//! [`Watchdog`] notifies systemd's watchdog as long as the Raft loop updates its [`LoopHeartbeat`].
+//! [`Shutdown`] is the only way in which the process stops, whatever the cause. [`Phases`] records
+//! the startup phase, from which [`health`] decides whether a new release may stay.
+//! [`extend_while_moving`] extends systemd's timeouts.
 //!
 //! # Invariants
 //!
 //! - READY=1 is sent at most once, and only when all latches are set.
-//! - Once Raft runs, the watchdog is fed on behalf of its loop, never for the sake of a timer.
-//! - The first reason to stop is the one reported; later ones change nothing.
+//! - Once Raft runs, the watchdog is notified only while its loop is alive, and never by a timer
+//!   alone.
+//! - The first reason to stop is the one that is reported. Later ones are ignored.
 
 pub mod health;
 pub mod phase;

@@ -1,49 +1,48 @@
-//! Sends the service manager's messages (`sd_notify(3)`).
+//! Sends notifications to the service manager (`sd_notify(3)`).
 //!
-//! The `sd-notify` crate knows the protocol; what is ours is that nothing else needs to ask whether
-//! there is a service manager, and that a message cannot carry more than it was meant to. Sending
-//! never fails the caller: a status line that is lost is replaced by the next one anyway.
+//! The `sd-notify` crate implements the protocol. This module hides whether a service manager
+//! exists, and prevents a status text from injecting further assignments. Sending never returns an
+//! error, because the next status line replaces a lost one anyway.
 //!
-//! The crate sends on the calling thread over a blocking socket. Unlike the journal's
-//! (`telemetry::forward` says how that is dealt with), this one is emptied by PID 1, whose loop
-//! writes to no card, and it holds hundreds of messages (`net.unix.max_dgram_qlen`). We send a
-//! dozen a minute at most. Should it be full all the same, the sender waits, as with any program
-//! that uses `sd_notify`.
+//! The crate sends on the calling thread, over a blocking socket. Unlike the journal's socket (see
+//! `telemetry::forward`), this one is read by PID 1, whose loop does not write to the card, and it
+//! queues hundreds of messages (`net.unix.max_dgram_qlen`). The daemon sends at most a dozen per
+//! minute. If the socket is full nonetheless, the sender waits, like any program that uses
+//! `sd_notify`.
 //!
-//! # Not here
-//!
-//! Sockets in the abstract namespace (`NOTIFY_SOCKET=@…`): the crate does not know them; systemd's
-//! own is the path `/run/systemd/notify`.
+//! The crate does not support sockets in the abstract namespace (`NOTIFY_SOCKET=@…`). systemd uses
+//! the path `/run/systemd/notify`.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-/// Longest status line, so that a message always fits one datagram.
+/// The maximum length of a status line, so that a message always fits into one datagram.
 const STATUS_BYTES_MAX: usize = 1024;
 
 /// The name of the sockets in systemd's file descriptor store.
 const SOCKETS: NotifyState<'static> = NotifyState::FdName("clients");
 
-/// The service manager, if there is one.
+/// A sender of notifications to systemd, which does nothing if there is no service manager.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Notifier {
     heard: bool,
 }
 
 impl Notifier {
-    /// A notifier without a listener.
+    /// Creates a notifier that sends nothing.
     pub const fn silent() -> Self {
         Self { heard: false }
     }
 
-    /// The socket named by `$NOTIFY_SOCKET`; silent when it is not set.
+    /// Creates a notifier for the socket in `$NOTIFY_SOCKET`. It sends nothing if the variable is
+    /// not set.
     pub fn from_environment() -> Self {
         Self { heard: std::env::var_os("NOTIFY_SOCKET").is_some_and(|name| !name.is_empty()) }
     }
 
-    /// Whether a service manager listens.
+    /// Returns whether a service manager is listening.
     pub const fn is_heard(self) -> bool {
         self.heard
     }
@@ -53,23 +52,23 @@ impl Notifier {
         self.send(NotifyState::Ready);
     }
 
-    /// One line in words, shown by `systemctl status`.
+    /// Sets the status line that `systemctl status` shows.
     pub fn status(self, text: &str) {
         self.send(NotifyState::Status(&one_line(text)));
     }
 
-    /// The service has begun to stop.
+    /// Reports that the service is stopping (`STOPPING=1`).
     pub fn stopping(self) {
         self.send(NotifyState::Stopping);
     }
 
-    /// The service is alive.
+    /// Resets systemd's watchdog timer (`WATCHDOG=1`).
     pub fn watchdog(self) {
         self.send(NotifyState::Watchdog);
     }
 
-    /// Start or stop may take this long from now on, at most an hour. Call it again while there is
-    /// progress.
+    /// Allows the start or stop to take `duration` from now, up to about an hour. Call it again
+    /// while there is progress.
     pub fn extend_timeout(self, duration: Duration) {
         let micros = u32::try_from(duration.as_micros()).unwrap_or(u32::MAX);
         self.send(NotifyState::ExtendTimeoutUsec(micros));
@@ -82,7 +81,7 @@ impl Notifier {
             && let Err(error) =
                 sd_notify::notify_with_fds(&[NotifyState::FdStore, SOCKETS], &sockets)
         {
-            tracing::debug!(%error, "the service manager does not keep the sockets");
+            tracing::debug!(%error, "cannot pass the listening sockets to systemd");
         }
     }
 
@@ -92,7 +91,7 @@ impl Notifier {
         if self.heard
             && let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, SOCKETS])
         {
-            tracing::debug!(%error, "the service manager still keeps the sockets");
+            tracing::debug!(%error, "cannot remove the listening sockets from systemd's store");
         }
     }
 
@@ -101,7 +100,7 @@ impl Notifier {
             return;
         }
         if let Err(error) = sd_notify::notify(std::slice::from_ref(&message)) {
-            tracing::debug!(%error, %message, "the service manager was not told");
+            tracing::debug!(%error, %message, "cannot send a notification to systemd");
         }
     }
 }
@@ -126,13 +125,12 @@ pub(crate) mod tests {
     use super::*;
     use crate::testkit::rerun;
 
-    /// A stand-in for the service manager.
+    /// A fake service manager.
     pub(in crate::systemd) struct Listener(UnixDatagram);
 
     impl Listener {
-        /// The environment of a process is one for all its tests, so each test that listens gets a
-        /// process of its own: `Some` is in there, `None` is where it was started from and has
-        /// passed.
+        /// Runs the test in its own process, because all tests of a process share its environment.
+        /// Returns `Some` in the child, and `None` in the parent once the child has passed.
         pub(in crate::systemd) fn in_child(test: &str) -> Option<(Self, Notifier)> {
             if !rerun::is_child(test) {
                 let dir = tempfile::tempdir().unwrap();
@@ -147,7 +145,8 @@ pub(crate) mod tests {
             Some((Self(socket), notifier))
         }
 
-        /// Everything sent so far. Datagrams on a Unix socket arrive before the send returns.
+        /// Returns all messages sent so far. Datagrams on a Unix socket arrive before the send
+        /// returns.
         pub(in crate::systemd) fn drain(&self) -> Vec<String> {
             let mut messages = Vec::new();
             let mut buffer = [0; 4096];
@@ -187,7 +186,7 @@ pub(crate) mod tests {
         );
     }
 
-    /// A peer's host name ends up in the status; it must not be able to say READY=1 for us.
+    /// The status can contain a peer's host name, which must not be able to inject READY=1.
     #[test]
     fn status_cannot_smuggle_a_second_assignment() {
         const TEST: &str = concat!(module_path!(), "::status_cannot_smuggle_a_second_assignment");

@@ -1,15 +1,15 @@
-//! Records the daemon's start-up phase in a small file that outlives the process.
+//! Records the daemon's startup phase in a small file that outlives the process.
 //!
-//! `k3s-server health` decides with it whether a new release may stay, and `status` tells it when
-//! port 2379 does not answer. It is in the runtime directory (`$RUNTIME_DIRECTORY`, below `/run`):
-//! memory, so the card is not touched, and gone at the next boot. Without such a directory nothing
-//! is written.
+//! `k3s-server health` uses the file to decide whether a new release may stay, and `status` shows
+//! it when port 2379 does not respond. The file is in the runtime directory (`$RUNTIME_DIRECTORY`,
+//! below `/run`), so it causes no writes to the card and disappears at the next boot. Without such
+//! a directory, nothing is written.
 //!
 //! # Invariants
 //!
-//! - A reader sees a whole report or the one before it: written aside, then renamed.
-//! - [`StartupPhase::Meeting`] and everything after it mean that what is this server's own was in
-//!   order: configuration, ports, log, state, certificates, token.
+//! - A reader always sees a complete report, because the file is replaced atomically.
+//! - [`StartupPhase::Meeting`] and all later phases imply that the local configuration, ports, log,
+//!   state, certificates and token are valid.
 
 use std::fs;
 use std::io;
@@ -46,7 +46,7 @@ pub enum StartupPhase {
 }
 
 impl StartupPhase {
-    /// One word, for people and for D-Bus.
+    /// Returns the name of the phase, for display and for D-Bus.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Opening => "opening",
@@ -68,18 +68,18 @@ pub struct PhaseReport {
     pub detail: String,
     /// The id of the process that wrote the report.
     pub pid: u32,
-    /// With [`StartupPhase::Failed`]: the exit status.
+    /// The exit status, if the phase is [`StartupPhase::Failed`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit: Option<u8>,
 }
 
 impl PhaseReport {
-    /// The last report in a runtime directory; `None` if there is none that can be read.
+    /// Reads the last report from a runtime directory. Returns `None` if it is missing or invalid.
     pub fn read(directory: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(directory.join(FILE)).ok()?).ok()
     }
 
-    /// Whether its process is starting.
+    /// Returns whether the process that wrote the report is alive and still starting.
     pub fn is_on_its_way(&self) -> bool {
         let is_starting = match self.phase {
             StartupPhase::Opening
@@ -91,13 +91,13 @@ impl PhaseReport {
         is_starting && self.is_alive()
     }
 
-    /// Whether the process that wrote it is still there.
+    /// Returns whether the process that wrote the report still exists.
     pub fn is_alive(&self) -> bool {
         self.pid != 0 && Path::new("/proc").join(self.pid.to_string()).exists()
     }
 }
 
-/// Publishes the phase. Cheap to clone.
+/// A publisher of the server's current phase. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Phases {
     directory: Option<Arc<PathBuf>>,
@@ -126,13 +126,13 @@ impl Phases {
         });
     }
 
-    /// The server ends with this status, and why.
+    /// Publishes that the server is exiting with this status, and the reason.
     pub fn failed(&self, exit: u8, detail: impl Into<String>) {
         let (phase, pid) = (StartupPhase::Failed, std::process::id());
         self.tell(PhaseReport { phase, detail: detail.into(), pid, exit: Some(exit) });
     }
 
-    /// The phase now, and every change of it.
+    /// Returns a receiver for the current phase and its changes.
     pub fn watch(&self) -> watch::Receiver<PhaseReport> {
         self.now.subscribe()
     }
@@ -144,7 +144,7 @@ impl Phases {
         if let Some(directory) = &self.directory
             && let Err(error) = write(directory, &report)
         {
-            tracing::debug!(%error, "the phase file was not written");
+            tracing::debug!(%error, "cannot write the startup phase file");
         }
         self.now.send_replace(report);
     }

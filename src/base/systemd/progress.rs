@@ -1,9 +1,9 @@
 //! Extends systemd's timeout while a start or a stop makes progress.
 //!
-//! The unit has no limit for the start, but the operator may set one, and stopping has one. Work
-//! that takes long here (replaying a log, importing a datastore, a resync, a last checkpoint on a
-//! slow card) writes, so what counts as progress is that the kernel has counted more bytes for this
-//! process. A start that waits for others writes nothing and asks for nothing.
+//! The unit has no start timeout, although the operator may set one, and it has a stop timeout. All
+//! long operations write data: replaying a log, importing a datastore, a resync, or a last
+//! checkpoint on a slow card. Progress is therefore measured in bytes written by this process. A
+//! start that only waits for other servers writes nothing, and gets no extension.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Says READY=1 when every part of the daemon has reported in.
+//! Sends READY=1 when every component of the daemon is ready.
 //!
-//! Each part gets a [`Latch`] before the start begins, and sets it when it can serve. Until the
-//! last one is set, the status line names the parts that are still missing: a start that hangs says
-//! where.
+//! Each component gets a [`Latch`] before startup begins, and sets it when it can serve. Until the
+//! last latch is set, the status line lists the missing components, which shows where a start is
+//! stuck.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::Notifier;
 
-/// The latches of one start.
+/// A tracker of the components that are not ready yet during one start.
 #[derive(Clone)]
 pub struct Readiness(Arc<Shared>);
 
@@ -21,8 +21,8 @@ struct Shared {
     ready: watch::Sender<bool>,
 }
 
-/// One part's promise to report in. Setting it twice is impossible; dropping it unset means never
-/// ready.
+/// The token with which one component reports that it is ready. It can be set only once, and if it
+/// is dropped unset, the service never becomes ready.
 #[derive(Debug)]
 #[must_use = "a latch that is never set keeps the service from becoming ready"]
 pub struct Latch {
@@ -37,7 +37,7 @@ impl fmt::Debug for Readiness {
 }
 
 impl Readiness {
-    /// Makes one latch per name, in the order of `parts`.
+    /// Creates the tracker, and one latch for each name in `parts`.
     pub fn new<const N: usize>(notifier: Notifier, parts: [&'static str; N]) -> (Self, [Latch; N]) {
         let ready = watch::Sender::new(N == 0);
         let waiting = Mutex::new(parts.to_vec());
@@ -46,20 +46,20 @@ impl Readiness {
         (readiness, latches)
     }
 
-    /// The parts that have not reported in.
+    /// Returns the names of the components that are not ready yet.
     pub fn waiting(&self) -> Vec<&'static str> {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether all parts have reported in.
+    /// Returns whether all components are ready.
     pub fn is_ready(&self) -> bool {
         *self.0.ready.borrow()
     }
 
-    /// Completes when all parts have reported in.
+    /// Waits until all components are ready.
     pub async fn ready(&self) {
         let mut ready = self.0.ready.subscribe();
-        // The sender lives in `self`, so waiting can only end with the value.
+        // `self` holds the sender, so the wait cannot fail.
         let _closed = ready.wait_for(|ready| *ready).await.is_err();
     }
 
@@ -76,7 +76,7 @@ impl Readiness {
 }
 
 impl Latch {
-    /// This part can serve.
+    /// Reports that this component is ready.
     pub fn set(self) {
         self.readiness.set(self.name);
     }

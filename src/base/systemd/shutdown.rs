@@ -1,8 +1,8 @@
-//! The one path on which the process ends.
+//! Coordinates the shutdown of the process.
 //!
-//! A signal, a failed part and an operator's command all call [`Shutdown::begin`]; every task that
-//! must finish something waits on [`Shutdown::begun`]. The first reason is kept, because it is the
-//! one that explains the others.
+//! A signal, a failed component and an operator's command all call [`Shutdown::begin`]. Every task
+//! that must clean up waits on [`Shutdown::begun`]. The first reason is kept, because it explains
+//! any later ones.
 
 use std::fmt;
 use std::io;
@@ -17,14 +17,14 @@ use tokio::task::JoinHandle;
 pub enum StopReason {
     /// systemd or an operator sent this signal.
     Signal(&'static str),
-    /// Something asked for it in the orderly way.
+    /// The named source requested a graceful shutdown.
     Requested(&'static str),
-    /// A part failed in a way that serving cannot go on.
+    /// A component failed, so the server cannot continue.
     Failed(String),
 }
 
 impl StopReason {
-    /// Whether the operator asked for it. Else a part has failed.
+    /// Returns whether the stop was requested, as opposed to caused by a failure.
     pub const fn is_asked(&self) -> bool {
         match self {
             Self::Signal(_) | Self::Requested(_) => true,
@@ -37,13 +37,13 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Signal(name) => write!(f, "received {name}"),
-            Self::Requested(by) => write!(f, "asked by {by}"),
+            Self::Requested(by) => write!(f, "requested by {by}"),
             Self::Failed(what) => f.write_str(what),
         }
     }
 }
 
-/// Starts the end, and tells every task. Cheap to clone.
+/// A handle that starts the shutdown and notifies all tasks of it. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shutdown(Arc<watch::Sender<Option<StopReason>>>);
 
@@ -54,12 +54,12 @@ impl Default for Shutdown {
 }
 
 impl Shutdown {
-    /// Nothing has asked to stop yet.
+    /// Creates a handle for a shutdown that has not begun.
     pub fn new() -> Self {
         Self(Arc::new(watch::Sender::new(None)))
     }
 
-    /// Asks to stop. Returns whether this was the first to ask.
+    /// Starts the shutdown. Returns `false` if it had already begun.
     pub fn begin(&self, reason: StopReason) -> bool {
         self.0.send_if_modified(|current| {
             let first = current.is_none();
@@ -75,12 +75,12 @@ impl Shutdown {
         self.0.borrow().clone()
     }
 
-    /// Whether something has asked to stop.
+    /// Returns whether the shutdown has begun.
     pub fn has_begun(&self) -> bool {
         self.0.borrow().is_some()
     }
 
-    /// Completes with the reason when something asks to stop; at once if it already has.
+    /// Waits until the shutdown has begun, and returns its reason.
     pub async fn begun(&self) -> StopReason {
         let mut receiver = self.0.subscribe();
         let reason = match receiver.wait_for(Option::is_some).await {
@@ -93,15 +93,15 @@ impl Shutdown {
         }
     }
 
-    /// Turns SIGTERM and SIGINT into a shutdown, and takes SIGHUP's default action away, which
-    /// would end the process: SIGHUP reloads the configuration later, and a closed terminal stops
-    /// no server.
+    /// Starts the shutdown on SIGTERM and SIGINT. It also disables SIGHUP's default action, which
+    /// would end the process: SIGHUP is used later to reload the configuration, and closing a
+    /// terminal must not stop a server.
     ///
-    /// Needs a tokio runtime. The handlers are installed when this returns.
+    /// This needs a tokio runtime. The handlers are installed when it returns.
     pub fn on_signals(&self) -> io::Result<JoinHandle<()>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        // A handler stays installed when its stream is gone.
+        // The handler stays installed after its stream is dropped.
         drop(signal(SignalKind::hangup())?);
         let shutdown = self.clone();
         Ok(tokio::spawn(async move {
@@ -136,8 +136,8 @@ mod tests {
         assert_eq!(shutdown.begun().await, reason);
     }
 
-    /// One test for all signals: they are sent to the whole test process, which has other tests
-    /// running.
+    /// All signals are covered by one test, because they are sent to the whole test process, in
+    /// which other tests run.
     #[tokio::test]
     async fn terminate_stops_and_hangup_does_not() {
         let shutdown = Shutdown::new();

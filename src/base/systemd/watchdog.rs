@@ -1,11 +1,11 @@
-//! Feeds systemd's watchdog for as long as the loop that matters is alive.
+//! Notifies systemd's watchdog for as long as the Raft loop is alive.
 //!
-//! The feeder belongs on a thread of its own (`server::run`): a runtime whose threads hang sees no
-//! timers.
+//! The notifying task needs its own thread (`server::run`), because timers do not fire in a runtime
+//! whose threads hang.
 //!
-//! A timer that says "alive" on its own proves only that timers work. Here the loop that matters
-//! (Raft's) holds a [`LoopHeartbeat`] and ticks it on every turn; the feeder passes life on to
-//! systemd only while ticks are recent. When they stop, the status says since when, feeding stops,
+//! A plain timer would only prove that timers work. Instead, the Raft loop holds a
+//! [`LoopHeartbeat`] and ticks it in every iteration, and systemd is notified only while the last
+//! tick is recent. If the ticks stop, the status line shows for how long, the notifications stop,
 //! and systemd restarts the service.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::{Notifier, Shutdown};
 pub struct LoopHeartbeat {
     clock: Arc<dyn Clock>,
     epoch: Instant,
-    /// Milliseconds from `epoch` to the last tick.
+    /// The milliseconds from `epoch` to the last tick.
     last: Arc<AtomicU64>,
 }
 
@@ -34,13 +34,14 @@ impl std::fmt::Debug for LoopHeartbeat {
 }
 
 impl LoopHeartbeat {
-    /// Starts as if it had just ticked.
+    /// Creates a heartbeat whose last tick is now.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let epoch = clock.now();
         Self { clock, epoch, last: Arc::new(AtomicU64::new(0)) }
     }
 
-    /// The loop is alive. Call it once per turn, and from inside long turns that make progress.
+    /// Records that the loop is alive. Call this once per iteration, and within long iterations
+    /// that make progress.
     pub fn tick(&self) {
         self.last.store(self.elapsed_millis(), Ordering::Relaxed);
     }
@@ -60,18 +61,19 @@ impl LoopHeartbeat {
 /// The result of checking the loop's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Feed.
+    /// The loop is alive, so systemd is notified.
     Alive,
-    /// Feed, after a silence that was reported.
+    /// The loop is alive again after a reported stall, so systemd is notified.
     Recovered,
-    /// Do not feed; the silence has just become too long.
+    /// The loop has just exceeded the limit, and has been silent for this long. systemd is not
+    /// notified.
     Silent(Duration),
-    /// Do not feed; already reported.
+    /// The loop is still stalled, which has already been reported. systemd is not notified.
     StillSilent,
 }
 
-/// Decides whether to feed. Half of systemd's interval is left for the loop, the other half for the
-/// feeder.
+/// Decides whether to notify systemd. Half of the watchdog's interval is allowed for the loop, and
+/// the other half for the notifying task.
 fn judge(silence: Duration, interval: Duration, was_silent: bool) -> Verdict {
     match (silence <= interval / 2, was_silent) {
         (true, false) => Verdict::Alive,
@@ -81,7 +83,7 @@ fn judge(silence: Duration, interval: Duration, was_silent: bool) -> Verdict {
     }
 }
 
-/// systemd's watchdog, if the unit has one.
+/// The watchdog that systemd has configured for this unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watchdog {
     interval: Duration,
@@ -99,12 +101,14 @@ impl Watchdog {
         sd_notify::watchdog_enabled().filter(|interval| !interval.is_zero()).map(Self::new)
     }
 
-    /// The time between feedings: a third of the interval, so that one late wake-up does no harm.
+    /// Returns the time between notifications. It is a third of the interval, so that one late
+    /// wakeup is harmless.
     pub fn period(self) -> Duration {
         self.interval / 3
     }
 
-    /// Feeds until the shutdown has begun. From then on systemd's stop timeout guards the process.
+    /// Notifies the watchdog periodically until the shutdown begins. After that, systemd's stop
+    /// timeout guards the process.
     pub async fn feed(self, notifier: Notifier, pulse: LoopHeartbeat, shutdown: Shutdown) {
         let mut silent = false;
         loop {
@@ -113,16 +117,17 @@ impl Watchdog {
                 Verdict::Recovered => {
                     silent = false;
                     notifier.watchdog();
-                    notifier.status("the main loop is alive again");
+                    notifier.status("the main loop is responding again");
                 }
                 Verdict::Silent(silence) => {
                     silent = true;
                     let seconds = silence.as_secs();
-                    notifier.status(&format!("the main loop has been silent for {seconds} s"));
+                    notifier.status(&format!("the main loop has not responded for {seconds} s"));
                     announce!(
                         EventId::LoopSilent,
                         { fields::MILLIS } = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX),
-                        "the main loop has been silent for {seconds} s; not feeding the watchdog"
+                        "the main loop has not responded for {seconds} s; no longer notifying \
+                         systemd's watchdog"
                     );
                 }
                 Verdict::StillSilent => {}
@@ -157,7 +162,7 @@ mod tests {
             assert_eq!(Watchdog::from_environment(), expected);
             return;
         }
-        // `$$` is the shell's own process, which becomes the test's.
+        // `$$` is the shell's process id, which the test inherits through `exec`.
         for (variables, expected) in [
             ("WATCHDOG_USEC=60000000", "60"),
             ("WATCHDOG_USEC=60000000 WATCHDOG_PID=$$", "60"),

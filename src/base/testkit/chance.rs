@@ -1,4 +1,4 @@
-//! Random numbers from a seed: the same seed gives the same run.
+//! Seeded random numbers, so that the same seed reproduces the same run.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,12 +10,12 @@ use crate::env::Entropy;
 pub struct Random(u64);
 
 impl Random {
-    /// Starts from a seed.
+    /// Creates a generator from a seed.
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Any number.
+    /// Returns the next random number.
     pub const fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -24,17 +24,17 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which must not be 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub const fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }
 
-    /// An index into something of this length, which must not be 0.
+    /// Returns a random index below `length`, which must not be 0.
     pub fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).unwrap_or(0)
     }
 
-    /// True this often in a hundred.
+    /// Returns true with a probability of `percent` %.
     pub const fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -49,14 +49,14 @@ impl Random {
         &items[self.index(items.len())]
     }
 
-    /// Bytes that no compression makes shorter.
+    /// Returns random bytes, which cannot be compressed.
     pub fn noise(&mut self, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
         self.fill(&mut bytes);
         bytes
     }
 
-    /// Fills a buffer.
+    /// Fills a buffer with random bytes.
     pub fn fill(&mut self, buffer: &mut [u8]) {
         for chunk in buffer.chunks_mut(8) {
             chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]);
@@ -64,12 +64,12 @@ impl Random {
     }
 }
 
-/// [`Entropy`] from a seed.
+/// A deterministic [`Entropy`] source with a fixed seed.
 #[derive(Debug)]
 pub struct SeededEntropy(Mutex<Random>);
 
 impl SeededEntropy {
-    /// Starts from a seed.
+    /// Creates a source from a seed.
     pub const fn new(seed: u64) -> Self {
         Self(Mutex::new(Random::new(seed)))
     }

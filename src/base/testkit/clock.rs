@@ -1,4 +1,4 @@
-//! Time that stands still until a test moves it.
+//! A clock that advances only when a test tells it to.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -25,7 +25,7 @@ impl Default for ManualClock {
 }
 
 impl ManualClock {
-    /// Starts at some instant; wall-clock time starts at 2026-01-01.
+    /// Creates a clock whose wall-clock time starts at 2026-01-01.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(Time {
             now: Instant::now(),
@@ -34,7 +34,7 @@ impl ManualClock {
         })))
     }
 
-    /// Moves time and wakes all sleeps that end by then.
+    /// Advances the time, and wakes all sleeps that end by then.
     pub fn advance(&self, duration: Duration) {
         let mut time = self.lock();
         time.now += duration;
@@ -47,7 +47,7 @@ impl ManualClock {
         }
     }
 
-    /// Moves time to the next instant at which a sleep ends. False if no task sleeps.
+    /// Advances the time to the end of the next sleep. Returns `false` if no task is sleeping.
     pub fn advance_to_next(&self) -> bool {
         let next = {
             let mut time = self.lock();
@@ -61,7 +61,7 @@ impl ManualClock {
         next.is_some()
     }
 
-    /// Sets wall-clock time; monotonic time does not notice.
+    /// Sets the wall-clock time, without changing the monotonic time.
     pub fn set_wall(&self, wall: SystemTime) {
         self.lock().wall = wall;
     }
@@ -91,7 +91,7 @@ impl Clock for ManualClock {
         drop(time);
         Box::pin(async move {
             if receiver.await.is_err() {
-                // The clock is gone, so this instant never comes.
+                // The clock was dropped, so the deadline is never reached.
                 std::future::pending::<()>().await;
             }
         })

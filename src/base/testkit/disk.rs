@@ -1,29 +1,28 @@
-//! A file system in memory that loses, tears, fails, lies and rots on demand.
+//! An in-memory file system that injects lost and torn writes, errors and corruption.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Every file has two contents: what a reader sees (the page cache) and what survives a power cut.
-//! A write changes the first and waits; an fsync moves what waits into the second. Names behave the
-//! same way, with [`Disk::sync_dir`] as their fsync. [`FaultDisk::power_cut`] decides sector by
-//! sector what of the waiting writes reached the card.
+//! Every file has two contents: the page cache, which readers see, and the durable data, which
+//! survives a power cut. A write changes the page cache and stays pending until an fsync makes it
+//! durable. Directory entries behave in the same way, with [`Disk::sync_dir`] as their fsync.
+//! [`FaultDisk::power_cut`] decides for each pending sector whether it reached the card.
 //!
-//! # What is modelled
+//! # Modelled faults
 //!
-//! - Power cut at any operation; unsynced sectors kept, lost, cut at any byte, filled with zeros,
-//!   ones or garbage, in any combination and order.
-//! - Names that were created, renamed or removed and not synced: lost, or kept.
-//! - The n-th operation, of any kind or of some kinds, failing once or for good: EIO, ENOSPC, a
-//!   short write.
-//! - A failed fsync leaves the page cache "clean": readers see the data, a later fsync does not
+//! - A power cut at any operation. Unsynced sectors are kept, lost, cut at any byte, or filled with
+//!   zeros, ones or garbage, in any combination and order.
+//! - Unsynced creations, renames and removals are lost or kept.
+//! - The n-th operation, of any kind or of selected kinds, fails once or permanently with EIO,
+//!   ENOSPC or a short write.
+//! - A failed fsync leaves the page cache "clean": readers see the data, but a later fsync does not
 //!   write it.
-//! - fsyncs that lie; fsyncs that take time; a full card; bit flips, on the card or in the page
-//!   cache only; blocks that cannot be read until they are written again; restarts without a power
-//!   cut, after which old handles are dead.
+//! - fsyncs are slow, or report success without writing.
+//! - The card is full, bits flip on the card or only in the page cache, or blocks are unreadable
+//!   until they are rewritten.
+//! - The process restarts without a power cut, which invalidates its open files.
 //!
-//! # Not here
-//!
-//! Reordering between files is covered by choosing sectors freely; misdirected writes and
-//! rolled-back images are made by tests with [`FaultDisk::overwrite`] and [`FaultDisk::fork`].
+//! Reordering between files is covered by the free choice of sectors. Tests simulate misdirected
+//! writes with [`FaultDisk::overwrite`], and rolled-back images with [`FaultDisk::fork`].
 
 mod file;
 mod world;
@@ -41,10 +40,10 @@ use crate::env::{BoxFuture, Disk, DiskFile, Env, Open, host};
 use file::FaultFile;
 use world::{Node, World};
 
-/// Bytes a card writes as a unit, at the least.
+/// The smallest unit that a card writes, in bytes.
 pub const SECTOR: usize = 512;
 
-/// Kinds of operations, for faults and counting.
+/// A kind of disk operation, for selecting faults and for counting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DiskOperation {
     /// [`Disk::open`].
@@ -74,47 +73,48 @@ pub enum DiskOperation {
 /// The way in which an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureMode {
-    /// Input/output error. An fsync that fails so drops what it should have written.
+    /// An input/output error. An fsync that fails in this way drops the data that it should have
+    /// written.
     Eio,
     /// No space left on device.
     Enospc,
     /// A write stops half way with an error; any other operation fails with EIO.
     ShortWrite,
-    /// The power goes: a write is in the page cache, nothing works from then on.
+    /// A power loss. A write still reaches the page cache, and all later operations fail.
     PowerLoss,
 }
 
-/// An operation that will fail.
+/// A fault to inject, which selects the failing operation and the way in which it fails.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// The number of the failing operation, counted from 1 among those that `only` accepts.
     pub nth: u64,
-    /// Operations that count.
+    /// The filter for the operations that are counted.
     pub only: fn(DiskOperation) -> bool,
     /// The kind of failure.
     pub failure: FailureMode,
-    /// Whether all later ones fail too.
+    /// Whether all later operations fail too.
     pub for_good: bool,
 }
 
 impl Fault {
-    /// The n-th operation of any kind fails once.
+    /// Returns a fault in which the n-th operation of any kind fails once.
     pub const fn once(nth: u64, failure: FailureMode) -> Self {
         Self { nth, only: |_| true, failure, for_good: false }
     }
 
-    /// All operations from the n-th on fail.
+    /// Returns a fault in which all operations from the n-th on fail.
     pub const fn for_good(nth: u64, failure: FailureMode) -> Self {
         Self { nth, only: |_| true, failure, for_good: true }
     }
 
-    /// The power goes at the n-th operation that changes something.
+    /// Returns a fault in which the power fails at the n-th modifying operation.
     pub const fn power_loss(nth: u64) -> Self {
         Self { nth, only: changes, failure: FailureMode::PowerLoss, for_good: true }
     }
 }
 
-/// Whether an operation changes what is on the card.
+/// Returns whether an operation modifies the disk.
 pub const fn changes(operation: DiskOperation) -> bool {
     !matches!(
         operation,
@@ -125,10 +125,10 @@ pub const fn changes(operation: DiskOperation) -> bool {
     )
 }
 
-/// A piece of a write, or a change of a name, that no fsync has covered.
+/// A piece of a write, or a directory change, that no fsync has covered.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsynced<'a> {
-    /// The file.
+    /// The path of the affected file.
     pub path: &'a Path,
     /// The offset of the piece; 0 for a directory change.
     pub offset: u64,
@@ -141,7 +141,7 @@ pub struct Unsynced<'a> {
 /// The effect of a power cut on an unsynced piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fate {
-    /// Bytes of it that reached the card. A name needs at least one.
+    /// The number of bytes that reached the card. A directory change is kept if this is at least 1.
     pub kept: usize,
     /// The contents of the remainder of the piece.
     pub rest: Rest,
@@ -156,7 +156,7 @@ pub enum Rest {
     Zeros,
     /// All bits set, as in erased flash.
     Ones,
-    /// Anything, from this seed.
+    /// Random bytes from this seed.
     Garbage(u64),
 }
 
@@ -167,7 +167,8 @@ impl Fate {
     pub const LOST: Self = Self { kept: 0, rest: Rest::Old };
 }
 
-/// The first `bytes` of the unsynced writes reached the card; `rest` is found in what did not.
+/// Returns a power cut policy in which the first `bytes` of the unsynced writes reach the card.
+/// `rest` chooses the contents of the remainder.
 pub fn prefix(bytes: usize, rest: impl Fn(usize) -> Rest) -> impl FnMut(&Unsynced<'_>) -> Fate {
     let mut left = bytes;
     move |piece| {
@@ -180,7 +181,7 @@ pub fn prefix(bytes: usize, rest: impl Fn(usize) -> Rest) -> impl FnMut(&Unsynce
     }
 }
 
-/// Each piece has its own fate: kept, lost, torn or filled.
+/// Returns a power cut policy in which each piece is randomly kept, lost, torn or overwritten.
 pub fn random(mut random: Random) -> impl FnMut(&Unsynced<'_>) -> Fate {
     let kept_percent = random.below(101);
     move |piece| {
@@ -201,20 +202,22 @@ pub fn random(mut random: Random) -> impl FnMut(&Unsynced<'_>) -> Fate {
 /// The counts of operations on one file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileCounters {
-    /// Writes.
+    /// The number of writes.
     pub writes: u64,
     /// The number of bytes written.
     pub bytes_written: u64,
-    /// fsyncs that returned success.
+    /// The number of successful fsyncs.
     pub syncs: u64,
-    /// Changes of length by [`DiskFile::set_len`], and writes behind the end.
+    /// The number of length changes, by [`DiskFile::set_len`] or by writes beyond the end.
     pub growths: u64,
 }
 
-/// Called with a file's path when an fsync starts; the fsync waits for what it returns.
+/// A hook that is called with a file's path when an fsync starts. The fsync waits for the returned
+/// future.
 pub type SyncDelay = Arc<dyn Fn(&Path) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Takes so many polls, as a [`SyncDelay`] does in which other tasks run, or the test cuts.
+/// Returns a future that yields `left` times. As a [`SyncDelay`], it lets other tasks run, or the
+/// test cut the power, during an fsync.
 pub fn polls(mut left: u32) -> BoxFuture<'static, ()> {
     Box::pin(std::future::poll_fn(move |context| {
         if left == 0 {
@@ -226,7 +229,7 @@ pub fn polls(mut left: u32) -> BoxFuture<'static, ()> {
     }))
 }
 
-/// The file system. Clones share it.
+/// An in-memory file system with fault injection. Clones share their state.
 #[derive(Clone)]
 pub struct FaultDisk(Arc<Mutex<World>>);
 
@@ -243,12 +246,12 @@ impl Default for FaultDisk {
 }
 
 impl FaultDisk {
-    /// An empty file system that works.
+    /// Creates an empty file system without faults.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(World::default())))
     }
 
-    /// An empty file system with this directory, and its parents, durable.
+    /// Creates an empty file system in which `dir` and its parents are durable.
     pub fn with_dir(dir: &Path) -> Self {
         let disk = Self::new();
         disk.lock().make_dir_durable(dir);
@@ -264,27 +267,26 @@ impl FaultDisk {
         disk
     }
 
-    /// A file system with these files, durable.
+    /// Creates a file system in which these files are durable.
     pub fn with_files(files: &BTreeMap<PathBuf, Vec<u8>>) -> Self {
         let disk = Self::new();
         files.iter().for_each(|(path, bytes)| disk.lock().make_file_durable(path, bytes));
         disk
     }
 
-    /// This disk, with the host's clock and randomness.
+    /// Returns an environment with this disk, and the host's clock and randomness.
     pub fn env(&self) -> Env {
         Env { disk: Arc::new(self.clone()), ..host::env() }
     }
 
-    /// A copy that changes independently: the same contents, durable and not; no faults, counters
-    /// at zero.
+    /// Returns an independent copy with the same cached and durable contents, without faults, and
+    /// with counters at zero.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self(Arc::new(Mutex::new(self.lock().fork())))
     }
 
-    /// The card is overwritten with an image of itself, or of another. Open files lead nowhere any
-    /// more.
+    /// Overwrites the disk with `image`, and invalidates all open files.
     pub fn put_back(&self, image: &Self) {
         let mut fork = image.lock().fork();
         let mut world = self.lock();
@@ -292,58 +294,59 @@ impl FaultDisk {
         *world = fork;
     }
 
-    /// The power goes and comes back. `fate` decides what of the unsynced writes is found. Faults
-    /// are lifted.
+    /// Simulates a power cut and a reboot, and clears any fault. `fate` decides which unsynced
+    /// writes survive.
     pub fn power_cut(&self, fate: impl FnMut(&Unsynced<'_>) -> Fate) {
         self.lock().power_cut(fate);
     }
 
-    /// The process dies and is started again; the kernel lives on. Faults are lifted.
+    /// Simulates a restart of the process, which keeps the page cache, and clears any fault.
     pub fn restart(&self) {
         self.lock().restart();
     }
 
-    /// Lets an operation fail.
+    /// Sets the fault to inject.
     pub fn fail(&self, fault: Fault) {
         self.lock().set_fault(Some(fault));
     }
 
-    /// Everything works again.
+    /// Clears the fault, so that all operations work again.
     pub fn heal(&self) {
         self.lock().set_fault(None);
     }
 
-    /// Whether the fault that was set has struck.
+    /// Returns whether the fault has been triggered.
     pub fn has_failed(&self) -> bool {
         self.failed().is_some()
     }
 
-    /// The first operation that it struck.
+    /// Returns the first operation that the fault made fail.
     pub fn failed(&self) -> Option<DiskOperation> {
         self.lock().failed
     }
 
-    /// Operations of these kinds so far.
+    /// Returns the number of operations so far that `only` accepts.
     pub fn operations(&self, only: impl Fn(DiskOperation) -> bool) -> u64 {
         self.lock().operations(only)
     }
 
-    /// fsyncs return success and do nothing, or work again.
+    /// Sets whether fsyncs report success without making anything durable.
     pub fn set_lying(&self, lying: bool) {
         self.lock().lying = lying;
     }
 
-    /// fsyncs take time.
+    /// Sets or removes the hook that delays fsyncs.
     pub fn set_sync_delay(&self, delay: Option<SyncDelay>) {
         self.lock().sync_delay = delay;
     }
 
-    /// Bytes that all files together may have.
+    /// Sets the total size that all files may have.
     pub fn set_capacity(&self, bytes: u64) {
         self.lock().capacity = bytes;
     }
 
-    /// Another program takes room or gives it back, so that this much is left.
+    /// Adjusts the capacity so that `bytes` are free, as if another program had used or freed
+    /// space.
     pub fn set_free(&self, bytes: u64) {
         let mut world = self.lock();
         world.capacity = (world.used_bytes() + bytes).max(1);
@@ -364,7 +367,7 @@ impl FaultDisk {
         self.lock().durable_file(path).map(|inode| inode.durable.to_vec())
     }
 
-    /// Changes one bit of a file, on the card and in the page cache.
+    /// Flips one bit of a file, on the card and in the page cache.
     pub fn flip(&self, path: &Path, offset: u64, bit: u8) {
         let mut world = self.lock();
         let Some(inode) = world.file_mut(path) else {
@@ -373,8 +376,7 @@ impl FaultDisk {
         inode.change(offset, |bytes| bytes[0] ^= 1 << bit);
     }
 
-    /// Changes one bit of a file in the page cache only: memory that forgot, or a transfer that
-    /// went wrong.
+    /// Flips one bit of a file in the page cache only, like faulty memory or a faulty transfer.
     pub fn flip_cached(&self, path: &Path, offset: u64, bit: u8) {
         let mut world = self.lock();
         let Some(inode) = world.file_mut(path) else {
@@ -383,13 +385,12 @@ impl FaultDisk {
         inode.change_cached(offset, |bytes| bytes[0] ^= 1 << bit);
     }
 
-    /// Blocks of a file that cannot be read any more, neither from the page cache nor from the
-    /// card.
+    /// Makes blocks of a file unreadable, both from the page cache and from the card.
     pub fn break_blocks(&self, path: &Path, blocks: Range<u64>) {
         self.lock().broken.push((path.to_owned(), blocks));
     }
 
-    /// Puts bytes into a file unnoticed, on the card and in the page cache.
+    /// Silently overwrites bytes of a file, on the card and in the page cache.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) {
         let mut world = self.lock();
         let Some(inode) = world.file_mut(path) else {
@@ -416,12 +417,12 @@ impl FaultDisk {
             .collect()
     }
 
-    /// Bytes of writes that no fsync has covered.
+    /// Returns the bytes of writes that no fsync has covered.
     pub fn unsynced_bytes(&self) -> usize {
         self.lock().unsynced_bytes()
     }
 
-    /// All files, by name.
+    /// Returns the paths of all files, in sorted order.
     pub fn files(&self) -> Vec<PathBuf> {
         self.lock()
             .names

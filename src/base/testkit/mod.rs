@@ -1,8 +1,8 @@
-//! The world as tests need it: a disk that tears, fails and lies, a clock that stands still, random
-//! numbers from a seed.
+//! Test doubles for the environment: a disk that injects faults, a manual clock, and seeded random
+//! numbers.
 //!
-//! Only tests, benches and fuzz targets see this module (feature `testkit`). Every double
-//! implements a trait of [`crate::env`], so the code under test is the code that ships.
+//! Only tests, benchmarks and fuzz targets see this module (feature `testkit`). Every double
+//! implements a trait of [`crate::env`], so the code under test is the production code.
 
 mod chance;
 mod clock;
@@ -21,7 +21,7 @@ pub use clock::ManualClock;
 pub use disk::FaultDisk;
 pub use watched::WatchedDisk;
 
-/// A world made of this disk, this clock, and randomness from this seed.
+/// Returns an environment with this disk, this clock, and random numbers from this seed.
 pub fn env(disk: &FaultDisk, clock: &ManualClock, seed: u64) -> Env {
     Env {
         disk: Arc::new(disk.clone()),
@@ -30,11 +30,11 @@ pub fn env(disk: &FaultDisk, clock: &ManualClock, seed: u64) -> Env {
     }
 }
 
-/// Waits for a future on this thread, for tests that are not asynchronous themselves.
+/// Runs a future to completion on this thread, for synchronous tests.
 pub fn wait<F: Future>(future: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime {
         Ok(runtime) => runtime.block_on(future),
-        Err(error) => panic!("no runtime: {error}"),
+        Err(error) => panic!("cannot create a tokio runtime: {error}"),
     }
 }

@@ -1,8 +1,8 @@
-//! Runs one test again in a process of its own, for what a process has only one of.
+//! Reruns a test in its own process, for tests that change process-wide state.
 //!
 //! The environment, the mounts and the logger of a process cannot be changed while other tests run
-//! beside. So the test starts its own binary with its own name as the filter, in the surroundings
-//! it wants, and does its work there:
+//! in it. The test therefore starts its own binary in the required environment, with its own name
+//! as the filter, and does its work there:
 //!
 //! ```ignore
 //! const TEST: &str = concat!(module_path!(), "::name_of_this_test");
@@ -14,15 +14,15 @@
 
 use std::process::Command;
 
-/// Tells the child which test it is.
+/// The environment variable that holds the name of the test that the child runs.
 const MARK: &str = "K3S_SERVER_TEST_CHILD";
 
-/// Whether this process was started to run this very test.
+/// Returns whether this process is the child that was started to run `test`.
 pub fn is_child(test: &str) -> bool {
     std::env::var_os(MARK).is_some_and(|name| name == test)
 }
 
-/// The running test binary.
+/// Returns a command that starts the current test binary.
 pub fn this_binary() -> Command {
     match std::env::current_exe() {
         Ok(path) => Command::new(path),
@@ -30,8 +30,8 @@ pub fn this_binary() -> Command {
     }
 }
 
-/// Runs `test`, a path that begins with the crate, with `command`, which starts the test binary in
-/// its own way, and returns what it left on stderr. Panics unless the test ran and passed.
+/// Runs `test`, whose path starts with the crate name, through `command`, which must start the test
+/// binary. Returns the child's stderr, and panics unless the test ran and passed.
 pub fn pass(test: &str, command: &mut Command) -> String {
     let filter = test.split_once("::").map_or(test, |(_, path)| path);
     command.args([filter, "--exact", "--nocapture", "--test-threads=1"]).env(MARK, test);
@@ -41,7 +41,7 @@ pub fn pass(test: &str, command: &mut Command) -> String {
     };
     let said = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    // A filter that matches nothing is a success too, as far as the exit code goes.
+    // The exit status alone is not enough, because a filter that matches no test also succeeds.
     assert!(
         output.status.success() && said.contains("test result: ok. 1 passed"),
         "{test} did not pass in its own process: {}\n{said}{stderr}",

@@ -1,7 +1,7 @@
-//! Lets a test see each operation on a disk before it happens, and refuse it.
+//! A disk wrapper that lets a test observe each operation before it happens, and make it fail.
 //!
-//! It keeps no data and models no card: that is [`super::FaultDisk`], or the host's own disk where
-//! a library opens the files itself.
+//! The wrapper stores no data. The disk below it is a [`super::FaultDisk`], or the host's disk if a
+//! library opens the files itself.
 
 use std::fmt;
 use std::io;
@@ -14,7 +14,7 @@ use crate::env::{BoxFuture, Disk, DiskFile, Open};
 
 type Watcher = Arc<dyn Fn(DiskOperation, &Path) -> io::Result<()> + Send + Sync>;
 
-/// A disk, and the function that sees its operations.
+/// A disk that calls a hook before each of its operations.
 pub struct WatchedDisk {
     disk: Arc<dyn Disk>,
     watcher: Watcher,
@@ -22,7 +22,8 @@ pub struct WatchedDisk {
 }
 
 impl WatchedDisk {
-    /// An error of `watcher` is that of the operation, which then does not happen.
+    /// Wraps `disk`. If `watcher` returns an error, the operation is skipped and fails with that
+    /// error.
     pub fn new(
         disk: impl Disk,
         watcher: impl Fn(DiskOperation, &Path) -> io::Result<()> + Send + Sync + 'static,
@@ -30,7 +31,8 @@ impl WatchedDisk {
         Self { disk: Arc::new(disk), watcher: Arc::new(watcher), free_bytes: None }
     }
 
-    /// The process is gone after so many operations of the kinds that `counts` accepts.
+    /// Wraps `disk` to simulate a crash after `steps` operations of the kinds that `counts`
+    /// accepts.
     pub fn ending_after(disk: impl Disk, steps: u64, counts: fn(DiskOperation) -> bool) -> Self {
         let left = AtomicU64::new(steps);
         Self::new(disk, move |operation, _| {
@@ -40,7 +42,7 @@ impl WatchedDisk {
         })
     }
 
-    /// Reports this much free room, however much is written.
+    /// Makes the disk report `bytes` of free space, regardless of what is written.
     #[must_use]
     pub fn with_free_bytes(self, bytes: u64) -> Self {
         Self { free_bytes: Some(bytes), ..self }

@@ -1,4 +1,4 @@
-//! Alarms: raising and clearing them, and what may still be applied while one is raised.
+//! Raises and clears etcd's alarms, and decides which commands may be applied while one is active.
 
 use pb::alarm_request::AlarmAction;
 use pb::request_op::Request;
@@ -10,8 +10,8 @@ use k3s_server_base::types::NodeId;
 
 use super::{Refusal, Step};
 
-/// Refuses what a raised alarm forbids. A damaged cluster is worse news than a full one, so it
-/// comes first.
+/// Rejects a command that an active alarm forbids. CORRUPT is checked before NOSPACE, because it is
+/// the more serious alarm.
 pub(super) fn permit(txn: &WriteTxn<'_>, command: &Command) -> Step<()> {
     let raised = |alarm: pb::AlarmType| txn.alarms().iter().any(|(_, kind)| *kind == alarm as i32);
     if raised(pb::AlarmType::Corrupt) && !allowed_when_corrupt(command) {

@@ -1,13 +1,14 @@
-//! Asks for room before an answer grows, so that a read of the whole store need not be in memory to
-//! be refused.
+//! Reserves memory before a response grows, so that an oversized read is rejected before it is
+//! loaded into memory.
 
 /// The memory budget within which a response is built.
 pub trait ResponseBudget {
-    /// Whether there is room for so many bytes more. After a "no" the answer is dropped.
+    /// Reserves `bytes` more for the response. Returns `false` if the budget is exhausted, in which
+    /// case the response is discarded.
     fn keep(&self, bytes: usize) -> bool;
 }
 
-/// Room without end.
+/// A response budget without a limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unbounded;
 

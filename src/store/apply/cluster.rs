@@ -1,16 +1,16 @@
-//! What the cluster knows of itself: its critical flags, its resets, and every node that ever
-//! started.
+//! The cluster's metadata: its critical flags, its resets, its data format, and a record of every
+//! node that has ever started.
 //!
-//! Records beside the keys, replicated and carried by snapshots like them. Changing one costs no
-//! revision: etcd's clients never see it.
+//! These records are stored next to the keys, and are replicated and included in snapshots like
+//! them. Changing one creates no revision, and etcd clients never see it.
 //!
 //! # Invariants
 //!
-//! - A node that is retired stays retired.
-//! - A node's epoch only grows: a start with an epoch that is known already comes from an old or a
+//! - A retired node stays retired.
+//! - A node's epoch only grows. A start with an epoch that is already known comes from an old or a
 //!   copied card.
-//! - The format is never lowered, and raised only if every member, as of this entry, has announced
-//!   that it reads it.
+//! - The format is never lowered. It is raised only if, as of this entry, every member has
+//!   announced that it can read the new format.
 
 use bytes::Bytes;
 use prost::Message;
@@ -48,14 +48,14 @@ pub(super) fn change(txn: &mut WriteTxn<'_>, change: &ClusterChange) -> Step<Clu
         Some(Change::Retire(retire)) => self::retire(txn, retire)?,
         Some(Change::RaiseFormat(raise)) => raise_format(txn, raise)?,
         Some(Change::RecordReset(reset)) => record_reset(txn, reset)?,
-        // Written by a later release: it knows what it means, we know that we do not.
+        // A later release wrote a change that this release does not know, so it is not applied.
         None => answer(Answer::Conflict),
     };
     Ok(done)
 }
 
-/// Compare and set. The same record written twice is done, not a conflict: a caller that was cut
-/// off may ask again.
+/// Replaces the critical flags if they currently equal `expected`. Writing the same flags again
+/// succeeds, so that a caller that lost its connection can retry.
 fn replace_flags(
     txn: &mut WriteTxn<'_>,
     expected: Option<&[u8]>,
@@ -117,7 +117,7 @@ fn decode_resets(bytes: Option<&[u8]>) -> Result<Vec<Reset>, StoreError> {
     Ok(resets.map_err(|error| StoreError::damaged("meta", error.to_string()))?.all)
 }
 
-/// Every reset and restore that the data has gone through, the oldest first.
+/// Returns every reset and restore that the data has gone through, oldest first.
 pub fn resets(view: &ReadTxn) -> Result<Vec<Reset>, StoreError> {
     decode_resets(view.record(RESETS)?.as_deref())
 }
@@ -127,7 +127,7 @@ pub fn resets_in(records: &[(String, Bytes)]) -> Result<Vec<Reset>, StoreError> 
     decode_resets(records.iter().find(|(name, _)| name == RESETS).map(|(_, bytes)| &bytes[..]))
 }
 
-/// Once raised, the answer to a repeated request is "done".
+/// Raises the data format if all members can read it. A repeated request succeeds without a change.
 fn raise_format(txn: &mut WriteTxn<'_>, raise: &RaiseFormat) -> Step<ClusterReply> {
     let known = decode_format(txn.record(FORMAT)?.as_deref())?;
     if raise.format <= known.format {
@@ -157,7 +157,7 @@ fn decode_format(bytes: Option<&[u8]>) -> Result<FormatRecord, StoreError> {
     FormatRecord::decode(bytes).map_err(|error| StoreError::damaged("meta", error.to_string()))
 }
 
-/// The format in which the cluster's data is written, and the release that raised it.
+/// Returns the format in which the cluster's data is written, and the release that raised it.
 pub fn format(view: &ReadTxn) -> Result<FormatRecord, StoreError> {
     decode_format(view.record(FORMAT)?.as_deref())
 }
@@ -167,7 +167,7 @@ fn decode(bytes: Option<&[u8]>) -> Result<NodeRecord, StoreError> {
     NodeRecord::decode(bytes).map_err(|error| StoreError::damaged("meta", error.to_string()))
 }
 
-/// The critical flags as recorded, if they are: `critical_flags::ClusterFlags` reads them.
+/// Returns the recorded critical flags, if any, in the encoding of `critical_flags::ClusterFlags`.
 pub fn flags(view: &ReadTxn) -> Result<Option<Bytes>, StoreError> {
     view.record(FLAGS)
 }
@@ -177,7 +177,7 @@ pub fn node(view: &ReadTxn, id: NodeId) -> Result<Option<NodeRecord>, StoreError
     view.record(&node_name(id.get()))?.map(|bytes| decode(Some(&bytes))).transpose()
 }
 
-/// Every node that ever started, by id.
+/// Returns the record of every node that has ever started, ordered by id.
 pub fn nodes(view: &ReadTxn) -> Result<Vec<(NodeId, NodeRecord)>, StoreError> {
     nodes_in(&view.records(NODES)?)
 }
@@ -188,7 +188,10 @@ pub fn nodes_in(records: &[(String, Bytes)]) -> Result<Vec<(NodeId, NodeRecord)>
     for (name, bytes) in records.iter().filter(|(name, _)| name.starts_with(NODES)) {
         let id = name.strip_prefix(NODES).and_then(|id| u64::from_str_radix(id, 16).ok());
         let Some(id) = id else {
-            return Err(StoreError::damaged("meta", format!("{name} names no node")));
+            return Err(StoreError::damaged(
+                "meta",
+                format!("the record name {name} does not contain a node id"),
+            ));
         };
         nodes.push((NodeId::new(id), decode(Some(bytes))?));
     }
@@ -273,7 +276,7 @@ mod tests {
         assert_eq!(done(&mut machine, raise(2)), answer(Answer::Done), "asked again");
         assert_eq!(done(&mut machine, raise(1)), answer(Answer::Done), "it is at least that");
         assert_eq!(now(&machine), 2);
-        // A node that is no member any more is not asked.
+        // A node that is no longer a member does not count.
         done(&mut machine, boots(7, 2, 3));
         done(&mut machine, boots(9, 1, 1));
         assert_eq!(done(&mut machine, raise(3)), answer(Answer::Done));

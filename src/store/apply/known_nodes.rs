@@ -1,6 +1,6 @@
-//! The records of all nodes in memory, for answers that must not wait for the card: every
-//! heartbeat and every vote asks whether its sender was removed, and a leader looks at all nodes
-//! before it hands over.
+//! Caches the records of all nodes, for checks that must not wait for the SD card. Every heartbeat
+//! and vote checks whether its sender was removed, and a leader inspects all nodes before it
+//! transfers leadership.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -11,7 +11,7 @@ use k3s_server_base::types::NodeId;
 
 type Records = Arc<[(NodeId, NodeRecord)]>;
 
-/// The records of all nodes, in memory.
+/// An in-memory cache of the store's node records.
 #[derive(Debug)]
 pub struct KnownNodes {
     store: Store,
@@ -20,7 +20,7 @@ pub struct KnownNodes {
 }
 
 impl KnownNodes {
-    /// Reads nothing yet.
+    /// Creates an empty cache, which is filled on first use.
     pub const fn new(store: Store) -> Self {
         Self { store, read: Mutex::new(None) }
     }
@@ -30,7 +30,8 @@ impl KnownNodes {
         Ok(self.all()?.iter().find(|(known, _)| *known == id).map(|(_, record)| record.clone()))
     }
 
-    /// Every node that ever started. Reads the store only if a record has changed.
+    /// Returns the record of every node that has ever started. Reads the store only if a record has
+    /// changed.
     pub fn all(&self) -> Result<Records, StoreError> {
         let lock = || self.read.lock().unwrap_or_else(PoisonError::into_inner);
         let version = self.store.records_version();

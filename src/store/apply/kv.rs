@@ -1,4 +1,4 @@
-//! Puts and deletes, alone and inside a transaction.
+//! Applies puts and deletes, both standalone and inside a transaction.
 
 use crate::mvcc::{KeyRange, StoreView, WriteTxn};
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -6,7 +6,7 @@ use k3s_server_base::types::LeaseId;
 
 use super::{Refusal, Step, inner_header};
 
-/// A put of its own: the lease is looked for before the key, unlike in a transaction.
+/// Applies a standalone put. Unlike in a transaction, the lease is checked before the key.
 pub(super) fn put(txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> Step<pb::PutResponse> {
     require_lease(txn, request.lease)?;
     if request.ignore_value || request.ignore_lease {
@@ -16,8 +16,8 @@ pub(super) fn put(txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> Step<pb::
     Ok(pb::PutResponse { header: None, ..response })
 }
 
-/// A put whose lease and key were looked for, also in what earlier operations of its transaction
-/// left.
+/// Applies a put whose lease and key have already been checked, including against the earlier
+/// operations of its transaction.
 pub(super) fn put_checked(
     txn: &mut WriteTxn<'_>,
     request: &pb::PutRequest,

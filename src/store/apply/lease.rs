@@ -1,5 +1,5 @@
-//! Grants, revocations and checkpoints of leases. When a lease ends is decided elsewhere and
-//! arrives as a revocation.
+//! Applies grants, revocations and checkpoints of leases. Expiry is decided elsewhere, and arrives
+//! here as a revocation.
 
 use crate::mvcc::{LeaseRecord, StoreView, WriteTxn};
 use k3s_server_base::limits::LEASE_TTL_SECS_MAX;
@@ -8,7 +8,7 @@ use k3s_server_base::types::LeaseId;
 
 use super::{LeaseChange, Refusal, Step};
 
-/// Id and TTL were chosen before the command was proposed.
+/// Grants a lease. Its id and TTL were chosen before the command was proposed.
 pub(super) fn grant(
     txn: &mut WriteTxn<'_>,
     request: &pb::LeaseGrantRequest,
@@ -44,7 +44,8 @@ pub(super) fn revoke(
     Ok(pb::LeaseRevokeResponse { header: None })
 }
 
-/// Leases revoked since the command was made are passed over.
+/// Records the remaining time of leases. Leases that were revoked since the command was proposed
+/// are skipped.
 pub(super) fn checkpoint(
     txn: &mut WriteTxn<'_>,
     request: &pb::LeaseCheckpointRequest,

@@ -1,4 +1,4 @@
-//! Encodes long ranges for their clients: each value is copied once, from its page into the answer.
+//! Encodes large range responses. Each value is copied only once, from its page into the response.
 
 use std::panic::resume_unwind;
 use std::thread;
@@ -12,7 +12,7 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use super::range::{Chosen, Found, choose, known};
 use super::{Counting, ResponseBudget, Step, Stop};
 
-/// Answers are made in pieces of about this size, so that their memory is given back while they are
+/// The approximate size of the pieces of a response. Each piece is freed as soon as it has been
 /// sent.
 const PIECE_BYTES: usize = 96 << 10;
 
@@ -20,27 +20,28 @@ const PIECE_BYTES: usize = 96 << 10;
 /// saves.
 const KEYS_ALONE_MAX: usize = 200;
 
-/// `kvs` in a `RangeResponse`: field 2, with a length.
+/// The protobuf tag of `kvs` in a `RangeResponse`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
 
-/// A `RangeResponse` without its header.
+/// An encoded `RangeResponse` without its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct List {
-    /// The encoding of `kvs`, cut between two keys.
+    /// The encoding of `kvs`, split at key boundaries.
     pub pieces: Vec<Vec<u8>>,
     /// The number of keys.
     pub keys: usize,
-    /// The last one.
+    /// The last key in the list.
     pub last: Bytes,
-    /// Whether there are more than the limit.
+    /// Whether the range has more keys than the request's limit.
     pub more: bool,
-    /// Whether it ends before the limit, because it would get too long.
+    /// Whether the list ends before the request's limit because it reached its maximum size.
     pub is_cut: bool,
-    /// Keys in the whole range, if they were counted.
+    /// The number of keys in the whole range, if they were counted.
     pub count: i64,
 }
 
-/// Half of a list ends before it is longer than `half_max`, unless by its first key.
+/// Encodes a range, in two halves on two threads if it is long. The list ends early where a half
+/// would exceed `half_max` bytes, but a half always contains its first key.
 pub(super) fn list(
     view: &ReadTxn,
     request: &pb::RangeRequest,
@@ -68,13 +69,13 @@ pub(super) fn list(
     Ok(List { pieces, keys, last, more, is_cut: keys < found.len(), count })
 }
 
-/// Some keys, cut between two of them.
+/// A run of encoded keys, split into pieces at key boundaries.
 struct Encoded {
     pieces: Vec<Vec<u8>>,
     keys: usize,
 }
 
-/// Does both at the same time, or one after the other where no thread can be had.
+/// Runs two closures in parallel, or in sequence if no thread can be started.
 fn both<T: Send>(one: impl FnOnce() -> T, other: impl Fn() -> T + Sync) -> (T, T) {
     thread::scope(|scope| {
         let helper = thread::Builder::new()
@@ -123,8 +124,8 @@ fn encode(
     Ok(Encoded { pieces, keys: found.len() })
 }
 
-/// Appends one key of those that are left, which takes so many bytes. A new piece has room for as
-/// many like it as it can take.
+/// Appends one key whose encoding takes `bytes`. A new piece is sized for the `left` remaining
+/// keys, on the assumption that they have the same size.
 fn append(
     stored: &StoredValue<'_>,
     length: usize,

@@ -1,28 +1,28 @@
-//! The replicated state machine: a command changes the store and yields a reply. A function of its
-//! arguments.
+//! The replicated state machine, which applies a command to the store and returns a reply.
 //!
-//! What etcd answers, and in which order it looks for reasons to refuse, is copied to the letter:
-//! clients have been built against it.
+//! The responses, and the order in which requests are validated, are copied exactly from etcd,
+//! because clients depend on them.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`apply`] runs inside [`crate::mvcc::Store::write`], one call per committed entry, many calls
-//! per batch. [`range`] and [`read_only_txn`] serve reads from a [`ReadTxn`]; each asks a
-//! [`ResponseBudget`] before its answer grows. Replies carry no header of their own; the answers
-//! inside a transaction do, with the revision only, as etcd's do.
+//! [`apply`] runs inside [`crate::mvcc::Store::write`], once for each committed entry and many
+//! times per batch. [`range`] and [`read_only_txn`] serve reads from a [`ReadTxn`], and reserve
+//! memory from a [`ResponseBudget`] before their response grows. Replies have no header. As in
+//! etcd, the responses inside a transaction have a header with only the revision.
 //!
 //! # Invariants
 //!
-//! - Deterministic: no clock, no randomness, no configuration. Equal stores and equal commands give
-//!   equal stores.
-//! - Total: whatever decodes has an outcome. A refusal changes nothing but the applied entry's id.
-//! - Only the store's own failure is an `Err`; the batch is undone then, and the node must not go
-//!   on.
+//! - Applying is deterministic. It uses no clock, randomness or configuration, so equal stores and
+//!   equal commands give equal stores.
+//! - Every command that can be decoded has an outcome. A rejected command changes only the id of
+//!   the last applied entry.
+//! - Only a failure of the store is an `Err`. The batch is then rolled back, and the node must
+//!   stop.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! Checks of a request's shape and size (`etcd`), which ids and TTLs to propose (`etcd`), when
-//! leases end (`lease`).
+//! `etcd` validates the shape and size of requests, and chooses ids and TTLs. `lease` decides when
+//! leases expire.
 
 mod alarm;
 mod budget;
@@ -53,11 +53,12 @@ pub use list::List;
 pub use operations::Operations;
 pub use range::{Counted, Counting, has_filters, has_natural_order};
 
-/// A definite "no" that changed nothing. Mapped to etcd's status code and text in `etcd::error`.
+/// The reason why a request was rejected without changing anything. `etcd::error` maps it to etcd's
+/// status code and text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// `ignore_value`/`ignore_lease` on a key that is not there; an empty operation in a
-    /// transaction.
+    /// A put with `ignore_value` or `ignore_lease` names a missing key, or a transaction has an
+    /// empty operation.
     KeyNotFound,
     /// The lease does not exist.
     LeaseNotFound,
@@ -67,17 +68,17 @@ pub enum Refusal {
     LeaseTtlTooLarge,
     /// The revision is compacted.
     Compacted,
-    /// The revision is not written yet.
+    /// The revision is newer than the store's current revision.
     FutureRevision,
     /// The NOSPACE alarm is raised.
     NoSpace,
     /// The CORRUPT alarm is raised.
     Corrupt,
-    /// A write reached [`read_only_txn`]; the caller had to ask [`is_read_only`] first.
+    /// A write was passed to [`read_only_txn`]. The caller should have checked [`is_read_only`].
     WriteInReadOnly,
 }
 
-/// etcd's response messages, headers empty: the service fills them in.
+/// etcd's response to a command, without a header. The gRPC service adds the header.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each is the response to the command of the same name")]
 pub enum Reply {
@@ -95,29 +96,29 @@ pub enum Reply {
 /// The response to an applied command, and the store's revision after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
-    /// Newest revision after the command.
+    /// The store's revision after the command.
     pub revision: Revision,
-    /// The reply, or the definite "no".
+    /// The reply, or the reason why the command was rejected.
     pub reply: Result<Reply, Refusal>,
 }
 
-/// A change that the lessor must know of.
+/// A change to a lease that must be passed on to the lessor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// A new lease.
+    /// A lease was granted.
     Granted {
-        /// The lease.
+        /// The id of the lease.
         id: LeaseId,
-        /// Seconds granted.
+        /// The granted TTL in seconds.
         ttl_secs: i64,
     },
-    /// A lease is gone.
+    /// A lease was revoked.
     Revoked(LeaseId),
     /// The remaining time of a lease was recorded.
     Checkpointed {
-        /// The lease.
+        /// The id of the lease.
         id: LeaseId,
-        /// Seconds left.
+        /// The remaining time in seconds.
         remaining_secs: i64,
     },
 }
@@ -170,7 +171,8 @@ impl From<RevisionError> for Stop {
     }
 }
 
-/// Sorts the kinds of "no" into the two levels of a result.
+/// Converts a step's result into a nested one: a rejection is the inner error, and a failure is the
+/// outer one.
 fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
     match step {
         Ok(value) => Ok(Ok(value)),
@@ -180,11 +182,11 @@ fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
     }
 }
 
-/// [`settle`] for a step that reserved no room.
+/// Converts a result like [`settle`], for a step with an unlimited budget.
 fn settle_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
     settle(step).map_err(|error| match error {
         QueryError::Store(error) => error,
-        QueryError::NoRoom => unreachable!("an unbounded room is never full"),
+        QueryError::NoRoom => unreachable!("an unbounded budget is never exhausted"),
     })
 }
 
@@ -194,8 +196,8 @@ pub enum QueryError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The [`ResponseBudget`] did not let the answer grow.
-    #[error("no room for the answer")]
+    /// The response exceeded its [`ResponseBudget`].
+    #[error("the response exceeds its memory budget")]
     NoRoom,
 }
 
@@ -234,7 +236,7 @@ fn run(txn: &mut WriteTxn<'_>, command: &Command, leases: &mut Vec<LeaseChange>)
     }
 }
 
-/// Serves a range from one moment of the store, however large it is.
+/// Serves a range request from a consistent view, without a limit on the response's size.
 pub fn range(
     view: &ReadTxn,
     request: &pb::RangeRequest,
@@ -243,7 +245,7 @@ pub fn range(
     settle_unbounded(answer.map(without_header))
 }
 
-/// Serves a range from one moment of the store, if there is room for it.
+/// Serves a range request from a consistent view, within a memory budget.
 pub fn range_within(
     view: &ReadTxn,
     request: &pb::RangeRequest,
@@ -255,7 +257,8 @@ pub fn range_within(
     settle(answer.map(without_header))
 }
 
-/// [`range_within`], already encoded. It ends early where one half would be longer than `half_max`.
+/// Serves a range request like [`range_within`], but returns the response already encoded. The list
+/// ends early where one of its halves would exceed `half_max` bytes.
 pub fn list_within(
     view: &ReadTxn,
     request: &pb::RangeRequest,
@@ -270,7 +273,7 @@ fn without_header(response: pb::RangeResponse) -> pb::RangeResponse {
     pb::RangeResponse { header: None, ..response }
 }
 
-/// Serves a transaction that only reads.
+/// Serves a read-only transaction, without a limit on the response's size.
 pub fn read_only_txn(
     view: &ReadTxn,
     request: &pb::TxnRequest,
@@ -278,7 +281,7 @@ pub fn read_only_txn(
     settle_unbounded(txn::read(view, request, &Unbounded))
 }
 
-/// Serves a transaction that only reads, if there is room for its answer.
+/// Serves a read-only transaction within a memory budget.
 pub fn read_only_txn_within(
     view: &ReadTxn,
     request: &pb::TxnRequest,
@@ -287,7 +290,8 @@ pub fn read_only_txn_within(
     settle(txn::read(view, request, room))
 }
 
-/// Whether a transaction can be served by [`read_only_txn`]: both branches hold nothing but ranges.
+/// Returns whether [`read_only_txn`] can serve a transaction, which requires that both branches
+/// contain only ranges.
 pub fn is_read_only(request: &pb::TxnRequest) -> bool {
     request
         .success
@@ -296,7 +300,7 @@ pub fn is_read_only(request: &pb::TxnRequest) -> bool {
         .all(|op| matches!(op.request, Some(pb::request_op::Request::RequestRange(_))))
 }
 
-/// The header of an answer inside a transaction.
+/// Returns the header of a response inside a transaction.
 fn inner_header(revision: Revision) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision: revision.get(), ..Default::default() })
 }

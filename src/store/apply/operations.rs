@@ -6,16 +6,16 @@ use super::Reply;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::response_op::Response;
 
-/// Operations on keys, those inside transactions included.
+/// The numbers of key operations, including those inside transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
-    /// Puts.
+    /// The number of puts.
     pub puts: u64,
-    /// Deletions; one may delete many keys.
+    /// The number of delete requests, each of which may delete many keys.
     pub deletes: u64,
-    /// Ranges.
+    /// The number of range requests.
     pub ranges: u64,
-    /// Transactions.
+    /// The number of transactions.
     pub txns: u64,
 }
 
@@ -29,7 +29,7 @@ impl AddAssign for Operations {
 }
 
 impl Operations {
-    /// One range.
+    /// The counts for a single range request.
     pub const RANGE: Self = Self { puts: 0, deletes: 0, ranges: 1, txns: 0 };
 
     /// Counts the key operations in a command's reply. Other commands count as none.
@@ -58,7 +58,7 @@ impl Operations {
 
     fn add_txn(&mut self, response: &pb::TxnResponse) {
         self.txns += 1;
-        // As deep as the request, whose nesting is bounded.
+        // The recursion is bounded by the request's nesting limit.
         for op in &response.responses {
             match &op.response {
                 Some(Response::ResponsePut(_)) => self.puts += 1,

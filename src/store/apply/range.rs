@@ -1,7 +1,7 @@
-//! Ranges: which keys, in which order, how many.
+//! Selects, sorts and counts the keys of a range request.
 //!
-//! Filtering and sorting look at what the index says of a key; values are fetched last, for what is
-//! really answered. Only a sort by value needs them earlier.
+//! Filtering and sorting use only a key's index entry. Values are loaded last, and only for the
+//! keys in the response, unless the request sorts by value.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -19,14 +19,14 @@ use super::{ResponseBudget, Step, Stop, inner_header};
 /// The memory overhead per key, as a [`Found`] and in the response.
 const KEY_BYTES: usize = size_of::<Found>() + size_of::<KeyValue>() + 64;
 
-/// Whether an answer's `count` is wanted, which takes a walk through the whole range.
+/// The way to compute a response's `count`. An exact count requires a scan of the whole range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counting {
-    /// `count` is the number of all keys in the range.
+    /// Count all keys in the range.
     Whole,
     /// Derive the count from an earlier count of the same range.
     Since(Counted),
-    /// The walk ends with the last key that is answered; `count` is then of no use.
+    /// Stop the scan at the last key of the response, which leaves `count` meaningless.
     Skipped,
 }
 
@@ -37,14 +37,14 @@ pub struct Counted {
     pub count: i64,
 }
 
-/// One change takes as long to read as so many keys to count.
+/// The number of keys that can be counted in the time that it takes to read one change.
 const KEYS_PER_CHANGE: usize = 4;
 
-/// One key of the answer, as far as it is known.
+/// A key that was selected for the response.
 pub(super) struct Found {
     pub(super) key: Bytes,
     pub(super) entry: KeyEntry,
-    /// Fetched early only to sort by it.
+    /// The value, which is loaded at this stage only if the request sorts by value.
     value: Bytes,
 }
 
@@ -87,7 +87,7 @@ pub(super) fn range(
     Ok(pb::RangeResponse { header: inner_header(view.revision()), kvs, more, count })
 }
 
-/// Finds the keys that are answered, in order, and counts the range unless that is [`known`].
+/// Selects and sorts the keys of the response, and counts the range unless its count is [`known`].
 pub(super) fn choose(
     view: &impl StoreView,
     request: &pb::RangeRequest,
@@ -106,8 +106,8 @@ pub(super) fn choose(
     Ok(Chosen { found, more, count })
 }
 
-/// Keys that pass the filters, no more than can be needed, and the count of all in the range if it
-/// is not known.
+/// Returns the keys that pass the filters, up to the number that the request can need, and the
+/// number of keys in the range.
 fn collect(
     view: &impl StoreView,
     request: &pb::RangeRequest,
@@ -135,9 +135,9 @@ fn collect(
     if full { Err(Stop::NoRoom) } else { Ok((found, known.unwrap_or(count))) }
 }
 
-/// One more than asked for, to see whether there are more; everything, if an order or a filter was
-/// asked for. A sort target without an order is not enough: etcd then sorts only what the limit let
-/// through.
+/// Returns the number of keys to fetch. That is one more than the limit, to detect further keys, or
+/// all keys if the request has a sort order or a filter. A sort target without an order does not
+/// count, because etcd then sorts only the keys within the limit.
 fn fetched_max(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
         Ok(limit) if 0 < limit && has_natural_order(request) && !has_filters(request) => {
@@ -147,14 +147,14 @@ fn fetched_max(request: &pb::RangeRequest) -> usize {
     }
 }
 
-/// Whether the limit lets the first keys through.
+/// Returns whether the request's limit applies to the keys in ascending key order.
 pub fn has_natural_order(request: &pb::RangeRequest) -> bool {
     request.sort_order == SortOrder::None as i32
         || request.sort_order == SortOrder::Ascend as i32
             && request.sort_target == SortTarget::Key as i32
 }
 
-/// Whether only keys of some revisions are wanted.
+/// Returns whether the request filters keys by their create or mod revision.
 pub const fn has_filters(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
@@ -167,7 +167,7 @@ const fn passes(request: &pb::RangeRequest, entry: &KeyEntry) -> bool {
         && within(entry.create, request.min_create_revision, request.max_create_revision)
 }
 
-/// A bound of 0 is none.
+/// Returns whether a revision is within the bounds. A bound of 0 means no bound.
 const fn within(revision: i64, min: i64, max: i64) -> bool {
     (min == 0 || min <= revision) && (max == 0 || revision <= max)
 }

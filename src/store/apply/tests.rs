@@ -1,4 +1,4 @@
-//! etcd's rules, one by one, and then all together against a model.
+//! Tests etcd's rules individually, and in combination against a model.
 #![allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -58,7 +58,7 @@ impl Machine {
         self.batch(&[command]).remove(0)
     }
 
-    /// The reply to a command that must succeed.
+    /// Applies a command that must succeed, and returns its reply.
     pub(super) fn reply(&mut self, command: Command) -> Reply {
         self.apply(command).outcome.reply.unwrap()
     }
@@ -90,12 +90,12 @@ impl Machine {
         self.store.read().unwrap().get(key.as_bytes(), None).unwrap()
     }
 
-    /// A hash of all keys.
+    /// Returns a hash of all keys.
     pub(super) fn keys(&self) -> u32 {
         self.store.read().unwrap().hash_kv(None).unwrap().unwrap().0
     }
 
-    /// Serves a range both ways.
+    /// Serves a range both as a message and as an encoded list.
     pub(super) fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Refusal> {
         let view = self.store.read().unwrap();
         let answer = super::range(&view, &request).unwrap();
@@ -105,7 +105,7 @@ impl Machine {
     }
 }
 
-/// The answer that a list stands for.
+/// Decodes a list into a range response.
 pub(super) fn decoded(list: &List) -> pb::RangeResponse {
     let kvs = pb::RangeResponse::decode(&*list.pieces.concat()).unwrap().kvs;
     assert_eq!((list.keys, list.is_cut), (kvs.len(), false));

@@ -1,14 +1,15 @@
-//! Transactions: compare, choose, check everything, then do it.
+//! Executes transactions: evaluates the comparisons, chooses a branch, validates it, and applies
+//! it.
 //!
 //! # Invariants
 //!
-//! - Which branches are taken, nested ones included, is decided by the state before the
-//!   transaction.
-//! - The whole path is checked before its first operation runs, so a refusal has changed nothing.
-//! - A put that keeps a value or a lease finds one. etcd's check of overlaps does not see that a
-//!   delete without an end takes the key away first, and its process ends then (3.5.30); here the
-//!   transaction is refused.
-//! - Operations see what earlier ones did; all of them share one revision.
+//! - The state before the transaction decides which branches are taken, including nested ones.
+//! - The whole path is validated before its first operation runs, so a rejected transaction changes
+//!   nothing.
+//! - A put with `ignore_value` or `ignore_lease` always finds its key. etcd's overlap check misses
+//!   an earlier delete without an end, and etcd 3.5.30 then crashes. Here the transaction is
+//!   rejected.
+//! - Operations see the effects of earlier ones, and all of them share one revision.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -23,7 +24,7 @@ use k3s_server_base::proto::mvccpb::KeyValue;
 
 use super::{Refusal, ResponseBudget, Step, Unbounded, kv, range};
 
-/// Carries out a transaction's operations: the writer, or a reader that knows no writes.
+/// The executor of a transaction's operations: the writer, or a reader that rejects writes.
 trait Target {
     type View: StoreView;
     type Room: ResponseBudget;
@@ -72,7 +73,7 @@ pub(super) fn read(
     path.execute(&mut Reader { view, room })
 }
 
-/// The operations a transaction will do, chosen on the state before it.
+/// The operations that a transaction will execute, chosen from the state before it.
 struct Path<'a> {
     succeeded: bool,
     ops: Vec<Op<'a>>,
@@ -105,8 +106,8 @@ impl<'a> Path<'a> {
         Ok(Self { succeeded, ops })
     }
 
-    /// The first thing wrong along the path, in its order. `deleted` is what operations before this
-    /// path take away.
+    /// Validates the operations in order, and returns the first error. `deleted` holds the ranges
+    /// that earlier operations delete.
     fn check(&self, view: &impl StoreView, deleted: &mut Vec<KeyRange>) -> Step<()> {
         for op in &self.ops {
             match op {
@@ -151,7 +152,8 @@ impl<'a> Path<'a> {
     }
 }
 
-/// Stricter than a range of its own: there, a negative revision means "newest".
+/// Validates the revision of a range inside a transaction. This is stricter than for a standalone
+/// range, where a negative revision means the newest.
 fn check_range(view: &impl StoreView, request: &pb::RangeRequest) -> Step<()> {
     if view.revision().get() < request.revision {
         return Err(Refusal::FutureRevision.into());
@@ -162,8 +164,8 @@ fn check_range(view: &impl StoreView, request: &pb::RangeRequest) -> Step<()> {
     Ok(())
 }
 
-/// Whether a comparison holds for every key of its range. Of no keys at all it holds as for one
-/// with nothing but zeros, except that a value is never compared with nothing.
+/// Returns whether a comparison holds for every key in its range. An empty range is compared like a
+/// key whose fields are all zero, except that a value comparison fails.
 fn holds(view: &impl StoreView, compare: &pb::Compare) -> Result<bool, StoreError> {
     let keys = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let by_value = compare.target == CompareTarget::Value as i32;
@@ -215,7 +217,8 @@ fn operand_value(compare: &pb::Compare) -> &[u8] {
     }
 }
 
-/// An unknown result holds, as in etcd.
+/// Returns whether an ordering satisfies the comparison's operator. As in etcd, an unknown operator
+/// is always satisfied.
 fn verdict(compare: &pb::Compare, found: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => found.is_eq(),
@@ -226,7 +229,7 @@ fn verdict(compare: &pb::Compare, found: Ordering) -> bool {
     }
 }
 
-/// A reader as the target of a transaction.
+/// A read-only view that executes a transaction.
 struct Reader<'a, R> {
     view: &'a ReadTxn,
     room: &'a R,

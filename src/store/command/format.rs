@@ -1,7 +1,9 @@
-//! Bytes of a command: `format, kind, class`, then the request as a protobuf message.
+//! Encodes a command as the three bytes `format, kind, class`, followed by the request as a
+//! protobuf message.
 //!
-//! The format is the cluster's ([`k3s_server_base::versions`]). There is one so far. A test can
-//! have a process pretend to know a second one, which has the same layout under another number.
+//! The format is the cluster's data format ([`k3s_server_base::versions`]), of which only one
+//! exists so far. A test can make a process simulate a second format, which has the same layout and
+//! another number.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -19,24 +21,24 @@ const CLASS_LEASE: u8 = 1;
 /// An error decoding a command from the log.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum DecodeError {
-    /// Fewer bytes than the header.
+    /// The command is shorter than its header.
     #[error("command is {0} bytes, expected at least {HEADER_BYTES}")]
     Short(usize),
-    /// Written by a newer release.
+    /// The command was written by a newer release.
     #[error("command has format {found}, release {} reads up to {}", versions::own().name, versions::own().format)]
     Version {
-        /// The first byte.
+        /// The format in the command's first byte.
         found: u8,
     },
-    /// A kind this release does not know.
+    /// The command has a kind that this release does not know.
     #[error("command has unknown kind {0}")]
     Kind(u8),
     /// The protobuf message does not parse.
-    #[error("command body: {0}")]
+    #[error("cannot decode the command's body: {0}")]
     Body(String),
 }
 
-/// Kind bytes are for ever: a number is never reused.
+/// The kind bytes of commands. They are part of the stored format, so a number is never reused.
 mod kind {
     pub(super) const PUT: u8 = 1;
     pub(super) const DELETE_RANGE: u8 = 2;

@@ -1,15 +1,16 @@
-//! What is written to the replicated log: etcd's own requests, encoded once.
+//! The commands in the replicated log, which are etcd's own requests, encoded once.
 //!
-//! The bytes made here are the bytes on the card and on the wire between nodes; the state machine
-//! decodes them when it applies. Everything timed or random (lease ids, expiry, compaction points)
-//! is decided before a command is made, so that applying it is a function of the bytes alone.
+//! The same bytes are stored on the card and sent between nodes, and the state machine decodes them
+//! when it applies them. Everything that depends on time or randomness (lease ids, expiry,
+//! compaction points) is decided before a command is created, so its effect depends only on its
+//! bytes.
 //!
 //! # Invariants
 //!
-//! - The first byte is the format version. A node that meets a version it does not know stops and
-//!   says so.
-//! - `decode(encode(c)) == c`, and the encoding of version 1 never changes (golden bytes in the
-//!   tests).
+//! - The first byte is the format version. A node that finds an unknown version stops with an
+//!   error.
+//! - `decode(encode(c)) == c`, and the encoding of version 1 never changes, which golden tests
+//!   check.
 
 mod format;
 
@@ -26,23 +27,23 @@ pub use format::DecodeError;
 /// One change of the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// Write one key.
+    /// Writes one key.
     Put(pb::PutRequest),
-    /// Delete a key or a range.
+    /// Deletes a key or a range.
     DeleteRange(pb::DeleteRangeRequest),
-    /// Compare, then do one of two lists of operations.
+    /// Evaluates comparisons, and then runs one of two lists of operations.
     Txn(pb::TxnRequest),
-    /// Forget history below a revision.
+    /// Discards the history below a revision.
     Compact(pb::CompactionRequest),
-    /// Grant a lease; the id is always chosen already.
+    /// Grants a lease, whose id has already been chosen.
     LeaseGrant(pb::LeaseGrantRequest),
-    /// Revoke a lease and delete its keys; also how an expiry is written.
+    /// Revokes a lease and deletes its keys. An expiry is also written as a revocation.
     LeaseRevoke(pb::LeaseRevokeRequest),
-    /// Remember how long leases still have, so that a new leader need not start them afresh.
+    /// Records the remaining time of leases, so that a new leader does not restart their full TTL.
     LeaseCheckpoint(pb::LeaseCheckpointRequest),
-    /// Raise or clear an alarm.
+    /// Raises or clears an alarm.
     Alarm(pb::AlarmRequest),
-    /// Change what the cluster knows of itself: critical flags, starts and retirements of nodes.
+    /// Changes the cluster's metadata, such as the critical flags or the record of a node.
     Cluster(ClusterChange),
 }
 
@@ -51,12 +52,12 @@ pub enum Command {
 pub enum Class {
     /// A client is waiting: the fsync starts at once.
     Urgent,
-    /// Only keeps leases going, ends one that ran out, or is a step of a compaction while others
-    /// write: may wait `wal-linger`.
+    /// The entry may wait for `wal-linger`. It renews a lease, revokes an expired one, or is a
+    /// compaction step during other writes.
     Lease,
 }
 
-/// A command's bytes, as they stand in the log.
+/// A command in the encoding in which the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded(Bytes);
 
@@ -67,45 +68,45 @@ impl std::fmt::Display for Encoded {
 }
 
 impl Encoded {
-    /// Takes bytes that came from the log or a peer; they are checked when decoded.
+    /// Wraps bytes from the log or from a peer. They are validated only when they are decoded.
     pub const fn from_log(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The bytes.
+    /// Returns the encoded bytes, including the header.
     pub const fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The request alone, as a protobuf message of etcd's API.
+    /// Returns the request without the header, as a protobuf message of etcd's API.
     pub fn message(&self) -> Bytes {
         format::message_of(&self.0)
     }
 
-    /// The format, readable without decoding.
+    /// Returns the data format from the header, without decoding the request.
     pub fn format(&self) -> u32 {
         format::format(&self.0)
     }
 
-    /// The class, readable without decoding.
+    /// Returns the urgency class from the header, without decoding the request.
     pub fn class(&self) -> Class {
         format::class(&self.0)
     }
 
-    /// The command.
+    /// Decodes the command.
     pub fn decode(&self) -> Result<Command, DecodeError> {
         format::decode(&self.0)
     }
 }
 
 impl Command {
-    /// Encodes for the log, in the format that every release reads.
+    /// Encodes the command for the log, in the format that every release reads.
     pub fn encode(&self) -> Encoded {
         self.encode_in(versions::FORMAT_FIRST)
     }
 
-    /// Encodes for the log in the cluster's format, or in the newest that this release knows if
-    /// that is older.
+    /// Encodes the command for the log in the cluster's format, or in the newest that this release
+    /// knows if that is older.
     pub fn encode_in(&self, format: u32) -> Encoded {
         self.encode_as(self.class(), format)
     }
@@ -116,7 +117,7 @@ impl Command {
         Encoded(format::encode(self, class, u8::try_from(format).unwrap_or(u8::MAX)))
     }
 
-    /// The name in `wal dump` and in metrics.
+    /// Returns the name of the command's kind, as shown by `wal dump` and in metrics.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Put(_) => "put",
@@ -131,7 +132,8 @@ impl Command {
         }
     }
 
-    /// Whether it may concern any number of keys, and so take long.
+    /// Returns whether the command may touch an unbounded number of keys, and so may take long to
+    /// apply.
     pub fn is_sweeping(&self) -> bool {
         match self {
             Self::Compact(_) | Self::LeaseRevoke(_) => true,
@@ -177,7 +179,8 @@ fn is_lease_key(key: &[u8]) -> bool {
     LEASE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Every write in either branch is a put of a lease object.
+/// Returns whether the transaction writes, and every write in either branch is a put of a
+/// Kubernetes lease.
 fn only_renews(txn: &pb::TxnRequest) -> bool {
     let mut puts = 0;
     for op in txn.success.iter().chain(&txn.failure) {
@@ -193,13 +196,14 @@ fn only_renews(txn: &pb::TxnRequest) -> bool {
     puts > 0
 }
 
-/// A lease id chosen by the server: positive and never 0, which means "none" on the wire.
+/// Derives a lease id from a random number. The id is positive, because 0 means "no lease" in the
+/// API.
 pub fn lease_id_from(random: u64) -> LeaseId {
     let positive = i64::try_from(random >> 1).unwrap_or(i64::MAX);
     LeaseId::new(positive.max(1))
 }
 
-/// Whether any part of a transaction names more than one key.
+/// Returns whether any comparison or operation of a transaction covers a range of keys.
 fn has_range(txn: &pb::TxnRequest) -> bool {
     let mut requests = txn.success.iter().chain(&txn.failure).flat_map(|op| &op.request);
     txn.compare.iter().any(|compare| !compare.range_end.is_empty())

@@ -10,7 +10,7 @@ use k3s_server_base::types::LeaseId;
 pub struct LessorSettings {
     /// The interval at which the remaining time of a long lease is written to the log.
     pub checkpoint_interval: Duration,
-    /// The time after which an unanswered revocation is retried.
+    /// The time after which a revocation without a result is retried.
     pub revoke_retry: Duration,
 }
 
@@ -23,42 +23,43 @@ impl Default for LessorSettings {
 /// The reason why a lease was not renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewError {
-    /// Another node leads, or none.
+    /// This node is not the leader.
     NotLeader,
     /// There is no such lease.
     NotFound,
     /// The lease has expired and is being revoked. The caller should wait for the revocation.
     Expired,
-    /// Write a checkpoint of zero first, then ask again.
+    /// The caller must write a checkpoint of zero, and then retry.
     ClearCheckpoint,
-    /// A checkpoint is being written that would outlive the renewal: wait for the end of that.
+    /// A checkpoint that would override the renewal is being written. The caller must wait until
+    /// that has ended.
     CheckpointUnderWay,
 }
 
-/// A lease as the replicated state knows it.
+/// The replicated state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicatedLease {
-    /// The lease.
+    /// The id of the lease.
     pub id: LeaseId,
-    /// Seconds granted.
+    /// The granted TTL in seconds.
     pub ttl_secs: i64,
-    /// Seconds left at the last checkpoint; 0 if there was none.
+    /// The remaining seconds at the last checkpoint, or 0 if there was none.
     pub checkpoint_secs: i64,
 }
 
-/// A lease as this leader sees it.
+/// The leader's view of a lease's TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Seconds granted.
+    /// The granted TTL in seconds.
     pub ttl_secs: i64,
-    /// Whole seconds left, 0 when it ran out.
+    /// The remaining whole seconds, or 0 if the lease has expired.
     pub remaining_secs: i64,
 }
 
 /// The state of a lease checkpoint that this leader proposed and the store does not show yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Written {
-    /// Nothing.
+    /// No checkpoint is outstanding.
     No,
     /// The checkpoint's proposal is in progress.
     UnderWay,
@@ -72,7 +73,7 @@ struct State {
     /// The remaining seconds in the last applied checkpoint; 0 if there is none.
     checkpoint_secs: i64,
     written: Written,
-    /// Known to the leader only.
+    /// The expiry time, which only the leader knows.
     expires: Option<Instant>,
     /// The time at which the next checkpoint is due.
     checkpoint_due: Option<Instant>,
@@ -80,7 +81,7 @@ struct State {
     revoking_until: Option<Instant>,
 }
 
-/// All leases, and on the leader their clocks.
+/// The table of all leases. On the leader, it also tracks when they expire.
 #[derive(Debug)]
 pub struct Lessor {
     settings: LessorSettings,
@@ -91,7 +92,7 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// Starts empty, as a follower.
+    /// Creates an empty lessor in the follower role.
     pub fn new(settings: LessorSettings) -> Self {
         Self {
             settings,
@@ -102,8 +103,8 @@ impl Lessor {
         }
     }
 
-    /// Replaces everything by what the store says: at start and after a snapshot. On the leader the
-    /// clocks start over.
+    /// Replaces all leases with those from the store, at startup and after a snapshot. On the
+    /// leader, their timers restart.
     pub fn restore(&mut self, now: Instant, records: impl IntoIterator<Item = ReplicatedLease>) {
         self.leases.clear();
         self.expiries.clear();
@@ -116,7 +117,7 @@ impl Lessor {
         }
     }
 
-    /// A grant was applied.
+    /// Records that a grant was applied.
     pub fn granted(&mut self, now: Instant, id: LeaseId, ttl_secs: i64) {
         self.revoked(id);
         self.leases.insert(id, State::new(ttl_secs, 0));
@@ -125,21 +126,22 @@ impl Lessor {
         }
     }
 
-    /// A revocation was applied.
+    /// Records that a revocation was applied.
     pub fn revoked(&mut self, id: LeaseId) {
         if let Some(state) = self.leases.remove(&id) {
             self.unschedule(id, &state);
         }
     }
 
-    /// A checkpoint was applied. It changes no running clock; the next leader starts from it. Only
-    /// one of zero, which stands before a renewal, gives a lease its whole time again: a leader
-    /// that has just started may have begun with the one before.
+    /// Records that a checkpoint was applied. The next leader starts from it, but a running timer
+    /// is not affected. The exception is a checkpoint of zero, which precedes a renewal and
+    /// restores the full TTL, because a new leader may have started its timer from the previous
+    /// checkpoint.
     pub fn checkpointed(&mut self, now: Instant, id: LeaseId, remaining_secs: i64) {
         if let Some(state) = self.leases.get_mut(&id) {
             state.checkpoint_secs = remaining_secs;
-            // A leader clears a checkpoint only when none is on its way, so this came after all
-            // that it wrote.
+            // A leader clears a checkpoint only while it has none in progress, so this one follows
+            // all that it has written.
             if remaining_secs == 0 {
                 state.written = Written::No;
                 if self.leader {
@@ -151,8 +153,8 @@ impl Lessor {
         }
     }
 
-    /// The checkpoints of these leases, handed out by [`Lessor::take_checkpoints`], were written,
-    /// or may have been.
+    /// Records the end of the checkpoint proposals that [`Lessor::take_checkpoints`] returned. If
+    /// `applied` is false, their outcome is unknown.
     pub fn checkpoints_ended(&mut self, ids: impl IntoIterator<Item = LeaseId>, applied: bool) {
         for id in ids {
             if let Some(state) = self.leases.get_mut(&id)
@@ -163,8 +165,8 @@ impl Lessor {
         }
     }
 
-    /// This node leads now: every clock starts, `extend` later than the lease's own time, so that
-    /// clients that could not reach the old leader have time to renew.
+    /// Starts all timers because this node has become the leader. Each lease gets `extend` of extra
+    /// time, so that clients that could not reach the old leader can renew it.
     pub fn promote(&mut self, now: Instant, extend: Duration) {
         self.leader = true;
         let ids: Vec<LeaseId> = self.leases.keys().copied().collect();
@@ -173,7 +175,7 @@ impl Lessor {
         }
     }
 
-    /// This node leads no more: all clocks stop.
+    /// Stops all timers because this node is no longer the leader.
     pub fn demote(&mut self) {
         self.leader = false;
         self.expiries.clear();
@@ -182,18 +184,18 @@ impl Lessor {
             state.expires = None;
             state.checkpoint_due = None;
             state.revoking_until = None;
-            // What becomes of it is settled before this node can lead again: a leader begins with
-            // all of the log applied.
+            // An outstanding checkpoint is resolved before this node leads again, because a leader
+            // first applies its whole log.
             state.written = Written::No;
         }
     }
 
-    /// Whether the clocks run.
+    /// Returns whether this lessor is in the leader role, in which its timers run.
     pub const fn leads(&self) -> bool {
         self.leader
     }
 
-    /// Starts a lease's time again; returns the seconds it now has.
+    /// Restarts a lease's timer, and returns its TTL in seconds.
     pub fn renew(&mut self, now: Instant, id: LeaseId) -> Result<i64, RenewError> {
         if !self.leader {
             return Err(RenewError::NotLeader);
@@ -213,7 +215,8 @@ impl Lessor {
         Ok(ttl_secs)
     }
 
-    /// One lease, or `None` if it does not exist or this node does not lead.
+    /// Returns a lease's TTL and remaining time, or `None` if it does not exist or this node is not
+    /// the leader.
     pub fn lease(&self, now: Instant, id: LeaseId) -> Option<Lease> {
         let state = self.leases.get(&id)?;
         let left = state.expires?.saturating_duration_since(now);
@@ -221,7 +224,7 @@ impl Lessor {
         Some(Lease { ttl_secs: state.ttl_secs, remaining_secs })
     }
 
-    /// Whether a lease exists, on any member.
+    /// Returns whether a lease exists. This also works on a follower.
     pub fn exists(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
@@ -231,14 +234,15 @@ impl Lessor {
         self.leases.len()
     }
 
-    /// All leases: on the leader the one that expires next first, elsewhere by id.
+    /// Returns the ids of all leases, ordered by expiry on the leader and by id on a follower.
     pub fn leases(&self) -> Vec<LeaseId> {
         let mut all: Vec<_> = self.leases.iter().map(|(id, s)| (s.expires, *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Up to `count` leases that ran out, oldest first. Each is handed out once per `revoke_retry`.
+    /// Returns up to `count` expired leases, oldest first. A lease is returned at most once per
+    /// `revoke_retry`.
     pub fn take_expired(&mut self, now: Instant, count: usize) -> Vec<LeaseId> {
         let retry = later(now, self.settings.revoke_retry);
         let mut out = Vec::new();
@@ -255,8 +259,7 @@ impl Lessor {
         out
     }
 
-    /// A revocation ended without an outcome: the lease may be handed out again after
-    /// `revoke_retry`.
+    /// Records that a revocation failed, so that the lease is returned again after `revoke_retry`.
     pub fn revoke_failed(&mut self, now: Instant, id: LeaseId) {
         let retry = later(now, self.settings.revoke_retry);
         if let Some(state) = self.leases.get_mut(&id) {
@@ -264,8 +267,9 @@ impl Lessor {
         }
     }
 
-    /// Up to `count` leases whose remaining seconds should be written now, to be followed by
-    /// [`Lessor::checkpoints_ended`]. Rounded up: never early.
+    /// Returns up to `count` leases that are due for a checkpoint, with their remaining seconds.
+    /// These are rounded up, so that no lease expires early. The caller must then call
+    /// [`Lessor::checkpoints_ended`].
     pub fn take_checkpoints(&mut self, now: Instant, count: usize) -> Vec<(LeaseId, i64)> {
         let due: Vec<LeaseId> = self
             .checkpoints
@@ -293,7 +297,7 @@ impl Lessor {
     pub fn wake_at(&self) -> Option<Instant> {
         let mut expiry: Option<Instant> = None;
         for (expires, id) in &self.expiries {
-            // Whatever comes later in the order cannot be due before this.
+            // The set is sorted by expiry, so no later lease can be due earlier.
             if expiry.is_some_and(|at| at <= *expires) {
                 break;
             }
@@ -351,7 +355,7 @@ impl State {
         }
     }
 
-    /// Seconds a new clock starts with.
+    /// Returns the number of seconds with which a new timer starts.
     const fn left_secs(&self) -> i64 {
         if 0 < self.checkpoint_secs { self.checkpoint_secs } else { self.ttl_secs }
     }
@@ -366,7 +370,7 @@ fn round_up(left: Duration) -> i64 {
     i64::try_from(whole).unwrap_or(i64::MAX)
 }
 
-/// `now + wait`; a wait past the end of the clock becomes a century, which is as good.
+/// Returns `now + wait`, or a time a century from now if the sum would overflow.
 fn later(now: Instant, wait: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
     now.checked_add(wait).unwrap_or_else(|| now + CENTURY)
@@ -492,10 +496,9 @@ mod tests {
         assert_eq!(lessor.renew(start, A), Ok(1_000));
     }
 
-    /// Else the renewal's full time would be promised, and the next leader would go by the
-    /// checkpoint.
-    /// A leader that was killed after a renewal starts its clocks before it has applied the end of
-    /// its log.
+    /// A leader that was killed after a renewal starts its timers before it has applied the end of
+    /// its log. It must not keep the time of the older checkpoint, because the renewal promised the
+    /// full TTL.
     #[test]
     fn renewal_that_is_applied_after_the_start_gives_the_whole_time() {
         let start = Instant::now();

@@ -1,30 +1,31 @@
-//! Decides when a lease has run out: never early, by monotonic time, and only while this node
-//! leads.
+//! Decides when a lease has expired. Expiry uses monotonic time, is never early, and happens only
+//! on the leader.
 //!
-//! Kubernetes hangs events, masterleases and locks on leases. The replicated state knows a lease's
-//! id and the seconds it was granted; how much is left is known to the leader alone, because a
-//! renewal is not written to the log. A new leader therefore starts every lease afresh, or from its
-//! last checkpoint.
+//! Kubernetes attaches events, masterleases and locks to leases. The replicated state holds a
+//! lease's id and its granted TTL. Only the leader knows the remaining time, because renewals are
+//! not written to the log. A new leader therefore restarts every lease with its full TTL, or from
+//! its last checkpoint.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Lessor`] is pure: every call takes the time as an argument. `etcd::expiry` feeds it what was
-//! applied, proposes revocations for what [`Lessor::take_expired`] returns and checkpoints for
-//! [`Lessor::take_checkpoints`].
+//! [`Lessor`] does no I/O, and takes the time as an argument. `etcd::expiry` passes it the applied
+//! changes, proposes revocations for the result of [`Lessor::take_expired`], and proposes
+//! checkpoints for the result of [`Lessor::take_checkpoints`].
 //!
 //! # Invariants
 //!
-//! - A lease expires no earlier than its seconds after the grant was applied, the last renewal, or
-//!   the promotion of this leader (then with the remaining seconds of the last checkpoint, if it
-//!   has one).
-//! - A lease whose remaining seconds are checkpointed is not renewed before the checkpoint is
-//!   cleared in the log: else the next leader would expire it early. Nor is it while a checkpoint
-//!   is on its way.
-//! - One revocation per lease is under way at a time.
+//! - A lease expires no earlier than its TTL after the grant was applied, after the last renewal,
+//!   or after this leader's promotion. In the last case, the remaining time of the last checkpoint
+//!   replaces the TTL, if there is one.
+//! - A lease with a checkpoint is not renewed until the checkpoint has been cleared in the log,
+//!   because the next leader would otherwise expire it early. It is also not renewed while a
+//!   checkpoint is being written.
+//! - At most one revocation per lease is in progress.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! Keys attached to a lease: `mvcc`. Smallest and largest TTL: `etcd::validate`.
+//! `mvcc` stores the keys that are attached to a lease, and `etcd::validate` enforces the TTL
+//! limits.
 
 mod lessor;
 

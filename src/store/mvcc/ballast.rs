@@ -1,39 +1,37 @@
-//! Reserves room for the day when the card is full: a ballast file, and the rule for when it is
-//! released.
+//! Reserves disk space in a ballast file, and releases it when the card is full.
 //!
-//! The log is preallocated, so a full card does not touch it. The state file grows when it is
-//! written, and the very commands that make room (deletes, compaction) have to be written first.
+//! The log is preallocated, so a full card does not affect it. The state file grows when it is
+//! written, however, and even the commands that free space (deletes and compaction) must be written
+//! first.
 //!
-//! # Shape
+//! # Structure
 //!
-//! - [`Ballast`]: the file. Really allocated, block by block, with bytes that no file system can
-//!   compress.
-//! - [`BallastRule`] (pure): from what is seen, whether to give it back or take it again, and
-//!   whether clients may put.
-//! - [`SpaceGuard`]: looks every second, and at once when the store starves. It tells the store
-//!   ([`Store::is_short_of_room`]), by which this node refuses puts at once; its owner raises and
-//!   clears the cluster's NOSPACE alarm as [`SpaceState`] says, which takes its way through the
-//!   log.
+//! - [`Ballast`] is the file. Every block is written, with data that no file system can compress.
+//! - [`BallastRule`] (no I/O) decides when to release or allocate the ballast, and whether puts are
+//!   allowed.
+//! - [`SpaceGuard`] checks the free space every second, and immediately when a write of the store
+//!   fails for lack of space. It sets [`Store::is_short_of_room`], which makes this node reject
+//!   puts at once. Its owner raises and clears the cluster's NOSPACE alarm according to
+//!   [`SpaceState`], which goes through the log.
 //!
 //! # What happens on a full card
 //!
-//! 1. Free space falls below [`limits::SPACE_LOW_BYTES`]: this node refuses puts, and the alarm
-//!    does everywhere, while everything still works; the ballast is given back, so that deletes,
-//!    compaction and a checkpoint have room.
-//! 2. Something else takes the last block at once: the store *starves* ([`Store::starved`]). It
-//!    holds its writes in memory and goes on; the ballast is given back and the drain tries again.
-//!    Nothing is reopened, because nothing was lost: the same bytes go to the same places.
-//! 3. Even that is not enough: the store fails with [`super::FailureKind::Full`], and the *process*
-//!    ends. Opening the file again inside it would take the state back behind what openraft
-//!    believes to be applied, so all of raft would have to start again with it; that is what a
-//!    start does, in the same time. The next start opens a guard first, which gives the ballast
-//!    back before the log is replayed.
+//! 1. Free space falls below [`limits::SPACE_LOW_BYTES`]. This node rejects puts, and the alarm
+//!    makes all others do so. The ballast is released, so that deletes, compaction and a checkpoint
+//!    have space.
+//! 2. If another program suddenly takes the last block, the store is *starved*
+//!    ([`Store::starved`]). It keeps running and buffers its writes, the ballast is released, and
+//!    the writes are retried. Nothing was lost, so the file is not reopened.
+//! 3. If that is not enough, the store fails with [`super::FailureKind::Full`], and the process
+//!    exits. Reopening the file would roll the state back behind what openraft considers applied,
+//!    so Raft would have to restart anyway. The next start opens a guard first, which releases the
+//!    ballast before the log is replayed.
 //!
 //! # Invariants
 //!
-//! - A file as long as the ballast is allocated as a whole: it is only ever extended by writing.
-//! - Between giving back and taking again lies more than the ballast itself, so that it does not
-//!   flutter.
+//! - The ballast file is extended only by writing, so its whole length is allocated.
+//! - The thresholds for releasing and allocating differ by more than the ballast's size, which
+//!   prevents flapping.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,19 +50,19 @@ use super::{Store, backend};
 /// between must fit in the space that remains when puts are stopped.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Largest single write.
+/// The size of the largest single write.
 const CHUNK_BYTES: u64 = 128 << 10;
 
-/// So many are written between two looks, if nothing else is.
+/// The number of chunks that are written between two checks while the store is idle.
 const CHUNKS_IDLE: usize = 32;
 
-/// Pause after each chunk and its fsync: the log's turn.
+/// The pause after each chunk and its fsync, which lets the log use the card.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The size of the ballast and the free space thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Bytes of the ballast.
+    /// The size of the ballast in bytes.
     pub ballast: u64,
     /// The free space below which puts are rejected.
     pub low: u64,
@@ -85,36 +83,37 @@ impl Default for Sizes {
 /// The writes that the card's free space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SpaceState {
-    /// Anything.
+    /// All writes are allowed.
     #[default]
     Enough,
-    /// Reads, deletes and compaction: the NOSPACE alarm is to be raised.
+    /// Only reads, deletes and compaction are allowed, and the NOSPACE alarm should be raised.
     Low,
 }
 
 /// The free space and the state of the ballast at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceObservation {
-    /// Bytes that may be allocated.
+    /// The free bytes on the file system.
     pub free: u64,
-    /// Bytes the ballast holds.
+    /// The current size of the ballast.
     pub held: u64,
-    /// The store waits for room.
+    /// Whether the store's writes are waiting for free space.
     pub starved: bool,
 }
 
 /// The next action on the ballast file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BallastStep {
-    /// Nothing.
+    /// Leave the ballast as it is.
     Rest,
-    /// Give the ballast back.
+    /// Delete the ballast to free its space.
     Release,
-    /// Make the ballast whole.
+    /// Extend the ballast to its full size.
     Take,
 }
 
-/// The decision.
+/// The state machine that decides when to release or allocate the ballast, and whether puts are
+/// allowed.
 #[derive(Clone, Copy, Debug)]
 pub struct BallastRule {
     sizes: Sizes,
@@ -122,7 +121,7 @@ pub struct BallastRule {
 }
 
 impl BallastRule {
-    /// Starts with the best hopes.
+    /// Creates a rule that initially assumes enough free space.
     pub const fn new(sizes: Sizes) -> Self {
         Self { sizes, space: SpaceState::Enough }
     }
@@ -132,7 +131,8 @@ impl BallastRule {
         self.space
     }
 
-    /// Takes notice of what is seen, and says what to do.
+    /// Updates the free space state from an observation, and returns the next action on the
+    /// ballast.
     pub fn step(&mut self, seen: SpaceObservation) -> BallastStep {
         if seen.starved || seen.free < self.sizes.low {
             self.space = SpaceState::Low;
@@ -150,7 +150,7 @@ impl BallastRule {
     }
 }
 
-/// A file whose only use is to be removed.
+/// A file that reserves disk space, and is deleted when the card is full.
 #[derive(Debug)]
 pub struct Ballast {
     env: Env,
@@ -160,7 +160,7 @@ pub struct Ballast {
 }
 
 impl Ballast {
-    /// Looks for the file. Makes nothing yet.
+    /// Reads the size of an existing ballast file. A missing file is not created yet.
     pub fn open(env: &Env, path: &Path, bytes: u64) -> io::Result<Self> {
         let held = match env.disk.exists(path)? {
             true => env.disk.open(path, Open::Read)?.len()?,
@@ -169,28 +169,29 @@ impl Ballast {
         Ok(Self { env: env.clone(), path: path.to_path_buf(), bytes, held })
     }
 
-    /// Bytes it holds now.
+    /// Returns the current size of the ballast in bytes.
     pub const fn held(&self) -> u64 {
         self.held
     }
 
-    /// Gives the room back. Works on a full card.
+    /// Deletes the ballast to free its space. This works on a full card.
     pub fn release(&mut self) -> io::Result<()> {
         if self.env.disk.exists(&self.path)? {
             self.env.disk.remove(&self.path)?;
         }
         self.held = 0;
-        // A file system may hand out freed blocks only once their release is durable.
+        // A file system may reuse freed blocks only after the deletion is durable.
         self.env.disk.sync_dir(dir_of(&self.path))
     }
 
-    /// Takes the room, or the next chunks of it. What a full card leaves of it is given back.
+    /// Extends the ballast by up to `chunks_max` chunks. On an error, such as a full card, the
+    /// whole ballast is released.
     ///
-    /// On the host it blocks, as fsyncs do.
+    /// On a real disk, this blocks the thread during each fsync.
     pub async fn extend(&mut self, chunks_max: usize) -> io::Result<()> {
         let taken = self.try_extend(chunks_max).await;
         if taken.is_err() {
-            // The first error says what is wrong.
+            // Report the first error, which is the cause.
             drop(self.release());
         }
         taken
@@ -206,7 +207,7 @@ impl Ballast {
             file
         };
         self.held = file.len()?;
-        // Zeros would cost nothing on a file system that compresses, and be worth as much.
+        // Use random data, because zeros would reserve no space on a file system with compression.
         let mut chunk = vec![0; usize::try_from(CHUNK_BYTES).unwrap_or(usize::MAX)];
         self.env.entropy.fill(&mut chunk);
         for _ in 0..chunks_max {
@@ -231,20 +232,22 @@ fn dir_of(path: &Path) -> &Path {
     }
 }
 
-/// Watches the room on the card.
+/// The monitor of the card's free space, which manages the ballast and stops puts when space is
+/// low.
 #[derive(Debug)]
 pub struct SpaceGuard {
     env: Env,
     ballast: Ballast,
     rule: BallastRule,
     space: watch::Sender<SpaceState>,
-    /// The last entry of the store when a piece of the ballast was taken.
+    /// The store's last applied entry when the ballast was last extended, used to detect an idle
+    /// store.
     applied: Option<LogId>,
 }
 
 impl SpaceGuard {
-    /// Looks at the card, and gives the ballast back if it is full. Before the store is opened,
-    /// because replaying the log takes room.
+    /// Checks the free space, and releases the ballast if the card is full. Call this before
+    /// opening the store, because replaying the log needs space.
     pub fn open(env: &Env, ballast: &Path, sizes: Sizes) -> io::Result<Self> {
         let mut guard = Self {
             env: env.clone(),
@@ -266,8 +269,8 @@ impl SpaceGuard {
         self.space.subscribe()
     }
 
-    /// Watches over the room that `store` needs, until it is closed. On the host it blocks now and
-    /// then: see [`SpaceGuard::spawn_thread`].
+    /// Monitors the free space until `store` is closed. On a real disk this blocks at times; see
+    /// [`SpaceGuard::spawn_thread`].
     pub async fn run(mut self, store: Store) {
         let mut starved = store.starved();
         let mut complaint = None;
@@ -276,24 +279,24 @@ impl SpaceGuard {
             match self.act(&store, is_starved).await {
                 Ok(()) => complaint = None,
                 Err(error) => {
-                    // Once, not every few seconds.
+                    // Log a recurring error only once.
                     if complaint.replace(error.kind()) != Some(error.kind()) {
                         let path = self.ballast.path.display();
-                        tracing::warn!(%error, "cannot keep room on the card in {path}");
+                        tracing::warn!(%error, "cannot update the disk space reserve {path}");
                     }
                 }
             }
             tokio::select! {
-                // Closed with the store, which the next round finds out.
+                // The channel closes with the store, which the next iteration detects.
                 _ = starved.changed() => {}
-                // Servers that began together would take their chunks together, and clients notice
-                // a quorum.
+                // Add jitter. Servers that started together would otherwise write their chunks at
+                // the same time, which delays a quorum and therefore clients.
                 () = self.env.clock.sleep(self.env.entropy.about(LOOK_EVERY).min(LOOK_EVERY)) => {}
             }
         }
     }
 
-    /// Runs on a thread of its own.
+    /// Runs the monitor on its own thread.
     pub fn spawn_thread(self, store: Store) -> io::Result<JoinHandle<()>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         std::thread::Builder::new()
@@ -303,7 +306,7 @@ impl SpaceGuard {
 
     async fn act(&mut self, store: &Store, starved: bool) -> io::Result<()> {
         let step = self.rule.step(self.look(starved)?);
-        // Before giving back anything, which may take as long as the card likes.
+        // Publish the state first, because releasing the ballast may block for a long time.
         self.tell(store);
         match step {
             BallastStep::Rest => {}
@@ -315,13 +318,13 @@ impl SpaceGuard {
                 let applied = store.read().ok().and_then(|view| view.applied());
                 let is_idle = std::mem::replace(&mut self.applied, applied) == applied;
                 let chunks_max = match self.rule.space() {
-                    // Clients may not put before it is whole.
+                    // Puts stay rejected until the ballast is complete, so write all of it now.
                     SpaceState::Low => usize::MAX,
                     SpaceState::Enough if is_idle => CHUNKS_IDLE,
                     SpaceState::Enough => 1,
                 };
                 match self.ballast.extend(chunks_max).await {
-                    // Another writer took the room first; the next look decides.
+                    // Another program took the space first. The next check handles that.
                     Err(error) if backend::is_full(&error) => {}
                     taken => {
                         taken?;

@@ -1,17 +1,17 @@
-//! Compaction: removes, of every key, the revisions before its newest change at the compacted
+//! Compaction, which removes each key's revisions before its newest change at the compacted
 //! revision.
 //!
-//! Each record names its predecessor, so walking the records *inside* the window finds everything
-//! that has to go; older history is not read again, and history above it is not touched. The
-//! predecessors lie anywhere below. They go in their own order, so that a page with several of them
-//! changes once.
+//! Each record links to its predecessor, so a walk over the records *inside* the compaction window
+//! finds everything to remove. Older history is not scanned again, and newer history is not
+//! touched. The predecessors can be anywhere below the window. They are removed in sorted order, so
+//! that a page with several of them changes only once.
 //!
 //! # Invariants
 //!
-//! - Of each key the newest change at or below the revision survives, unless it is a tombstone
-//!   below it. A tombstone at exactly the revision stays until the next compaction, because a watch
+//! - Each key's newest change at or below the revision survives, unless it is a tombstone below the
+//!   revision. A tombstone at exactly the revision stays until the next compaction, because a watch
 //!   may start there.
-//! - Memory is bounded, whatever the window.
+//! - Memory use is bounded, however large the window is.
 
 use std::time::Duration;
 
@@ -25,20 +25,21 @@ use super::format::{CurRecord, POSITION_BYTES, RevRecord, RevisionPosition};
 use super::view::{RevKey, Slice};
 use super::{ReadTxn, RevisionError, StoreError, WriteTxn};
 
-/// Records that are read at a time.
+/// The number of records that a compaction reads at a time.
 const STEP_RECORDS: usize = 1024;
 
-/// Records that are read ahead at a time.
+/// The number of records that are prefetched at a time.
 const AHEAD_RECORDS: usize = 4;
 
-/// Records that are removed at a time: 8 MB of positions. Few in tests, so that they get there.
+/// The number of records that are removed at a time, whose positions take 8 MB. It is small in
+/// tests, so that they reach the limit.
 const REMOVED_MAX: usize = if cfg!(test) { 100 } else { 1 << 19 };
 
 /// The records that one record in the compaction window makes obsolete.
 struct Obsolete {
     at: RevisionPosition,
     previous: Option<RevisionPosition>,
-    /// Set for a tombstone that goes itself.
+    /// The key, if the record is a tombstone that is removed as well.
     buried: Option<Vec<u8>>,
 }
 
@@ -66,8 +67,9 @@ fn obsolete(
 }
 
 impl ReadTxn {
-    /// Reads for about `time` what a compaction to `to` will read after `from`, so that it finds
-    /// that in memory. Returns how far this goes: beyond `from`, and at most to `to`. Blocks.
+    /// Prefetches the pages that a compaction to `to` will read after `from`, for about `time`.
+    /// Returns the revision that was reached, which is after `from` and at most `to`. This blocks
+    /// on the card.
     pub fn look_ahead(
         &self,
         from: Revision,
@@ -103,8 +105,8 @@ impl ReadTxn {
 }
 
 impl WriteTxn<'_> {
-    /// Compacts to `to`. At or below the last compaction, and above the newest revision, is
-    /// refused.
+    /// Compacts the history up to `to`. A revision at or below the last compaction, or above the
+    /// newest revision, is rejected.
     pub fn compact(&mut self, to: Revision) -> Result<Result<(), RevisionError>, StoreError> {
         if to.get() <= self.head.compacted {
             let compacted = Revision::new(self.head.compacted);
@@ -113,7 +115,8 @@ impl WriteTxn<'_> {
         if self.head.revision < to.get() {
             return Ok(Err(RevisionError::Future));
         }
-        // From the old revision itself, because a tombstone may have stayed there.
+        // Start at the previous compacted revision itself, because a tombstone may have remained
+        // there.
         let mut next = Some(RevisionPosition::new(self.head.compacted.max(0), 0));
         let mut removed = Vec::new();
         while let Some(from) = next {
@@ -151,8 +154,8 @@ impl WriteTxn<'_> {
         Ok(())
     }
 
-    /// Removes records, of which some may be gone already or be there twice: a tombstone goes by
-    /// itself and as the predecessor of the next record.
+    /// Removes the listed records. A record may be listed twice or already be gone, because a
+    /// tombstone is listed both itself and as the predecessor of the next record.
     fn remove_revisions(&mut self, removed: &mut Vec<RevisionPosition>) -> Result<(), StoreError> {
         removed.sort_unstable();
         for at in removed.drain(..) {

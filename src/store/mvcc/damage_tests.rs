@@ -1,5 +1,4 @@
-//! The store on a card that does not hold what was written: an error or the right answer, never a
-//! wrong one.
+//! Tests that a store on a corrupted card returns either correct data or an error.
 
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
@@ -36,7 +35,7 @@ pub(super) fn put(store: &Store, key: &str, value: &[u8]) {
         .unwrap();
 }
 
-/// Everything a store can answer, and its state as a whole.
+/// The results of all reads of a store, and its whole state.
 #[derive(Debug, PartialEq)]
 struct Everything {
     kvs: Vec<KeyValue>,
@@ -94,7 +93,7 @@ fn bit_flipped_on_a_resting_card_is_reported_once_with_its_place() {
     assert!(store.write(|txn| txn.set_membership(b"x")).unwrap_err().is_damage());
 }
 
-/// The card holds what was written; only the page cache does not.
+/// The card holds the correct data, and only the page cache is corrupt.
 #[tokio::test]
 async fn bad_page_in_the_cache_is_read_again_from_the_card() {
     let disk = FaultDisk::with_dir(Path::new("/db"));
@@ -110,7 +109,7 @@ async fn bad_page_in_the_cache_is_read_again_from_the_card() {
     let store = open();
     blocks().for_each(|block| disk.flip_cached(path, block * 4096 + 77, 3));
     assert_eq!(read_everything(&store).unwrap(), before);
-    // From the cache nothing can be read, from the card everything.
+    // Every cached read is corrupt, while every read from the card is correct.
     disk.fail(DiskFault {
         only: |kind| kind == DiskOperation::Read,
         ..DiskFault::for_good(1, Eio)
@@ -125,7 +124,7 @@ async fn bad_page_in_the_cache_is_read_again_from_the_card() {
     assert_eq!(read_everything(&store).unwrap(), before);
     assert!(disk.has_failed());
 
-    // What the card itself does not hold is damage.
+    // Corruption on the card itself is reported as damage.
     disk.heal();
     store.close().await.unwrap();
     blocks().for_each(|block| disk.flip(path, block * 4096 + 77, 3));
@@ -214,7 +213,7 @@ fn open_and_read(env: &Env) -> Result<Everything, StoreError> {
     read_everything(&store)
 }
 
-/// A small store with all kinds of records, closed cleanly.
+/// Returns a disk with a small, cleanly closed store that has all kinds of records.
 async fn small_state() -> FaultDisk {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
@@ -270,6 +269,6 @@ async fn no_flipped_bit_of_any_file_is_served() {
             tokio::task::yield_now().await;
         }
     }
-    // There are two copies of the map; what redb reads is refused.
+    // The map has a second copy, while damage to a block that redb reads is an error.
     assert!(100 < refused && refused < flips, "{refused} of {flips} refused");
 }

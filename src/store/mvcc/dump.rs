@@ -1,23 +1,23 @@
-//! Carries the whole state as a stream: what a raft snapshot is made of.
+//! Serialises the whole state as a stream, which is the content of a Raft snapshot.
 //!
-//! Records, not pages: the receiver builds its own compact file, and a release with another page
-//! layout can still read it.
+//! The stream contains records rather than pages. The receiver therefore builds its own compact
+//! file, and a release with another page layout can still read the stream.
 //!
-//! `magic, version u32`, then chunks `kind u8, raw u32, packed u32, crc u32, bytes`. A chunk of
-//! kind 1 is an LZ4 block of records `table u8, key length u32, value length u32, key, value`; the
-//! one of kind 2 ends the stream and holds the count of records and the [`StateHash`] over them.
-//! The CRC32C covers the chunk's header and bytes.
+//! The stream starts with `magic, version u32`, followed by chunks of `kind u8, raw u32, packed
+//! u32, crc u32, bytes`. A chunk of kind 1 is an LZ4 block of records, each `table u8, key length
+//! u32, value length u32, key, value`. A chunk of kind 2 ends the stream, and holds the number of
+//! records and their [`StateHash`]. The CRC32C covers the chunk's header and bytes.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`DumpStream`] gives one *unit* after the other, the start or a chunk, and keeps only its place
-//! between two; so the sender decides when, and no thread waits for a slow receiver.
-//! [`StreamReader`] takes the units in the same way.
+//! [`DumpStream`] yields one *unit* at a time, which is the stream header or a chunk, and keeps
+//! only its position in between. The sender thus controls the pace, and no thread waits for a slow
+//! receiver. [`StreamReader`] consumes the units in the same way.
 //!
 //! # Invariants
 //!
-//! - Neither side holds more than a chunk, or the records of a commit, in memory.
-//! - A stream that is cut, altered or too long is refused, and every record is checked before it is
+//! - Neither side keeps more than one chunk, or the records of one commit, in memory.
+//! - A truncated, altered or overlong stream is rejected, and every record is verified before it is
 //!   stored.
 
 use std::io::{self, Read, Write};
@@ -37,10 +37,11 @@ use k3s_server_base::env::threads::blocking;
 const MAGIC: &[u8; 8] = b"k3sstate";
 const STREAM_VERSION: u32 = 1;
 
-/// Records gathered before a chunk is packed. A larger record makes a larger chunk. Few, because
-/// the thread of all tasks encrypts and sends it, and writes wait meanwhile.
+/// The bytes of records that are collected into one chunk; a larger record makes a larger chunk. It
+/// is small because the runtime's only thread encrypts and sends the chunk, and writes wait
+/// meanwhile.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Largest chunk believed: a full one and the largest record there can be, with room to spare.
+/// The largest accepted chunk: a full chunk plus the largest possible record, with a margin.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
 /// The bytes that a receiver collects between commits. It is small, so that no commit occupies a
 /// core for long.
@@ -52,7 +53,7 @@ const CHUNK_HEADER: usize = 13;
 const RECORD_HEADER: usize = 9;
 const END_BYTES: usize = 8 + 32;
 
-/// Sees every record: its table, key and stored bytes.
+/// A visitor that receives the table, key and stored bytes of each record.
 type VisitRecord<'a> = dyn FnMut(Table, &[u8], &[u8]) -> Result<(), StoreError> + 'a;
 /// A record visitor that can stop the walk.
 type VisitSome<'a> = dyn FnMut(Table, &[u8], &[u8]) -> Result<ControlFlow<()>, StoreError> + 'a;
@@ -60,9 +61,9 @@ type VisitSome<'a> = dyn FnMut(Table, &[u8], &[u8]) -> Result<ControlFlow<()>, S
 /// The summary of a dump stream's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DumpSummary {
-    /// Records of all tables.
+    /// The number of records in all tables.
     pub records: u64,
-    /// The sum over them.
+    /// The hash of all records.
     pub hash: StateHash,
 }
 
@@ -77,7 +78,7 @@ struct Place {
 }
 
 impl ReadTxn {
-    /// Calls `visit` with every record of every table, in order, each checked.
+    /// Calls `visit` with every record of every table, in order, after verifying it.
     pub(super) fn each_record(&self, visit: &mut VisitRecord<'_>) -> Result<(), StoreError> {
         self.walk(&mut Place::default(), &mut |table, key, value| {
             visit(table, key, value)?;
@@ -85,7 +86,7 @@ impl ReadTxn {
         })
     }
 
-    /// Goes on from `place` until there are no more records, or `visit` has enough.
+    /// Continues a walk from `place` until the records end or `visit` stops it.
     fn walk(&self, place: &mut Place, visit: &mut VisitSome<'_>) -> Result<(), StoreError> {
         self.checked(|| {
             while let Some(&table) = TABLES.get(place.table) {
@@ -109,7 +110,7 @@ impl ReadTxn {
         })
     }
 
-    /// `rev` alone has keys of a fixed size.
+    /// Walks the `rev` table, which needs its own function because only its keys have a fixed size.
     fn walk_rev(
         &self,
         after: Option<&[u8]>,
@@ -130,7 +131,7 @@ impl ReadTxn {
         Ok(None)
     }
 
-    /// Writes the whole state of this moment as a stream for [`super::Store::restore`].
+    /// Writes the whole state of this view as a stream for [`super::Store::restore`].
     pub fn dump(&self, out: &mut dyn Write) -> Result<DumpSummary, StoreError> {
         let mut packer = Packer::default();
         loop {
@@ -151,7 +152,8 @@ impl ReadTxn {
     }
 }
 
-/// The records of one table after a key. The key that `visit` stopped after, if it did.
+/// Visits the records of one table that follow the key `after`. Returns the last visited key if
+/// `visit` stopped the walk.
 fn walk_table(
     table: Table,
     source: &impl ReadableTable<Slice, Slice>,
@@ -169,7 +171,7 @@ fn walk_table(
     Ok(None)
 }
 
-/// A state on its way out.
+/// A snapshot of the state that is read unit by unit, for sending to a peer.
 #[derive(Debug)]
 pub struct DumpStream {
     view: ReadTxn,
@@ -178,12 +180,12 @@ pub struct DumpStream {
 }
 
 impl DumpStream {
-    /// Records read so far.
+    /// Returns the number of records that have been read.
     pub const fn records(&self) -> u64 {
         self.packer.records
     }
 
-    /// The next unit; none after the last. Reads the file.
+    /// Reads the next unit from the state file. Returns `None` after the last one.
     pub fn next_unit(&mut self) -> Result<Option<Bytes>, StoreError> {
         if self.ended {
             return Ok(None);
@@ -203,7 +205,7 @@ enum Unit {
     End(Bytes, DumpSummary),
 }
 
-/// Makes units out of records.
+/// The encoder that turns records into the units of a stream.
 #[derive(Debug, Default)]
 struct Packer {
     started: bool,
@@ -246,7 +248,7 @@ impl Packer {
     }
 }
 
-/// Takes a stream, unit by unit.
+/// The decoder that verifies a snapshot stream unit by unit.
 #[derive(Debug, Default)]
 pub(super) struct StreamReader {
     started: bool,
@@ -265,14 +267,14 @@ impl StreamReader {
         self.records
     }
 
-    /// Reads one unit and stores what it carries.
+    /// Reads one unit and stores its records.
     pub(super) fn take_unit(
         &mut self,
         input: &mut dyn Read,
         loader: &mut Loader<'_>,
     ) -> Result<(), StoreError> {
         if self.ended.is_some() {
-            return Err(stream("something follows its end"));
+            return Err(stream("unexpected data after the end of the stream"));
         }
         if !self.started {
             self.started = true;
@@ -283,7 +285,8 @@ impl StreamReader {
                 let mut rest = raw.as_slice();
                 while !rest.is_empty() {
                     let (table, key, value) = take_record(&mut rest)?;
-                    // Damage, but not of anything that is ours.
+                    // This is damage in the stream, which must not be reported as damage to the
+                    // local store.
                     format::check(table, key, value).map_err(|error| stream(error.to_string()))?;
                     self.hasher.record(table, key, value);
                     loader.insert(table, key, value)?;
@@ -296,7 +299,7 @@ impl StreamReader {
                 let found = DumpSummary { records: self.records, hash };
                 if said != found {
                     return Err(stream(format!(
-                        "{} records with hash {}, expected {} with {}",
+                        "received {} records with hash {}, expected {} with hash {}",
                         found.records, found.hash, said.records, said.hash
                     )));
                 }
@@ -309,18 +312,18 @@ impl StreamReader {
 
 fn read_start(input: &mut dyn Read) -> Result<(), StoreError> {
     let mut start = [0; 12];
-    fill(input, &mut start, "its start")?;
+    fill(input, &mut start, "the stream header")?;
     let (magic, version) = start.split_at(MAGIC.len());
     if magic != MAGIC {
-        return Err(stream("it does not begin like one"));
+        return Err(stream("the stream header has a wrong magic number"));
     }
     if version != STREAM_VERSION.to_le_bytes() {
-        return Err(stream(format!("version {version:?}, expected {STREAM_VERSION}")));
+        return Err(stream(format!("unsupported version {version:?}, expected {STREAM_VERSION}")));
     }
     Ok(())
 }
 
-/// Reads a stream to its end and stores what it carries.
+/// Reads a whole stream and stores its records.
 pub(super) fn read_stream(
     input: &mut dyn Read,
     loader: &mut Loader<'_>,
@@ -359,7 +362,7 @@ fn read_chunk(input: &mut dyn Read) -> Result<Chunk, StoreError> {
     let packed_max = lz4_flex::block::get_maximum_output_size(CHUNK_BYTES_MAX);
     if CHUNK_BYTES_MAX < raw_len || packed_max < packed_len {
         return Err(stream(format!(
-            "a chunk of {raw_len} bytes, expected {CHUNK_BYTES_MAX} at most"
+            "a chunk has {raw_len} bytes, expected at most {CHUNK_BYTES_MAX}"
         )));
     }
     let mut packed = vec![0; packed_len];
@@ -373,24 +376,24 @@ fn read_chunk(input: &mut dyn Read) -> Result<Chunk, StoreError> {
             .map(Chunk::Records)
             .map_err(|error| stream(error.to_string())),
         KIND_END => end(&packed).map(Chunk::End),
-        other => Err(stream(format!("a chunk of unknown kind {other}"))),
+        other => Err(stream(format!("a chunk has the unknown kind {other}"))),
     }
 }
 
 fn end(bytes: &[u8]) -> Result<DumpSummary, StoreError> {
     let Some((count, hash)) = bytes.split_first_chunk::<8>() else {
-        return Err(stream("its end is cut"));
+        return Err(stream("the final chunk is truncated"));
     };
-    let hash = hash.try_into().map_err(|_| stream("its end is cut"))?;
+    let hash = hash.try_into().map_err(|_| stream("the final chunk has a wrong length"))?;
     Ok(DumpSummary { records: u64::from_le_bytes(*count), hash: StateHash(hash) })
 }
 
 fn take_record<'a>(rest: &mut &'a [u8]) -> Result<(Table, &'a [u8], &'a [u8]), StoreError> {
-    let cut = || stream("a record is cut");
+    let cut = || stream("a record is truncated");
     let (&[tag, a, b, c, d, e, f, g, h], tail) =
         rest.split_first_chunk::<RECORD_HEADER>().ok_or_else(cut)?;
-    let table =
-        Table::from_tag(tag).ok_or_else(|| stream(format!("a record of unknown table {tag}")))?;
+    let table = Table::from_tag(tag)
+        .ok_or_else(|| stream(format!("a record belongs to the unknown table {tag}")))?;
     let key_len = u32::from_le_bytes([a, b, c, d]) as usize;
     let value_len = u32::from_le_bytes([e, f, g, h]) as usize;
     let (key, tail) = tail.split_at_checked(key_len).ok_or_else(cut)?;
@@ -399,13 +402,13 @@ fn take_record<'a>(rest: &mut &'a [u8]) -> Result<(Table, &'a [u8], &'a [u8]), S
     Ok((table, key, value))
 }
 
-/// Fills an empty file, a commit every few megabytes.
+/// A writer that fills an empty state file with records, and commits them in batches.
 pub(super) struct Loader<'a> {
     database: &'a Database,
     pending: Pending,
 }
 
-/// Records that are gathered for the next commit.
+/// The records that have been collected for the next commit.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     records: Vec<Record>,
@@ -424,17 +427,17 @@ impl<'a> Loader<'a> {
         Self::resume(database, Pending::default())
     }
 
-    /// Goes on with what [`Loader::pause`] returned.
+    /// Resumes loading with the records that [`Loader::pause`] returned.
     pub(super) const fn resume(database: &'a Database, pending: Pending) -> Self {
         Self { database, pending }
     }
 
-    /// Lets go of the file for now.
+    /// Releases the database, and returns the records that are not committed yet.
     pub(super) fn pause(self) -> Pending {
         self.pending
     }
 
-    /// Takes a record that was checked already.
+    /// Adds a record that has already been verified.
     pub(super) fn insert(
         &mut self,
         table: Table,
@@ -449,7 +452,7 @@ impl<'a> Loader<'a> {
         self.commit()
     }
 
-    /// Commits the rest, and makes the tables that no record asked for.
+    /// Commits the remaining records, and creates the tables that received none.
     pub(super) fn finish(&mut self) -> Result<(), StoreError> {
         self.commit()?;
         let mut txn = self.database.begin_write()?;
@@ -502,7 +505,7 @@ fn insert_run(txn: &WriteTransaction, run: &[Record]) -> Result<(), StoreError> 
 fn fill(input: &mut dyn Read, buffer: &mut [u8], what: &str) -> Result<(), StoreError> {
     input.read_exact(buffer).map_err(|error| {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            stream(format!("cut off in {what}"))
+            stream(format!("the stream ended in the middle of {what}"))
         } else {
             not_carried(error)
         }
@@ -513,7 +516,7 @@ fn send(out: &mut dyn Write, bytes: &[u8]) -> Result<(), StoreError> {
     out.write_all(bytes).map_err(not_carried)
 }
 
-/// Whatever carries the stream failed: nothing is wrong with the store.
+/// Wraps an error of the stream's transport, which does not indicate a problem with the store.
 fn not_carried(error: io::Error) -> StoreError {
     stream(error.to_string())
 }

@@ -1,9 +1,9 @@
-//! One open file: redb over the write-behind backend, and what its errors mean.
+//! One open state file: a redb database on top of the write-behind backend, and its error handling.
 //!
 //! # Invariants
 //!
-//! - Whatever makes the file useless, be it met by a reader, the writer or the drain, is told once
-//!   to the [`FailureReports`] the engine was opened with.
+//! - A failure that makes the file unusable is reported once to the engine's [`FailureReports`],
+//!   whether a reader, the writer or the write-behind worker detects it.
 
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
@@ -20,31 +20,32 @@ use super::tables::{self, META};
 use super::{StoreError, WriteTxn};
 use k3s_server_base::panics;
 
-/// Most writes that share a commit, and what they may add. More only makes redb hold more in
-/// memory.
+/// The maximum number of writes that share a commit; `BYTES_MAX` limits the bytes that they add.
+/// Larger batches would only use more of redb's memory.
 const WRITES_MAX: u32 = 64;
 const BYTES_MAX: u64 = 64 << 10;
 
 /// The executor that writes buffered data to the card.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DrainOn {
-    /// A thread of its own: the card may block it.
+    /// A dedicated thread, which the card may block.
     Thread,
-    /// A task of the running tokio runtime: for simulated cards, which take simulated time.
+    /// A task of the current tokio runtime, for simulated cards.
     Task,
 }
 
 /// The options for opening the store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// Page cache.
+    /// The size of redb's page cache in bytes.
     pub cache_bytes: usize,
     /// The executor that writes buffered data to the card.
     pub drain: DrainOn,
 }
 
 self_cell::self_cell!(
-    /// A transaction with its tables open: to open and close them costs as much as a small write.
+    /// A write transaction whose tables stay open, because opening and closing them costs as much
+    /// as a small write.
     struct Tables {
         owner: redb::WriteTransaction,
         #[not_covariant]
@@ -52,11 +53,12 @@ self_cell::self_cell!(
     }
 );
 
-/// Writes that become visible together, when they are committed. Dropping it undoes them.
+/// Writes that become visible together, when they are committed. Dropping the batch rolls them
+/// back.
 pub(super) struct Batch {
     tables: Tables,
     writes: u32,
-    /// [`Batch::bytes`] when it began.
+    /// The value of [`Batch::bytes`] at the start of the batch.
     bytes_before: u64,
 }
 
@@ -73,7 +75,7 @@ impl Batch {
         Ok(Self { tables, writes: 0, bytes_before })
     }
 
-    /// Adds what `body` does. If that fails the whole batch is undone.
+    /// Adds the writes of `body` to the batch. If `body` fails, the whole batch is rolled back.
     pub(super) fn write<T>(
         mut self,
         body: impl FnOnce(&mut WriteTxn<'_>) -> Result<T, StoreError>,
@@ -87,20 +89,21 @@ impl Batch {
         match done {
             Ok(value) => Ok((self, value)),
             Err(error) => {
-                // The first error says what happened; a failing undo only leaves the handle
-                // useless, and the next call reports that.
+                // Report the first error. A failed rollback only makes the database unusable, which
+                // the next call reports.
                 drop(self.tables.into_owner().abort());
                 Err(error)
             }
         }
     }
 
-    /// Whether a commit now costs little for each write, and one later would keep a reader waiting.
+    /// Returns whether the batch should be committed now, because the cost per write is already low
+    /// and a larger commit would delay a reader.
     pub(super) fn is_full(&self) -> bool {
         WRITES_MAX <= self.writes || BYTES_MAX <= self.bytes().saturating_sub(self.bytes_before)
     }
 
-    /// [`Head::bytes`] with them.
+    /// Returns [`Head::bytes`], including the writes of this batch.
     pub(super) fn bytes(&self) -> u64 {
         self.tables.with_dependent(|_, writer| writer.head.bytes)
     }
@@ -111,8 +114,8 @@ impl Batch {
     }
 }
 
-/// One open file. Dropping it closes the file, and waits until everything is on the card if the
-/// drain has a thread of its own.
+/// An open state file. Dropping it closes the file, and waits until everything is on the card if
+/// the write-behind worker has its own thread.
 pub(super) struct Engine {
     pub(super) database: BlockingDrop<Database>,
     pub(super) backend: Backend,
@@ -126,8 +129,8 @@ impl std::fmt::Debug for Engine {
 
 fn start(drain: WriteBehind, on: DrainOn) -> Result<(), StoreError> {
     match on {
-        // Neither handle is needed: the drain reports through the backend, and ends when the
-        // database closes.
+        // Neither handle is needed, because the worker reports through the backend and ends when
+        // the database closes.
         DrainOn::Thread => drop(drain.spawn_thread()?),
         DrainOn::Task => drop(tokio::spawn(drain.run())),
     }
@@ -147,16 +150,17 @@ impl Engine {
         let file = backend.clone();
         let open =
             move || Builder::new().set_cache_size(options.cache_bytes).create_with_backend(file);
-        // redb asserts some of what it reads while it opens. Every block has its checksum, so only
-        // a bug gets there; it must not become a loop of restarts.
+        // redb panics on some invalid data while it opens a file. Every block has a checksum, so
+        // only a bug can cause that, but it must not lead to a restart loop.
         let database = panics::catch(AssertUnwindSafe(open))
             .map_err(|_| StoreError::damaged("file", "the B-tree cannot be opened"))??;
         Ok(Self { database: BlockingDrop::new(database), backend })
     }
 
-    /// Closes the file and completes when everything is on the card.
+    /// Closes the file, and waits until everything is on the card.
     ///
-    /// Other users of the engine delay that; what was committed is made durable without them.
+    /// Other references to the engine delay the close, but committed data is made durable without
+    /// waiting for them.
     pub(super) async fn close(engine: Arc<Self>) -> Result<(), StoreError> {
         let drained = engine.backend.drained();
         if let Err(shared) = Arc::try_unwrap(engine).map(drop) {
@@ -170,8 +174,8 @@ impl Engine {
         Ok(self.database.begin_read()?)
     }
 
-    /// Passes an operation's result on. What makes the file useless is told to the tasks that await
-    /// [`super::Store::failed`], and an operation that only met the consequences is told the cause.
+    /// Inspects an operation's result. A failure that makes the file unusable is reported to
+    /// [`super::Store::failed`], and a follow-up error is replaced by its original cause.
     pub(super) fn noted<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
         result.map_err(|error| {
             if let Some(failure) = error.failure() {
@@ -185,7 +189,8 @@ impl Engine {
         })
     }
 
-    /// Whether the file has our tables; checks that this build can read them.
+    /// Returns whether the file contains the store's tables. Fails if their format is too new for
+    /// this release.
     pub(super) fn is_founded(&self) -> Result<bool, StoreError> {
         let txn = self.begin_read()?;
         let meta = match txn.open_table(META) {
@@ -194,7 +199,7 @@ impl Engine {
             Err(error) => return Err(error.into()),
         };
         let Some(bytes) = meta.get(FORMAT_KEY)? else {
-            return Err(StoreError::damaged("meta", "record format is missing"));
+            return Err(StoreError::damaged("meta", "the `format` record is missing"));
         };
         match format::decode_file_version(bytes.value())? {
             ..=format::FILE_VERSION => Ok(true),
@@ -206,7 +211,7 @@ impl Engine {
         tables::read_head(&self.begin_read()?.open_table(META)?)
     }
 
-    /// Makes our tables in a new file.
+    /// Creates the store's tables in a new file.
     pub(super) fn found(&self) -> Result<(), StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_quick_repair(true);
@@ -214,14 +219,15 @@ impl Engine {
         Ok(txn.commit()?)
     }
 
-    /// Begins to gather writes. Waits for any other writer.
+    /// Starts a batch of writes, after waiting for any other writer.
     pub(super) fn begin_write(&self) -> Result<Batch, StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_durability(Durability::None)?;
         Batch::new(txn)
     }
 
-    /// Begins to make everything committed so far durable, and the next open quick.
+    /// Starts to make all commits durable, in a form that needs no repair at the next open. Returns
+    /// the epoch to wait for.
     pub(super) fn checkpoint(&self) -> Result<Epoch, StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_durability(Durability::Immediate)?;

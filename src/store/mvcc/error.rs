@@ -1,4 +1,4 @@
-//! Says what is wrong with the store's file, grouped by what the caller does next.
+//! The errors of the store, grouped by how the caller must react.
 
 use std::io;
 
@@ -7,19 +7,19 @@ use thiserror::Error;
 use super::backend::{self, BackendFailure, FailureKind, StateOpenError};
 use k3s_server_base::types::LogId;
 
-/// The store failed underneath: nothing a client did.
+/// A failure of the store itself, as opposed to an invalid client request.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// Stored bytes are not what was written. This node's copy cannot be trusted: stop serving it,
-    /// resync from peers.
+    /// Stored data differs from what was written. The node must stop serving it and resync from its
+    /// peers.
     #[error("state table {table} is damaged: {what}")]
     Damaged {
-        /// The table.
+        /// The name of the table.
         table: &'static str,
         /// A description of the damage and its location.
         what: String,
     },
-    /// Written by a newer release: nothing is wrong with it.
+    /// The file is intact, but was written by a newer release.
     #[error("state file has format version {found}, this release reads up to {supported}")]
     Format {
         /// The file's version.
@@ -27,8 +27,8 @@ pub enum StoreError {
         /// The newest version this build reads.
         supported: u32,
     },
-    /// The files around the store cannot be made, renamed or removed.
-    #[error("state file: {0}")]
+    /// The state file or one of its temporary files cannot be created, renamed or removed.
+    #[error("an operation on the state file failed: {0}")]
     Io(#[from] io::Error),
     /// The store was closed.
     #[error("state file is closed")]
@@ -39,13 +39,13 @@ pub enum StoreError {
     /// Writing to the card failed, or a block read from it is not what was written.
     #[error(transparent)]
     Card(BackendFailure),
-    /// The file was to be replaced, and a write came in meanwhile. Nothing was changed.
+    /// A write arrived while the file was being replaced, so the replacement was abandoned.
     #[error("state file was written while it was being replaced; nothing was changed, try again")]
     Overtaken,
-    /// An entry of the log that this release cannot apply.
+    /// This release cannot apply an entry of the log.
     #[error("cannot apply entry {id}: {what}")]
     Entry {
-        /// The entry.
+        /// The id of the entry.
         id: LogId,
         /// A description of the problem.
         what: String,
@@ -53,12 +53,11 @@ pub enum StoreError {
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
-    /// A snapshot stream is not one, is cut off, or does not add up. The receiver's store is
-    /// unchanged.
-    #[error("snapshot stream: {0}")]
+    /// A snapshot stream is invalid, truncated or inconsistent. The receiver's store is unchanged.
+    #[error("snapshot transfer failed: {0}")]
     Stream(String),
-    /// The B-tree refuses what it is asked; a bug of ours, or of it.
-    #[error("state engine: {0}")]
+    /// redb rejected an operation, which indicates a bug in the store or in redb.
+    #[error("internal error in the state database: {0}")]
     Engine(String),
 }
 
@@ -84,12 +83,13 @@ impl StoreError {
         }
     }
 
-    /// Whether the card is full: deletes and compaction may help, a new card need not.
+    /// Returns whether the card is full. Deletes and compaction may then help, and the card need
+    /// not be replaced.
     pub fn is_no_space(&self) -> bool {
         self.fault() == Some(FailureKind::Full)
     }
 
-    /// Whether stored bytes are not what was written: this node's copy must not be served any more.
+    /// Returns whether stored data is damaged, so that this node's copy must no longer be served.
     pub fn is_damage(&self) -> bool {
         self.fault() == Some(FailureKind::Damaged)
     }
@@ -147,7 +147,7 @@ impl From<redb::Error> for StoreError {
     }
 }
 
-/// redb has one error type for each kind of call; they all mean the same to us.
+/// Converts redb's error types, of which there is one for each kind of call, into a `StoreError`.
 macro_rules! from_redb {
     ($($kind:ident),+) => {
         $(impl From<redb::$kind> for StoreError {

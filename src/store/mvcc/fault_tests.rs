@@ -1,4 +1,4 @@
-//! The store on a card that stops working: every k-th operation fails, and all after it.
+//! Tests the store on a card that fails permanently at its k-th operation, for every k.
 
 use std::path::Path;
 
@@ -58,9 +58,9 @@ fn run(work: fn(&Store) -> Result<(), StoreError>, operations: u64) -> Run {
     Run { before, result, found, survived }
 }
 
-/// Does `work` on a card that dies at operation `k`, for every `k` until it survives. The file must
-/// open and hold the state before or the state after; the one after, if the work said it was done.
-/// A failed fsync says nothing, so an error may come with either.
+/// Runs `work` on a card that fails at operation `k`, for every `k` until the work succeeds. The
+/// file must then open with the old or the new state, and with the new one if the work reported
+/// success. After an error either is allowed, because the effect of a failed fsync is unknown.
 fn dies_at_every_operation(work: fn(&Store) -> Result<(), StoreError>) {
     let after = run(work, u64::MAX).found;
     for k in 0.. {

@@ -1,8 +1,8 @@
-//! Bytes of every record in the state file.
+//! The encoding of the records in the state file.
 //!
 //! A record is `version u8, crc u32, payload`. The CRC32C covers the table, the key and everything
-//! else of the record, so that a page that ends up in the wrong place is noticed as surely as a
-//! flipped bit. Numbers are little-endian in payloads and big-endian in keys, where order matters.
+//! else of the record, so that a misplaced page is detected as reliably as a flipped bit. Numbers
+//! are little-endian in payloads and big-endian in keys, where order matters.
 //!
 //! | table | key | payload |
 //! |---|---|---|
@@ -21,25 +21,26 @@ use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term};
 
 use super::StoreError;
 
-/// Version of the file as a whole: tables, keys and records.
+/// The format version of the whole file, which covers its tables, keys and records.
 pub(super) const FILE_VERSION: u32 = 1;
 
-/// Version of a record's payload.
+/// The format version of a record's payload.
 const RECORD_VERSION: u8 = 1;
 
-/// Bytes before the payload.
+/// The length of the version and checksum that precede a record's payload.
 pub(super) const HEADER_BYTES: usize = 5;
 
 const TOMBSTONE: u8 = 1;
 const HAS_APPLIED: u8 = 1;
 const HAS_CLUSTER: u8 = 2;
 
-/// Bytes of a `rev` payload before key and value.
+/// The length of the fixed fields of a `rev` payload, which precede the key and the value.
 const REV_FIXED: usize = 1 + 8 + 4 + 8 + 8 + 8 + 4;
 const CUR_BYTES: usize = 1 + 8 + 4 + 8 + 8 + 8;
 const HEAD_BYTES: usize = 1 + 8 * 7;
 
-/// The tables. Numbers are part of every checksum and of the snapshot stream: never reused.
+/// The tables of the state file. Their numbers are part of every checksum and of the snapshot
+/// stream, and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Table {
     Rev = 1,
@@ -81,7 +82,7 @@ pub struct RevisionPosition {
     pub sub: u32,
 }
 
-/// Length of a `rev` key.
+/// The length of a key in the `rev` table.
 pub(super) const POSITION_BYTES: usize = 12;
 
 impl RevisionPosition {
@@ -109,7 +110,7 @@ impl RevisionPosition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RevRecord<'a> {
     pub(super) tombstone: bool,
-    /// The change of the same key before this one, whether or not it is still there.
+    /// The position of the key's previous change, which may have been compacted.
     pub(super) previous: Option<RevisionPosition>,
     pub(super) create: i64,
     pub(super) version: i64,
@@ -119,8 +120,9 @@ pub(super) struct RevRecord<'a> {
 }
 
 impl RevRecord<'_> {
-    /// Whether the key did not exist just before: what came earlier belongs to another life of it.
-    /// Not told by the version, which an imported key may not have.
+    /// Returns whether this change created the key, so that earlier changes belong to a previous
+    /// generation of it. The version cannot be used for this, because an imported key may not have
+    /// one.
     pub(super) const fn begins_generation(&self, at: RevisionPosition) -> bool {
         !self.tombstone && self.create == at.main
     }
@@ -232,12 +234,13 @@ impl LeaseValue {
     }
 }
 
-/// A lease's key: ids sort as unsigned numbers, which is what etcd's positive ids are.
+/// Returns the table key of a lease. Ids sort as unsigned numbers, which is correct for etcd's
+/// positive ids.
 pub(super) const fn lease_key(id: i64) -> [u8; 8] {
     id.to_be_bytes()
 }
 
-/// The key of "this key hangs on this lease".
+/// Returns the table key which records that `key` is attached to `lease`.
 pub(super) fn attachment_key(lease: i64, key: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(8 + key.len());
     bytes.extend_from_slice(&lease_key(lease));
@@ -255,7 +258,7 @@ pub(super) struct Head {
     /// The last compacted revision; -1 before the first compaction, as in etcd, where 0 can be
     /// compacted.
     pub(super) compacted: i64,
-    /// Bytes of keys and records in `rev`, `cur` and `lease_key`.
+    /// The total size of the keys and records in `rev`, `cur` and `lease_key`.
     pub(super) bytes: u64,
 }
 
@@ -263,7 +266,7 @@ pub(super) const NEVER_COMPACTED: i64 = -1;
 pub(super) const HEAD_KEY: &[u8] = b"head";
 pub(super) const FORMAT_KEY: &[u8] = b"format";
 pub(super) const MEMBERSHIP_KEY: &[u8] = b"membership";
-/// A record of the cluster about itself, under a name the layer above chose.
+/// Returns the `meta` key of the cluster metadata record with this name.
 pub(super) fn record_key(name: &str) -> Vec<u8> {
     [RECORD_PREFIX, name.as_bytes()].concat()
 }
@@ -340,7 +343,8 @@ pub(super) fn alarm_key(member: NodeId, kind: i32) -> Vec<u8> {
     key
 }
 
-/// The alarm a `meta` key stands for, if it stands for one.
+/// Parses the member and the alarm type from a `meta` key. Returns `None` if it is not an alarm's
+/// key.
 pub(super) fn alarm_from_key(key: &[u8]) -> Option<(NodeId, i32)> {
     let rest = key.strip_prefix(ALARM_PREFIX)?;
     let (member, kind) = rest.split_at_checked(8)?;
@@ -350,12 +354,12 @@ pub(super) fn alarm_from_key(key: &[u8]) -> Option<(NodeId, i32)> {
     ))
 }
 
-/// All `meta` keys of alarms.
+/// Returns the start and end of the range of `meta` keys that hold alarms.
 pub(super) fn alarm_bounds() -> ([u8; 5], [u8; 5]) {
     (*b"alarm", *b"alarn")
 }
 
-/// A record whose payload has no structure.
+/// Encodes a record with an opaque payload.
 pub(super) fn encode_plain(table: Table, key: &[u8], payload: &[u8]) -> Vec<u8> {
     let mut buffer = vec![0; HEADER_BYTES + payload.len()];
     Cursor::after_header(&mut buffer).put(payload);
@@ -363,7 +367,7 @@ pub(super) fn encode_plain(table: Table, key: &[u8], payload: &[u8]) -> Vec<u8> 
     buffer
 }
 
-/// The payload of a record without structure.
+/// Verifies a record with an opaque payload, and returns the payload.
 pub(super) fn decode_plain<'a>(
     table: Table,
     key: &[u8],
@@ -372,11 +376,12 @@ pub(super) fn decode_plain<'a>(
     Ok(Payload::open(table, key, bytes)?.rest())
 }
 
-/// Checks a record of any table in full, as a scrub and the receiver of a snapshot do.
+/// Verifies and decodes a record of any table, for a scrub or a received snapshot.
 pub(super) fn check(table: Table, key: &[u8], bytes: &[u8]) -> Result<(), StoreError> {
     match table {
         Table::Rev => {
-            let key = key.try_into().map_err(|_| damaged(table, key, "key has a wrong length"))?;
+            let key =
+                key.try_into().map_err(|_| damaged(table, key, "the key has a wrong length"))?;
             RevRecord::decode(RevisionPosition::from_key(key), bytes).map(drop)
         }
         Table::Cur => CurRecord::decode(key, bytes).map(drop),
@@ -393,7 +398,8 @@ pub(super) fn check(table: Table, key: &[u8], bytes: &[u8]) -> Result<(), StoreE
     }
 }
 
-/// A length as written. Requests are bounded far below 4 GiB long before they are applied.
+/// Returns a length as it is stored. Requests are limited to far less than 4 GiB before they are
+/// applied.
 fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
@@ -416,7 +422,7 @@ fn damaged(table: Table, key: &[u8], what: &str) -> StoreError {
     StoreError::damaged(table.name(), format!("record {}: {what}", key.escape_ascii()))
 }
 
-/// Fills a buffer from the front.
+/// A writer that fills a buffer from its start.
 struct Cursor<'a>(&'a mut [u8]);
 
 impl<'a> Cursor<'a> {
@@ -431,7 +437,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Reads a checked payload from the front.
+/// A reader for the fields of a payload whose checksum has been verified.
 struct Payload<'a, 'k> {
     table: Table,
     key: &'k [u8],
@@ -441,7 +447,7 @@ struct Payload<'a, 'k> {
 impl<'a, 'k> Payload<'a, 'k> {
     fn open(table: Table, key: &'k [u8], bytes: &'a [u8]) -> Result<Self, StoreError> {
         let Some((&[version, a, b, c, d], rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
-            return Err(damaged(table, key, "shorter than a header"));
+            return Err(damaged(table, key, "the record is shorter than its header"));
         };
         let found = u32::from_le_bytes([a, b, c, d]);
         let expected = checksum(table, key, version, rest);
@@ -461,7 +467,7 @@ impl<'a, 'k> Payload<'a, 'k> {
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], StoreError> {
         let Some((head, tail)) = self.rest.split_at_checked(count) else {
-            return Err(damaged(self.table, self.key, "shorter than its fields"));
+            return Err(damaged(self.table, self.key, "the record is too short for its fields"));
         };
         self.rest = tail;
         Ok(head)
@@ -469,7 +475,7 @@ impl<'a, 'k> Payload<'a, 'k> {
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], StoreError> {
         let Some((head, tail)) = self.rest.split_first_chunk::<N>() else {
-            return Err(damaged(self.table, self.key, "shorter than its fields"));
+            return Err(damaged(self.table, self.key, "the record is too short for its fields"));
         };
         self.rest = tail;
         Ok(*head)
@@ -500,7 +506,7 @@ impl<'a, 'k> Payload<'a, 'k> {
         if self.rest.is_empty() {
             return Ok(());
         }
-        Err(damaged(self.table, self.key, "longer than its fields"))
+        Err(damaged(self.table, self.key, "the record has extra bytes after its fields"))
     }
 }
 
@@ -558,7 +564,8 @@ mod tests {
         assert_eq!(RevisionPosition::from_key(&AT.to_key()), AT);
     }
 
-    /// Written by version 1 of the format; a change here is a change of every cluster's files.
+    /// These bytes are version 1 of the format. Changing them would break the files of every
+    /// existing cluster.
     #[test]
     fn version_1_bytes_never_change() {
         let golden = [

@@ -1,4 +1,4 @@
-//! The store on a card that is full, gets full, and has room again.
+//! Tests the store on a card that is full, fills up, or gets free space again.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn key(n: u32) -> Bytes {
     Bytes::from(format!("key{n:06}"))
 }
 
-/// A hundred keys of 3,000 bytes.
+/// Puts a hundred keys with values of 3,000 bytes.
 fn put(store: &Store, from: u32) {
     store
         .write(|txn| {
@@ -92,7 +92,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
     assert!(store.is_short_of_room());
     assert_eq!(held(), 0);
 
-    // What an operator does: delete, compact, defragment.
+    // Do what an operator would: delete, compact and defragment.
     store
         .write(|txn| {
             txn.delete_range(&KeyRange::Span(key(100), key(u32::MAX)))?;
@@ -132,7 +132,7 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
     assert!(store.is_short_of_room(), "clients are told before anybody has looked at the card");
     put(&store, 200);
     assert_eq!(count(&store), 300);
-    // Power cut now: the last checkpoint is there.
+    // A power cut now leaves the last checkpoint.
     assert_eq!(count(&open(&disk.fork().env())), 100);
 
     disk.set_free(64 * MIB);
@@ -144,8 +144,8 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
     assert_eq!(failed.now_or_never().map(|failure| failure.to_string()), None);
 }
 
-/// Giving the ballast back takes an fsync, and a full card takes its time for that. Puts used to be
-/// admitted meanwhile and then waited in vain.
+/// Releasing the ballast needs an fsync, which is slow on a full card. Puts must already be
+/// rejected during that time.
 #[tokio::test(start_paused = true)]
 async fn puts_end_before_the_ballast_is_given_back() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
@@ -249,7 +249,7 @@ fn ballast_that_does_not_fit_leaves_nothing_behind() {
     assert_eq!(env.disk.free_bytes(ballast()).unwrap(), MIB);
 }
 
-/// The bound on memory is the only place where a full card ends the store.
+/// A full card stops the store only when the write buffer is full as well.
 #[test]
 fn full_card_is_a_failure_once_the_memory_for_writes_is_used_up() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);

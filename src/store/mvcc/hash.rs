@@ -1,8 +1,8 @@
 //! Hashes the store, so that members can be compared.
 //!
-//! Two sums. [`ReadTxn::hash_kv`] is the keys as they were at a revision: comparable between
-//! members whatever they have compacted so far. [`ReadTxn::state_hash`] is every record of every
-//! table: comparable between members that applied the same entry.
+//! [`ReadTxn::hash_kv`] covers the keys as of a revision, and is comparable between members
+//! regardless of how far they have compacted. [`ReadTxn::state_hash`] covers every record of every
+//! table, and is comparable between members that have applied the same entry.
 
 use std::ops::ControlFlow;
 
@@ -20,7 +20,7 @@ use super::{KeyRange, ReadTxn, RevisionError, StoreError, StoreView};
 /// compaction, as in etcd), and the hashed revision.
 pub type KvHash = (u32, Revision, Revision);
 
-/// A sum over everything that is replicated.
+/// A SHA-256 hash of all replicated records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StateHash(pub [u8; 32]);
 
@@ -30,7 +30,7 @@ impl std::fmt::Display for StateHash {
     }
 }
 
-/// Sums up records in the order of the tables and of their keys.
+/// A hasher that receives records in table and key order, and produces a [`StateHash`].
 #[derive(Debug, Default)]
 pub(super) struct StateHasher(Sha256);
 
@@ -58,14 +58,13 @@ const ETCD_SEPARATOR: u8 = b'_';
 const ETCD_BUCKET: &[u8] = b"key";
 
 impl ReadTxn {
-    /// etcd's HashKV of the keys that existed at a revision (`None`: the newest), with their last
-    /// change until then.
+    /// Computes etcd's HashKV over the keys that existed at revision `at`, or at the newest
+    /// revision for `None`, using the last change of each key up to then.
     ///
-    /// It is the number that etcd gives when it is compacted at this revision. etcd also counts the
-    /// changes between the last compaction and the revision, and remembers a few numbers from
-    /// before each compaction until it restarts, so its members disagree when one of them was
-    /// restarted or is behind with compacting. What no compaction takes away is all that members
-    /// can always agree about.
+    /// The result equals that of an etcd that is compacted at this revision. etcd also hashes the
+    /// changes between the last compaction and the revision, and caches a few hashes from before
+    /// each compaction until it restarts. Its members therefore disagree when one was restarted or
+    /// lags in compacting. Members can only always agree on data that no compaction removes.
     pub fn hash_kv(
         &self,
         at: Option<Revision>,
@@ -81,7 +80,7 @@ impl ReadTxn {
             Ok(upto) => upto,
             Err(error) => return Ok(Err(error)),
         };
-        // In the order of their changes, as etcd stores them: 16 bytes of memory for each key.
+        // etcd hashes keys in revision order. Sorting them takes 16 bytes of memory per key.
         let mut live = Vec::new();
         self.visit(&KeyRange::From(Bytes::new()), upto, &mut |_, entry| {
             live.push(entry.at);
@@ -103,7 +102,7 @@ impl ReadTxn {
         Ok(Ok((crc, Revision::new(self.compacted_raw()), upto)))
     }
 
-    /// Every record of every table. Checks each on the way.
+    /// Hashes every record of every table, and verifies each one.
     pub fn state_hash(&self) -> Result<StateHash, StoreError> {
         let mut hasher = StateHasher::new();
         self.each_record(&mut |table, key, value| {
@@ -114,7 +113,8 @@ impl ReadTxn {
     }
 }
 
-/// A put as etcd stores it: its key, then its value.
+/// Encodes a put into `buffer` as etcd stores it: the revision key, followed by the key-value
+/// message.
 fn etcd_bytes(at: RevisionPosition, record: &RevRecord<'_>, buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.extend_from_slice(&at.main.to_be_bytes());

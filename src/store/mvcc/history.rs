@@ -1,13 +1,13 @@
 //! Imports another datastore's history into this store, with its original revisions.
 //!
-//! Kubernetes' clients remember revisions. So an imported key keeps the numbers under which they
-//! know it, and the store goes on where the other one ended.
+//! Kubernetes clients remember revisions. An imported key therefore keeps its revision numbers, and
+//! the store continues from the other datastore's last revision.
 //!
 //! # Invariants
 //!
-//! - The tables are what writes would have left: every record is linked to the key's change before
-//!   it, and a key that exists hangs on its lease.
-//! - Changes come in their order; a record is never written over.
+//! - The tables are the same as after ordinary writes. Every record links to the key's previous
+//!   change, and an existing key is attached to its lease.
+//! - Changes arrive in order, and a record is never overwritten.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ use k3s_server_base::types::Revision;
 use super::format::{CurRecord, RevisionPosition};
 use super::{StoreError, WriteTxn};
 
-/// One change of one key, as another datastore remembers it.
+/// One change of one key, as recorded by another datastore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
     pub revision: i64,
     /// The zero-based index of the change within its revision.
     pub sub: u32,
-    /// The key.
+    /// The key that was changed.
     pub key: Bytes,
     /// The written value, or `None` for a deletion.
     pub written: Option<WrittenValue>,
@@ -33,44 +33,45 @@ pub struct KeyChange {
 /// The value and metadata that a key was written with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WrittenValue {
-    /// Revision in which the key was created.
+    /// The revision in which the key was created.
     pub create: i64,
-    /// Writes since then, the creation included; 1 where the datastore does not count them.
+    /// The number of writes to the key, including its creation, or 1 if the datastore does not
+    /// count them.
     pub version: i64,
-    /// The lease it hangs on; 0 for none.
+    /// The id of the key's lease, or 0 for none.
     pub lease: i64,
-    /// The value.
+    /// The value that was written.
     pub value: Bytes,
 }
 
 impl KeyChange {
-    /// Length of key and value.
+    /// Returns the combined length of the key and the value.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.written.as_ref().map_or(0, |written| written.value.len())
     }
 }
 
-/// The newest change of each key, as long as it is held in memory.
+/// An importer of key changes, which buffers the newest change of each key.
 ///
-/// Changes come in the order of their revisions, and the keys' table has that of the keys. Each
-/// change would rewrite a page anywhere in it. So the newest ones gather here, and go there in the
-/// order of the keys.
+/// Changes arrive in revision order, while the `cur` table is sorted by key, so each change would
+/// rewrite a random page. The newest changes are therefore collected here and written in key order.
 ///
-/// Until [`Takeover::settle`] the store lacks what is held.
+/// The store lacks the buffered changes until [`Takeover::settle`] is called.
 #[derive(Debug, Default)]
 pub struct Takeover {
     newest: BTreeMap<Box<[u8]>, CurRecord>,
     bytes: usize,
 }
 
-/// Held at most, about. Little in tests, so that they get there.
+/// The approximate size limit of the buffer. It is small in tests, so that they reach it.
 const HELD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 
 /// The memory overhead per key.
 const HELD_BESIDE: usize = 128;
 
 impl Takeover {
-    /// Takes over one change. `false`, and nothing is changed, if there is a later one already.
+    /// Imports one change. Returns `false`, and changes nothing, if a later change has already been
+    /// imported.
     pub fn take(&mut self, txn: &mut WriteTxn<'_>, change: &KeyChange) -> Result<bool, StoreError> {
         let KeyChange { revision, sub, key, written } = change;
         let at = RevisionPosition::new(*revision, *sub);
@@ -103,12 +104,12 @@ impl Takeover {
         Ok(true)
     }
 
-    /// Whether it is time to [`Takeover::settle`].
+    /// Returns whether the buffer is full, so that [`Takeover::settle`] should be called.
     pub const fn is_full(&self) -> bool {
         HELD_BYTES <= self.bytes
     }
 
-    /// Brings what is held into the store.
+    /// Writes the buffered changes to the store.
     pub fn settle(&mut self, txn: &mut WriteTxn<'_>) -> Result<(), StoreError> {
         self.bytes = 0;
         for (key, newest) in std::mem::take(&mut self.newest) {
@@ -119,7 +120,8 @@ impl Takeover {
 }
 
 impl WriteTxn<'_> {
-    /// Goes on after this revision, though no key that is left has it.
+    /// Advances the store's revision to at least `revision`, even if no remaining key has that
+    /// revision.
     pub fn reach(&mut self, revision: Revision) {
         self.head.revision = self.head.revision.max(revision.get());
     }

@@ -1,21 +1,17 @@
-//! Remembers which of the last entries of the log made a revision, so that the log can be shown
-//! with revisions.
+//! Records which recent log entries created a revision, so that `wal dump` can show revisions.
 //!
-//! An entry holds a request; whether it changed anything only applying it tells, and the state it
-//! was applied to is gone. A command makes one revision or none: one bit. Sixty-four entries share
-//! a row, and the rows go round, so this is two hundred KiB for a quarter of a million entries,
-//! more than a log keeps in any but the worst case.
+//! Whether an entry changed anything is known only when it is applied, and the state that it was
+//! applied to is gone later. A command creates one revision or none, so one bit per entry is
+//! enough. 64 entries share a row, and the rows form a ring. That takes 200 KiB for a quarter of a
+//! million entries, which is more than the log normally keeps.
 //!
 //! # Invariants
 //!
-//! - A pure function of the entries that were applied, however they were batched: equal on every
-//!   member.
-//! - A row that has been written over is not taken for the one that is asked for: it says which it
-//!   is.
+//! - The marks depend only on the applied entries, and not on their batching, so they are equal on
+//!   every member.
+//! - Each row stores its own number, so a reused row is never mistaken for an older one.
 //!
-//! # Not here
-//!
-//! Anything that serving clients needs: only `wal dump` reads this.
+//! Serving clients does not depend on this module.
 
 use redb::{ReadableTable, Table as RedbTable};
 
@@ -25,21 +21,21 @@ use super::StoreError;
 use super::format::{self, Table};
 use super::view::Slice;
 
-/// Entries that share a row.
+/// The number of entries that share a row.
 const ROW_ENTRIES: u64 = 64;
 
-/// Rows that are kept.
+/// The number of rows in the ring.
 const ROWS: u64 = 4096;
 
 /// The marks of the entries `64 * number` to `64 * number + 63`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     number: u64,
-    /// The revision before the first of them that is known.
+    /// The revision before the row's first known entry.
     base: i64,
-    /// Entries that were applied, the first in the lowest bit.
+    /// A bit for each entry that was applied, with the first entry in the lowest bit.
     known: u64,
-    /// Entries that made a revision.
+    /// A bit for each entry that created a revision.
     made: u64,
 }
 
@@ -72,19 +68,19 @@ impl Row {
         })
     }
 
-    /// The revision after one of its entries.
+    /// Returns the revision after the entry with this bit, if that entry is known.
     fn revision_after(&self, bit: u64) -> Option<i64> {
         let upto = self.made & (bit | (bit - 1));
         (self.known & bit != 0).then(|| self.base.saturating_add(i64::from(upto.count_ones())))
     }
 
-    /// Adds what came later.
+    /// Merges the marks of later entries into this row.
     const fn extend(self, later: &Self) -> Self {
         Self { known: self.known | later.known, made: self.made | later.made, ..self }
     }
 }
 
-/// Rows that a batch of entries adds to.
+/// The marks of the current batch of entries, which are not stored yet.
 #[derive(Debug)]
 pub(super) struct Marks {
     /// The revision before the next entry.
@@ -97,7 +93,7 @@ impl Marks {
         Self { revision, rows: Vec::new() }
     }
 
-    /// An entry was applied, and this is the revision after it.
+    /// Records that the entry at `index` was applied, and left the store at `revision`.
     pub(super) fn note(&mut self, index: LogIndex, revision: i64) {
         let before = std::mem::replace(&mut self.revision, revision);
         let (number, bit) = Row::of(index);
@@ -112,7 +108,7 @@ impl Marks {
         }
     }
 
-    /// Writes the rows down.
+    /// Writes the batch's marks to the `meta` table.
     pub(super) fn store(
         &mut self,
         meta: &mut RedbTable<'_, Slice, Slice>,
@@ -128,7 +124,7 @@ impl Marks {
     }
 }
 
-/// The revision after an entry, if that is remembered.
+/// Returns the store's revision after the entry at `index`, if its row is still stored.
 pub(super) fn revision_after(
     meta: &impl ReadableTable<Slice, Slice>,
     index: LogIndex,
@@ -142,7 +138,9 @@ fn read(meta: &impl ReadableTable<Slice, Slice>, key: &[u8]) -> Result<Option<Ro
     let Some(bytes) = meta.get(key)? else { return Ok(None) };
     let payload = format::decode_plain(Table::Meta, key, bytes.value())?;
     let row = Row::decode(payload);
-    row.map(Some).ok_or_else(|| StoreError::damaged(Table::Meta.name(), "a row of marks is cut"))
+    row.map(Some).ok_or_else(|| {
+        StoreError::damaged(Table::Meta.name(), "a row of revision marks has a wrong length")
+    })
 }
 
 #[cfg(test)]

@@ -1,36 +1,37 @@
-//! Keeps every revision of every key in one redb file, and answers reads at any revision not
-//! compacted.
+//! Stores every revision of every key in one redb file, and serves reads at any uncompacted
+//! revision.
 //!
-//! The log (`wal`) is what makes a write durable; this file only has to be *rebuildable*. Commands
-//! are applied without an fsync, a checkpoint now and then makes everything so far durable in one
-//! go, and a start replays the log from the last checkpoint. There is no index in memory: a start
-//! is instant and memory does not grow with the number of keys.
+//! The log (`wal`) makes a write durable, so this file only has to be *rebuildable*. Commands are
+//! applied without an fsync, a periodic checkpoint makes them durable together, and startup replays
+//! the log from the last checkpoint. There is no index in memory, so startup is fast and memory use
+//! does not grow with the number of keys.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Store`] is a cheap handle. [`Store::read`] gives a [`ReadTxn`], one consistent moment that
-//! later writes do not disturb; [`Store::write`] runs a closure with the one [`WriteTxn`] and
-//! commits what it did, or nothing. [`StoreView`] is what both can answer. Tables: `rev` (revision
-//! → record, linked to the key's previous revision), `cur` (key → newest revision), `lease`,
-//! `lease_key`, `meta`. [`backend`] is the file under redb: fsyncs that never wait for the card,
-//! and a checksum of every block. [`ballast`] keeps room on the card.
+//! [`Store`] is a cheap handle. [`Store::read`] returns a [`ReadTxn`], a consistent view that later
+//! writes do not affect. [`Store::write`] runs a closure with the only [`WriteTxn`], and commits
+//! all of its changes or none. [`StoreView`] has the queries that both support. The tables are
+//! `rev` (revision → record, linked to the key's previous revision), `cur` (key → newest revision),
+//! `lease`, `lease_key` and `meta`. [`backend`] is the file below redb, with write-behind and a
+//! checksum for every block. [`ballast`] reserves space on the card.
 //!
 //! # Invariants
 //!
-//! - Every record carries a version and a CRC32C that covers its table and key as well, checked at
-//!   every read: a flipped bit or a record under the wrong key is [`StoreError::Damaged`], never a
-//!   wrong answer.
+//! - Every record has a version and a CRC32C that also covers its table and key, and is verified at
+//!   every read. A flipped bit or a record under the wrong key causes [`StoreError::Damaged`],
+//!   never a wrong result.
 //! - All changes of one command share one revision, and become visible together.
 //! - A closure that fails changes nothing.
 //! - Equal sequences of writes give equal tables ([`ReadTxn::state_hash`]), however they were
 //!   batched.
-//! - Compaction reads its own window only.
-//! - Whether a reader, the writer or the drain meets damage, [`Store::failed`] says so.
+//! - Compaction scans only its own window.
+//! - [`Store::failed`] reports damage, whether a reader, the writer or the write-behind worker
+//!   finds it.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! What a command means (`apply`), when to checkpoint and to compact (`raft`, `etcd`), time
-//! (`lease`).
+//! `apply` interprets commands, `raft` and `etcd` decide when to checkpoint and to compact, and
+//! `lease` tracks time.
 
 pub mod backend;
 pub mod ballast;
@@ -81,9 +82,9 @@ pub use write::WriteTxn;
 /// The reason why a revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RevisionError {
-    /// Below the compacted revision.
+    /// The revision is older than the given compacted revision.
     Compacted(Revision),
-    /// Not written yet.
+    /// The revision is newer than the store's current revision.
     Future,
 }
 
@@ -107,47 +108,49 @@ pub struct Scan {
     pub count: u64,
 }
 
-/// All events of one revision, in order. What watchers see as one unit.
+/// All events of one revision, in order. Watchers receive them as one unit.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RevisionEvents {
     /// The revision that produced the events.
     pub revision: Revision,
-    /// The events, `prev_kv` empty.
+    /// The events, without `prev_kv`.
     pub events: Vec<Event>,
 }
 
-/// A lease as the replicated state knows it.
+/// The replicated state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRecord {
-    /// The lease.
+    /// The id of the lease.
     pub id: LeaseId,
-    /// Seconds granted.
+    /// The granted TTL in seconds.
     pub ttl_secs: i64,
-    /// Seconds left at the last checkpoint; 0 if there was none.
+    /// The remaining seconds at the last checkpoint, or 0 if there was none.
     pub remaining_secs: i64,
 }
 
-/// Sizes that `Status` and the quota report, as etcd counts them.
+/// The sizes of the store for `Status` and the quota, with the same meaning as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSize {
-    /// Bytes of all pages that were ever filled, before compression. Those that compaction empties
-    /// count until a defragmentation, and are filled again first.
+    /// The size of all pages that were ever filled, before compression. Pages that compaction frees
+    /// are reused first, and count until a defragmentation.
     pub total: u64,
-    /// Bytes of keys, values and records in it, without free pages: the same on every member.
+    /// The size of the keys, values and records, without free pages. It is the same on every
+    /// member.
     pub in_use: u64,
 }
 
 /// The numbers of records in the store, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Keys, those deleted since the last compaction included.
+    /// The number of keys, including those deleted since the last compaction.
     pub keys: u64,
-    /// Changes of keys that can still be read: what compaction has left.
+    /// The number of key changes that have not been compacted.
     pub changes: u64,
 }
 
 impl KeyRange {
-    /// The range a request means: no end is one key, an end of one zero byte is "from key on".
+    /// Creates a range from a request's `key` and `range_end`. An empty end selects one key, and an
+    /// end of one zero byte selects all keys from `key` on.
     pub fn new(key: Bytes, end: Bytes) -> Self {
         match end.as_ref() {
             [] => Self::One(key),
@@ -156,7 +159,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether a key is inside.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(one) => one == key,

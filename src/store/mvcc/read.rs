@@ -1,4 +1,4 @@
-//! Serves reads from one consistent moment of the store.
+//! Serves reads from a consistent view of the store.
 
 use std::sync::Arc;
 
@@ -19,15 +19,16 @@ use super::tables::{
 use super::view::{self, KeyEntry, KeyVisitor, Keys, RevKey, Slice, StoreView};
 use super::{Counts, KeyRange, LeaseRecord, RevisionEvents, StoreError};
 
-/// One consistent moment of the store. Later writes do not show, not even a defragmentation or a
-/// restore.
+/// A consistent, read-only view of the store. Later writes do not affect it, and neither does a
+/// defragmentation or a restore.
 pub struct ReadTxn {
     head: Head,
     pub(super) cur: ReadOnlyTable<Slice, Slice>,
     pub(super) rev: ReadOnlyTable<RevKey, Slice>,
     pub(super) meta: ReadOnlyTable<Slice, Slice>,
     pub(super) txn: ReadTransaction,
-    /// Last, because closing the file makes open transactions useless.
+    /// Declared last so that it is dropped last, because closing the file invalidates open
+    /// transactions.
     engine: Arc<Engine>,
 }
 
@@ -51,7 +52,7 @@ impl ReadTxn {
         Keys { cur: &self.cur, rev: &self.rev, compacted: self.head.compacted }
     }
 
-    /// Runs a read. Damage that it meets is told to the tasks that await [`super::Store::failed`].
+    /// Runs a read, and reports any damage that it finds to [`super::Store::failed`].
     pub(super) fn checked<T>(
         &self,
         read: impl FnOnce() -> Result<T, StoreError>,
@@ -59,22 +60,23 @@ impl ReadTxn {
         self.engine.noted(read())
     }
 
-    /// The newest revision.
+    /// Returns the newest revision in this view.
     pub const fn revision(&self) -> Revision {
         Revision::new(self.head.revision)
     }
 
-    /// The last compacted revision; history below it is gone. 0 before the first compaction.
+    /// Returns the last compacted revision, below which there is no history, or 0 before the first
+    /// compaction.
     pub fn compacted(&self) -> Revision {
         Revision::new(self.head.compacted.max(0))
     }
 
-    /// One key at a revision (`None`: the newest).
+    /// Returns a key and its value at revision `at`, or at the newest revision for `None`.
     pub fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<KeyValue>, StoreError> {
         StoreView::get(self, key, at)
     }
 
-    /// Shows an entry of this view with its value, without a copy of it.
+    /// Calls `show` with the stored value of `entry`, without copying it out of its page.
     pub fn look<T>(
         &self,
         key: &[u8],
@@ -97,8 +99,8 @@ impl ReadTxn {
         self.checked(|| self.keys().growth(range, since, until, changes_max))
     }
 
-    /// The previous version of what was written to `key` at `revision`, if it is still there: for
-    /// `prev_kv`.
+    /// Returns the key-value that the change of `key` at `revision` replaced, for `prev_kv`.
+    /// Returns `None` if there was none or it has been compacted.
     pub fn previous(&self, key: &[u8], revision: Revision) -> Result<Option<KeyValue>, StoreError> {
         if revision.get() <= self.head.compacted {
             return Ok(None);
@@ -106,12 +108,12 @@ impl ReadTxn {
         self.checked(|| self.keys().before(key, revision))
     }
 
-    /// Events from `from` on, oldest first, whole revisions, until about `bytes_max` were read
-    /// (always at least one revision if there is one). For watchers that start in the past or fell
-    /// behind.
+    /// Returns the events from revision `from` on, oldest first, for watchers that start in the
+    /// past or have fallen behind. It reads whole revisions until about `bytes_max` is reached, and
+    /// at least one revision if there is one.
     ///
-    /// The second value: every revision below or equal to it was looked at. Whether `from` is
-    /// compacted is for the caller to ask first; what is gone is simply not in the answer.
+    /// The second value is the revision up to which the history was scanned. The caller must check
+    /// first that `from` is not compacted, because compacted events are silently missing.
     pub fn events(
         &self,
         from: Revision,
@@ -153,12 +155,12 @@ impl ReadTxn {
         Ok((found, self.revision()))
     }
 
-    /// One lease.
+    /// Returns the lease with this id, if it exists.
     pub fn lease(&self, id: LeaseId) -> Result<Option<LeaseRecord>, StoreError> {
         self.checked(|| view::lease(&self.txn.open_table(LEASE)?, id))
     }
 
-    /// All leases, by id.
+    /// Returns all leases, ordered by id.
     pub fn leases(&self) -> Result<Vec<LeaseRecord>, StoreError> {
         self.checked(|| self.read_leases())
     }
@@ -168,7 +170,7 @@ impl ReadTxn {
         for item in self.txn.open_table(LEASE)?.iter()? {
             let (key, bytes) = item?;
             let id: [u8; 8] = key.value().try_into().map_err(|_| {
-                StoreError::damaged(Table::Lease.name(), "a key is not eight bytes long")
+                StoreError::damaged(Table::Lease.name(), "a lease id is not eight bytes long")
             })?;
             let value = LeaseValue::decode(&id, bytes.value())?;
             leases.push(LeaseRecord {
@@ -180,12 +182,12 @@ impl ReadTxn {
         Ok(leases)
     }
 
-    /// Keys attached to a lease, sorted.
+    /// Returns the keys that are attached to a lease, in sorted order.
     pub fn lease_keys(&self, id: LeaseId) -> Result<Vec<Bytes>, StoreError> {
         self.checked(|| lease_keys(&self.txn.open_table(LEASE_KEY)?, id))
     }
 
-    /// Alarms: (member, etcd's alarm type).
+    /// Returns the active alarms, each as the member and etcd's alarm type.
     pub fn alarms(&self) -> Result<Vec<(NodeId, i32)>, StoreError> {
         self.checked(|| alarms(&self.meta))
     }
@@ -200,7 +202,7 @@ impl ReadTxn {
         self.checked(|| record(&self.meta, name))
     }
 
-    /// All records whose names start with `prefix`, in the order of their names.
+    /// Returns all metadata records whose names start with `prefix`, ordered by name.
     pub fn records(&self, prefix: &str) -> Result<Vec<(String, Bytes)>, StoreError> {
         self.checked(|| {
             let start = format::record_key(prefix);
@@ -216,7 +218,7 @@ impl ReadTxn {
         })
     }
 
-    /// The last applied entry.
+    /// Returns the id of the last applied entry.
     pub const fn applied(&self) -> Option<LogId> {
         self.head.applied
     }
@@ -226,12 +228,13 @@ impl ReadTxn {
         self.checked(|| Ok(Counts { keys: self.cur.len()?, changes: self.rev.len()? }))
     }
 
-    /// The revision after an entry that has been applied; of the last 262,144 entries.
+    /// Returns the store's revision after the applied entry at `index`. This is known for the last
+    /// 262,144 entries.
     pub fn revision_after(&self, index: LogIndex) -> Result<Option<Revision>, StoreError> {
         self.checked(|| marks::revision_after(&self.meta, index))
     }
 
-    /// The cluster this state belongs to.
+    /// Returns the id of the cluster that this state belongs to.
     pub const fn cluster_id(&self) -> Option<ClusterId> {
         self.head.cluster
     }
@@ -268,7 +271,7 @@ impl StoreView for ReadTxn {
     }
 }
 
-/// The event a record stands for: a deletion carries only its key and revision.
+/// Converts a record into a watch event. A deletion has only its key and revision.
 pub(super) fn event(at: RevisionPosition, record: &RevRecord<'_>) -> Event {
     let kind = if record.tombstone { EventType::Delete } else { EventType::Put };
     Event { r#type: kind.into(), kv: Some(view::key_value(at.main, record)), prev_kv: None }

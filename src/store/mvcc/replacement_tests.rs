@@ -1,4 +1,4 @@
-//! A file that takes another one's place, while that is still used.
+//! Tests replacing the state file while it is still in use.
 
 use std::path::Path;
 
@@ -42,7 +42,7 @@ fn file_that_was_replaced_is_never_written_under_its_old_name() {
     };
     let installed = files();
 
-    // More records than the map has room for, twice.
+    // More records than fit into the map, twice over.
     write(&old, 200);
     old.close().unwrap();
     old_drain.join().unwrap().unwrap();
@@ -76,8 +76,8 @@ async fn write_that_overtakes_a_replacement_is_not_lost() {
     assert!(store.read().unwrap().get(b"c", None).unwrap().is_none());
 }
 
-/// A lazy write is dropped for a snapshot that has it. The reader comes when the snapshot has the
-/// file's name, and the store has yet to open it.
+/// A lazy write is dropped in favour of a snapshot that contains it. The reader arrives after the
+/// snapshot was renamed into place, but before the store has opened it.
 #[tokio::test]
 async fn reader_during_a_replacement_misses_no_write() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);

@@ -1,18 +1,19 @@
-//! Owns the file: opening it, one writer at a time, checkpoints, and replacing it as a whole.
+//! Manages the state file: opening it, serialising writers, checkpoints, and replacing the whole
+//! file.
 //!
-//! A snapshot from a peer and a defragmentation both write a new file beside the old one, make it
-//! durable and rename it over. So a power cut leaves either the old or the new, and readers that
-//! are under way keep the file they started on: the replacement does not wait for them, nor they
-//! for it.
+//! A snapshot from a peer and a defragmentation both write a new file next to the old one, make it
+//! durable, and rename it over the old one. A power cut therefore leaves either the old or the new
+//! file. Active readers keep the file that they started on, so readers and the replacement never
+//! wait for each other.
 //!
 //! # Invariants
 //!
-//! - At most one writer. A replacement that a write overtook fails and changes nothing.
+//! - There is at most one writer. A replacement fails without changes if a write arrives while it
+//!   is being built.
 //! - The name `state.redb` always refers to a complete file.
-//! - A commit is durable only when its [`Checkpoint`] says so, after a replacement, or after
+//! - A commit is durable only when its [`Checkpoint`] has completed, after a replacement, or after
 //!   [`Store::close`].
-//! - A file that was replaced is never written again under its old name, and its failures are
-//!   ignored.
+//! - A replaced file is never written again under its old name, and its failures are ignored.
 
 use std::future::Future;
 use std::io::{self, Read, Write};
@@ -34,13 +35,15 @@ use super::engine::{Batch, Engine, StoreOptions};
 use super::format::Head;
 use super::{DumpSummary, ReadTxn, StoreError, StoreSize, WriteTxn};
 
-/// Page cache of a file that is being filled, in order, while another one is open.
+/// The page cache size for a new file that is filled sequentially while the current one is still
+/// open.
 const FILL_CACHE_BYTES: usize = 4 << 20;
 
-/// Blocks that are checked together.
+/// The number of blocks that one step of a scrub verifies.
 pub const SCRUB_BLOCKS: u32 = 64;
 
-/// The state machine's file. Clones share it; the last one closes it.
+/// A handle to the state machine's file. Clones share the file, and dropping the last one closes
+/// it.
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -53,13 +56,14 @@ struct Inner {
     options: StoreOptions,
     /// Declared before `engine`, so that an open batch is dropped before the engine closes.
     writer: Mutex<Writer>,
-    /// `None` once closed.
+    /// The open file, or `None` once the store is closed.
     engine: RwLock<Option<Arc<Engine>>>,
     /// Whether there are writes that a reader must commit before it can see them.
     uncommitted: AtomicBool,
     /// Whether there was a read since the last lazy write.
     was_read: AtomicBool,
-    /// Held while a file is built beside this one, which has only one name for that.
+    /// Held while a replacement file is built, because all replacements use the same temporary
+    /// name.
     replacing: tokio::sync::Mutex<()>,
     /// Held while a snapshot is received, and until it is adopted or dropped.
     receiving: Arc<tokio::sync::Mutex<()>>,
@@ -69,19 +73,19 @@ struct Inner {
     bytes: AtomicU64,
     /// The counter behind [`Store::records_version`].
     records_version: AtomicU64,
-    /// The card is nearly full, as [`Store::set_room_low`] said last.
+    /// Whether the card is nearly full, as last set by [`Store::set_room_low`].
     room_low: AtomicBool,
 }
 
-/// Held by the writer.
+/// The state that the writer's lock protects.
 #[derive(Debug, Default)]
 struct Writer {
-    /// So far, so that a replacement notices that it was overtaken.
+    /// The number of writes so far, by which a replacement detects a concurrent write.
     writes: u64,
     open: Open,
 }
 
-/// Writes that are not committed.
+/// The state of the writes that are not committed yet.
 #[derive(Debug, Default)]
 enum Open {
     #[default]
@@ -91,7 +95,7 @@ enum Open {
     Lost,
 }
 
-/// A durable commit on its way to the card.
+/// A checkpoint that has been started, but may not be durable yet.
 #[must_use = "nothing is durable before `durable` returned"]
 #[derive(Debug)]
 pub struct Checkpoint {
@@ -101,21 +105,22 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The last entry it contains.
+    /// Returns the id of the last entry that the checkpoint covers.
     pub const fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    /// Completes when the state survives a power cut. While the card is full that is an error,
-    /// although the state may become durable later: see [`Store::starved`].
+    /// Waits until the checkpoint is durable. This fails while the card is full, although the state
+    /// may become durable later; see [`Store::starved`].
     pub async fn durable(self) -> Result<(), StoreError> {
-        // Not a failure to be told: a card that is full may have room again.
+        // The error is not reported as a store failure, because a full card may get free space
+        // again.
         Ok(self.engine.backend.wait_durable(self.epoch).await?)
     }
 }
 
 impl Store {
-    /// Opens the file, making it if it is not there. Reads and writes files, so it blocks.
+    /// Opens the state file, and creates it if it is missing. This blocks on file I/O.
     pub fn open(env: &Env, path: &Path, options: &StoreOptions) -> Result<Self, StoreError> {
         for leftover in [incoming_path(path), received_path(path)] {
             backend::remove(env, &leftover)?;
@@ -155,8 +160,8 @@ impl Store {
         })
     }
 
-    /// Builds a store from a snapshot stream, in place of whatever file is at `path`. That file
-    /// must not be open.
+    /// Builds a store from a snapshot stream, replacing any file at `path`. That file must not be
+    /// open.
     pub async fn load_from(
         env: &Env,
         path: &Path,
@@ -177,12 +182,13 @@ impl Store {
         &self.inner.path
     }
 
-    /// The moment after the last applied command.
+    /// Returns a consistent view that includes the last applied command.
     pub fn read(&self) -> Result<ReadTxn, StoreError> {
-        // A hint: a writer that misses it only leaves the commit to the next reader.
+        // This is only a hint. A writer that misses it leaves the commit to the next reader.
         self.inner.was_read.store(true, Ordering::Relaxed);
-        // `false` is released after a commit, which this read then sees. `true` is set before the
-        // write is answered, and the answer's channel orders it before a read that follows.
+        // `false` is stored with release ordering after a commit, so this read sees that commit.
+        // `true` is stored before the write's response is sent, and the response channel orders it
+        // before any later read.
         if self.inner.uncommitted.load(Ordering::Acquire) {
             self.publish()?;
         }
@@ -190,37 +196,37 @@ impl Store {
         engine.noted(self.beside_writer(|| ReadTxn::begin(Arc::clone(&engine))))
     }
 
-    /// Runs a short read. A writer that is at work may wait for the card with locks of redb, and so
-    /// may the read.
+    /// Runs a short read. If the writer is active, the read runs as blocking work, because the
+    /// writer may hold redb's locks while it waits for the card.
     pub fn beside_writer<T>(&self, read: impl FnOnce() -> T) -> T {
         let is_at_work = self.inner.writer.try_lock().is_err();
         if is_at_work { blocking(read) } else { read() }
     }
 
-    /// Changes when a record of the cluster does. What is read after this call holds while it
-    /// returns the same.
+    /// Returns a counter that changes whenever a cluster metadata record does. Records that are
+    /// read after this call remain current as long as it returns the same value.
     pub fn records_version(&self) -> u64 {
         self.inner.records_version.load(Ordering::Acquire)
     }
 
-    /// Runs `body` with the writer. What it did becomes visible as a whole when it succeeds, and is
-    /// undone when it fails. Not durable: see [`Store::checkpoint`]. Waits for another writer; so
-    /// it blocks.
+    /// Runs `body` in a write transaction, which is committed if it succeeds and rolled back if it
+    /// fails. The changes are not durable until a [`Store::checkpoint`]. This blocks while another
+    /// writer is active.
     pub fn write<T>(
         &self,
         body: impl FnOnce(&mut WriteTxn<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let mut writer = self.writer();
-        // Nothing else shall fall with it.
+        // Commit earlier lazy writes first, so that a failure of `body` does not roll them back.
         self.commit(&mut writer)?;
         let value = self.gather(&mut writer, body)?;
         self.commit(&mut writer)?;
         Ok(value)
     }
 
-    /// Like [`Store::write`], but leaves the commit, which costs more than a small write, to the
-    /// next reader. For a caller that has the writes in a log: if `body` fails, the earlier writes
-    /// that no reader has seen fall with it, and the store refuses everything from then on.
+    /// Works like [`Store::write`], but leaves the commit, which costs more than a small write, to
+    /// the next reader. The caller must have the writes in a log: if `body` fails, earlier
+    /// uncommitted writes are lost too, and the store then rejects all calls.
     pub fn write_lazily<T>(
         &self,
         body: impl FnOnce(&mut WriteTxn<'_>) -> Result<T, StoreError>,
@@ -228,14 +234,16 @@ impl Store {
         let mut writer = self.writer();
         let value = self.gather(&mut writer, body)?;
         let is_full = matches!(&writer.open, Open::Batch(batch) if batch.is_full());
-        // While there are readers, none of them shall have to wait for a commit, or for the writer.
+        // While there are readers, commit at once, so that they wait neither for a commit nor for
+        // the writer.
         if self.inner.was_read.swap(false, Ordering::Relaxed) || is_full {
             self.commit(&mut writer)?;
         }
         Ok(value)
     }
 
-    /// Commits lazy writes now: a later reader waits neither for that nor for the next write.
+    /// Commits all lazy writes now, so that a later reader waits neither for this commit nor for
+    /// the next write.
     pub fn publish(&self) -> Result<(), StoreError> {
         self.commit(&mut self.writer())
     }
@@ -246,7 +254,8 @@ impl Store {
         body: impl FnOnce(&mut WriteTxn<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let engine = self.engine()?;
-        // Earlier writes in the batch are lost if `body` fails or panics; without any nothing is.
+        // Earlier writes in the batch are lost if `body` fails or panics. An empty batch loses
+        // nothing.
         let batch = match mem::replace(&mut writer.open, Open::Lost) {
             Open::None => {
                 writer.open = Open::None;
@@ -261,13 +270,13 @@ impl Store {
         self.inner.bytes.store(batch.bytes(), Ordering::Relaxed);
         writer.open = Open::Batch(batch);
         self.inner.uncommitted.store(true, Ordering::Release);
-        // Second: a reader that has acquired the new version must find the write uncommitted, or
-        // it would keep the old records under the new version.
+        // This must come second: a reader that has acquired the new version must find the write
+        // uncommitted, or it would keep the old records under the new version.
         self.inner.records_version.fetch_add(has_set_record.into(), Ordering::Release);
         Ok(value)
     }
 
-    /// Makes what was written visible.
+    /// Commits the open batch, which makes it visible to readers.
     fn commit(&self, writer: &mut Writer) -> Result<(), StoreError> {
         let engine = self.engine()?;
         let committed = match mem::take(&mut writer.open) {
@@ -283,20 +292,20 @@ impl Store {
         engine.noted(committed)
     }
 
-    /// Completes when a write need not wait for the card. See [`backend::Backend::eased`].
+    /// Waits until a write would not block on the card. See [`backend::Backend::eased`].
     pub async fn eased(&self) -> Result<(), StoreError> {
         let eased = self.engine()?.backend.eased();
         eased.await;
         Ok(())
     }
 
-    /// Whether [`Store::eased`] would wait now.
+    /// Returns whether [`Store::eased`] would wait now.
     pub fn waits_for_card(&self) -> bool {
         futures_util::FutureExt::now_or_never(self.eased()).is_none()
     }
 
-    /// Begins to make everything written so far survive a power cut. Does not wait for the card.
-    /// The log must be durable up to the last applied entry before.
+    /// Starts to make all previous writes durable, without waiting for the card. The log must
+    /// already be durable up to the last applied entry.
     pub fn checkpoint(&self) -> Result<Checkpoint, StoreError> {
         let mut writer = self.writer();
         self.commit(&mut writer)?;
@@ -314,15 +323,16 @@ impl Store {
         }
     }
 
-    /// A task waits until all that is committed now is durable.
+    /// Ends any slowdown of the write-behind, because a task is waiting for the committed data to
+    /// become durable.
     pub fn hurry(&self) {
         if let Ok(engine) = self.engine() {
             engine.backend.hurry();
         }
     }
 
-    /// Completes when what this was opened with survives a power cut: the previous process may have
-    /// been killed, and left it in the page cache only.
+    /// Waits until the state that was found at startup is durable. The previous process may have
+    /// been killed while that state was only in the page cache.
     pub async fn settled(&self) -> Result<(), StoreError> {
         let settled = {
             let backend = &self.engine()?.backend;
@@ -331,16 +341,17 @@ impl Store {
         Ok(settled.await?)
     }
 
-    /// Sizes of the file.
+    /// Returns the total and the used size of the store.
     pub fn size(&self) -> Result<StoreSize, StoreError> {
         let in_use = self.inner.bytes.load(Ordering::Relaxed);
-        // redb keeps the newest pages to itself until there are some megabytes of them.
+        // redb buffers the newest pages until it has several megabytes, so the backend's count may
+        // be too low.
         let total = self.engine()?.backend.filled_bytes().max(in_use);
         Ok(StoreSize { total, in_use })
     }
 
-    /// Begins to receive a peer's snapshot into a file of its own. The open one goes on meanwhile.
-    /// `None` while another one is being received.
+    /// Starts to receive a peer's snapshot into a separate file, while the current file stays in
+    /// use. Returns `None` if another snapshot is already being received.
     pub fn receive(&self) -> Result<Option<Receiving>, StoreError> {
         let Ok(only) = Arc::clone(&self.inner.receiving).try_lock_owned() else { return Ok(None) };
         let Inner { env, path, options, .. } = &*self.inner;
@@ -354,8 +365,9 @@ impl Store {
         }))
     }
 
-    /// Puts a received snapshot in the place of the open file, whatever was written to that since.
-    /// A crash leaves one of the two. Called where writes are, so that none is under way.
+    /// Replaces the state file with a received snapshot, regardless of later writes to the old
+    /// file. A crash leaves one of the two files. Call this from the task that writes, so that no
+    /// write is in progress.
     pub async fn adopt(&self, received: Received) -> Result<(), StoreError> {
         let _only = self.inner.replacing.lock().await;
         let before = self.writer().writes;
@@ -363,13 +375,12 @@ impl Store {
     }
 
     /// Reads and checks up to `count` blocks of the file on the card, from block `from` on. Damage
-    /// is told to the caller only: see [`backend::Backend::scrub`].
+    /// is only returned to the caller; see [`backend::Backend::scrub`].
     pub fn scrub(&self, from: u32, count: u32) -> Result<Scrubbed, StoreError> {
         Ok(self.engine()?.backend.scrub(from, count)?)
     }
 
-    /// Reads and checks everything: every block on the card, and every record. The first damage is
-    /// the error.
+    /// Verifies every block on the card and every record, and returns the first damage as an error.
     pub fn verify(&self) -> Result<(), StoreError> {
         let mut next = Some(0);
         while let Some(from) = next {
@@ -382,20 +393,23 @@ impl Store {
         self.read()?.each_record(&mut |_, _, _| Ok(()))
     }
 
-    /// Replaces the state by a peer's snapshot. On an error the old state stays; if it was the card
-    /// that failed half-way, [`Store::failed`] says so, and the next open finds one of the two.
+    /// Replaces the state with a peer's snapshot. On an error, the old state stays. If the card
+    /// failed during the swap, [`Store::failed`] reports that, and the next open finds one of the
+    /// two states.
     pub async fn restore(&self, input: &mut (dyn Read + Send)) -> Result<DumpSummary, StoreError> {
         let _only = self.inner.replacing.lock().await;
         let before = self.writer().writes;
         self.replace(before, |engine| load(engine, input)).await
     }
 
-    /// Rewrites the file without its free pages. Readers go on; a write that comes in meanwhile
-    /// makes it fail, so it is called where writes are. Durable when it returns, so the log must be
-    /// durable up to the last applied entry before. Needs room for a second copy.
+    /// Rewrites the file without its free pages, which needs disk space for a second copy. Readers
+    /// are not blocked. A concurrent write makes it fail, so call it from the task that writes. The
+    /// result is durable on return, so the log must already be durable up to the last applied
+    /// entry.
     pub async fn defragment(&self) -> Result<StoreSize, StoreError> {
         let _only = self.inner.replacing.lock().await;
-        // Counted before the source is read: a write in between is one too many, not one too few.
+        // Read the counter before the source, so that a write in between aborts the replacement
+        // instead of being lost.
         let before = self.writer().writes;
         let source = self.read()?;
         self.replace(before, |engine| {
@@ -409,8 +423,8 @@ impl Store {
 
     /// Makes everything durable and closes the file. Later calls fail with [`StoreError::Closed`].
     ///
-    /// Completes when the last reader has let go of the file. Everything is durable before that, so
-    /// a caller that does not want to wait for readers may stop waiting.
+    /// This returns when the last reader has released the file. Everything is durable before that,
+    /// so a caller that does not want to wait for readers may stop waiting.
     pub async fn close(&self) -> Result<(), StoreError> {
         let _only = self.inner.replacing.lock().await;
         let engine = {
@@ -421,13 +435,13 @@ impl Store {
         Engine::close(engine).await
     }
 
-    /// Whether [`Store::close`] was called.
+    /// Returns whether [`Store::close`] was called.
     pub fn is_closed(&self) -> bool {
         self.engine().is_err()
     }
 
-    /// Completes when the file cannot be used any more, and says why. Never, if the store is closed
-    /// or dropped before.
+    /// Waits until the file becomes unusable, and returns the cause. This never completes if the
+    /// store is closed or dropped first.
     pub fn failed(&self) -> impl Future<Output = BackendFailure> + Send + 'static {
         let mut failure = self.inner.reports.failure();
         async move {
@@ -442,16 +456,16 @@ impl Store {
         }
     }
 
-    /// Whether the card is full. While it is, reads and writes go on and nothing becomes durable;
-    /// the writes are held in memory, and when that is used up as well, [`Store::failed`]
-    /// completes. Call [`Store::room_made`] when there may be room again; it is also tried every
-    /// second.
+    /// Returns a receiver that shows whether the card is full. In that state, reads and writes
+    /// continue, but writes are only buffered in memory. When the buffer is full too,
+    /// [`Store::failed`] completes. The store retries every second, and when [`Store::room_made`]
+    /// is called.
     pub fn starved(&self) -> watch::Receiver<bool> {
         self.inner.reports.starved()
     }
 
-    /// Whether the card has room for deletes and compaction only: it is full, or nearly. Costs next
-    /// to nothing, so it may be asked before every write of a client.
+    /// Returns whether the card is full or nearly full, so that only deletes and compaction are
+    /// allowed. This is cheap enough to call before every client write.
     pub fn is_short_of_room(&self) -> bool {
         self.inner.room_low.load(Ordering::Relaxed) || self.inner.reports.is_starved()
     }
@@ -461,7 +475,7 @@ impl Store {
         self.inner.room_low.store(low, Ordering::Relaxed);
     }
 
-    /// There may be room on the card again.
+    /// Retries blocked writes immediately, because space may have been freed on the card.
     pub fn room_made(&self) {
         if let Ok(engine) = self.engine() {
             engine.backend.room_made();
@@ -484,7 +498,7 @@ impl Store {
         Ok(built)
     }
 
-    /// Puts the file that was built in the place of the open one, unless a write came in since
+    /// Replaces the open file with the one at `from`, unless the write counter has changed from
     /// `before`.
     fn swap_in(&self, before: u64, from: &Path) -> Result<(), StoreError> {
         let inner = &self.inner;
@@ -495,13 +509,14 @@ impl Store {
             backend::remove(&inner.env, from)?;
             return Err(StoreError::Overtaken);
         }
-        // What no reader has read is part of what is replaced, or older.
+        // The replacement contains or supersedes all uncommitted writes.
         writer.open = Open::None;
         match self.install(from) {
             Ok((engine, head)) => {
                 writer.writes += 1;
                 *self.slot() = Some(Arc::new(engine));
-                // Not before: until now a reader has to wait, or it would miss what was dropped.
+                // Clear the flag only now. Until here a reader must wait, or it would miss the
+                // dropped writes.
                 inner.uncommitted.store(false, Ordering::Release);
                 inner.bytes.store(head.bytes, Ordering::Relaxed);
                 inner.records_version.fetch_add(1, Ordering::Release);
@@ -509,8 +524,8 @@ impl Store {
                 Ok(())
             }
             Err(error) => {
-                // Which file has the name now is not known, so the open one must not promise
-                // anything more.
+                // It is unknown which file has the name now, so the open one must not report
+                // anything more as durable.
                 old.backend.fail(&replace_failure(&error));
                 Err(error)
             }
@@ -534,7 +549,8 @@ impl Store {
         engine.clone().ok_or(StoreError::Closed)
     }
 
-    /// A writer that panicked has committed nothing, so its lock may be taken over.
+    /// Locks the writer. A poisoned lock is safe to take over, because a writer that panicked has
+    /// committed nothing.
     fn writer(&self) -> MutexGuard<'_, Writer> {
         let lock = &self.inner.writer;
         // Its holder may be waiting for the card.
@@ -551,7 +567,8 @@ fn replace_failure(error: &StoreError) -> BackendFailure {
     })
 }
 
-/// A file beside the open one that is removed unless it has taken that one's place.
+/// A temporary file next to the state file, which is removed on drop unless it has replaced the
+/// state file.
 #[derive(Debug)]
 struct OwnFile {
     env: Env,
@@ -561,12 +578,12 @@ struct OwnFile {
 
 impl Drop for OwnFile {
     fn drop(&mut self) {
-        // The next open removes it if this cannot.
+        // If this fails, the next open removes the file.
         drop(backend::remove(&self.env, &self.path));
     }
 }
 
-/// A snapshot that arrives, unit by unit: see [`super::DumpStream`].
+/// A snapshot that is being received unit by unit; see [`super::DumpStream`].
 #[derive(Debug)]
 pub struct Receiving {
     /// Declared before `file`, so that it is closed before the file is removed.
@@ -577,10 +594,11 @@ pub struct Receiving {
 }
 
 impl Receiving {
-    /// Stores one unit. Waits if the card cannot follow. After an error nothing more is taken.
+    /// Stores one unit, and blocks if the card cannot keep up. After an error, all further units
+    /// are rejected.
     pub fn take(&mut self, unit: &[u8]) -> Result<(), StoreError> {
         let Some(engine) = &self.engine.0 else {
-            return Err(StoreError::Stream("a part of it was refused".to_owned()));
+            return Err(StoreError::Stream("an earlier chunk was rejected".to_owned()));
         };
         let taken = blocking(|| {
             let mut loader = Loader::resume(&engine.database, mem::take(&mut self.pending));
@@ -590,7 +608,7 @@ impl Receiving {
             if rest.is_empty() {
                 Ok(())
             } else {
-                Err(StoreError::Stream("a unit is too long".into()))
+                Err(StoreError::Stream("a message has extra bytes after its chunk".into()))
             }
         });
         let taken = engine.noted(taken);
@@ -600,20 +618,20 @@ impl Receiving {
         taken
     }
 
-    /// Records stored so far.
+    /// Returns the number of records that have been stored.
     pub const fn records(&self) -> u64 {
         self.reader.records()
     }
 
-    /// Whether the last unit was taken.
+    /// Returns whether the last unit has been stored.
     pub const fn has_ended(&self) -> bool {
         self.reader.ended().is_some()
     }
 
-    /// Checks that all of it came, and completes when it survives a power cut.
+    /// Checks that the snapshot is complete, and waits until it is durable.
     pub async fn finish(mut self) -> Result<Received, StoreError> {
         let (Some(summary), Some(engine)) = (self.reader.ended(), self.engine.0.take()) else {
-            return Err(StoreError::Stream("it was cut off".to_owned()));
+            return Err(StoreError::Stream("the stream ended before its final chunk".to_owned()));
         };
         let mut loader = Loader::resume(&engine.database, mem::take(&mut self.pending));
         let head = engine.noted(blocking(|| {
@@ -639,7 +657,7 @@ struct Unfinished(Option<Engine>);
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // Half a file is of no use: nothing more of it needs to reach the card.
+        // An incomplete file is useless, so discard its buffered writes.
         if let Some(engine) = &self.0 {
             engine.backend.retire();
         }
@@ -655,12 +673,12 @@ pub struct Received {
 }
 
 impl Received {
-    /// The last entry it contains.
+    /// Returns the id of the last entry that the snapshot covers.
     pub const fn applied(&self) -> Option<LogId> {
         self.head.applied
     }
 
-    /// The cluster it belongs to.
+    /// Returns the id of the cluster that the snapshot belongs to.
     pub const fn cluster_id(&self) -> Option<ClusterId> {
         self.head.cluster
     }
@@ -673,7 +691,7 @@ impl Received {
 
 fn open_beside(env: &Env, path: &Path, options: &StoreOptions) -> Result<Engine, StoreError> {
     backend::remove(env, path)?;
-    // What becomes of this file does not concern the owner of the open one.
+    // Failures of this file must not be reported as failures of the open one.
     let options =
         StoreOptions { cache_bytes: options.cache_bytes.min(FILL_CACHE_BYTES), ..*options };
     Engine::open(env, path, &options, &FailureReports::default())
@@ -695,13 +713,13 @@ async fn build_beside<T>(
     });
     let built = engine.noted(built);
     if built.is_err() {
-        // Half a file is of no use: nothing more of it needs to reach the card.
+        // An incomplete file is useless, so discard its buffered writes.
         engine.backend.retire();
     }
     let closed = Engine::close(Arc::new(engine)).await;
     let built = built.and_then(|built| closed.map(|()| built));
     if built.is_err() {
-        // The next open removes it if this cannot.
+        // If this fails, the next open removes the file.
         drop(backend::remove(env, &incoming));
     }
     built
@@ -722,12 +740,12 @@ fn fill<T>(
     Ok(value)
 }
 
-/// The last commit, and a look at what came of it: once it has the old file's place there is no way
-/// back.
+/// Makes the last commit and validates the new file, because the replacement cannot be undone
+/// afterwards.
 fn complete(engine: &Engine, loader: &mut Loader<'_>) -> Result<Head, StoreError> {
     loader.finish()?;
     if !engine.is_founded()? {
-        return Err(StoreError::Stream("it holds no state".to_owned()));
+        return Err(StoreError::Stream("the stream contains no state".to_owned()));
     }
     engine.head()
 }

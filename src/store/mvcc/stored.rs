@@ -9,11 +9,11 @@ use super::view::KeyEntry;
 /// `mvccpb.KeyValue`.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredValue<'a> {
-    /// The key.
+    /// The key's bytes.
     pub key: &'a [u8],
     /// The value, which is empty if only keys were requested.
     pub value: &'a [u8],
-    /// The rest.
+    /// The key's revisions, version and lease.
     pub entry: &'a KeyEntry,
 }
 
@@ -25,7 +25,8 @@ impl StoredValue<'_> {
         bytes_len(self.key) + bytes_len(self.value) + numbers.iter().sum::<usize>()
     }
 
-    /// Appends the encoding. Like every encoder of protobuf it leaves out what is empty or 0.
+    /// Appends the protobuf encoding to `out`. As usual in protobuf, empty and zero fields are
+    /// omitted.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_bytes(1, self.key, out);
         put_number(2, self.entry.create, out);
@@ -36,7 +37,7 @@ impl StoredValue<'_> {
     }
 }
 
-/// Fields below 16 have a tag of one byte.
+/// The length of a protobuf tag for a field number below 16.
 const TAG_BYTES: usize = 1;
 
 const fn bytes_len(bytes: &[u8]) -> usize {

@@ -40,11 +40,11 @@ pub(super) fn record(
 pub(super) fn read_head(meta: &impl ReadableTable<Slice, Slice>) -> Result<Head, StoreError> {
     match meta.get(HEAD_KEY)? {
         Some(bytes) => Head::decode(bytes.value()),
-        None => Err(StoreError::damaged(Table::Meta.name(), "record head is missing")),
+        None => Err(StoreError::damaged(Table::Meta.name(), "the `head` record is missing")),
     }
 }
 
-/// Keys attached to a lease, from the table of any transaction.
+/// Returns the keys that are attached to a lease.
 pub(super) fn lease_keys(
     table: &impl ReadableTable<Slice, Slice>,
     id: LeaseId,
@@ -62,7 +62,7 @@ pub(super) fn lease_keys(
     Ok(keys)
 }
 
-/// Raised alarms, from the table of any transaction.
+/// Returns the active alarms, each as the member and etcd's alarm type.
 pub(super) fn alarms(
     meta: &impl ReadableTable<Slice, Slice>,
 ) -> Result<Vec<(NodeId, i32)>, StoreError> {
@@ -73,7 +73,12 @@ pub(super) fn alarms(
         format::decode_plain(Table::Meta, key.value(), bytes.value())?;
         match format::alarm_from_key(key.value()) {
             Some(alarm) => alarms.push(alarm),
-            None => return Err(StoreError::damaged(Table::Meta.name(), "an alarm's key is cut")),
+            None => {
+                return Err(StoreError::damaged(
+                    Table::Meta.name(),
+                    "the key of an alarm has a wrong length",
+                ));
+            }
         }
     }
     Ok(alarms)

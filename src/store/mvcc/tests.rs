@@ -1,4 +1,4 @@
-//! The store against its promises: history, compaction, damage, snapshots, replacement.
+//! Tests the store's guarantees for history, compaction, damage, snapshots and replacement.
 
 use std::path::PathBuf;
 
@@ -88,7 +88,8 @@ fn revisions_kept(store: &Store) -> Vec<i64> {
         .collect()
 }
 
-/// a at 2 and 4, b at 3 and deleted at 5, c at 6.
+/// Returns a store in which `a` is written at revisions 2 and 4, `b` is written at 3 and deleted at
+/// 5, and `c` is written at 6.
 fn history() -> Fixture {
     let fixture = fixture();
     put(&fixture.store, "a", "1");

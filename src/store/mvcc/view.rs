@@ -1,13 +1,12 @@
-//! Answers reads at any revision from the two tables of keys, for readers and for the writer alike.
+//! Serves reads at any revision from the tables `cur` and `rev`, for both readers and the writer.
 //!
-//! `cur` says what is newest; when that is too new, the records in `rev` lead back, each naming the
-//! change of the same key before it. No other index is needed, and none is kept.
+//! `cur` points to each key's newest change. For an older revision, the records in `rev` are
+//! followed backwards, because each links to the key's previous change. No other index is needed.
 //!
 //! # Invariants
 //!
-//! - A record that must be there and is not, or that belongs to another key, is damage. The only
-//!   link that may lead nowhere is the one from the first change of a key's life, because
-//!   compaction drops tombstones.
+//! - A required record that is missing, or that belongs to another key, is damage. Only the link
+//!   from the first change of a key's generation may dangle, because compaction drops tombstones.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -25,31 +24,31 @@ use super::{KeyRange, LeaseRecord, RevisionError, Scan, StoreError};
 pub(super) type RevKey = &'static [u8; POSITION_BYTES];
 pub(super) type Slice = &'static [u8];
 
-/// A key as it was at some revision, without its value.
+/// The metadata of a key at some revision, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
     /// The position of the key's last change.
     pub at: RevisionPosition,
-    /// Revision in which it was created.
+    /// The revision in which the key was created.
     pub create: i64,
-    /// Writes since then, the creation included.
+    /// The number of writes to the key, including its creation.
     pub version: i64,
-    /// The lease it hangs on; 0 for none.
+    /// The id of the key's lease, or 0 for none.
     pub lease: i64,
 }
 
-/// Sees one key after the other, until it breaks.
+/// A visitor that receives keys in order, and can stop the scan.
 pub type KeyVisitor<'a> = dyn FnMut(&[u8], &KeyEntry) -> Result<ControlFlow<()>, StoreError> + 'a;
 
 /// The queries that read and write transactions both support.
 pub trait StoreView {
-    /// The newest revision this view shows.
+    /// Returns the newest revision in this view.
     fn revision(&self) -> Revision;
 
-    /// The last compacted revision as etcd counts: -1 before the first compaction.
+    /// Returns the last compacted revision, or -1 before the first compaction, as in etcd.
     fn compacted_raw(&self) -> i64;
 
-    /// One key at a revision, without its value.
+    /// Returns a key's metadata at a revision, or `None` if the key did not exist then.
     fn entry(&self, key: &[u8], at: Revision) -> Result<Option<KeyEntry>, StoreError>;
 
     /// Calls `visit` for every key of the range that existed at `at`, in key order, until it
@@ -64,10 +63,10 @@ pub trait StoreView {
     /// Fetches the value of an entry of this view.
     fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError>;
 
-    /// One lease.
+    /// Returns the lease with this id, if it exists.
     fn lease(&self, id: LeaseId) -> Result<Option<LeaseRecord>, StoreError>;
 
-    /// The revision a request means: 0 and below is the newest.
+    /// Validates the revision of a request. 0 and negative values select the newest revision.
     fn resolve(&self, wanted: i64) -> Result<Revision, RevisionError> {
         if wanted <= 0 {
             return Ok(self.revision());
@@ -81,7 +80,7 @@ pub trait StoreView {
         Ok(Revision::new(wanted))
     }
 
-    /// One key and its value; `at` is `None` for the newest.
+    /// Returns a key and its value at revision `at`, or at the newest revision for `None`.
     fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<KeyValue>, StoreError> {
         match self.entry(key, at.unwrap_or(self.revision()))? {
             Some(entry) => self.load(key, &entry).map(Some),
@@ -89,7 +88,8 @@ pub trait StoreView {
         }
     }
 
-    /// Key-values in key order, at most `limit` of them, and the count of all.
+    /// Returns up to `limit` key-values of a range in key order, and the number of all keys in the
+    /// range.
     fn scan(
         &self,
         range: &KeyRange,
@@ -108,7 +108,7 @@ pub trait StoreView {
     }
 }
 
-/// The two tables, borrowed from a read or a write transaction.
+/// The tables `cur` and `rev`, borrowed from a read or a write transaction.
 pub(super) struct Keys<'a, C, R> {
     pub(super) cur: &'a C,
     pub(super) rev: &'a R,
@@ -120,7 +120,7 @@ where
     C: ReadableTable<Slice, Slice>,
     R: ReadableTable<RevKey, Slice>,
 {
-    /// The newest change of a key, tombstones included.
+    /// Returns the newest change of a key, which may be a tombstone.
     pub(super) fn newest(&self, key: &[u8]) -> Result<Option<CurRecord>, StoreError> {
         match self.cur.get(key)? {
             Some(bytes) => CurRecord::decode(key, bytes.value()).map(Some),
@@ -156,7 +156,11 @@ where
                 return Ok(None);
             };
             if newer.entry.at <= previous {
-                return Err(damaged(key, newer.entry.at, "its link does not lead back"));
+                return Err(damaged(
+                    key,
+                    newer.entry.at,
+                    "the record's link does not point to an earlier revision",
+                ));
             }
             let Some(older) = self.link(key, previous)? else {
                 if newer.begins_generation && previous.main <= self.compacted {
@@ -232,7 +236,7 @@ where
         self.look(key, entry, |record| key_value(entry.at.main, record))
     }
 
-    /// Shows the record of an entry in its page.
+    /// Calls `show` with the record of `entry`, without copying it out of its page.
     pub(super) fn look<T>(
         &self,
         key: &[u8],
@@ -248,7 +252,8 @@ where
         Ok(show(&record))
     }
 
-    /// The state of a key before its change in `revision`, if compaction has left it.
+    /// Returns the key-value that the change of `key` in `revision` replaced, unless it has been
+    /// compacted.
     pub(super) fn before(
         &self,
         key: &[u8],
@@ -324,7 +329,7 @@ pub(super) fn key_value(main: i64, record: &RevRecord<'_>) -> KeyValue {
     }
 }
 
-/// One lease, from the table of any transaction.
+/// Reads the lease with this id from the `lease` table.
 pub(super) fn lease(
     table: &impl ReadableTable<Slice, Slice>,
     id: LeaseId,

@@ -1,12 +1,12 @@
-//! Changes the store: the one writer, holding its tables open for a whole batch of commands.
+//! The store's only writer, which keeps its tables open for a whole batch of commands.
 //!
-//! A command's changes gather under the next revision and can be read back at once;
-//! [`WriteTxn::end_revision`] closes the revision and hands out its events.
+//! A command's changes are collected under the next revision, and can be read back immediately.
+//! [`WriteTxn::end_revision`] completes the revision and returns its events.
 //!
 //! # Invariants
 //!
-//! - A command without changes does not make a revision.
-//! - A key hangs on at most one lease, and only while it exists.
+//! - A command without changes creates no revision.
+//! - A key is attached to at most one lease, and only while it exists.
 
 use std::ops::ControlFlow;
 
@@ -26,8 +26,8 @@ use super::tables::{self, CUR, LEASE, LEASE_KEY, META, REV};
 use super::view::{self, KeyEntry, KeyVisitor, Keys, RevKey, Slice, StoreView};
 use super::{KeyRange, LeaseRecord, RevisionEvents, StoreError};
 
-/// The one writer. What it did becomes visible as a whole when its closure succeeds, and is undone
-/// when it fails.
+/// The store's write transaction. Its changes become visible together when its closure succeeds,
+/// and are rolled back when it fails.
 pub struct WriteTxn<'txn> {
     pub(super) head: Head,
     pub(super) cur: RedbTable<'txn, Slice, Slice>,
@@ -37,7 +37,7 @@ pub struct WriteTxn<'txn> {
     pub(super) meta: RedbTable<'txn, Slice, Slice>,
     alarms: Vec<(NodeId, i32)>,
     marks: Marks,
-    /// A record of the cluster was set since the store has asked.
+    /// Whether a cluster metadata record was written since the store last cleared this flag.
     pub(super) has_set_record: bool,
     /// The events of the revision in progress.
     changes: Vec<Event>,
@@ -68,7 +68,7 @@ impl<'txn> WriteTxn<'txn> {
         })
     }
 
-    /// Makes the tables of a new file.
+    /// Creates the tables of a new file.
     pub(super) fn found(txn: &'txn WriteTransaction) -> Result<(), StoreError> {
         let mut meta = txn.open_table(META)?;
         meta.insert(FORMAT_KEY, format::encode_file_version(format::FILE_VERSION).as_slice())?;
@@ -77,12 +77,12 @@ impl<'txn> WriteTxn<'txn> {
         Self::open(txn).map(drop)
     }
 
-    /// Whether the last command has ended its revision.
+    /// Returns whether the last command has ended its revision.
     pub(super) const fn is_between_commands(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// The last thing before a commit: writes down how far it has come.
+    /// Writes the head record and the revision marks. This is the last step before a commit.
     pub(super) fn finish(&mut self) -> Result<(), StoreError> {
         self.marks.store(&mut self.meta)?;
         self.meta.insert(HEAD_KEY, self.head.encode().as_slice())?;
@@ -95,7 +95,8 @@ impl<'txn> WriteTxn<'txn> {
         Keys { cur: &self.cur, rev: &self.rev, compacted: self.head.compacted }
     }
 
-    /// Writes a key, on a lease that exists (or 0 for none). Detaches it from any other lease.
+    /// Writes a key and attaches it to `lease`, which must exist or be 0 for none. The key is
+    /// detached from any other lease.
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: i64) -> Result<(), StoreError> {
         let old = self.keys().newest(key)?;
         let at = self.next_position();
@@ -128,7 +129,7 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Deletes every key of the range, in key order, and says how many there were.
+    /// Deletes every key of the range, in key order, and returns their number.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StoreError> {
         let mut doomed = Vec::new();
         StoreView::visit(self, range, StoreView::revision(self), &mut |key, _| {
@@ -157,7 +158,8 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Ends the command's revision. `None` if it changed no key.
+    /// Completes the command's revision and returns its events, or `None` if the command changed no
+    /// key.
     pub fn end_revision(&mut self) -> Option<RevisionEvents> {
         if self.changes.is_empty() {
             return None;
@@ -167,7 +169,7 @@ impl<'txn> WriteTxn<'txn> {
         Some(RevisionEvents { revision: Revision::new(self.head.revision), events })
     }
 
-    /// Stores a lease that does not exist yet, or replaces what is known of it.
+    /// Creates or replaces the record of a lease.
     pub fn set_lease(&mut self, lease: &LeaseRecord) -> Result<(), StoreError> {
         let key = format::lease_key(lease.id.get());
         let value = LeaseValue { ttl_secs: lease.ttl_secs, remaining_secs: lease.remaining_secs };
@@ -175,7 +177,7 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Removes a lease and deletes the keys on it, in key order.
+    /// Removes a lease and deletes its attached keys, in key order.
     pub fn revoke_lease(&mut self, id: LeaseId) -> Result<(), StoreError> {
         for key in tables::lease_keys(&self.lease_key, id)? {
             self.delete(&key)?;
@@ -184,12 +186,12 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Alarms: (member, etcd's alarm type).
+    /// Returns the active alarms, each as the member and etcd's alarm type.
     pub fn alarms(&self) -> &[(NodeId, i32)] {
         &self.alarms
     }
 
-    /// Raises an alarm. Raising it twice is raising it once.
+    /// Raises an alarm, unless it is already active.
     pub fn raise_alarm(&mut self, member: NodeId, kind: i32) -> Result<(), StoreError> {
         if !self.alarms.contains(&(member, kind)) {
             let key = format::alarm_key(member, kind);
@@ -200,30 +202,31 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Clears an alarm and says whether it was raised.
+    /// Clears an alarm, and returns whether it was active.
     pub fn clear_alarm(&mut self, member: NodeId, kind: i32) -> Result<bool, StoreError> {
         let raised = self.meta.remove(format::alarm_key(member, kind).as_slice())?.is_some();
         self.alarms.retain(|alarm| *alarm != (member, kind));
         Ok(raised)
     }
 
-    /// Remembers the last applied entry: it stands or falls with the changes it made.
+    /// Records the id of the last applied entry, which is committed atomically with that entry's
+    /// changes.
     pub fn set_applied(&mut self, id: LogId) {
         self.head.applied = Some(id);
         self.marks.note(id.index, self.head.revision);
     }
 
-    /// The last applied entry.
+    /// Returns the id of the last applied entry.
     pub const fn applied(&self) -> Option<LogId> {
         self.head.applied
     }
 
-    /// Names the cluster this state belongs to.
+    /// Sets the id of the cluster that this state belongs to.
     pub const fn set_cluster_id(&mut self, id: ClusterId) {
         self.head.cluster = Some(id);
     }
 
-    /// Keeps the raft layer's membership with the state it belongs to. The bytes mean nothing here.
+    /// Stores Raft's membership together with the state. The store does not interpret the bytes.
     pub fn set_membership(&mut self, blob: &[u8]) -> Result<(), StoreError> {
         let record = format::encode_plain(Table::Meta, MEMBERSHIP_KEY, blob);
         self.meta.insert(MEMBERSHIP_KEY, record.as_slice())?;
@@ -235,7 +238,7 @@ impl<'txn> WriteTxn<'txn> {
         tables::membership(&self.meta)
     }
 
-    /// Keeps a record of the cluster about itself. The bytes mean nothing here.
+    /// Stores a cluster metadata record under `name`. The store does not interpret the bytes.
     pub fn set_record(&mut self, name: &str, blob: &[u8]) -> Result<(), StoreError> {
         self.has_set_record = true;
         let key = format::record_key(name);
@@ -251,12 +254,12 @@ impl<'txn> WriteTxn<'txn> {
 
     fn next_position(&self) -> RevisionPosition {
         let Ok(sub) = u32::try_from(self.changes.len()) else {
-            unreachable!("a command is far smaller than four thousand million changes")
+            unreachable!("a command makes far fewer than 2^32 changes")
         };
         RevisionPosition::new(self.head.revision + 1, sub)
     }
 
-    /// Writes a change into both tables.
+    /// Writes a change to the tables `rev` and `cur`.
     fn write(
         &mut self,
         key: &[u8],
@@ -269,7 +272,7 @@ impl<'txn> WriteTxn<'txn> {
         Ok(())
     }
 
-    /// Writes a change into the table of revisions. The caller brings `new` into the one of keys.
+    /// Writes a change to the `rev` table. The caller must write `new` to the `cur` table.
     pub(super) fn remember(
         &mut self,
         key: &[u8],
@@ -312,7 +315,8 @@ impl<'txn> WriteTxn<'txn> {
             let attachment = format::attachment_key(lease, key);
             let removed = self.lease_key.remove(attachment.as_slice())?;
             let Some(len) = removed.map(|record| record.value().len()) else {
-                let what = format!("key {} does not hang on its lease", key.escape_ascii());
+                let what =
+                    format!("key {} is missing from the keys of its lease", key.escape_ascii());
                 return Err(StoreError::damaged(Table::LeaseKey.name(), what));
             };
             self.shrink(attachment.len() + len);
@@ -330,7 +334,7 @@ impl<'txn> WriteTxn<'txn> {
 }
 
 impl StoreView for WriteTxn<'_> {
-    /// Counts the command under way, once it has changed something.
+    /// Returns the newest revision, which includes the current command once that has changed a key.
     fn revision(&self) -> Revision {
         Revision::new(self.head.revision + i64::from(!self.changes.is_empty()))
     }

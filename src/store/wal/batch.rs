@@ -1,94 +1,99 @@
 //! Decides when records are written, and which of them share one fsync.
 //!
-//! On an SD card the fsync is the cost, not the bytes: one fsync for ten records costs about as
-//! much as one for one. An idle cluster writes almost only lease renewals, whose clients wait for
-//! seconds; those may wait for company.
+//! On an SD card, the cost lies in the fsync rather than in the bytes: one fsync for ten records
+//! costs about as much as one for a single record. An idle cluster writes almost only lease
+//! renewals, whose clients allow several seconds, so these may wait for other records.
 //!
-//! # Company for urgent entries
+//! # Group commit for urgent entries
 //!
-//! Clients that were answered together come back together, a moment later. The first of them would
-//! start an fsync of its own, and keep the others waiting for all of it. So right after an fsync a
-//! batch waits for company: until it has half as many urgent records as that fsync answered and
-//! left waiting, but for no more than a quarter of the time it took. A lone client never waits, and
-//! one that comes at random hardly ever does: half of such records came while the fsync ran.
-//! PostgreSQL knows this as `commit_delay`. Waiting for all of them made every client as slow as
-//! the slowest one, and half of the fsync's time saved no more fsyncs than a quarter.
+//! Clients that receive their responses together send their next requests at nearly the same time.
+//! The first of them would start its own fsync, and the others would have to wait for all of it.
+//! Right after an fsync, a batch therefore waits until it has half as many urgent records as that
+//! fsync completed and left waiting, but for at most a quarter of the fsync's duration. A single
+//! client never waits. Clients that arrive at random rarely wait, because half of their records
+//! arrived while the fsync ran. PostgreSQL calls this `commit_delay`. In measurements, waiting for
+//! all records made every client as slow as the slowest one, and waiting for half of the fsync's
+//! duration saved no more fsyncs than a quarter.
 //!
-//! # A card that need not hurry
+//! # Deferred writes on the leader
 //!
-//! An entry is answered when a quorum has it, and for that the leader's own card is one too many:
-//! its followers write the same entry at the same time. So while a majority of other cards answers
-//! ([`Batcher::set_backed`]), a leader waits a little longer than they do ([`BatchPolicy::grace`]).
-//! Normally it hears within that time that they have the entry, and then its own copy has time
-//! ([`BatchPolicy::spared`]): most often something urgent takes it along. If they do not write in
-//! time, this card does, and the client has waited for the grace more.
+//! An entry is acknowledged when a quorum has it. The leader's own card is not needed for that,
+//! because its followers write the same entry at the same time. While the followers alone form a
+//! responsive majority ([`Batcher::set_backed`]), the leader therefore waits a little longer than
+//! they do ([`BatchPolicy::grace`]). Normally it learns within that time that they have the entry,
+//! and then defers its own write ([`BatchPolicy::spared`]), which usually joins the next urgent
+//! batch. If the followers do not write in time, the leader does, and the client has waited one
+//! grace period longer.
 //!
-//! Nothing is called durable for this: `Durable` still means this card, and openraft counts it as
-//! one. What changes is that for some seconds a renewal, and nothing else, is on a majority of
-//! cards and not on all of them.
+//! This does not weaken `Durable`, which still refers to the local card, and which openraft counts
+//! as one copy. The only effect is that a lease renewal may be on a majority of the cards, rather
+//! than on all of them, for a few seconds.
 //!
-//! # Shape
+//! # Structure
 //!
-//! A pure state machine. `handle` tells it what was appended and when, `writer` asks for the next
-//! [`WriterStep`] and does the I/O. Nothing here reads a clock, touches a file or blocks, so every
-//! timing case is an ordinary unit test.
+//! The batcher is a pure state machine. `handle` reports what was appended and when, and `writer`
+//! requests the next [`WriterStep`] and does the I/O. The module reads no clock, touches no file
+//! and never blocks, so every timing case is an ordinary unit test.
 //!
 //! # Invariants
 //!
-//! - A record becomes [`Durable`] only when an fsync that started *after* it was written returns.
-//! - Order is the order of appending ([`WriteSeq`], one per record), never the log index: votes and
-//!   truncations are records too, and after a truncation indexes go back.
-//! - At most one fsync is in flight. What arrives meanwhile forms the next batch: the slower the
-//!   card, the larger the batch, without tuning.
-//! - An urgent record, a vote or an explicit flush releases everything before it, after
-//!   [`COMPANY_WAIT_MAX`] at the latest. A lease-class record waits at most `BatchPolicy::linger`
-//!   from the oldest of its batch, and `BatchPolicy::grace` where others write it too, unless an
-//!   fsync is in flight.
-//! - What others have waits for `BatchPolicy::spared` at most, and not at all once they are no
-//!   quorum any more.
-//! - `RideAlong` alone never causes an fsync.
+//! - A record becomes [`Durable`] only when an fsync that started *after* it was written has
+//!   returned.
+//! - Records are ordered by when they were appended ([`WriteSeq`]), never by log index, because
+//!   votes and truncations are records too, and indexes go back after a truncation.
+//! - At most one fsync is in flight. The records that arrive meanwhile form the next batch, so a
+//!   slower card gets larger batches without any tuning.
+//! - An urgent record, a vote or an explicit flush causes all earlier records to be written within
+//!   [`COMPANY_WAIT_MAX`]. Unless an fsync is in flight, a lease-class record waits at most
+//!   `BatchPolicy::linger` from the oldest record of its batch, plus `BatchPolicy::grace` if the
+//!   followers form a majority.
+//! - A record that the followers have stored waits at most `BatchPolicy::spared`, and is written
+//!   immediately if they stop forming a majority.
+//! - `RideAlong` records alone never cause an fsync.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! Bytes (`frame`), and what happens when an fsync fails: that is final, see `writer`.
+//! `frame` encodes the records, and `writer` handles a failed fsync, which is permanent.
 
 use std::time::{Duration, Instant};
 
 use k3s_server_base::types::WriteSeq;
 
-/// Longest time that an urgent record waits for company, however long the fsync before it took.
+/// The longest time that an urgent record waits for a group commit, however long the previous fsync
+/// took.
 const COMPANY_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// The limits on a batch that is not urgent. It is written when the first limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchPolicy {
-    /// Longest time the oldest lease-class record may wait for company.
+    /// The longest time that the oldest lease-class record may wait for other records.
     pub linger: Duration,
     /// The extra time that a batch may wait to learn that a majority of other nodes has it.
     pub grace: Duration,
-    /// Longest time it may wait for company after that word.
+    /// The longest time that a batch may wait after a majority of other nodes has stored it.
     pub spared: Duration,
-    /// Most bytes to gather.
+    /// The batch size in bytes at which the batch is written without further waiting.
     pub bytes_max: u64,
 }
 
 /// The urgency with which a record must be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Written with the next batch. Losing such a record is harmless or only repeats work.
+    /// The record is written with the next batch, and never causes an fsync itself. Losing it is
+    /// harmless or only repeats work.
     RideAlong,
-    /// A client waits, but patiently: a lease renewal.
+    /// The record is a lease renewal, whose client tolerates a short delay.
     Lease,
-    /// A client waits.
+    /// A client is waiting, so the record is written as soon as possible.
     Urgent,
 }
 
 /// The writer's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriterStep {
-    /// Nothing must be written: wait until something is appended.
+    /// Wait until a record is appended, because nothing needs to be written.
     Idle,
-    /// Wait for company, but not past this instant.
+    /// Wait for more records, but at most until this time.
     WaitUntil(Instant),
     /// Write the batch now.
     Write,
@@ -98,26 +103,27 @@ pub enum WriterStep {
 
 /// Proof that an fsync covering this record, and all before it, has returned.
 ///
-/// The field is private and only [`Batcher::finished`] makes a new one, so code that acknowledges a
-/// write takes a `Durable` and cannot be called too early.
-#[must_use = "the caller that waits for this write must be told"]
+/// The field is private and only [`Batcher::finished`] creates a new value, so code that
+/// acknowledges a write takes a `Durable` and cannot be called too early.
+#[must_use = "the caller that waits for this write must be notified"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Durable(WriteSeq);
 
 impl Durable {
-    /// The last durable record. Counts from the opening of the log.
+    /// Returns the sequence number of the last durable record, counted from when the log was
+    /// opened.
     pub const fn upto(self) -> WriteSeq {
         self.0
     }
 }
 
-/// Gathers records into batches.
+/// The state machine that groups records into batches, and decides when each is written.
 #[derive(Debug)]
 pub struct Batcher {
     policy: BatchPolicy,
-    /// A majority of other cards is given the same entries, and answers.
+    /// Whether the followers alone form a responsive majority.
     backed: bool,
-    /// Records that no fsync has been started for.
+    /// The records for which no fsync has started yet.
     pending: Option<Pending>,
     in_flight: Option<InFlight>,
     durable: Durable,
@@ -131,7 +137,7 @@ struct Pending {
     /// The time of the first report that other nodes have the pending records.
     spared_since: Option<Instant>,
     bytes: u64,
-    /// Urgent records.
+    /// The number of urgent records.
     urgent: u32,
     release: bool,
 }
@@ -140,27 +146,27 @@ struct Pending {
 struct InFlight {
     last: WriteSeq,
     since: Instant,
-    /// Urgent records that it answers.
+    /// The number of urgent records that this fsync covers.
     urgent: u32,
 }
 
-/// The further records that a batch may wait for after an fsync.
+/// The group commit that the batch after an fsync may wait for.
 #[derive(Clone, Copy, Debug)]
 struct Company {
-    /// So many urgent records.
+    /// The number of urgent records at which the batch stops waiting.
     records: u32,
     until: Instant,
 }
 
 impl Batcher {
-    /// Starts with nothing pending and everything that was recovered durable: opening ends with an
-    /// fsync.
+    /// Creates a batcher with no pending records. All recovered records count as durable, because
+    /// opening the log ends with an fsync.
     pub const fn new(policy: BatchPolicy) -> Self {
         let durable = Durable(WriteSeq::new(0));
         Self { policy, backed: false, pending: None, in_flight: None, durable, company: None }
     }
 
-    /// A record of this size was appended.
+    /// Adds an appended record of `bytes` to the pending batch.
     pub fn accepted(&mut self, now: Instant, bytes: u64, urgency: Urgency) {
         let pending = self.pending.get_or_insert_default();
         pending.bytes = pending.bytes.saturating_add(bytes);
@@ -171,8 +177,8 @@ impl Batcher {
         pending.release |= self.policy.bytes_max <= pending.bytes;
     }
 
-    /// Whether a majority of other cards is given the same entries and answers. Once it does not,
-    /// this card is needed at once.
+    /// Sets whether the followers alone form a responsive majority. When they stop doing so,
+    /// deferred records are written immediately.
     pub fn set_backed(&mut self, backed: bool) {
         self.backed = backed;
         if let Some(pending) = &mut self.pending {
@@ -180,8 +186,9 @@ impl Batcher {
         }
     }
 
-    /// A majority of cards has everything appended so far, but for what arrived at `rest` and
-    /// later. Where this card is not needed for that quorum, no client waits for it any more.
+    /// Records that a majority has stored everything appended so far, except the records that
+    /// arrived at or after `rest`. If the followers alone form that majority, the local write may
+    /// be deferred.
     pub fn committed(&mut self, now: Instant, rest: Option<Instant>) {
         if let Some(pending) = self.pending.as_mut().filter(|_| self.backed)
             && let Some(since) = pending.waiting_since
@@ -192,7 +199,8 @@ impl Batcher {
         }
     }
 
-    /// A caller waits for everything appended so far.
+    /// Releases the pending batch for writing, because a caller is waiting for everything appended
+    /// so far.
     pub const fn flush(&mut self, now: Instant) {
         if let Some(pending) = &mut self.pending {
             pending.release = true;
@@ -231,8 +239,8 @@ impl Batcher {
         }
     }
 
-    /// The writer starts on records up to `last`. If `rest_bytes` remain, because they do not fit
-    /// the frame, they follow without lingering: they have waited long enough.
+    /// Records that the writer has started on the records up to `last`. Any `rest_bytes` that did
+    /// not fit into the frame are written next, without lingering again.
     pub fn started(&mut self, now: Instant, last: WriteSeq, rest_bytes: u64) {
         assert!(self.in_flight.is_none(), "a second fsync while one is in flight");
         assert!(self.durable.0 < last, "fsync for {last}, which is durable");
@@ -247,7 +255,7 @@ impl Batcher {
         self.in_flight = Some(InFlight { last, since: now, urgent });
     }
 
-    /// The running fsync returned success.
+    /// Records that the running fsync has succeeded, and returns the proof of durability.
     pub fn finished(&mut self, now: Instant) -> Durable {
         let Some(in_flight) = self.in_flight.take() else {
             unreachable!("an fsync returned that this batcher never started");
@@ -262,22 +270,22 @@ impl Batcher {
         self.durable
     }
 
-    /// The newest proof there is.
+    /// Returns the proof for the newest durable record.
     pub const fn durable(&self) -> Durable {
         self.durable
     }
 
-    /// Whether an fsync is running.
+    /// Returns whether an fsync is running.
     pub const fn is_in_flight(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// Whether nothing waits for an fsync to start.
+    /// Returns whether no records are waiting for an fsync to start.
     pub const fn is_empty(&self) -> bool {
         self.pending.is_none()
     }
 
-    /// Bytes that no started write covers.
+    /// Returns the size of the records whose write has not started yet.
     pub fn waiting_bytes(&self) -> u64 {
         self.pending.as_ref().map_or(0, |pending| pending.bytes)
     }
@@ -466,7 +474,7 @@ mod tests {
         batcher.committed(word, None);
         assert_eq!(batcher.step(word), WriterStep::WaitUntil(word + SPARED));
 
-        // The next ones have their own time, and do not prolong that of the first.
+        // Later renewals have their own deadline, and do not extend that of the first.
         let next = word + SPARED / 2;
         batcher.accepted(next, 10, Urgency::Lease);
         assert_eq!(batcher.step(next), WriterStep::WaitUntil(next + LINGER + GRACE));

@@ -1,7 +1,8 @@
-//! Says why the log cannot be opened, why it stopped, and what it refuses.
+//! The errors for opening the log, for a failed log, and for rejected appends.
 //!
-//! Grouped by what the caller does next: [`WalOpenError::Corrupt`] is repaired from peers or by the
-//! operator, [`WalOpenError::Identity`] is an operator's mistake, [`Failed`] stops the node.
+//! They are grouped by how the caller must react. [`WalOpenError::Corrupt`] is repaired from peers
+//! or by the operator, [`WalOpenError::Identity`] is an operator's mistake, and [`Failed`] stops
+//! the node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,13 +15,13 @@ use super::format::Defect;
 use k3s_server_base::limits::WAL_BLOCK_BYTES;
 use k3s_server_base::types::{LogId, SegmentNo};
 
-/// Bytes that were durable once and are not what was written.
+/// Corruption of log data that had already been durable.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{} is damaged at byte {offset}: {defect}", path.display())]
 pub struct Damage {
-    /// The slot, or the log's directory if a whole slot is missing.
+    /// The path of the slot, or of the log's directory if a whole slot is missing.
     pub path: PathBuf,
-    /// The segment in it, where its header can be read.
+    /// The number of the slot's segment, if its header is readable.
     pub segment: Option<SegmentNo>,
     /// The offset at which the damaged structure starts.
     pub offset: u64,
@@ -30,7 +31,7 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// The block it starts at.
+    /// Returns the block at which the damage starts.
     pub(super) fn block(&self) -> u32 {
         u32::try_from(self.offset / WAL_BLOCK_BYTES).unwrap_or(u32::MAX)
     }
@@ -39,38 +40,39 @@ impl Damage {
 /// An error opening the log.
 #[derive(Debug, Error)]
 pub enum WalOpenError {
-    /// Something acknowledged may be lost: this node must not vote or acknowledge with this log.
+    /// Acknowledged data may be lost, so the node must not vote or acknowledge entries with this
+    /// log.
     #[error("write-ahead log: {0}")]
     Corrupt(Box<Damage>),
-    /// Another node's log, or another cluster's.
+    /// The log belongs to another node or another cluster.
     #[error(
         "{} belongs to node {} of cluster {}, expected node {} of cluster {}",
         path.display(), found.node, found.cluster, expected.node, expected.cluster
     )]
     Identity {
-        /// The slot.
+        /// The path of the slot.
         path: PathBuf,
         /// The identity found in the log.
         found: LogIdentity,
-        /// The node that asks.
+        /// The identity of the node that opens the log.
         expected: LogIdentity,
     },
-    /// Written by a newer release.
+    /// The log was written by a newer release.
     #[error("{} has log format {found}, this release reads up to {}", path.display(), super::format::FORMAT_VERSION)]
     Version {
-        /// The slot.
+        /// The path of the slot.
         path: PathBuf,
         /// The format version found in the log.
         found: u32,
     },
-    /// The file system refused something.
+    /// A file system operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
         /// The operation that failed.
         action: &'static str,
-        /// On what.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The error of the system call.
         source: io::Error,
     },
 }
@@ -92,14 +94,15 @@ impl WalOpenError {
 /// A permanent failure, after which the log accepts and acknowledges nothing.
 #[derive(Clone, Debug, Error)]
 pub enum Failed {
-    /// A write or an fsync failed. What it covered may or may not be on the card.
-    #[error("cannot {action} {}: {source}; stopping so that nothing unsafe is acknowledged", path.display())]
+    /// A write or an fsync failed. The affected records may or may not be on the card.
+    #[error("cannot {action} {}: {source}; stopping to avoid acknowledging writes that are not \
+         durable", path.display())]
     Io {
         /// The operation that failed.
         action: &'static str,
-        /// On what.
+        /// The file on which the operation failed.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The error of the system call.
         source: Arc<io::Error>,
     },
     /// The log was closed, or its writer is gone.
@@ -108,7 +111,7 @@ pub enum Failed {
 }
 
 impl Failed {
-    /// Whether the card is full.
+    /// Returns whether the failure was caused by a full card.
     pub(super) fn is_for_lack_of_room(&self) -> bool {
         match self {
             Self::Io { source, .. } => {
@@ -131,17 +134,17 @@ pub enum AppendRefused {
     /// The entry does not continue the log.
     #[error("entry {found} does not continue a log that ends at {last}")]
     Gap {
-        /// The entry.
+        /// The id of the rejected entry.
         found: LogId,
-        /// The log's end.
+        /// The id of the log's last entry.
         last: LogId,
     },
-    /// No frame can hold it.
-    #[error("record of {found} bytes, expected at most {expected}")]
+    /// The record is too large for a frame.
+    #[error("a log record has {found} bytes, expected at most {expected}")]
     TooLarge {
         /// The actual size in bytes.
         found: usize,
-        /// The limit.
+        /// The maximum size in bytes.
         expected: usize,
     },
 }

@@ -1,10 +1,9 @@
-//! Defines every byte of a log file: slot header, frame header, records; and validates them when
-//! reading.
+//! Encodes, decodes and validates the slot headers, frame headers and records of a log file.
 //!
-//! A log file (a *slot*) is a row of 4 KiB blocks. The first is the slot's header, the last has
-//! room for a copy of it; every other block belongs to a *frame*: one batch of records, aligned,
-//! zero-padded, written once in a generation of the slot. All numbers are little-endian. The frames
-//! of a segment have the version of its header.
+//! A log file (a *slot*) is a sequence of 4 KiB blocks. The first holds the slot's header, and the
+//! last is reserved for a copy of it. Every other block belongs to a *frame*, which is one batch of
+//! records. A frame is aligned, padded with zeros, and written once in each generation of the slot.
+//! All numbers are little-endian. The frames of a segment have the version of its header.
 //!
 //! ```text
 //! slot header (first 180 bytes of block 0, or of the last block: see `recovery`)
@@ -21,18 +20,17 @@
 //!
 //! # Invariants
 //!
-//! - The frame header's checksum covers the payload's checksum, so one number stands for the whole
-//!   frame. It is the next frame's `chain`: a frame is valid only after the very frame it was
-//!   written after.
-//! - Segment, generation and block are under the checksum: a stale, copied or misdirected frame is
-//!   not valid anywhere but where it was written, in the generation of the slot in which it was
-//!   written.
-//! - Decoding never panics and never allocates more than a frame's limit, whatever the bytes.
-//! - Version 1 never changes (golden bytes in the tests).
+//! - The frame header's checksum covers the payload's checksum, so one number identifies the whole
+//!   frame. That number is the next frame's `chain`, so a frame is valid only after its original
+//!   predecessor.
+//! - The checksum covers the segment, the generation and the block, so a stale, copied or
+//!   misdirected frame is invalid.
+//! - Decoding never panics and never allocates more than a frame's limit, for any input.
+//! - Version 1 never changes (golden tests check this).
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! What a frame's position in the sequence means (`recovery`), and any I/O.
+//! This module does no I/O. `recovery` interprets a frame's position in the sequence.
 
 use thiserror::Error;
 
@@ -40,22 +38,24 @@ use super::{HardState, LogIdentity, LogRecord};
 use k3s_server_base::limits::{WAL_BLOCK_BYTES, WAL_FRAME_BYTES_MAX};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, SegmentNo, Term, Vote};
 
-/// The block size as a length in memory.
+/// The size of a log block, as a `usize`.
 pub const BLOCK: usize = 4096;
 const _: () = assert!(BLOCK as u64 == WAL_BLOCK_BYTES);
 
-/// Bytes of a frame before its payload.
+/// The length of a frame's header, which precedes its payload.
 pub const FRAME_HEADER_BYTES: usize = 64;
 
-/// Version written by this build, and the newest it reads.
+/// The log format that this release writes, which is also the newest that it reads.
 pub const FORMAT_VERSION: u8 = 1;
 
-/// Most raw payload a frame may declare; a bound before anything is allocated.
+/// The largest uncompressed payload that a frame may declare. It is checked before any memory is
+/// allocated.
 pub const RAW_BYTES_MAX: usize = 3 << 20;
 const _: () = assert!(RAW_BYTES_MAX as u64 == WAL_FRAME_BYTES_MAX);
 
-/// Indexes, segments and frames are counted from 0 or 1; at a million a second this takes 146,000
-/// years. Numbers read from a file stay below, so that the next one always exists.
+/// The exclusive upper bound for indexes, segment numbers and frame numbers that are read from a
+/// file, which ensures that incrementing one never overflows. At a million per second, reaching it
+/// would take 146,000 years.
 const NUMBER_END: u64 = 1 << 62;
 
 const SLOT_MAGIC: [u8; 8] = *b"K3SWALS1";
@@ -66,136 +66,138 @@ const FRAME_CRC_AT: usize = 60;
 /// A defect in the bytes of a header, frame or record.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Defect {
-    /// Fewer bytes than the fixed part, or than the length field promises.
-    #[error("{found} bytes, expected at least {expected}")]
+    /// The data is shorter than its fixed part or its declared length.
+    #[error("the data has {found} bytes, expected at least {expected}")]
     Short {
-        /// Bytes there are.
+        /// The number of available bytes.
         found: usize,
-        /// Bytes needed.
+        /// The number of required bytes.
         expected: usize,
     },
-    /// Not the first bytes of such a structure.
-    #[error("no magic number: found {found:08x}")]
+    /// The data does not start with the magic number of a header.
+    #[error("invalid magic number {found:08x}")]
     Magic {
-        /// The first four bytes, as they stand in the file.
+        /// The first four bytes of the data.
         found: u32,
     },
-    /// Written by a newer release.
-    #[error("format version {found}, this release reads up to {FORMAT_VERSION}")]
+    /// The data was written by a newer release.
+    #[error("the format version is {found}, but this release reads up to {FORMAT_VERSION}")]
     Version {
-        /// The version field.
+        /// The format version in the header.
         found: u32,
     },
-    /// The header's own checksum differs.
+    /// The header's checksum does not match.
     #[error("header checksum {found:08x}, expected {expected:08x}")]
     HeaderChecksum {
-        /// The value in the header.
+        /// The checksum that is stored in the header.
         found: u32,
-        /// Computed.
+        /// The checksum that was computed from the header.
         expected: u32,
     },
-    /// The payload's checksum differs.
+    /// The payload's checksum does not match.
     #[error("payload checksum {found:08x}, expected {expected:08x}")]
     PayloadChecksum {
-        /// Computed.
+        /// The checksum that was computed from the payload.
         found: u32,
-        /// The value stored in the header.
+        /// The checksum that is stored in the header.
         expected: u32,
     },
-    /// A length that no frame may have.
-    #[error("length {found}, expected at most {expected}")]
+    /// A length field exceeds its limit.
+    #[error("a length field is {found}, expected at most {expected}")]
     Length {
-        /// The length field.
+        /// The value of the length field.
         found: usize,
-        /// The limit.
+        /// The largest valid length.
         expected: usize,
     },
-    /// A frame of another generation of this slot.
-    #[error("generation {found:x}, expected {expected:x}")]
+    /// The frame belongs to another generation of this slot.
+    #[error("the frame has generation {found:x}, expected {expected:x}")]
     Generation {
-        /// The value in the frame.
+        /// The generation in the frame.
         found: u64,
-        /// The value in the slot's header.
+        /// The generation in the slot's header.
         expected: u64,
     },
-    /// A frame that belongs elsewhere.
+    /// The frame was written for another position in the log.
     #[error(
         "frame of segment {found_segment} block {found_block}, expected segment {segment} block {block}"
     )]
     Misplaced {
-        /// Segment in the frame.
+        /// The segment number in the frame.
         found_segment: u64,
-        /// Block in the frame.
+        /// The block number in the frame.
         found_block: u32,
-        /// Segment it was read from.
+        /// The segment from which the frame was read.
         segment: u64,
-        /// Block it was read from.
+        /// The block from which the frame was read.
         block: u32,
     },
     /// Frames were lost before this one.
-    #[error("frame {found}, expected frame {expected}")]
+    #[error("found frame {found}, expected frame {expected}")]
     Sequence {
-        /// The value in the frame or header.
+        /// The sequence number in the frame or segment header.
         found: u64,
-        /// The one that should follow.
+        /// The sequence number that should come next.
         expected: u64,
     },
     /// The frame was written after a different frame than the one that precedes it.
-    #[error("follows a frame with checksum {found:08x}, expected {expected:08x}")]
+    #[error(
+        "the frame was written after a frame with checksum {found:08x}, expected {expected:08x}"
+    )]
     Chain {
-        /// The value in the frame or header.
+        /// The predecessor's checksum that is stored in the frame or segment header.
         found: u32,
         /// The checksum of the preceding frame.
         expected: u32,
     },
-    /// The payload does not decompress to the length promised.
+    /// The payload does not decompress to its declared length.
     #[error("payload does not decompress to {expected} bytes")]
     Compression {
-        /// The raw length promised.
+        /// The declared uncompressed length.
         expected: usize,
     },
-    /// A record of an unknown kind.
+    /// A record has an unknown kind.
     #[error("unknown record kind {found}")]
     Kind {
         /// The kind byte.
         found: u8,
     },
-    /// More or fewer records than the frame promises.
-    #[error("{found} records, expected {expected}")]
+    /// The frame has more or fewer records than its header declares.
+    #[error("the frame has {found} records, expected {expected}")]
     Count {
-        /// Records there are.
+        /// The number of records that were found.
         found: u32,
-        /// Records promised.
+        /// The number of records that the header declares.
         expected: u32,
     },
-    /// Frames that only a segment has, in a slot whose header is an earlier one.
-    #[error("header is not that of segment {expected}, whose frames follow it")]
+    /// The slot contains frames of a segment that is newer than its header.
+    #[error("the header is outdated: the frames after it belong to segment {expected}")]
     OldHeader {
         /// The segment of the frames.
         expected: SegmentNo,
     },
-    /// A counter that no log ever reaches.
-    #[error("number {found}, expected less than {NUMBER_END}")]
+    /// An index or sequence number is implausibly large.
+    #[error("an index or sequence number is {found}, expected less than {NUMBER_END}")]
     Number {
         /// The stored value.
         found: u64,
     },
-    /// An entry that does not continue the log.
-    #[error("entry {found} after {last}")]
+    /// An entry does not continue the log.
+    #[error("entry {found} does not continue a log that ends at {last}")]
     Gap {
-        /// The entry.
+        /// The id of the entry.
         found: LogId,
-        /// The log's end before it.
+        /// The id of the entry before it.
         last: LogId,
     },
-    /// A segment between two others, or the first one needed, is not there.
+    /// A required segment is missing, either the oldest one or one between two others.
     #[error("segment {expected} is missing")]
     Missing {
         /// The expected segment number.
         expected: SegmentNo,
     },
-    /// A frame does not hold the entry that it held when it was written.
-    #[error("no entry {expected}")]
+    /// A frame lacks an entry that it contained when it was written.
+    #[error("entry {expected} is missing from its frame")]
     NoEntry {
         /// The expected log index.
         expected: LogIndex,
@@ -206,8 +208,8 @@ pub enum Defect {
         /// The segment number that was found.
         found: SegmentNo,
     },
-    /// The card does not give it back, not even at the second attempt.
-    #[error("cannot be read: {}", std::io::Error::from_raw_os_error(*code))]
+    /// The card returned a read error, also when the read was retried.
+    #[error("the read failed: {}", std::io::Error::from_raw_os_error(*code))]
     Unreadable {
         /// The kernel's error number.
         code: i32,
@@ -215,9 +217,9 @@ pub enum Defect {
     /// The file is shorter than its header says.
     #[error("file is {found} bytes, expected {expected}")]
     FileLength {
-        /// The file's length.
+        /// The actual length of the file.
         found: u64,
-        /// The header's.
+        /// The length that the header declares.
         expected: u64,
     },
 }
@@ -225,86 +227,87 @@ pub enum Defect {
 /// The contents of block 0 of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotHeader {
-    /// Zero-filled and durable, ready to become a segment.
+    /// The slot is durably filled with zeros, and is ready to become a segment.
     Spare {
         /// The cluster and node that own the log.
         identity: LogIdentity,
-        /// Length of the file.
+        /// The length of the slot's file.
         slot_bytes: u64,
     },
-    /// One generation of the slot.
+    /// The slot holds a segment.
     Segment(SegmentHeader),
 }
 
-/// Start of a segment: enough to begin replaying here, so any prefix of the log can be dropped.
+/// The header of a segment. It holds enough state to start a replay there, so any earlier segments
+/// can be dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// The cluster and node that own the log.
     pub identity: LogIdentity,
-    /// Position among segments.
+    /// The segment's number in the sequence of segments.
     pub segment: SegmentNo,
-    /// Random; every frame of this use of the slot carries it.
+    /// A random number that identifies this use of the slot, and is repeated in each of its frames.
     pub generation: u64,
-    /// Length of the file.
+    /// The length of the slot's file.
     pub slot_bytes: u64,
-    /// The oldest segment that replaying needs.
+    /// The oldest segment that a replay needs.
     pub oldest_live: SegmentNo,
-    /// Sequence number of the frame that replaying expects first.
+    /// The sequence number of the first frame that a replay expects.
     pub first_seq: u64,
-    /// Checksum of the frame before that one.
+    /// The checksum of the frame before the first one.
     pub chain: u32,
-    /// Everything Raft must remember as of the frame before that one. So the first index of this
-    /// segment is the one after `state.last`.
+    /// Raft's hard state before the first frame. The segment's first entry is therefore the one
+    /// after `state.last`.
     pub state: HardState,
 }
 
 /// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Properties.
+    /// The frame's flags.
     pub flags: FrameFlags,
-    /// Bytes of payload in the file.
+    /// The length of the payload in the file.
     pub payload_bytes: usize,
-    /// Bytes of payload after decompression.
+    /// The length of the payload after decompression.
     pub raw_bytes: usize,
-    /// Records in it.
+    /// The number of records in the frame.
     pub records: u32,
-    /// Checksum of the frame before it.
+    /// The checksum of the preceding frame.
     pub chain: u32,
     /// The sequence number, one more than that of the preceding frame.
     pub seq: u64,
-    /// The slot's generation it belongs to.
+    /// The generation of the slot when the frame was written.
     pub generation: u64,
-    /// The segment it belongs to.
+    /// The segment that the frame belongs to.
     pub segment: SegmentNo,
-    /// The block it starts at.
+    /// The block at which the frame starts.
     pub block: u32,
-    /// Checksum of the payload as it stands in the file.
+    /// The checksum of the payload as it is stored in the file.
     pub payload_crc: u32,
     /// The number of immediately preceding frames whose records this frame repeats; usually 0.
     pub replaces: u16,
     /// The value of `chain` in the first replaced frame.
     pub replaced_chain: u32,
-    /// Checksum of all of the above.
+    /// The checksum of all other fields of the header.
     pub crc: u32,
 }
 
-/// Properties of a frame.
+/// The flags of a frame, which mark compression and a clean shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameFlags(u8);
 
 impl FrameFlags {
     /// The payload is LZ4-compressed.
     pub const LZ4: Self = Self(1);
-    /// The last frame of an orderly stop.
+    /// The frame is the last one of a clean shutdown.
     pub const CLOSE: Self = Self(2);
 
-    /// Whether all of `other` is set.
+    /// Returns whether all flags of `other` are set.
     pub const fn has(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Both.
+    /// Returns the union of both sets of flags.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -314,15 +317,15 @@ impl FrameFlags {
 /// The position of a frame in the log, which is known when the frame is sealed.
 #[derive(Clone, Copy, Debug)]
 pub struct FramePosition {
-    /// The segment.
+    /// The segment that the frame belongs to.
     pub segment: SegmentNo,
     /// The generation of the frame's slot.
     pub generation: u64,
-    /// Block within the slot.
+    /// The block at which the frame starts in its slot.
     pub block: u32,
-    /// Frame number.
+    /// The frame's sequence number.
     pub seq: u64,
-    /// Checksum of the frame before it.
+    /// The checksum of the preceding frame.
     pub chain: u32,
     /// The value for [`FrameHeader::replaces`].
     pub replaces: u16,
@@ -331,7 +334,7 @@ pub struct FramePosition {
 }
 
 impl SlotHeader {
-    /// Fills one block.
+    /// Encodes the header into the first 4 KiB of `block`.
     pub fn encode(&self, block: &mut [u8]) {
         let block = &mut block[..BLOCK];
         block.fill(0);
@@ -359,7 +362,7 @@ impl SlotHeader {
         put_u32(block, SLOT_CRC_AT, crc);
     }
 
-    /// Reads the beginning of block 0.
+    /// Decodes and verifies a slot header at the start of `block`.
     pub fn decode(block: &[u8]) -> Result<Self, Defect> {
         need(block, SLOT_CRC_AT + 4)?;
         if block[..8] != SLOT_MAGIC {
@@ -399,7 +402,7 @@ impl SlotHeader {
         }
     }
 
-    /// Length the file must have.
+    /// Returns the length that the slot's file must have.
     pub const fn slot_bytes(&self) -> u64 {
         match self {
             Self::Spare { slot_bytes, .. } => *slot_bytes,
@@ -409,7 +412,7 @@ impl SlotHeader {
 }
 
 impl FrameHeader {
-    /// Reads a frame's header. The payload is not looked at.
+    /// Decodes and verifies a frame's header, without reading the payload.
     pub fn decode(bytes: &[u8]) -> Result<Self, Defect> {
         need(bytes, FRAME_HEADER_BYTES)?;
         if bytes[..4] != FRAME_MAGIC {
@@ -441,8 +444,7 @@ impl FrameHeader {
         Ok(header)
     }
 
-    /// Whether it stands where it was written, in the generation of the slot in which it was
-    /// written.
+    /// Checks that the frame was written for this generation, segment and block.
     pub fn check_place(
         &self,
         generation: u64,
@@ -463,7 +465,7 @@ impl FrameHeader {
         Ok(())
     }
 
-    /// Whether it is the frame that follows.
+    /// Checks that the frame has the expected sequence number and predecessor.
     pub const fn check_order(&self, seq: u64, chain: u32) -> Result<(), Defect> {
         if self.seq != seq {
             return Err(Defect::Sequence { found: self.seq, expected: seq });
@@ -474,13 +476,14 @@ impl FrameHeader {
         Ok(())
     }
 
-    /// Whether it repeats the frame with this number, which was chained to this checksum.
+    /// Returns whether this frame repeats the frame with number `seq`, whose predecessor had the
+    /// checksum `chain`.
     pub fn repeats(&self, seq: u64, chain: u32) -> bool {
         self.first_repeated() == Some(seq) && self.replaced_chain == chain
     }
 
-    /// Number of the frame that comes first when replaying begins here, and what it is chained to:
-    /// the frame itself, or the first it can stand in for.
+    /// Returns the sequence number and chain value with which a replay starts at this frame. They
+    /// are those of the first frame that it repeats, or else its own.
     pub fn start(&self) -> (u64, u32) {
         match self.first_repeated() {
             Some(first) => (first, self.replaced_chain),
@@ -488,7 +491,7 @@ impl FrameHeader {
         }
     }
 
-    /// Whether it repeats a frame before this number.
+    /// Returns whether this frame repeats a frame with a number below `seq`.
     pub fn repeats_older_than(&self, seq: u64) -> bool {
         self.first_repeated().is_some_and(|first| first < seq)
     }
@@ -497,12 +500,13 @@ impl FrameHeader {
         (self.replaces != 0).then(|| self.seq.checked_sub(u64::from(self.replaces)))?
     }
 
-    /// Blocks the frame takes in the file.
+    /// Returns the number of blocks that the frame occupies.
     pub fn blocks(&self) -> u32 {
         blocks_for(self.payload_bytes)
     }
 
-    /// Checks the payload and appends its raw bytes to `raw`. `frame` starts at the header.
+    /// Verifies the payload and appends its uncompressed bytes to `raw`. `frame` must start at the
+    /// header.
     pub fn payload(&self, frame: &[u8], raw: &mut Vec<u8>) -> Result<(), Defect> {
         need(frame, FRAME_HEADER_BYTES + self.payload_bytes)?;
         let payload = &frame[FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + self.payload_bytes];
@@ -523,7 +527,7 @@ impl FrameHeader {
     }
 }
 
-/// Reads one whole frame from untrusted bytes: header, payload, every record.
+/// Decodes and verifies a whole frame, with all its records, from untrusted bytes.
 pub fn decode_frame(bytes: &[u8]) -> Result<(FrameHeader, Vec<LogRecord>), Defect> {
     let header = FrameHeader::decode(bytes)?;
     let mut raw = Vec::new();
@@ -534,7 +538,7 @@ pub fn decode_frame(bytes: &[u8]) -> Result<(FrameHeader, Vec<LogRecord>), Defec
     Ok((header, records))
 }
 
-/// Blocks a frame with this much payload takes in the file.
+/// Returns the number of blocks that a frame with this payload length occupies.
 pub fn blocks_for(payload_bytes: usize) -> u32 {
     to_u32((FRAME_HEADER_BYTES + payload_bytes).div_ceil(BLOCK))
 }
@@ -581,7 +585,7 @@ impl<'a> From<&'a LogRecord> for RecordRef<'a> {
     }
 }
 
-/// Kind bytes are for ever: a number is never reused.
+/// The kind bytes of records. They are part of the stored format, so a number is never reused.
 mod kind {
     pub(super) const ENTRY: u8 = 1;
     pub(super) const VOTE: u8 = 2;
@@ -593,7 +597,7 @@ mod kind {
 const LOG_ID_BYTES: usize = 24;
 const ENTRY_HEADER_BYTES: usize = 1 + LOG_ID_BYTES + 4;
 
-/// Bytes a record takes in a payload.
+/// Returns the encoded length of a record.
 pub fn record_bytes(record: &LogRecord) -> usize {
     match record {
         LogRecord::Entry { payload, .. } => ENTRY_HEADER_BYTES + payload.len(),
@@ -603,7 +607,7 @@ pub fn record_bytes(record: &LogRecord) -> usize {
     }
 }
 
-/// Appends one record.
+/// Appends the encoding of a record to `out`.
 pub fn encode_record(record: &LogRecord, out: &mut Vec<u8>) {
     match record {
         LogRecord::Entry { id, payload } => {
@@ -634,8 +638,8 @@ pub fn encode_record(record: &LogRecord, out: &mut Vec<u8>) {
     }
 }
 
-/// The records of a raw payload, which must hold exactly `expected` of them. Stops after the first
-/// defect.
+/// Returns an iterator over the records of an uncompressed payload, which must hold exactly
+/// `expected` of them. It stops after the first defect.
 pub fn records(raw: &[u8], expected: u32) -> Records<'_> {
     Records { rest: raw, found: 0, expected, failed: false }
 }
@@ -711,7 +715,7 @@ fn take_log_id(rest: &mut &[u8]) -> Result<LogId, Defect> {
     log_id_at(take(rest, LOG_ID_BYTES)?, 0)
 }
 
-/// Writes a frame's header over the first bytes of `frame`, whose payload is in place; returns the
+/// Writes the header at the start of `frame`, which already contains the payload. Returns the
 /// checksum that the next frame chains to.
 pub(super) fn seal_frame(
     frame: &mut [u8],
@@ -828,7 +832,8 @@ fn length_at(bytes: &[u8], at: usize) -> Result<usize, Defect> {
     Ok(length)
 }
 
-/// Lengths in a frame are far below 4 GiB: `RAW_BYTES_MAX` bounds them before they come here.
+/// Converts a length within a frame, which `RAW_BYTES_MAX` has already limited to far less than 4
+/// GiB.
 fn to_u32(length: usize) -> u32 {
     match u32::try_from(length) {
         Ok(length) => length,

@@ -1,7 +1,8 @@
-//! Builds one frame in memory: records are encoded once, into the buffer that is written.
+//! Builds a frame in memory. Records are encoded once, directly into the buffer that is written.
 //!
-//! The buffer reserves a block in front for a segment header, so that a fresh segment's header and
-//! first frame are one write, and the frame header's bytes, so that sealing a frame copies nothing.
+//! The buffer reserves a leading block for a segment header, so that a new segment's header and
+//! first frame take one write. It also reserves the frame header, so that sealing a frame copies
+//! nothing.
 
 use super::LogRecord;
 use super::format::{
@@ -11,21 +12,23 @@ use super::format::{
 
 const PAYLOAD_AT: usize = BLOCK + FRAME_HEADER_BYTES;
 
-/// A buffer larger than this is not kept for reuse: one large batch must not cost its memory for
-/// ever.
+/// The largest buffer that is kept for reuse, so that one large batch does not hold its memory
+/// permanently.
 const KEPT_BYTES_MAX: usize = 512 << 10;
 
-/// Raw payload of one frame. Slots may be smaller than usual in tests.
+/// Returns the largest uncompressed payload of a frame. It depends on the slot size, which may be
+/// smaller in tests.
 pub(super) fn frame_raw_max(segment_bytes: u64) -> usize {
-    // Header, copy of the header, and the frame's own header must fit beside it.
+    // The slot header, its copy and the frame header must also fit into the slot.
     let segment = usize::try_from(segment_bytes).unwrap_or(usize::MAX);
     RAW_BYTES_MAX.min(segment.saturating_sub(2 * BLOCK)) - FRAME_HEADER_BYTES
 }
 
-/// A frame being built, then written.
+/// The buffer in which a frame is built, and from which it is written.
 #[derive(Debug)]
 pub(super) struct FrameBuffer {
-    /// Room for a segment header, room for the frame header, payload, padding.
+    /// The space for a segment header and the frame header, followed by the payload and the
+    /// padding.
     bytes: Vec<u8>,
     payload_bytes: usize,
     raw_bytes: usize,
@@ -44,7 +47,7 @@ impl FrameBuffer {
         }
     }
 
-    /// Empties it for the next frame.
+    /// Empties the buffer for the next frame.
     pub(super) fn clear(&mut self) {
         if KEPT_BYTES_MAX < self.bytes.capacity() {
             self.bytes = Vec::new();
@@ -62,7 +65,7 @@ impl FrameBuffer {
         self.raw_bytes = self.payload_bytes;
     }
 
-    /// Takes records that are encoded already.
+    /// Appends records that are already encoded.
     pub(super) fn push_raw(&mut self, raw: &[u8], records: u32) {
         self.bytes.extend_from_slice(raw);
         self.records += records;
@@ -82,13 +85,13 @@ impl FrameBuffer {
         self.records
     }
 
-    /// Blocks it takes in the file.
+    /// Returns the number of blocks that the frame occupies.
     pub(super) fn blocks(&self) -> u32 {
         blocks_for(self.payload_bytes)
     }
 
-    /// Compresses the payload if that saves a block; `scratch` becomes the buffer, and the buffer
-    /// scratch.
+    /// Compresses the payload if that saves a block. In that case, the buffer is swapped with
+    /// `scratch`.
     pub(super) fn compress(&mut self, scratch: &mut Vec<u8>) {
         let blocks = self.blocks();
         if blocks == 1 || self.flags.has(FrameFlags::LZ4) {
@@ -111,7 +114,8 @@ impl FrameBuffer {
         }
     }
 
-    /// Pads and checksums the frame for its place; returns what the next frame chains to.
+    /// Pads the frame and writes its header for the position `place`. Returns the checksum that the
+    /// next frame chains to.
     pub(super) fn seal(&mut self, place: &FramePosition) -> u32 {
         let end = BLOCK + self.blocks() as usize * BLOCK;
         self.bytes.truncate(PAYLOAD_AT + self.payload_bytes);
@@ -126,12 +130,12 @@ impl FrameBuffer {
         )
     }
 
-    /// The sealed frame.
+    /// Returns the bytes of the sealed frame.
     pub(super) fn frame(&self) -> &[u8] {
         &self.bytes[BLOCK..]
     }
 
-    /// The sealed frame with its segment's header in front.
+    /// Returns the bytes of the sealed frame, preceded by its segment's header.
     pub(super) fn with_segment_header(&mut self, header: SegmentHeader) -> &[u8] {
         SlotHeader::Segment(header).encode(&mut self.bytes);
         &self.bytes

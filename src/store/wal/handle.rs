@@ -1,16 +1,16 @@
-//! The log as its users see it, and the state it shares with the writer and the filler.
+//! The public handle of the log, and the state that it shares with the writer and the slot filler.
 //!
-//! # Shape
+//! # Structure
 //!
-//! One mutex around [`State`], held for moments: appending copies bytes into the frame being
-//! gathered, the writer takes whole frames out. No I/O and no callback happens under it.
+//! One mutex protects [`State`], and is held only briefly. An append copies bytes into the current
+//! frame, and the writer takes out whole frames. No I/O and no callback runs under the mutex.
 //!
 //! # Invariants
 //!
-//! - A record is encoded, counted and visible to readers in one step, so every order is the same
-//!   order.
-//! - Callbacks run in the order of their records, success or failure.
-//! - Once failed, always failed.
+//! - A record is encoded, counted and made visible to readers in one step, so all of them see the
+//!   same order.
+//! - Callbacks run in the order of their records, on both success and failure.
+//! - A failure is permanent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -41,7 +41,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::limits::{self, WAL_RECORD_BYTES_MAX};
 use k3s_server_base::types::{LogIndex, SegmentNo, WriteSeq};
 
-/// Called once, when the records it was appended with are durable, or will never be.
+/// A callback that runs once, when the records of its append are durable or the log has failed.
 type Done = Box<dyn FnOnce(Result<Durable, Failed>) + Send>;
 
 /// A handle to the log. Clones share it; when the last is dropped, the log closes.
@@ -66,8 +66,8 @@ impl Drop for CloseOnDrop {
 }
 
 impl Wal {
-    /// Opens the log in a directory, or makes one. Everything recovered is durable when this
-    /// returns. Nothing appended is written until the [`Writer`] runs.
+    /// Opens the log in a directory, or creates one. All recovered records are durable when this
+    /// returns. New records are not written until the [`Writer`] runs.
     pub async fn open(
         env: &Env,
         dir: &Path,
@@ -121,12 +121,13 @@ impl Wal {
         Ok((wal, recovery, Writer { core, filler }))
     }
 
-    /// Takes records, in order. They are visible to [`Wal::entries`] and [`Wal::hard_state`] when
-    /// this returns; `done` is called once, when all of them are durable or the log failed. If they
-    /// are refused, nothing was changed and `done` is dropped.
+    /// Appends records in order. They are visible to [`Wal::entries`] and [`Wal::hard_state`] when
+    /// this returns. `done` is called once, when all of them are durable or the log has failed. If
+    /// the records are rejected, nothing changes and `done` is dropped.
     ///
-    /// Votes are always urgent; without entries or votes, nothing is: a truncation or a purge waits
-    /// for company. Records of one call that fit one frame survive a crash together or not at all.
+    /// `urgency` applies only to entries. Votes are always urgent, while commit marks, truncations
+    /// and purges wait for the next batch. The records of one call are crash-atomic if they fit
+    /// into one frame.
     pub fn append(
         &self,
         records: Vec<LogRecord>,
@@ -174,11 +175,14 @@ impl Wal {
         let answer = state.refusal().map(Err).or_else(|| state.idle().map(Ok));
         if answer.is_none() {
             state.batcher.flush(self.shared.env.clock.now());
-            // The receiver may be gone; then the answer is not needed.
+            // If the receiver is gone, the result is not needed.
             let done = state.when_durable(Box::new(move |result| {
                 sender.send(result).ok();
             }));
-            assert!(done.is_none(), "nothing to wait for, though something is not durable");
+            assert!(
+                done.is_none(),
+                "a flush found nothing to wait for, although a record is not durable"
+            );
         }
         drop(state);
         self.shared.wake_writer.notify_one();
@@ -190,10 +194,9 @@ impl Wal {
         }
     }
 
-    /// Tells whether a majority of other cards is given the same entries and answers, as the leader
-    /// sees it. Renewals then wait a little for word that those have them
-    /// ([`LogRecord::Committed`]), and their own fsync has time. Ends by itself with the next vote,
-    /// because a node that votes does not lead.
+    /// Sets whether this leader's followers alone form a responsive majority. Lease renewals then
+    /// wait briefly for a [`LogRecord::Committed`], after which their local fsync is deferred. The
+    /// next vote clears the setting, because a node that votes is not the leader.
     pub fn set_backed(&self, backed: bool) {
         let now = self.shared.env.clock.now();
         let mut state = self.shared.lock();
@@ -221,9 +224,9 @@ impl Wal {
         self.shared.lock().durable
     }
 
-    /// First index that stands in the newest `count` segments: what lies before may be purged
-    /// without cutting off followers that lag by less. `None` while there are not more segments
-    /// than that.
+    /// Returns the first index in the newest `count` segments, or `None` if the log has no more
+    /// segments than that. Earlier entries can be purged without affecting followers that lag by
+    /// less.
     pub fn first_index_in_newest(&self, count: usize) -> Option<LogIndex> {
         let state = self.shared.lock();
         let oldest = state.segments.len().checked_sub(count).filter(|excess| 0 < *excess)?;
@@ -231,8 +234,7 @@ impl Wal {
         state.runs.first_since(segment)
     }
 
-    /// Writes what is pending and one closing frame, and stops the writer. Nothing is taken after
-    /// the call.
+    /// Writes the pending records and a closing frame, and stops the writer. Later appends fail.
     pub async fn close(&self) -> Result<(), Failed> {
         let (sender, receiver) = oneshot::channel();
         self.shared.start_closing(Some(sender));
@@ -244,13 +246,12 @@ impl Wal {
         self.shared.lock().failed.clone()
     }
 
-    /// Whether the last attempt to fill a slot ahead of need failed for lack of room on the card.
+    /// Returns whether the last attempt to preallocate a slot failed because the card is full.
     pub fn is_starved(&self) -> bool {
         self.shared.starved.load(Ordering::Relaxed)
     }
 
-    /// Bytes of frames and segment headers written since the log was opened:
-    /// [`WalStats::bytes_written`] alone.
+    /// Returns [`WalStats::bytes_written`] without collecting the other statistics.
     pub fn bytes_written(&self) -> u64 {
         self.shared.counters.bytes_written.load(Ordering::Relaxed)
     }
@@ -261,7 +262,7 @@ impl Wal {
         self.shared.lock().batcher.stalled_since().map(|since| now.duration_since(since))
     }
 
-    /// Bytes that wait in memory for the running fsync.
+    /// Returns the size of the records that are buffered for the next fsync.
     pub fn waiting_bytes(&self) -> u64 {
         self.shared.lock().batcher.waiting_bytes()
     }
@@ -284,7 +285,7 @@ pub(super) struct Shared {
     pub(super) options: WalOptions,
     pub(super) wake_filler: Notify,
     pub(super) counters: Counters,
-    /// The card has no room for another slot.
+    /// Whether the card has no space for another slot.
     starved: AtomicBool,
     state: Mutex<State>,
     wake_writer: Notify,
@@ -304,22 +305,23 @@ pub(super) struct State {
     pub(super) runs: Runs,
     pub(super) segments: BTreeMap<SegmentNo, Segment>,
     spares: VecDeque<Arc<Slot>>,
-    /// Slots that exist and must be filled before use.
+    /// The numbers of slots that exist, but must be filled before use.
     blanks: Vec<usize>,
     /// The slot that is being removed; its number is not free yet.
     removing: Option<usize>,
-    /// The slot of a segment whose first fsync is under way: neither spare nor, yet, a segment.
+    /// The slot of a new segment whose first fsync is in progress. It is neither a spare nor a
+    /// segment at that point.
     taken: Option<usize>,
     batcher: Batcher,
     last_write: WriteSeq,
-    /// Frames being gathered, oldest first. Only the last grows.
+    /// The frames that wait to be written, oldest first. Only the last one receives records.
     queue: VecDeque<Batch>,
     idle_buffers: Vec<FrameBuffer>,
     in_flight_done: Vec<Done>,
-    /// Blocks left in the active segment.
+    /// The number of free blocks in the active segment.
     room: u32,
     filler: FillerState,
-    /// A slot is being filled: the filler wants to know when an fsync has returned.
+    /// Whether a slot is being filled, in which case the filler is woken after each fsync.
     filling: bool,
     closing: bool,
     closers: Vec<oneshot::Sender<Result<(), Failed>>>,
@@ -329,14 +331,14 @@ pub(super) struct State {
 #[derive(Debug)]
 enum FillerState {
     Ready,
-    /// The writer waits for a slot.
+    /// The writer is waiting for a slot.
     Awaited,
-    /// The writer waits, and this is the answer.
+    /// Filling failed with this error while the writer was waiting.
     Failed(Failed),
     Gone,
 }
 
-/// One frame's records on their way to the card.
+/// The records of one frame that is waiting to be written, with their callbacks.
 pub(super) struct Batch {
     pub(super) frame: FrameBuffer,
     /// Raft's hard state after this batch.
@@ -362,8 +364,8 @@ pub(super) enum Next {
 
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic under the lock is a bug that the assertion's message reports; the log's own state
-        // is changed only after the checks, so what is there can still be failed in an orderly way.
+        // A panic under the lock is a bug. The state is changed only after all checks, so it is
+        // still consistent enough to fail the log cleanly.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -381,8 +383,7 @@ impl Shared {
         urgency: Urgency,
     ) -> (u64, u64) {
         let raw_max = frame_raw_max(self.options.segment_bytes);
-        // What fits one frame is never split over two, so it survives a crash as a whole or not at
-        // all.
+        // Records that fit into one frame are never split over two, which makes them crash-atomic.
         let mut unsplit: usize = records.iter().map(format::record_bytes).sum();
         if raw_max < unsplit {
             unsplit = 0;
@@ -426,7 +427,7 @@ impl Shared {
         (count, bytes)
     }
 
-    /// Waits until there is something to do.
+    /// Waits until the writer has something to do, and returns that action.
     pub(super) async fn next(&self) -> Next {
         loop {
             let step = {
@@ -454,7 +455,7 @@ impl Shared {
         }
     }
 
-    /// A frame's fsync returned.
+    /// Records that a frame's fsync has returned, and runs the frame's callbacks.
     pub(super) fn finished(&self, batch: Batch, at: FrameAt, bytes: u64, appender: &Appender) {
         let Batch { mut frame, state: hard, started, effects, .. } = batch;
         let elapsed = self.env.clock.now().duration_since(started);
@@ -490,7 +491,7 @@ impl Shared {
         }
     }
 
-    /// The log stops for good. The first reason stays.
+    /// Stops the log permanently, and fails all waiting callers. Only the first failure is kept.
     pub(super) fn fail(&self, failed: Failed) {
         let mut state = self.lock();
         let failed = state.failed.get_or_insert(failed).clone();
@@ -511,7 +512,8 @@ impl Shared {
         }
     }
 
-    /// The closing frame is durable.
+    /// Marks the log as closed once the closing frame is durable, and notifies the callers of
+    /// `close`.
     pub(super) fn closed(&self) {
         let mut state = self.lock();
         state.failed = Some(Failed::Closed);
@@ -554,7 +556,7 @@ impl Shared {
         !self.lock().spares.is_empty()
     }
 
-    /// A filled slot, for the writer; waits for one to be filled if there is none.
+    /// Takes a spare slot for the writer, and waits for the filler if there is none.
     pub(super) async fn take_spare(&self) -> Result<Arc<Slot>, Failed> {
         loop {
             {
@@ -591,7 +593,7 @@ impl Shared {
             let number = state.blanks.pop().unwrap_or_else(|| state.free_number());
             return Job::Fill(number);
         }
-        // A recycled slot will do instead.
+        // No new slot is needed, because a recycled one is available.
         self.starved.store(false, Ordering::Relaxed);
         if state.has_too_many(&self.options)
             && let Some(slot) = state.spares.pop_back()
@@ -642,7 +644,8 @@ impl Shared {
         state.spares.is_empty().then(|| segment::offset_of(state.room))
     }
 
-    /// A chunk written now would share the card with an fsync of the log.
+    /// Returns whether the filler should wait, because its next chunk would compete with an fsync
+    /// of the log.
     pub(super) fn must_filling_wait(&self) -> bool {
         let state = self.lock();
         state.failed.is_none()
@@ -666,8 +669,8 @@ impl State {
         idle.then(|| self.batcher.durable())
     }
 
-    /// Calls back when everything accepted so far is durable. If it is already, the caller must
-    /// call back, outside the lock.
+    /// Registers a callback for when all accepted records are durable. If they already are, the
+    /// callback is returned, and the caller must run it outside the lock.
     fn when_durable(&mut self, done: Done) -> Option<(Done, Durable)> {
         match self.queue.back_mut() {
             Some(batch) => batch.done.push(done),
@@ -700,7 +703,8 @@ impl State {
         batch
     }
 
-    /// Segments before this one are not needed: the newest durable header says so.
+    /// Turns the slots of all segments before `oldest_live` into spares. The newest durable header
+    /// must declare them unneeded.
     fn retire(&mut self, oldest_live: SegmentNo) {
         let live = self.segments.split_off(&oldest_live);
         for segment in mem::replace(&mut self.segments, live).into_values() {
@@ -712,8 +716,8 @@ impl State {
         self.segments.len() + self.spares.len() + usize::from(self.taken.is_some())
     }
 
-    /// A slot should be filled: too few exist, or none is spare. A used one becomes spare only
-    /// when the next segment has begun, so to wait would save nothing.
+    /// Returns whether a slot should be filled, because too few exist or none is spare. A used slot
+    /// becomes spare only after the next segment has started, so waiting for one would not help.
     fn wants_slot(&self, options: &WalOptions) -> bool {
         self.slots() < options.slots_min || self.spares.is_empty()
     }

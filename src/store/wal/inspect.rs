@@ -1,7 +1,7 @@
-//! Looks into a log directory without touching it, for `wal verify` and `wal dump`.
+//! Inspects a log directory without modifying it, for `wal verify` and `wal dump`.
 //!
-//! Works on a stopped node's directory and on a running one's: it only reads, and if the log moved
-//! on while it was being read (a slot recycled, a frame half written), it looks again.
+//! This also works while the node is running. If the log changes during a read, for example because
+//! a slot is recycled or a frame is half written, the read is retried.
 
 use std::io;
 use std::path::Path;
@@ -20,38 +20,38 @@ const ATTEMPTS: usize = 5;
 /// A report on the contents of a log directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogReport {
-    /// Live segments, oldest first.
+    /// The live segments, oldest first.
     pub segments: Vec<SegmentReport>,
-    /// Slots that hold nothing live.
+    /// The number of slots that hold no live segment.
     pub spare_slots: usize,
-    /// Frames that were checked.
+    /// The number of frames that were verified.
     pub frames: u64,
     /// The cluster and node that own the log.
     pub identity: Option<LogIdentity>,
     /// Raft's hard state.
     pub state: HardState,
-    /// First index that is there.
+    /// The index of the first entry in the log.
     pub first: Option<LogIndex>,
-    /// A torn write at the end, which the next start cuts. On a running node it may be a write
-    /// under way.
+    /// A torn write at the end, which the next start discards. On a running node, it may be a write
+    /// in progress.
     pub cut: Option<Cut>,
-    /// The log was closed in an orderly way.
+    /// Whether the log was closed cleanly.
     pub clean: bool,
-    /// The first damage; nothing after it was looked at, and the figures above are empty.
+    /// The first damage that was found. The check stops there, and all other fields are then empty.
     pub damage: Option<Damage>,
 }
 
-/// One live segment.
+/// A description of one live segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentReport {
     pub number: SegmentNo,
-    /// The slot's file name.
+    /// The path of the slot's file.
     pub path: std::path::PathBuf,
-    /// Bytes of the file.
+    /// The length of the slot's file.
     pub bytes: u64,
 }
 
-/// Whether there is a log at all, be it empty.
+/// Returns whether the directory contains a log, even an empty one.
 pub fn is_there(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     match segment::list(disk, dir) {
         Ok(slots) => Ok(!slots.is_empty()),
@@ -105,7 +105,7 @@ const fn empty() -> LogReport {
     }
 }
 
-/// Every entry that is in the log, in order, with the hard state as of its end.
+/// Returns an iterator over all entries of the log, which also provides the final hard state.
 pub fn entries(disk: &dyn Disk, dir: &Path) -> Result<Dump, WalOpenError> {
     let found = read(disk, dir)?;
     let next =
@@ -113,7 +113,7 @@ pub fn entries(disk: &dyn Disk, dir: &Path) -> Result<Dump, WalOpenError> {
     Ok(Dump::new(found, next))
 }
 
-/// The entries of a log, read frame by frame. See [`entries`].
+/// An iterator over the entries of a log, which reads one frame at a time. See [`entries`].
 #[derive(Debug)]
 pub struct Dump {
     found: Found,
@@ -178,7 +178,7 @@ impl Iterator for Dump {
     }
 }
 
-/// Replays; again if the log changed under it.
+/// Replays the log read-only, and retries if that fails while the log is changing.
 fn read(disk: &dyn Disk, dir: &Path) -> Result<Found, WalOpenError> {
     let mut attempt = 1;
     loop {

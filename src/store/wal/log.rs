@@ -1,17 +1,18 @@
-//! Knows what the log holds: hard state, which entries there are, the newest of them, and where the
-//! others stand.
+//! Tracks the log's contents: the hard state, a cache of the newest entries, and the location of
+//! all others.
 //!
-//! Two views. What was *accepted* is visible to readers at once ([`View`]); where entries stand in
-//! files ([`Runs`]) follows the frames as they become durable.
+//! [`View`] holds the records that were *accepted*, which readers see immediately. [`Runs`] maps
+//! entries to frames, and is updated as the frames become durable.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Pure: no I/O, no locks. Recovery replays frames through the same [`HardState::apply`] and
-//! [`Runs`] that a running log uses, so both agree on what a record means.
+//! This module has no I/O and no locks. Recovery replays frames through the same
+//! [`HardState::apply`] and [`Runs`] that a running log uses, so both interpret records
+//! identically.
 //!
 //! # Invariants
 //!
-//! - `purged <= last` by index, and entries are contiguous from after `purged` to `last`.
+//! - `purged <= last` by index, and the entries after `purged` are contiguous up to `last`.
 //! - The cache is a contiguous run of entries that ends at `last`, and holds every entry that is
 //!   not durable.
 //! - A live index that is not in the cache is found in the last run that starts at or before it.
@@ -23,7 +24,7 @@ use super::format::RecordRef;
 use super::{AppendRefused, HardState, LogEntry, LogRecord};
 use k3s_server_base::types::{LogId, LogIndex, SegmentNo, WriteSeq};
 
-/// An entry that does not continue the log.
+/// The error for an entry that does not continue the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Gap {
     pub(super) found: LogId,
@@ -61,34 +62,35 @@ impl HardState {
         Ok(())
     }
 
-    /// The first index that is not purged, if anything was.
+    /// Returns the first index that has not been purged.
     pub(super) fn first_kept(&self) -> LogIndex {
         self.purged.map_or(LogIndex::new(0), |id| id.index.next())
     }
 
-    /// Whether there are entries.
+    /// Returns whether the log has any entries that are not purged.
     pub(super) fn has_entries(&self) -> bool {
         index(self.purged) < index(self.last)
     }
 }
 
-/// `None`, "before everything", orders first.
+/// Returns the index of an optional id. `None` orders before every index.
 fn index(id: Option<LogId>) -> Option<LogIndex> {
     id.map(|id| id.index)
 }
 
-/// The one with the higher index; the first if they are equal.
+/// Returns the id with the higher index, or `a` if the indexes are equal.
 fn newer(a: Option<LogId>, b: Option<LogId>) -> Option<LogId> {
     if index(a) < index(b) { b } else { a }
 }
 
-/// The log as accepted: what readers see.
+/// The log as readers see it, including accepted records that are not durable yet.
 #[derive(Debug)]
 pub(super) struct View {
     state: HardState,
     cache: VecDeque<Cached>,
     cache_bytes: usize,
-    /// Counts truncations, so that a reader that left the lock notices one.
+    /// The number of truncations, by which a reader detects one that happened while it did not hold
+    /// the lock.
     truncations: u64,
 }
 
@@ -113,7 +115,7 @@ impl View {
         self.truncations
     }
 
-    /// Whether all of these can be accepted, one after the other.
+    /// Checks that all of these records can be accepted in order.
     pub(super) fn check(&self, records: &[LogRecord]) -> Result<(), AppendRefused> {
         let mut state = self.state;
         for record in records {
@@ -124,7 +126,7 @@ impl View {
         Ok(())
     }
 
-    /// The hard state after a record that `check` has passed.
+    /// Returns the hard state after a record that has passed `check`.
     pub(super) fn state_after(&self, record: &LogRecord) -> HardState {
         let mut state = self.state;
         let applied = state.apply(&RecordRef::from(record));
@@ -132,7 +134,7 @@ impl View {
         state
     }
 
-    /// Accepts a record that `check` has passed.
+    /// Accepts a record that has passed `check`.
     pub(super) fn accept(&mut self, record: LogRecord, seq: WriteSeq, now: Instant) {
         let applied = self.state.apply(&RecordRef::from(&record));
         assert!(applied.is_ok(), "accepted an unchecked record: {applied:?}");
@@ -167,12 +169,12 @@ impl View {
         }
     }
 
-    /// First index that the cache has.
+    /// Returns the index of the first cached entry.
     pub(super) fn cached_from(&self) -> Option<LogIndex> {
         self.cache.front().map(|c| c.entry.id.index)
     }
 
-    /// The cached entry at an index.
+    /// Returns the entry at `index`, if it is cached.
     pub(super) fn cached(&self, index: LogIndex) -> Option<&LogEntry> {
         let first = self.cached_from()?;
         let offset = usize::try_from(index.get().checked_sub(first.get())?).ok()?;
@@ -211,14 +213,14 @@ pub(super) struct FrameAt {
 /// A frame's effect on the entries in the files, which is much smaller than its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Entries from this index on.
+    /// The frame appends entries, starting at this index.
     Entries(LogIndex),
-    /// Entries after this index are gone.
+    /// The frame truncates the entries after this index.
     TruncateAfter(Option<LogIndex>),
 }
 
 impl Effect {
-    /// Notes a record; consecutive entries are one effect.
+    /// Adds a record's effect to `effects`. Consecutive entries share one effect.
     pub(super) fn note(effects: &mut Vec<Self>, record: &RecordRef<'_>) {
         match record {
             RecordRef::Entry { id, .. } => {
@@ -232,13 +234,13 @@ impl Effect {
     }
 }
 
-/// Entries from `first` up to the next run's first stand in this frame.
+/// The entries of one frame, from `first` up to the start of the next run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) first: LogIndex,
     pub(super) at: FrameAt,
-    /// The segment they were written to first. It stays live even if they are read from a
-    /// repetition: replaying needs what led to the repeated frame.
+    /// The segment to which the entries were originally written. It stays live even if they are
+    /// read from a repeated frame, because a replay needs the frames before the original.
     home: SegmentNo,
 }
 
@@ -247,7 +249,8 @@ pub(super) struct Run {
 pub(super) struct Runs(VecDeque<Run>);
 
 impl Runs {
-    /// A frame became durable; `state` is the hard state after it.
+    /// Updates the index for a frame that has become durable. `state` is the hard state after the
+    /// frame.
     pub(super) fn apply(&mut self, effects: &[Effect], at: FrameAt, state: &HardState) {
         for effect in effects {
             match *effect {
@@ -263,32 +266,33 @@ impl Runs {
         self.forget_purged(state);
     }
 
-    /// The entries of `old` also stand in `new`, which is certainly on the card.
+    /// Redirects the entries of frame `old` to its repetition `new`, which is known to be on the
+    /// card.
     pub(super) fn repoint(&mut self, old: FrameAt, new: FrameAt) {
         for run in self.0.iter_mut().rev().take_while(|run| run.at == old) {
             run.at = new;
         }
     }
 
-    /// The run that holds an index, and where the next run starts.
+    /// Returns the run that contains `index`, and the first index of the next run.
     pub(super) fn find(&self, index: LogIndex) -> Option<(Run, Option<LogIndex>)> {
         let after = self.0.partition_point(|run| run.first <= index);
         let run = self.0.get(after.checked_sub(1)?)?;
         Some((*run, self.0.get(after).map(|next| next.first)))
     }
 
-    /// The oldest segment that a live entry was written to.
+    /// Returns the oldest segment to which a live entry was written.
     pub(super) fn oldest_segment(&self) -> Option<SegmentNo> {
         self.0.front().map(|run| run.home)
     }
 
-    /// First index that stands in this segment or a newer one.
+    /// Returns the first index that is stored in `segment` or a newer one.
     pub(super) fn first_since(&self, segment: SegmentNo) -> Option<LogIndex> {
         let start = self.0.partition_point(|run| run.at.segment < segment);
         self.0.get(start).map(|run| run.first)
     }
 
-    /// First index that stands in a file.
+    /// Returns the first index that is stored in a frame.
     pub(super) fn first(&self) -> Option<LogIndex> {
         self.0.front().map(|run| run.first)
     }
@@ -459,7 +463,7 @@ mod tests {
         assert_eq!(runs.oldest_segment(), Some(SegmentNo::new(2)));
         assert_eq!(runs.first(), Some(LogIndex::new(3)));
 
-        // A repetition elsewhere is read instead, but does not let go of the original's segment.
+        // Reads use the repeated frame, but the original's segment stays live.
         runs.repoint(at(3, 1), at(4, 1));
         assert_eq!(found(&runs, 5), Some(at(4, 1)));
         let state = state_after(&[LogRecord::Purge(id(4)), entry(5)]);

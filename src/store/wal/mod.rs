@@ -1,58 +1,60 @@
-//! The write-ahead log. Keeps every acknowledged write through any crash, at one 4 KiB block and
-//! one fsync for an isolated write.
+//! The write-ahead log. It preserves every acknowledged write through any crash, and needs one 4
+//! KiB block and one fsync for an isolated write.
 //!
-//! On an SD card the fsync is the cost, and a file that grows pays it twice: once for the data,
-//! once for the metadata. So log files (*slots*) are zero-filled once, in the background, and
-//! overwritten for ever after; every batch is one frame in blocks of its own; and whatever arrives
-//! while an fsync runs shares the next one.
+//! On an SD card the fsync is the main cost, and a growing file pays it twice, for the data and for
+//! the metadata. Log files (*slots*) are therefore filled with zeros once, in the background, and
+//! are then reused. Every batch is one frame in its own blocks, and all records that arrive during
+//! an fsync share the next one.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Wal`] is the handle: [`append`](Wal::append) makes records readable at once and calls back
-//! when they are durable. [`Writer`] is the shell that does the writing, on a thread of its own or
-//! as a task in a simulation. The log knows bytes, order, log ids and what Raft must remember; it
-//! does not know Raft.
+//! [`Wal`] is the handle. [`append`](Wal::append) makes records readable immediately, and runs a
+//! callback when they are durable. [`Writer`] does the I/O, on its own thread or as a task in a
+//! simulation. The log handles bytes, order, log ids and Raft's hard state, but contains no Raft
+//! logic.
 //!
-//! - `format`: bytes on disk. `batch`: when to write (pure; start reading there). `log`: what the
-//!   log holds (pure).
-//! - `frame`, `segment`: one frame in memory, one slot on disk. `recovery`: what a directory holds
-//!   after any crash.
-//! - `salvage`: what a damaged log still proves. `start_over`: a log that starts over, in place of
-//!   another.
-//! - `writer`: the only code that writes frames of a running log. `prepare`: fills slots ahead.
-//!   `reader`, `scrub`, `inspect`: read only.
+//! - `batch` decides when to write, and is the best place to start reading. `log` tracks the log's
+//!   contents. Neither does I/O.
+//! - `format` defines the bytes on disk, `frame` builds a frame in memory, and `segment` reads a
+//!   slot.
+//! - `recovery` opens the log after any crash, `salvage` reads what is left of a damaged log, and
+//!   `start_over` replaces a log with a new one.
+//! - `writer` is the only code that writes the frames of a running log, and `prepare` preallocates
+//!   slots.
+//! - `reader`, `scrub` and `inspect` only read.
 //!
 //! # Invariants
 //!
 //! - A record is acknowledged only with a [`Durable`], which only an fsync that started after the
-//!   record was written can make.
-//! - Votes, entries, truncations and purges share one order, the order of `append`.
-//! - A block that holds acknowledged data is not written again until a later *durable* segment
-//!   header says that the whole segment is not needed.
-//! - One frame, one fsync, one at a time: a valid frame proves that every frame before it was
-//!   durable. So a bad frame before a valid one is corruption, and a bad frame at the end was never
-//!   acknowledged.
-//! - The first failed write or fsync is final: nothing is acknowledged afterwards, nothing is
-//!   retried.
-//! - In steady state no file is created, renamed, extended or removed.
+//!   record was written can create.
+//! - Votes, entries, truncations and purges are ordered by their calls to `append`.
+//! - A block with acknowledged data is not overwritten until a later *durable* segment header
+//!   declares that the whole segment is unneeded.
+//! - Each frame has its own fsync, and only one is in flight, so a valid frame proves that all
+//!   earlier frames were durable. A bad frame before a valid one is therefore corruption, while a
+//!   bad frame at the end was never acknowledged.
+//! - The first failed write or fsync is permanent. Nothing is acknowledged or retried afterwards.
+//! - In steady state, no file is created, renamed, extended or removed.
 //!
-//! # Decisions
+//! # Design decisions
 //!
-//! - *Slots keep their names.* Recycling writes a new header (new random generation) in the same
-//!   write as the segment's first frame, so a switch costs no fsync of its own and touches no
-//!   directory.
-//! - *A slot is free only when the newest durable header says so*, not when a purge is durable:
-//!   then the header that recovery starts from always finds every segment it names.
-//! - *Opening repeats the last frame it found in a new one, behind an fsync.* After a failed
-//!   `fdatasync` the page cache shows data that is not on the card, and after a kill it shows data
-//!   that is not there yet; neither may be acknowledged. The repeated frame also takes the place of
-//!   a torn one, whose remains can then never complete into something valid.
-//! - *An orderly stop writes one more frame*, so damage to the last acknowledged frame is found at
-//!   the next start instead of passing for a torn write.
+//! - *Slots keep their names.* Recycling writes a new header, with a new random generation,
+//!   together with the segment's first frame. A segment switch therefore needs no extra fsync and
+//!   no directory change.
+//! - *A slot is free only when the newest durable header declares it free*, and not as soon as a
+//!   purge is durable. The header from which recovery starts thus always finds every segment that
+//!   it names.
+//! - *Opening the log repeats the last frame in a new one, and syncs it.* After a failed
+//!   `fdatasync` or a killed process, the page cache shows data that is not on the card, which must
+//!   not be acknowledged. The repeated frame also overwrites a torn one, whose remains can then
+//!   never become valid.
+//! - *A clean shutdown writes one more frame*, so that damage to the last acknowledged frame is not
+//!   mistaken for a torn write at the next start.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! The data directory's lock and its ballast file (`data_dir`), the meaning of payloads, retries.
+//! `data_dir` manages the data directory's lock and the ballast file. The log neither interprets
+//! payloads nor retries.
 
 pub mod batch;
 pub mod format;
@@ -95,28 +97,28 @@ pub use start_over::{Beginning, Old, start_over};
 pub use stats::WalStats;
 pub use writer::Writer;
 
-/// One thing the log must remember, in the order in which it was told.
+/// A record that is appended to the log: an entry, a vote, a commit mark, a truncation or a purge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogRecord {
-    /// The next entry.
+    /// The next entry of Raft's log.
     Entry {
         /// The entry's id, whose index must continue the log.
         id: LogId,
         /// The entry's content, which the log does not interpret.
         payload: Bytes,
     },
-    /// The promise this node made last.
+    /// This node's latest vote.
     Vote(Vote),
-    /// Entries up to here are known to be on a quorum.
+    /// A mark that a quorum has stored all entries up to this one.
     Committed(LogId),
-    /// Forget every entry after this one; `None` forgets all that are not purged.
+    /// Drops all entries after this one. `None` drops all entries that are not purged.
     TruncateAfter(Option<LogId>),
-    /// Forget every entry up to this one; it may lie beyond the end, after a snapshot was
-    /// installed.
+    /// Drops all entries up to and including this one. After a snapshot was installed, it may be
+    /// beyond the end of the log.
     Purge(LogId),
 }
 
-/// An entry as it was appended.
+/// An entry of the log, with its id and its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
     pub id: LogId,
@@ -126,41 +128,42 @@ pub struct LogEntry {
 /// The state that Raft must persist besides the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The promise made last.
+    /// This node's latest vote.
     pub vote: Option<Vote>,
-    /// Known to be on a quorum; a hint that saves waiting after a restart.
+    /// The last entry that is known to be committed. It is only a hint, which avoids waiting after
+    /// a restart.
     pub committed: Option<LogId>,
-    /// The last entry that was forgotten because a checkpoint or snapshot covers it.
+    /// The last entry that was dropped because a checkpoint or snapshot covers it.
     pub purged: Option<LogId>,
-    /// The end of the log; equal to `purged` when there are no entries.
+    /// The last entry of the log, which equals `purged` if the log has no entries.
     pub last: Option<LogId>,
 }
 
-/// The cluster and node that own a log. It reveals a log that belongs to another node.
+/// The cluster and node that own a log. It is used to detect a log that belongs to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogIdentity {
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The node.
+    /// The id of the node.
     pub node: NodeId,
 }
 
 /// The options of the log. Production uses the default.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
-    /// Longest time a lease-class entry waits for company.
+    /// The longest time that a lease-class entry waits to share an fsync with other records.
     pub linger: Duration,
-    /// A batch of this size does not wait.
+    /// The batch size at which a batch is written without further waiting.
     pub batch_bytes_max: u64,
-    /// Length of a slot; existing slots keep theirs.
+    /// The length of a new slot. Existing slots keep their length.
     pub segment_bytes: u64,
-    /// Slots filled ahead.
+    /// The number of slots that are preallocated.
     pub slots_min: usize,
-    /// Free slots are removed while there are more than this.
+    /// The number of slots above which free ones are deleted.
     pub slots_max: usize,
-    /// Newest durable entries kept in memory.
+    /// The size of the memory cache for the newest durable entries.
     pub cache_bytes: u64,
-    /// Pause between two chunks of background filling, while records are appended.
+    /// The pause between two chunks of preallocation while records are being appended.
     pub fill_pause: Duration,
 }
 

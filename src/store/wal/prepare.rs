@@ -1,30 +1,25 @@
 //! Fills slots with zeros before they are needed, so that writing a frame never changes file
 //! metadata.
 //!
-//! The first write to a block of a new file costs a journal commit besides the data; a block that
-//! was written before costs nothing extra. So a slot is written once, in full, before its first
-//! use.
+//! The first write to a block of a new file also costs a journal commit, while overwriting a block
+//! costs nothing extra. A slot is therefore written completely before its first use.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Filler`] runs on its own thread (or as its own task), because the fsyncs of filling must not
-//! delay those of the log. It fills small chunks with a pause between them, lets an fsync that is
-//! in flight return first, and hurries only when the writer would otherwise have to wait for it.
+//! [`Filler`] runs on its own thread or task, because its fsyncs must not delay those of the log.
+//! It writes small chunks with pauses, lets an fsync of the log finish first, and speeds up only if
+//! the writer would otherwise have to wait for it.
 //!
-//! Clients notice a chunk only if a majority of the cards is busy with one. All logs of a cluster
-//! grow alike, so the moment of each chunk is random.
+//! A chunk delays clients only if a majority of the cards is writing one at the same time. All logs
+//! of a cluster grow at the same rate, so the timing of each chunk is randomised.
 //!
 //! # Invariants
 //!
-//! - A slot is handed to the writer only when its zeros, its spare header and its directory entry
-//!   are durable.
-//! - Failing to fill ahead of need is not fatal: it is tried again. Failing when the writer waits
-//!   is.
+//! - The writer receives a slot only when its zeros, its spare header and its directory entry are
+//!   durable.
+//! - A failure to fill a slot is retried, and is fatal only if the writer is waiting for that slot.
 //!
-//! # Not here
-//!
-//! Reuse of slots: a recycled slot is filled already, and becomes spare when the segment in it is
-//! not needed.
+//! A recycled slot is already filled, and does not pass through this module.
 
 use std::io;
 use std::path::Path;
@@ -41,27 +36,30 @@ use super::{Failed, LogIdentity};
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_base::mutants::{Mutant, is_planted};
 
-/// Bytes filled between two pauses. A write that finds the cards of a quorum busy with it waits as
-/// long as one chunk takes.
+/// The bytes that are filled between two pauses. A client's write may be delayed by the time that
+/// one chunk takes.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// Most chunks in one turn at the card: as much as the writer takes when it catches up.
+/// The maximum number of chunks between two pauses, which matches what the writer writes when it
+/// catches up.
 const CHUNKS_MAX: u64 = 16;
 
-/// Pauses are so many times shorter while the log is idle.
+/// The factor by which pauses are shortened while the log is idle.
 const IDLE: u32 = 20;
 
-/// Pause after a failure that no write waits for: a full card, mostly.
+/// The delay before a failed fill is retried while no write is waiting for it. The usual cause is a
+/// full card.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Chunks that are due now, to be as fast as the writer. It needs the slot after `left` more bytes;
-/// the filler wants to be `lead` earlier.
+/// Returns the number of chunks to write now to keep up with the writer. The writer needs the slot
+/// after `left` more bytes, the slot lacks `missing` bytes, and the filler aims to finish `lead`
+/// bytes early.
 fn chunks_due(left: Option<u64>, missing: u64, lead: u64) -> u64 {
     let behind = left.map_or(0, |left| (missing + lead).saturating_sub(left));
     behind.div_ceil(CHUNK_BYTES as u64).min(CHUNKS_MAX)
 }
 
-/// The lowest slot number that is not used.
+/// Returns the lowest slot number that is not in use.
 pub(super) fn free_number(used: impl Fn(usize) -> bool) -> usize {
     (0..).find(|number| !used(*number)).unwrap_or(usize::MAX)
 }
@@ -84,7 +82,7 @@ pub(super) async fn fill_at_once(
     finish(env, dir, number, identity, slot_bytes).await
 }
 
-/// Opens the file, which may exist half filled or with a bad header.
+/// Creates a slot's file, or opens an existing one, which may be half filled or have a bad header.
 fn create(env: &Env, dir: &Path, number: usize) -> io::Result<Arc<dyn DiskFile>> {
     let path = segment::path_of(dir, number);
     match env.disk.open(&path, Open::Create) {
@@ -126,17 +124,17 @@ async fn finish(
 /// The slot filler's next job, decided under the log's lock.
 #[derive(Debug)]
 pub(super) enum Job {
-    /// Nothing to do.
+    /// Wait, because there is nothing to do.
     Wait,
     /// Fill this slot.
     Fill(usize),
-    /// Too many slots: remove this free one.
+    /// Remove this free slot, because there are too many.
     Remove(Arc<Slot>),
-    /// The log is closed.
+    /// Stop, because the log is closed.
     Stop,
 }
 
-/// Keeps a spare slot ready.
+/// The background worker that keeps a spare slot ready, and removes surplus ones.
 #[derive(Debug)]
 pub(super) struct Filler {
     pub(super) shared: Arc<Shared>,
@@ -157,7 +155,7 @@ impl Filler {
                 Job::Stop => return,
                 Job::Wait => self.shared.wake_filler.notified().await,
                 Job::Remove(slot) => {
-                    // Failing to remove leaves a file that the next start finds and uses.
+                    // If the removal fails, the next start finds the file and reuses it.
                     let removed = self.shared.env.disk.remove(&slot.path);
                     let synced =
                         removed.and_then(|()| self.shared.env.disk.sync_dir(&self.shared.dir));
@@ -182,7 +180,7 @@ impl Filler {
         }
     }
 
-    /// `None` if the log was closed meanwhile.
+    /// Fills a slot in paced chunks. Returns `None` if the log was closed in the meantime.
     async fn try_fill(&self, number: usize) -> io::Result<Option<Slot>> {
         let shared = &self.shared;
         let slot_bytes = shared.options.segment_bytes;
@@ -196,8 +194,8 @@ impl Filler {
             let before = std::mem::replace(&mut barriers, shared.counters.barriers.load(Relaxed));
             let pause = shared.options.fill_pause / if before == barriers { IDLE } else { 1 };
             self.pause_unless(|_| 0 < due(lead), shared.env.entropy.about(pause)).await;
-            // One fsync is waited for, not more: under load there is always another, and a slot
-            // that is not ready in time stalls all writes.
+            // Wait for one fsync at most. Under load there is always another, and a slot that is
+            // not ready in time stalls all writes.
             if shared.must_filling_wait() {
                 shared.wake_filler.notified().await;
             }
@@ -211,13 +209,14 @@ impl Filler {
             file.write_out().await?;
             super::stats::add(&shared.counters.fill_bytes, offset - begin);
         }
-        // The header says that the zeros are there, so it must not reach the card before them.
+        // The header declares that the slot is filled, so it must not reach the card before the
+        // zeros.
         file.sync().await?;
         let (dir, identity) = (&shared.dir, self.identity);
         finish(&shared.env, dir, number, identity, slot_bytes).await.map(Some)
     }
 
-    /// Sleeps until there is no time for it or the log closes, but not longer than this.
+    /// Sleeps for `duration`, but returns early if `in_a_hurry` becomes true or the log closes.
     async fn pause_unless(&self, in_a_hurry: impl Fn(&Shared) -> bool, duration: Duration) {
         let mut sleep = self.shared.env.clock.sleep(duration);
         while !in_a_hurry(&self.shared) && !self.shared.is_closed() {

@@ -1,9 +1,8 @@
-//! Reads entries back: the newest from memory, older ones from the files, every byte checked.
+//! Reads entries: the newest from memory, and older ones from the files, with verified checksums.
 //!
-//! # Shape
-//!
-//! Looks up where an entry stands under the lock, reads without it, and looks again: a truncation
-//! meanwhile means starting over, a purge means that the answer starts later.
+//! A read locates an entry under the lock, reads the frame without the lock, and then checks the
+//! log again. It restarts after a concurrent truncation, and begins at a later index after a
+//! concurrent purge.
 
 use std::io;
 use std::ops::Range;
@@ -18,19 +17,19 @@ use k3s_server_base::types::{LogId, LogIndex};
 
 /// The result of a lookup under the log's lock.
 enum Lookup {
-    /// Nothing more in the range.
+    /// The range has no more entries.
     End,
     /// The entries were in the cache.
     Cached,
-    /// Read this frame for entries before an index.
+    /// The entries before this index must be read from this frame.
     InFrame(Segment, FrameAt, LogIndex),
-    /// The log was truncated since we started.
+    /// The log was truncated after the read began.
     Truncated,
 }
 
 impl Wal {
-    /// Entries of a range, in order, from the first that is not purged: as many as fit `bytes_max`,
-    /// but at least one if there is one.
+    /// Returns the entries of a range in order, starting at the first that is not purged. It
+    /// returns as many as fit into `bytes_max`, but at least one if the range has any.
     pub fn entries(&self, range: Range<LogIndex>, bytes_max: u64) -> io::Result<Vec<LogEntry>> {
         'again: loop {
             let truncations = self.shared.lock().view.truncations();
@@ -91,8 +90,8 @@ impl Wal {
         match state.runs.find(*next) {
             Some((run, before)) => match state.segments.get(&run.at.segment) {
                 Some(segment) => {
-                    // The frame may hold more than is live: its end may have been truncated, not
-                    // yet durably.
+                    // The frame may hold entries that are no longer live, because of a truncation
+                    // that is not durable yet.
                     let ends = [before, state.view.cached_from(), Some(last.index.next())];
                     let before = ends.into_iter().flatten().fold(end, LogIndex::min);
                     Lookup::InFrame(segment.clone(), run.at, before)
@@ -103,8 +102,8 @@ impl Wal {
         }
     }
 
-    /// A frame that cannot be read is damage, unless its slot was recycled because the entry was
-    /// purged.
+    /// Handles a frame that could not be read. That is an error, unless the entry was purged and
+    /// its slot recycled in the meantime.
     fn check_still_there(
         &self,
         index: LogIndex,
@@ -137,7 +136,7 @@ pub(super) fn damaged(segment: &Segment, at: FrameAt, defect: &Defect) -> super:
     }
 }
 
-/// Entries gathered so far.
+/// The entries that a read has collected, with its size limit.
 pub(super) struct Found {
     pub(super) entries: Vec<LogEntry>,
     pub(super) bytes: u64,
@@ -162,10 +161,10 @@ impl Found {
     }
 }
 
-/// Adds the entries from `from` and before `before` that a frame holds; returns the index after the
-/// last.
+/// Adds a frame's entries from `from` up to but excluding `before`, and returns the index after the
+/// last one.
 ///
-/// A frame may hold an index twice, with a truncation between; the last one counts.
+/// A frame may hold an index twice, with a truncation in between. The later entry is the valid one.
 pub(super) fn read_frame(
     segment: &Segment,
     at: FrameAt,
@@ -198,7 +197,7 @@ pub(super) fn read_frame(
         next = next.next();
     }
     if next == from {
-        // The index says that it is here.
+        // The index of runs points to this frame, so the entry should be here.
         return Err(Defect::NoEntry { expected: from }.into());
     }
     Ok(next)

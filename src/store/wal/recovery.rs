@@ -1,47 +1,47 @@
-//! Decides what a log directory holds after any crash, and tells a torn write from damage.
+//! Recovers the log after any crash, and distinguishes a torn write from damage.
 //!
-//! A log that silently drops acknowledged entries is the classic way to lose data; a log that
-//! refuses to open after a power cut is the classic way to lose a Pi in a cupboard. Both come from
-//! treating every bad checksum alike.
+//! A log must neither drop acknowledged entries silently, nor refuse to open after an ordinary
+//! power cut. Both mistakes result from treating every bad checksum in the same way.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`replay`] only reads: it surveys the slots, orders segments by number, follows the chain of
-//! frames and judges what it meets. [`open`] then makes the result safe to build on, with one frame
-//! and one fsync.
+//! [`replay`] only reads. It surveys the slots, orders the segments by number, follows the chain of
+//! frames, and classifies any bad frame. [`open`] then makes the result safe to append to, with one
+//! frame and one fsync.
 //!
-//! # How a bad frame is judged
+//! # Classifying a bad frame
 //!
-//! Only one frame is ever in flight, so a later frame (of the same segment and generation, with a
-//! higher sequence number, its header intact) proves that the bad one was durable once: *damage*.
-//! The same if a later segment's header chains to it. With nothing after it, it is a *torn* write
-//! that was never acknowledged, and is cut; but not if the card refuses to read it, because that is
-//! no mark of a torn write. Damage to exactly the last frame looks the same; an orderly stop and
-//! every start write a frame behind it, so the window is what was written since.
+//! Only one frame is in flight at a time. A later frame (of the same segment and generation, with a
+//! higher sequence number and an intact header) therefore proves that the bad one was durable,
+//! which means *damage*. A later segment header that chains to it proves the same. If nothing
+//! follows, the frame is a *torn* write that was never acknowledged, and is discarded. The
+//! exception is a read error of the card, which a torn write does not cause. Damage to the very
+//! last frame looks like a torn write. Every start and every clean shutdown append a frame, so this
+//! affects only frames that were written since then.
 //!
 //! # What opening writes
 //!
-//! A frame that repeats the records of the last one, and says so (`replaces`). Three reasons, one
-//! mechanism:
-//! - After a failed `fdatasync` and a restart, the page cache shows a last frame that is not on the
-//!   card. Its copy is. If the original then turns out bad, the copy stands in for it, and that is
-//!   not damage.
-//! - After a kill, the last frame is in the page cache only. The fsync makes it durable before a
-//!   peer or client hears of it.
-//! - A torn frame's remains are overwritten before anything else is promised, so they can never
-//!   complete.
+//! Opening appends a frame that repeats the records of the last one, and marks it with `replaces`.
+//! This solves three problems:
 //!
-//! If the last frame is the first of its segment, the segment's header was in the same write and
-//! may be as absent. Then a copy of the header is written into the slot's last block, which no
-//! frame uses. Nothing is rewritten.
+//! - After a failed `fdatasync` and a restart, the page cache shows a last frame that is not on the
+//!   card, whereas its copy is. If the original later turns out to be bad, the copy replaces it,
+//!   and that is not damage.
+//! - After the process was killed, the last frame may be only in the page cache. The fsync makes it
+//!   durable before any peer or client learns of it.
+//! - The remains of a torn frame are overwritten before anything else is acknowledged, so they can
+//!   never become valid.
+//!
+//! If the last frame is the first of its segment, the segment's header was part of the same write,
+//! and may also be missing from the card. A copy of the header is then written into the slot's last
+//! block, which no frame uses. No valid data is overwritten.
 //!
 //! # Invariants
 //!
 //! - Replaying is idempotent, and a crash while opening leaves a log that opens to the same state.
-//! - A slot whose header block is bad is searched for frames beyond the log's end before it is
-//!   reused.
-//! - So is one whose header is an old one, where the next generation would begin: a card may give
-//!   back a block as it was.
+//! - A slot with a bad header is searched for frames beyond the log's end before it is reused.
+//! - A slot with an old header is also searched, where the next generation would begin, because a
+//!   card may revert a block to its earlier contents.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -60,27 +60,27 @@ use k3s_server_base::types::{LogIndex, SegmentNo};
 /// A report on the recovery that was performed when the log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
-    /// There was no log; one was made.
+    /// Whether the directory had no log, so that a new one was created.
     pub created: bool,
-    /// The log was closed in an orderly way.
+    /// Whether the log had been closed cleanly.
     pub clean: bool,
-    /// Segments replayed.
+    /// The number of segments that were replayed.
     pub segments: usize,
-    /// Frames replayed.
+    /// The number of frames that were replayed.
     pub frames: u64,
-    /// A torn write that was cut. Nothing in it was acknowledged.
+    /// A torn write that was discarded. Nothing in it had been acknowledged.
     pub cut: Option<Cut>,
-    /// Frames that were not on the card though the kernel had shown them, and whose repetition was
-    /// used instead.
+    /// The number of frames that had reached only the page cache, and were recovered from their
+    /// repetition.
     pub stood_in: u64,
 }
 
 /// A write that did not complete before the crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// The slot.
+    /// The path of the slot.
     pub path: PathBuf,
-    /// The segment in it.
+    /// The number of the slot's segment.
     pub segment: SegmentNo,
     /// The offset at which the torn write started.
     pub offset: u64,
@@ -90,15 +90,15 @@ pub struct Cut {
 /// The contents of a log directory.
 #[derive(Debug)]
 pub(super) struct Found {
-    /// Segments from the oldest that is needed.
+    /// The live segments, starting with the oldest that is needed.
     pub(super) segments: BTreeMap<SegmentNo, Segment>,
-    /// Slots that are filled and not needed.
+    /// The slots that are filled and hold no live segment.
     pub(super) spares: Vec<Slot>,
-    /// Slots that must be filled before use.
+    /// The numbers of the slots that must be filled before use.
     pub(super) blanks: Vec<usize>,
     pub(super) state: HardState,
     pub(super) runs: Runs,
-    /// `None` if there is no log.
+    /// The end of the log, or `None` if there is no log.
     pub(super) tail: Option<Tail>,
     pub(super) recovery: Recovery,
 }
@@ -109,31 +109,31 @@ pub(super) struct Tail {
     pub(super) header: SegmentHeader,
     pub(super) next_block: u32,
     pub(super) position: Position,
-    /// The last frame that is not a repetition; `None` if not even one was found.
+    /// The last frame that is not a repetition, or `None` if there is none.
     pub(super) content: Option<Content>,
 }
 
-/// A frame's records, and where the log stood before it.
+/// A frame's records, and the log's position before that frame.
 #[derive(Clone, Debug)]
 pub(super) struct Content {
     pub(super) before: Position,
     pub(super) at: FrameAt,
     pub(super) raw: Vec<u8>,
     pub(super) records: u32,
-    /// The frame itself stands before the place where replaying started: its entries are purged,
-    /// the rest is in the segment's header, and there is nothing to repeat.
+    /// Whether the original frame precedes the start of the replay. Its entries are then purged,
+    /// its other records are reflected in the segment's header, and there is nothing to repeat.
     unseen: bool,
 }
 
 impl Content {
-    /// Whether a frame repeats this one.
+    /// Returns whether `frame` is a repetition of this frame.
     fn is_repeated_by(&self, frame: &FrameHeader) -> bool {
         let exactly = frame.repeats(self.before.seq, self.before.chain);
         exactly || (self.unseen && frame.repeats_older_than(self.before.seq + 1))
     }
 }
 
-/// The slots of a directory by what their headers say.
+/// The slots of a directory, classified by their headers.
 pub(super) struct Survey {
     pub(super) segments: BTreeMap<SegmentNo, (Slot, SegmentHeader)>,
     pub(super) spares: Vec<Slot>,
@@ -142,14 +142,15 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// The newest segment, and the oldest that replaying needs.
+    /// Returns the newest segment, and the oldest one that a replay needs.
     pub(super) fn live(&self) -> Option<(SegmentNo, SegmentNo)> {
         let (_, header) = self.segments.values().next_back()?;
         Some((header.segment, header.oldest_live))
     }
 }
 
-/// Reads a directory. With no identity given, any is accepted.
+/// Replays the log in a directory, without writing. If `identity` is `None`, the log may belong to
+/// any node.
 pub(super) fn replay(
     disk: &dyn Disk,
     dir: &Path,
@@ -217,7 +218,8 @@ pub(super) fn bytes_of(slot: &Slot) -> u64 {
     segment::offset_of(slot.blocks)
 }
 
-/// The header at a block; errors that concern the whole log are returned at once.
+/// Reads the slot header at `block`. The outer error is one that makes the whole log unusable, and
+/// the inner one is a defect of this header.
 fn header_at(
     slot: &Slot,
     block: u32,
@@ -248,9 +250,9 @@ pub(super) fn segment_header(slot: &Slot) -> Result<SegmentHeader, Defect> {
     }
 }
 
-/// The copy counts only where the first block is an earlier generation's: then the first block
-/// never reached the card. A first block that is bad is no such case, because what it held is
-/// unknown.
+/// Chooses between a slot's header and its copy. The copy is used only if the header belongs to an
+/// earlier generation, which means that the new header never reached the card. A bad header is not
+/// replaced by the copy, because its contents are unknown.
 fn best_header(
     first: Result<SlotHeader, Defect>,
     copy: Result<SlotHeader, Defect>,
@@ -267,12 +269,14 @@ fn best_header(
     })
 }
 
-/// No segment header at all: a new log, unless a slot holds frames that only lack their header.
+/// Handles a directory without any segment header. The log is new, unless a slot holds frames whose
+/// header was lost, which is damage.
 fn nothing_found(survey: Survey) -> Result<Found, WalOpenError> {
-    // Frame 1 is empty and written together with the first header; it promises nothing.
+    // Frame 1 is empty and is written together with the first header, so it holds nothing
+    // acknowledged.
     for (slot, defect) in &survey.blanks {
         let lost = slot.search(1, |header, block| header.block == block && 1 < header.seq);
-        // A slot of which nothing can be read may hold anything.
+        // A completely unreadable slot may hold acknowledged frames.
         if lost.map_or(true, |frame| frame.is_some()) {
             return Err(damage(slot, None, 0, &HardState::default(), defect.clone()).into());
         }
@@ -313,9 +317,9 @@ fn damage(
 /// are always written from the start.
 const FREE_BLOCKS_SEARCHED: u32 = 64;
 
-/// A frame beyond the log's end, of a generation that the slot's header knows nothing of. The first
-/// block proves nothing: its frame is written together with the header, and either may be all that
-/// got to the card. What stands after it was only written when both were durable.
+/// Searches a slot for a frame beyond the log's end, from a generation other than that of its
+/// header. The first frame is skipped, because it is written together with the header, and a crash
+/// may leave either of them alone. Later frames are written only after both are durable.
 fn later_life(slot: &Slot, generation: Option<u64>, end: u64) -> Option<FrameHeader> {
     let mut buffer = Vec::new();
     for block in 2..FREE_BLOCKS_SEARCHED.min(slot.blocks) {
@@ -338,7 +342,7 @@ fn old_header(slot: &Slot, frame: &FrameHeader, state: &HardState) -> Damage {
     damage(slot, Some(frame.segment), 0, state, defect)
 }
 
-/// Follows the chain of frames through the segments.
+/// The state of a replay, which follows the chain of frames through the segments.
 pub(super) struct Replay {
     dir: PathBuf,
     pub(super) segments: BTreeMap<SegmentNo, Segment>,
@@ -352,8 +356,8 @@ pub(super) struct Replay {
     content: Option<Content>,
     pub(super) runs: Runs,
     recovery: Recovery,
-    /// Replaying began behind damage, and nothing has told yet where the log ended there: see
-    /// `salvage`.
+    /// Set while a replay that started after damage has not yet learned where the log ended there;
+    /// see `salvage`.
     pub(super) end_unknown: Option<EndUnknown>,
 }
 
@@ -380,7 +384,7 @@ impl Replay {
         }
     }
 
-    /// Replays segments that follow each other.
+    /// Replays the consecutive segments from `oldest` to `newest`.
     pub(super) fn segments(
         &mut self,
         survey: &mut Survey,
@@ -398,9 +402,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Begins in the middle of a segment, with a frame whose place there has been checked.
+    /// Starts the replay in the middle of a segment, at a frame whose position has been verified.
     pub(super) fn begin_at(&mut self, slot: Slot, header: &SegmentHeader, frame: &FrameHeader) {
-        // As what it stands in for, if it is a repetition: so its records count.
+        // A repetition starts at the position of its original, so that its records are applied.
         let (seq, chain) = frame.start();
         self.position = Position { seq, chain, state: HardState::default() };
         self.header = Some(*header);
@@ -410,7 +414,7 @@ impl Replay {
         self.segments.insert(header.segment, segment);
     }
 
-    /// Slots that hold nothing live must not hold what comes after the log's end.
+    /// Checks that no slot outside the live segments holds frames beyond the log's end.
     pub(super) fn check_others(&self, survey: &Survey) -> Result<(), WalOpenError> {
         for (slot, defect) in &survey.blanks {
             self.check_blank(slot, defect)?;
@@ -434,7 +438,7 @@ impl Replay {
         }
     }
 
-    /// Goes on to a segment, whose header must continue the frames before it.
+    /// Moves the replay to the next segment, whose header must continue the preceding frames.
     pub(super) fn enter(&mut self, slot: Slot, header: &SegmentHeader) -> Result<(), WalOpenError> {
         if let Some(before) = self.header {
             let follows = self.position.is_start_of(header)
@@ -447,7 +451,7 @@ impl Replay {
                 return Err(self.damage_in(before.segment, defect).into());
             }
             if self.end_unknown.take().is_some() {
-                // Here it is written down.
+                // The header records the hard state, so the log's end is known again.
                 self.position.state = header.state;
                 self.runs = Runs::default();
             }
@@ -479,7 +483,7 @@ impl Replay {
         }
     }
 
-    /// Replays the frames of the segment just entered, up to the first that does not follow.
+    /// Replays the frames of the current segment, up to the first that does not continue the chain.
     pub(super) fn frames(
         &mut self,
         header: &SegmentHeader,
@@ -494,7 +498,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Replays the next frame of a segment; whether there was one.
+    /// Replays the next frame of a segment, and returns whether there was one.
     pub(super) fn frame(
         &mut self,
         segment: &Segment,
@@ -516,7 +520,7 @@ impl Replay {
             self.take(segment, &frame, raw)?;
             return Ok(true);
         }
-        // A write that was torn can be read; what cannot be may have been promised.
+        // A torn write is still readable. An unreadable frame may have been acknowledged.
         if newest && matches!(defect, Defect::Unreadable { .. }) {
             return Err(self.damage_in(segment.number, defect).into());
         }
@@ -527,7 +531,7 @@ impl Replay {
         Ok(false)
     }
 
-    /// The segment that was entered last, and how much of it has been replayed.
+    /// Returns the current segment, and the offset up to which it has been replayed.
     pub(super) fn entered(&self) -> Option<(&Segment, u64)> {
         let segment = self.segments.get(&self.header?.segment)?;
         Some((segment, segment::offset_of(self.next_block)))
@@ -548,7 +552,8 @@ impl Replay {
         })
     }
 
-    /// A later frame that repeats what the bad one held. Any other later frame proves damage.
+    /// Searches for a later frame that repeats the bad one. Any other later frame proves damage,
+    /// and causes an error.
     fn stand_in(
         &mut self,
         segment: &Segment,
@@ -562,7 +567,7 @@ impl Replay {
                 self.position.seq < frame.seq
                     && frame.check_place(segment.generation, segment.number, block).is_ok()
             });
-            // Of what cannot be read nothing is known, as of a frame that was torn.
+            // An unreadable remainder proves nothing, so the bad frame is treated as torn.
             let Some(frame) = later.unwrap_or_default() else {
                 return Ok(None);
             };
@@ -582,18 +587,18 @@ impl Replay {
                     self.next_block = frame.block;
                     return Ok(Some(frame));
                 }
-                // A repetition that was torn itself: there may be another.
+                // This repetition was itself torn, but another one may follow.
                 Err(_) => from = frame.block + 1,
             }
         }
     }
 
-    /// Whether a frame repeats the one that is expected now, or the last one replayed.
+    /// Returns whether `frame` repeats the next expected frame, or the last replayed one.
     fn can_stand_in(&self, frame: &FrameHeader) -> bool {
         frame.repeats(self.position.seq, self.position.chain) || self.is_repetition(frame)
     }
 
-    /// Whether a frame repeats what has been applied already.
+    /// Returns whether `frame` repeats records that have already been applied.
     fn is_repetition(&self, frame: &FrameHeader) -> bool {
         match &self.content {
             Some(content) => content.is_repeated_by(frame),
@@ -601,8 +606,8 @@ impl Replay {
         }
     }
 
-    /// Takes a frame that follows: applies its records, unless it only repeats what is applied
-    /// already.
+    /// Advances over the next frame, and applies its records unless it only repeats ones that are
+    /// already applied.
     fn take(
         &mut self,
         segment: &Segment,
@@ -680,12 +685,12 @@ impl Replay {
         self.end_unknown = None;
     }
 
-    /// Remembers a torn write, if the bytes show that there was one. Zeros and an earlier
-    /// generation's frames do not.
+    /// Records a torn write, if the block shows one. Zeros and frames of an earlier generation are
+    /// not torn writes.
     fn note_cut(&mut self, segment: &Segment, defect: &Defect, block: &[u8]) {
         let ours = match FrameHeader::decode(block) {
             Ok(frame) => frame.generation == segment.generation,
-            // The generation stands at byte 32 even where the checksum does not hold.
+            // The generation is at byte 32, and may be intact even if the checksum is wrong.
             Err(_) => {
                 block.get(32..40).is_some_and(|bytes| *bytes == segment.generation.to_le_bytes())
             }
@@ -700,7 +705,7 @@ impl Replay {
         }
     }
 
-    /// Every entry that is not purged must stand in a segment that was replayed.
+    /// Checks that the replayed segments contain every entry that is not purged.
     pub(super) fn check_complete(&self) -> Result<(), WalOpenError> {
         let state = &self.position.state;
         if !state.has_entries() {
@@ -719,21 +724,22 @@ impl Replay {
         }
     }
 
-    /// A slot with a bad header may hold a segment that came after the last one found. Its first
-    /// frame alone may be a torn switch; a frame after that proves that the switch was durable.
+    /// Checks that a slot with a bad header does not hold a segment after the last one that was
+    /// found. A first frame alone may be a torn segment switch, but a later frame proves that the
+    /// switch was durable.
     fn check_blank(&self, slot: &Slot, defect: &Defect) -> Result<(), WalOpenError> {
         let lost =
             slot.search(1, |frame, block| frame.block == block && self.position.seq < frame.seq);
         let segment = match lost {
             Ok(Some(frame)) => Some(frame.segment),
             Ok(None) => return Ok(()),
-            // A slot of which nothing can be read may hold anything.
+            // A completely unreadable slot may hold acknowledged frames.
             Err(_) => None,
         };
         Err(damage(slot, segment, 0, &self.position.state, defect.clone()).into())
     }
 
-    /// A slot that is free by its header must not hold what comes after the log's end.
+    /// Checks that a slot whose header marks it as free holds no frames beyond the log's end.
     fn check_free(&self, slot: &Slot, generation: Option<u64>) -> Result<(), WalOpenError> {
         match later_life(slot, generation, self.position.seq) {
             Some(frame) => Err(old_header(slot, &frame, &self.position.state).into()),
@@ -767,7 +773,7 @@ pub(super) struct Opened {
     pub(super) appender: Appender,
 }
 
-/// Reads the directory, makes a log if there is none, and repeats the last frame behind an fsync.
+/// Replays the directory, creates a log if there is none, and durably repeats the last frame.
 pub(super) async fn open(
     env: &Env,
     dir: &Path,
@@ -778,11 +784,11 @@ pub(super) async fn open(
     if !disk.exists(dir).map_err(WalOpenError::io("look for", dir))? {
         disk.create_dir_all(dir).map_err(WalOpenError::io("create", dir))?;
     }
-    // The directory itself may be as new as an earlier attempt that was cut short.
+    // An interrupted earlier attempt may have created the directory without making it durable.
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         disk.sync_dir(parent).map_err(WalOpenError::io("sync", parent))?;
     }
-    // A slot that an earlier process made may have a name that only the kernel remembers.
+    // The name of a slot that an earlier process created may not be durable yet.
     disk.sync_dir(dir).map_err(WalOpenError::io("sync", dir))?;
     start_over::remove_incoming(disk, dir)?;
     let mut found = replay(disk, dir, Open::Write, Some(identity))?;
@@ -810,7 +816,7 @@ pub(super) async fn open(
 }
 
 /// Prepares the frame that repeats the last one, in the last segment or, if it does not fit, in a
-/// new one. Returns where the last one stands.
+/// new one. Returns the appender and the location of the original frame.
 async fn resume(
     env: &Env,
     dir: &Path,
@@ -845,14 +851,14 @@ async fn resume(
         SlotHeader::Segment(tail.header).encode(&mut block);
         let (slot, at) = (&last.slot, segment::offset_of(last.slot.copy_block()));
         slot.file.write_at(&block, at).map_err(WalOpenError::io("write", &slot.path))?;
-        // An fsync of its own: if the repeated frame got to the card alone, the slot would look
-        // like one whose header the card has lost.
+        // The copy needs its own fsync. If only the repeated frame reached the card, the slot would
+        // appear to have lost its header.
         slot.file.sync().await.map_err(WalOpenError::io("sync", &slot.path))?;
     }
     Ok((appender, repeats))
 }
 
-/// A filled slot: one that is free, or a new one.
+/// Returns a spare slot, and fills a new one if there is none.
 async fn spare(
     env: &Env,
     dir: &Path,

@@ -1,27 +1,28 @@
-//! Finds out what a damaged log still proves, when everything up to some entry is safe elsewhere.
+//! Recovers the entries of a damaged log, given that all entries up to some index are stored
+//! elsewhere.
 //!
-//! Damage in the middle of a log hides records that were promised. Where the state machine has,
-//! durably, every entry they can have held, nothing is lost, and a node that has no peers to ask
-//! can go on.
+//! Damage in the middle of a log hides records that were acknowledged. If the state machine durably
+//! contains every entry that they can have held, nothing is lost, and a node without peers can
+//! continue.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`salvage`] only reads. It replays, and at each damage begins again behind it: with the next
-//! frame that is whole, or with the next segment, whose header says everything. What comes last
-//! decides; it must be whole to the log's end, and begin no later than with the entry after
-//! `covered`.
+//! [`salvage`] only reads. It replays the log, and restarts after each damaged spot, either at the
+//! next intact frame or at the next segment, whose header has the full hard state. The last attempt
+//! determines the result. It must be intact up to the log's end, and must start no later than the
+//! entry after `covered`.
 //!
 //! # Invariants
 //!
 //! - [`Salvage::lost`] is `None` only if every entry after `covered` that was ever durable in this
-//!   log is in [`Salvage::entries`]. What a damaged frame held is never guessed: the log's end is
-//!   known again only from a segment's header, the next entry, or the closing frame.
+//!   log is in [`Salvage::entries`]. The contents of a damaged frame are never guessed: only a
+//!   segment header, the next entry or the closing frame establishes the log's end again.
 //! - The entries continue `covered` without a gap.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! Whether a node may go on with the result. A node with peers may not: the damage may have hidden
-//! a vote.
+//! The caller decides whether the node may use the result. A node with peers may not, because the
+//! damage may have hidden a vote.
 
 use std::path::Path;
 
@@ -33,7 +34,7 @@ use super::{Damage, HardState, LogEntry, LogIdentity, WalOpenError};
 use k3s_server_base::env::{Disk, Open};
 use k3s_server_base::types::{LogId, LogIndex, SegmentNo, Term};
 
-/// A log with more damage than this is given up.
+/// The maximum number of damaged spots that a salvage skips before it gives up.
 const ATTEMPTS_MAX: usize = 64;
 
 /// The recoverable contents of a damaged log.
@@ -41,7 +42,7 @@ const ATTEMPTS_MAX: usize = 64;
 pub struct Salvage {
     /// The damage, in log order.
     pub damage: Vec<Damage>,
-    /// Entries that follow the covered one, in order and without a gap.
+    /// The recovered entries after `covered`, in order and without a gap.
     pub entries: Vec<LogEntry>,
     /// The entries that are or may be missing after the recovered ones.
     pub lost: Option<Lost>,
@@ -49,13 +50,13 @@ pub struct Salvage {
     pub term: Term,
 }
 
-/// Entries that were promised and cannot be given back.
+/// The range of possibly acknowledged entries that cannot be recovered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// The first.
+    /// The index of the first lost entry.
     pub first: LogIndex,
-    /// The last that the log still tells of. There may be more: nothing says how many a damaged end
-    /// held.
+    /// The last lost index that the log still mentions. More entries may be lost, because the
+    /// contents of a damaged end are unknown.
     pub last_seen: Option<LogIndex>,
 }
 
@@ -63,12 +64,12 @@ pub struct Lost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Start {
     segment: SegmentNo,
-    /// 0: with the segment's header.
+    /// The block of the first frame, or 0 to start with the segment's header.
     block: u32,
 }
 
-/// Reads a damaged log whose entries up to `covered` are safe elsewhere. With no identity given,
-/// any is accepted.
+/// Reads a damaged log whose entries up to `covered` are stored elsewhere. If `identity` is `None`,
+/// the log may belong to any node.
 pub fn salvage(
     disk: &dyn Disk,
     dir: &Path,
@@ -95,7 +96,7 @@ pub fn salvage(
             (Ok(()), _) if known => return Ok(salvage),
             (Err(WalOpenError::Corrupt(damage)), Some(next)) => {
                 salvage.damage.push(*damage);
-                // Always forward, so that this ends.
+                // Only move forward, so that the loop terminates.
                 let Some(next) = next.filter(|next| start < Some(*next)) else { break };
                 start = Some(next);
             }
@@ -129,7 +130,7 @@ fn run(
         };
         let mut block = Vec::new();
         let frame = slot.frame_header(Source::Cache, start.block, &mut block);
-        // It was found a moment ago.
+        // `next_start` has just read this frame, so this should not fail.
         let frame = frame.map_err(|_| replay.missing(first))?;
         replay.end_unknown = Some(EndUnknown { covered: covered.index });
         replay.begin_at(slot, &header, &frame);
@@ -149,7 +150,7 @@ fn next_start(
 ) -> Result<Option<Start>, WalOpenError> {
     let Some(segment) = damage.segment else { return Ok(None) };
     let survey = recovery::survey(disk, dir, Open::Read, identity)?;
-    // Where the file was cut off, the frames that are left say nothing of those that are not.
+    // In a truncated file, the remaining frames reveal nothing about the missing ones.
     let is_cut_off = matches!(damage.defect, Defect::FileLength { .. });
     if let Some((slot, header)) = survey.segments.get(&segment)
         && slot.path == damage.path
@@ -181,15 +182,16 @@ impl Salvage {
         self.term = terms.fold(self.term, Term::max);
     }
 
-    /// Takes what a replay says of the entries after the covered one. Whether that is known to be
-    /// all of them.
+    /// Takes the entries after `covered` from a replay. Returns whether they are known to be
+    /// complete.
     fn take_entries(&mut self, replay: Replay, covered: LogId) -> Result<bool, WalOpenError> {
         let state = replay.position.state;
         self.note(&state);
         if replay.end_unknown.is_some() {
             return Ok(false);
         }
-        // A log never ends before the state that was made from it: its end is missing.
+        // A log never ends before the state that was built from it, so otherwise its end is
+        // missing.
         let Some(last) = state.last.filter(|last| covered.index <= last.index) else {
             return Ok(false);
         };

@@ -1,18 +1,19 @@
-//! Checks the closed segments of a running log on the card itself, a little at a time.
+//! Verifies the closed segments of a running log in small steps, bypassing the page cache.
 //!
-//! Entries that followers have and the state covers are not read for hours. Rot in them is found
-//! here while there are peers and backups, not at the start after the next power cut.
+//! Entries that the followers have and the state covers are not read for hours. A scrub finds
+//! damage in them while peers and backups are available, rather than at the start after the next
+//! power cut.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Wal::scrub`] takes note of the segments that are closed now; [`Scrub::step`] checks about as
-//! many bytes as asked for, by the rules by which a start replays ([`super::recovery`]). It blocks
-//! as long as the card likes. When to do it, and how fast, is the caller's.
+//! [`Wal::scrub`] lists the segments that are currently closed. [`Scrub::step`] verifies about the
+//! requested number of bytes, by the same rules as a replay at startup ([`super::recovery`]), and
+//! blocks on the card. The caller chooses the schedule and the rate.
 //!
 //! # Invariants
 //!
-//! - What is read is what is on the card, not what the page cache has.
-//! - A segment that is recycled meanwhile is no damage.
+//! - Reads come from the card, not from the page cache.
+//! - A segment that is recycled during the scrub is not reported as damaged.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,11 +25,12 @@ use super::{Damage, Wal, WalOpenError};
 use k3s_server_base::env::{BoxFuture, DiskFile, Open};
 use k3s_server_base::types::SegmentNo;
 
-/// A scrub that has begun.
+/// A scrub of the log's closed segments that is in progress.
 #[derive(Debug)]
 pub struct Scrub {
     wal: Wal,
-    /// Not looked at yet, oldest first; each with the one after it, which tells where it ended.
+    /// The unchecked segments, oldest first. Each is paired with its successor, whose header shows
+    /// where it ended.
     left: VecDeque<(SegmentNo, SegmentNo)>,
     current: Option<Walk>,
 }
@@ -57,7 +59,7 @@ impl std::fmt::Debug for Walk {
 }
 
 impl Wal {
-    /// Begins to check the segments that are closed now.
+    /// Starts a scrub of the segments that are currently closed.
     pub fn scrub(&self) -> Scrub {
         let state = self.shared.lock();
         let numbers: Vec<SegmentNo> = state.segments.keys().copied().collect();
@@ -72,8 +74,8 @@ impl Wal {
 }
 
 impl Scrub {
-    /// Checks about `bytes_max` more, and says how many it were; `None` when everything was
-    /// checked. After damage it goes on with the next segment.
+    /// Verifies about `bytes_max` more bytes, and returns how many it read, or `None` when the
+    /// scrub is complete. After damage, the next call continues with the next segment.
     pub fn step(&mut self, bytes_max: u64) -> Result<Option<u64>, WalOpenError> {
         let mut walk = match self.current.take() {
             Some(walk) => walk,
@@ -96,7 +98,7 @@ impl Scrub {
         }
     }
 
-    /// Opens the next segment that is still there.
+    /// Opens the next segment that has not been recycled.
     fn begin(&mut self) -> Result<Option<Walk>, WalOpenError> {
         while let Some((number, next)) = self.left.pop_front() {
             let Some(segment) = self.wal.live(number) else { continue };
@@ -110,7 +112,7 @@ impl Scrub {
         Ok(None)
     }
 
-    /// Whether there is more of it to check.
+    /// Verifies frames up to the offset `end`. Returns whether the segment has more of them.
     fn walk(&self, walk: &mut Walk, end: u64) -> Result<bool, WalOpenError> {
         let (mut buffer, mut raw) = (Vec::new(), Vec::new());
         let Some((on_card, _)) = walk.replay.entered() else { return Ok(false) };
@@ -118,7 +120,7 @@ impl Scrub {
         while walk.offset() < end {
             if !walk.replay.frame(&on_card, false, &mut buffer, &mut raw)? {
                 walk.end = Some(walk.offset());
-                // The segment after it tells whether that was its last frame.
+                // The next segment's header shows whether this was the last frame.
                 if let Some(next) = self.wal.live(walk.next) {
                     self.enter(&mut walk.replay, &next)?;
                 }
@@ -153,7 +155,7 @@ impl Scrub {
     }
 }
 
-/// A file that is read from the card.
+/// A file wrapper whose reads bypass the page cache.
 #[derive(Debug)]
 struct OnCard(Arc<dyn DiskFile>);
 

@@ -1,12 +1,9 @@
-//! One slot on disk: its name, its header block, and the frames in it.
+//! Reads one slot on disk: its name, its header block and its frames.
 //!
-//! # Shape
+//! `format` validates the bytes, and `recovery` decides what a missing or bad frame means.
 //!
-//! Reads only. The bytes are judged by `format`; what a missing or bad frame means is decided by
-//! `recovery`.
-//!
-//! What cannot be read, or is read and found wrong, is read once more from the card itself
-//! ([`twice`]): the page cache may be all that is wrong. Only then it is a defect.
+//! A read that fails or returns invalid data is retried past the page cache ([`twice`]), because
+//! only the cache may be corrupt. It counts as a defect only if the retry fails too.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +19,7 @@ use k3s_server_base::types::SegmentNo;
 const PREFIX: &str = "slot-";
 const SUFFIX: &str = ".wal";
 
-/// Blocks looked at together when searching for frames.
+/// The number of blocks that are read at a time when searching for frames.
 const SEARCH_BLOCKS: u32 = 64;
 
 /// An open log file.
@@ -31,16 +28,16 @@ pub(super) struct Slot {
     pub(super) number: usize,
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn DiskFile>,
-    /// Length in blocks, the header's included.
+    /// The length of the file in blocks, including the header.
     pub(super) blocks: u32,
 }
 
 /// An error reading a frame.
 #[derive(Debug)]
 pub(super) enum ReadError {
-    /// The kernel's answer.
+    /// The read failed.
     Io(io::Error),
-    /// The bytes are not that frame.
+    /// The data is not the expected frame.
     Defect(Defect),
 }
 
@@ -69,13 +66,13 @@ impl From<Defect> for ReadError {
 /// The source from which bytes are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
-    /// The page cache, where it has them.
+    /// The page cache, if it has the data.
     Cache,
-    /// The card.
+    /// The card itself, bypassing the page cache.
     Card,
 }
 
-/// Reads, and judges what was read; if it is found wrong, once more from the card.
+/// Runs `read` on the page cache, and again on the card itself if that fails.
 pub(super) fn twice<T>(
     path: &Path,
     mut read: impl FnMut(Source) -> Result<T, ReadError>,
@@ -97,17 +94,17 @@ fn healed(path: &Path, reason: &str) {
         EventId::ReadHealed,
         { fields::PATH } = %path.display(),
         { fields::REASON } = reason,
-        "{} was read wrong ({reason}), and right when read again from the card",
+        "a read of {} failed ({reason}), but succeeded when it was retried past the page cache",
         path.display()
     );
 }
 
-/// The file name of a slot.
+/// Returns the path of the slot with this number.
 pub(super) fn path_of(dir: &Path, number: usize) -> PathBuf {
     dir.join(format!("{PREFIX}{number:02}{SUFFIX}"))
 }
 
-/// The slot number of a file name.
+/// Parses the slot number from a path. Returns `None` if the file is not a slot.
 pub(super) fn number_of(path: &Path) -> Option<usize> {
     let name = path.file_name()?.to_str()?;
     let digits = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
@@ -115,7 +112,7 @@ pub(super) fn number_of(path: &Path) -> Option<usize> {
     (path_of(Path::new(""), number) == Path::new(name)).then_some(number)
 }
 
-/// The slots of a directory, by number.
+/// Returns the numbers of the slots in a directory, in ascending order.
 pub(super) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<usize>> {
     let mut numbers: Vec<usize> =
         disk.list(dir)?.iter().filter_map(|path| number_of(path)).collect();
@@ -131,7 +128,7 @@ impl Slot {
         Ok(Self { number, path, file, blocks })
     }
 
-    /// The header in block 0, or the copy of it in the last block.
+    /// Reads the slot header at `block`, which is 0 for the header and the last block for its copy.
     pub(super) fn header(&self, block: u32) -> Result<SlotHeader, ReadError> {
         if self.blocks == 0 {
             return Err(Defect::Short { found: 0, expected: BLOCK }.into());
@@ -150,12 +147,12 @@ impl Slot {
         }
     }
 
-    /// The block that is kept free for a copy of the header; frames end before it.
+    /// Returns the block that is reserved for a copy of the header. All frames end before it.
     pub(super) const fn copy_block(&self) -> u32 {
         self.blocks.saturating_sub(1)
     }
 
-    /// The frame header at a block, whatever frame it is.
+    /// Reads the frame header at `block`, without checking its position or generation.
     pub(super) fn frame_header(
         &self,
         source: Source,
@@ -167,8 +164,8 @@ impl Slot {
         Ok(FrameHeader::decode(buffer)?)
     }
 
-    /// Reads the rest of a frame whose header has been read into `buffer`; its raw payload replaces
-    /// `raw`.
+    /// Reads the rest of a frame whose header has been read into `buffer`, and replaces the
+    /// contents of `raw` with its uncompressed payload.
     pub(super) fn payload(
         &self,
         source: Source,
@@ -192,8 +189,8 @@ impl Slot {
         Ok(header.payload(buffer, raw)?)
     }
 
-    /// The first frame header at or after `from` that `wanted` accepts. Blocks that cannot be read
-    /// hold none; an error only if not one can be.
+    /// Returns the first frame header at or after `from` that `wanted` accepts. Unreadable blocks
+    /// are skipped, and cause an error only if no block is readable.
     pub(super) fn search(
         &self,
         from: u32,
@@ -225,17 +222,17 @@ impl Slot {
         }
     }
 
-    /// Calls back with every frame header that can be read, of whatever generation of the slot.
+    /// Calls `note` with every readable frame header, from any generation of the slot.
     pub(super) fn each_frame_header(&self, mut note: impl FnMut(&FrameHeader)) {
         let searched = self.search(0, |frame, _| {
             note(frame);
             false
         });
-        // A slot of which nothing can be read has none.
+        // A completely unreadable slot has no headers to report.
         drop(searched);
     }
 
-    /// Fills the window; what cannot be read is zeros. An error only if that is all of it.
+    /// Fills `window`, with zeros for unreadable blocks. Fails only if no block is readable.
     fn read_what_can_be(&self, window: &mut [u8], first: u32) -> io::Result<()> {
         if self.read_at(Source::Cache, window, first).is_ok() {
             return Ok(());
@@ -262,7 +259,7 @@ pub(super) fn offset_of(block: u32) -> u64 {
     u64::from(block) * BLOCK as u64
 }
 
-/// A slot in one of its generations.
+/// One generation of a slot, which holds a consecutive part of the log.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub(super) number: SegmentNo,
@@ -271,7 +268,7 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// The raw payload of a frame, with one read.
+    /// Reads and verifies a frame with one read, and puts its uncompressed payload into `raw`.
     pub(super) fn read(&self, at: FrameAt, raw: &mut Vec<u8>) -> Result<FrameHeader, ReadError> {
         let mut buffer = vec![0; at.blocks as usize * BLOCK];
         twice(&self.slot.path, |source| {

@@ -1,23 +1,22 @@
-//! Starts a log over: after an entry that is safe elsewhere, with what is to follow it, in place of
-//! whatever log is there.
+//! Replaces a log with a new one, which starts after an entry that is stored elsewhere.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`start_over`] builds the new log as one segment in a file that no start looks at, makes it
-//! durable, and gives it a slot's name: that rename is the moment. The segment's number is above
-//! all others and it needs none of them, so for every start after that the rest of the directory is
-//! free. Then the old slots go.
+//! [`start_over`] builds the new log as one segment, in a file that recovery ignores. It makes the
+//! file durable and renames it to a slot's name, which is the commit point. The new segment has a
+//! higher number than all others and depends on none of them, so every later start treats the other
+//! slots as free. The old slots are then removed.
 //!
 //! # Invariants
 //!
-//! - A crash at any point leaves the old log or the new one, whole.
-//! - Segment and frame numbers are above any that the old log can have used, readable or not: what
-//!   is left of it can neither continue the new log nor look like its lost end.
-//! - No block of the old log is written before the new one is durable.
+//! - A crash at any point leaves either the complete old log or the complete new one.
+//! - The segment and frame numbers exceed any that the old log can have used, readable or not. Its
+//!   remains can therefore neither continue the new log nor look like its lost end.
+//! - No block of the old log is written before the new log is durable.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! Whether the old log may be given up: see `salvage` and `data_dir::start_over`.
+//! `salvage` and `data_dir::start_over` decide whether the old log may be discarded.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,20 +28,20 @@ use super::{HardState, LogEntry, LogIdentity, LogRecord, WalOpenError, WalOption
 use k3s_server_base::env::{Disk, DiskFile, Env, Open};
 use k3s_server_base::types::{LogId, SegmentNo, Vote};
 
-/// The new log before it has a slot's name.
+/// The file name of the new log until it is renamed to a slot's name.
 const INCOMING: &str = "incoming";
 
-/// Bytes of zeros written at once.
+/// The number of zero bytes that are written at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The initial contents of a new log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Beginning {
-    /// Everything up to here is safe elsewhere; the log begins after it.
+    /// The last entry that is stored elsewhere. The new log begins after it.
     pub after: Option<LogId>,
     /// Raft's last vote.
     pub vote: Option<Vote>,
-    /// Entries that follow, without a gap.
+    /// The entries that follow `after`, without a gap.
     pub entries: Vec<LogEntry>,
 }
 
@@ -122,7 +121,7 @@ fn prepare_dirs(disk: &dyn Disk, dir: &Path, old: Old<'_>) -> Result<(), WalOpen
     Ok(())
 }
 
-/// Removes what an attempt that was cut short has left; returns its path.
+/// Removes the file that an interrupted attempt has left, and returns its path.
 pub(super) fn remove_incoming(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, WalOpenError> {
     let path = dir.join(INCOMING);
     if disk.exists(&path).map_err(WalOpenError::io("look for", &path))? {
@@ -131,7 +130,7 @@ pub(super) fn remove_incoming(disk: &dyn Disk, dir: &Path) -> Result<PathBuf, Wa
     Ok(path)
 }
 
-/// Numbers that the old log has, or can have, used.
+/// Upper bounds for the segment and frame numbers that the old log can have used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Used {
     segment: u64,
@@ -139,7 +138,7 @@ struct Used {
 }
 
 impl Used {
-    /// The highest numbers that can be read, and as many more as what cannot be read has room for.
+    /// Finds the highest readable numbers, and adds as many as unreadable data could contain.
     fn find(disk: &dyn Disk, dir: &Path, numbers: &[usize]) -> Result<Self, WalOpenError> {
         let mut used = Self::default();
         let mut blocks = 0;
@@ -166,7 +165,7 @@ impl Used {
     }
 }
 
-/// The frames of the new segment, and how large its slot is to be.
+/// The frames of the new segment, and the size of its slot.
 struct Image {
     frames: Vec<FrameBuffer>,
     slot_blocks: u32,
@@ -176,8 +175,7 @@ impl Image {
     fn new(beginning: &Beginning, segment_bytes: u64) -> Self {
         let raw_max = frame_raw_max(segment_bytes);
         let mut frames = vec![FrameBuffer::new()];
-        // Nothing after it is expected, and it tells where the log ended: as behind an orderly
-        // stop.
+        // As after a clean shutdown, the last record changes nothing and shows where the log ends.
         let end = LogRecord::TruncateAfter(beginning.last());
         let entries = beginning.entries.iter();
         let entries =
@@ -198,7 +196,7 @@ impl Image {
         }
         let needed: u32 = frames.iter().map(FrameBuffer::blocks).sum();
         let usual = u32::try_from(segment_bytes / BLOCK as u64).unwrap_or(u32::MAX);
-        // Beside them the header and its copy.
+        // The header and its copy need two more blocks.
         Self { frames, slot_blocks: usual.max(needed.saturating_add(2)) }
     }
 

@@ -1,6 +1,7 @@
-//! Counts what the log does to the card.
+//! The log's I/O statistics.
 //!
-//! Plain atomics: the writer adds, `/metrics` and the stall watchdog read, and none of them waits.
+//! The counters are atomics, so the writer, `/metrics` and the stall watchdog never wait for each
+//! other.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -10,31 +11,31 @@ use k3s_server_base::metrics::{COUNTS, Histogram, MICROS, Observations};
 /// The log's statistics since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {
-    /// Records appended.
+    /// The number of records that were appended.
     pub records: u64,
-    /// Bytes of records appended, before compression and padding.
+    /// The size of the appended records, before compression and padding.
     pub record_bytes: u64,
-    /// fsyncs that returned, one per frame.
+    /// The number of completed fsyncs, one per frame.
     pub barriers: u64,
-    /// Bytes of frames and segment headers written.
+    /// The bytes that were written for frames and segment headers.
     pub bytes_written: u64,
-    /// Bytes written to fill slots ahead.
+    /// The bytes that were written to preallocate slots.
     pub fill_bytes: u64,
-    /// Attempts to fill a slot that failed; most likely the card is full.
+    /// The number of failed attempts to fill a slot, usually because the card is full.
     pub fill_failures: u64,
-    /// Segments started.
+    /// The number of segments that were started.
     pub segments_started: u64,
-    /// Records that waited for company instead of starting an fsync.
+    /// The number of records that waited to share an fsync instead of starting one.
     pub lingered: u64,
-    /// Records per frame.
+    /// The histogram of the number of records per frame.
     pub batch_records: Observations,
-    /// Microseconds from the start of a write to the return of its fsync.
+    /// The histogram of the microseconds from the start of a write to the return of its fsync.
     pub barrier_micros: Observations,
     /// The time for which the running fsync has blocked all writes.
     pub stalled_for: Option<Duration>,
-    /// Segments that hold live records.
+    /// The number of segments that hold live records.
     pub live_segments: usize,
-    /// Slots ready for use.
+    /// The number of slots that are ready for use.
     pub spare_slots: usize,
 }
 

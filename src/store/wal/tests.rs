@@ -1,4 +1,4 @@
-//! The whole log in one process, with time and disk in the test's hands. Crashes are in
+//! Tests the whole log in one process, with a simulated clock and disk. Crash tests are in
 //! `tests/crash`.
 
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ fn slot(number: usize) -> PathBuf {
     segment::path_of(Path::new(DIR), number)
 }
 
-/// fsyncs the log has had.
+/// Returns the number of fsyncs that the log has made.
 fn barriers(bench: &Bench) -> u64 {
     bench.wal.stats().barriers
 }
@@ -105,8 +105,8 @@ async fn lease_renewals_wait_for_company_and_anything_urgent_releases_them() {
     assert_eq!(barriers(&bench), start + 2, "a vote is urgent whatever the caller says");
 }
 
-/// A minute with a renewal every half second, which others have a quarter of a second later; fsyncs
-/// it takes here.
+/// Returns the number of fsyncs in a minute with a renewal every half second, each of which is
+/// committed a quarter of a second later.
 async fn barriers_of_a_minute(backed: bool) -> u64 {
     let bench = bench().await;
     bench.wal.set_backed(backed);
@@ -128,7 +128,8 @@ async fn barriers_of_a_minute(backed: bool) -> u64 {
 #[tokio::test]
 async fn leader_whose_followers_write_needs_a_barrier_every_few_seconds() {
     assert_eq!(barriers_of_a_minute(false).await, 120);
-    // Five seconds after the first word, which comes a quarter after the first renewal.
+    // The fsync comes five seconds after the first commit, which comes a quarter of a second after
+    // the first renewal.
     assert_eq!(barriers_of_a_minute(true).await, 60_000 / 5_500);
 }
 
@@ -224,9 +225,9 @@ async fn steady_state_creates_renames_and_grows_nothing() {
     assert_eq!(written, 4096 * (200 + switches), "a block a frame, and a header a segment");
 }
 
-/// A slot that was taken for a segment whose first fsync is under way was taken for free by the
-/// filler, which zeroed it. That did not show in one thread and without delays, because the filler
-/// slept just then.
+/// The filler must not treat the slot of a new segment as free while its first fsync is in
+/// progress, or it would zero the slot. The test needs fsync delays, because the filler is
+/// otherwise asleep at that moment.
 #[tokio::test]
 async fn filler_keeps_away_from_the_slot_of_a_switch_under_way() {
     let disk = FaultDisk::with_dir(Path::new("/data"));
@@ -301,7 +302,7 @@ async fn entries_are_read_in_portions_from_memory_and_from_files() {
     assert!(read(41, 100, u64::MAX).is_empty());
     assert_eq!(read(1, 41, u64::MAX), (1..=40).collect::<Vec<_>>(), "across files and memory");
 
-    // Not durable, and visible all the same.
+    // The entry is visible although it is not durable.
     wal.append(vec![LogRecord::TruncateAfter(Some(id(20))), entry(21, 7)], Urgency::Lease, |_| ())
         .unwrap();
     wal.append(vec![LogRecord::Purge(id(18))], Urgency::Lease, |_| ()).unwrap();
@@ -390,7 +391,7 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
     assert!(matches!(wal.failed(), Some(Failed::Closed)));
 }
 
-/// The log's fsyncs do not cut the pauses short, and yet no write ever waits for the slot.
+/// The log's fsyncs do not shorten the filler's pauses, and still no write waits for a slot.
 #[tokio::test]
 async fn filling_goes_as_fast_as_the_writer_however_long_its_pauses() {
     let fill_pause = Duration::from_secs(3600);
@@ -436,7 +437,7 @@ async fn filling_ahead_that_fails_is_tried_again_when_nobody_waits() {
         assert!(bench.wal.flush().await.is_ok());
     }
     settle().await;
-    // The spare is there; the next is wanted when that is in use.
+    // A spare exists, and the next one is filled once that is in use.
     for index in 11..=24 {
         bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();
         assert!(bench.wal.flush().await.is_ok());

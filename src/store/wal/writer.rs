@@ -1,18 +1,18 @@
-//! Writes frames: one write, one fsync, in order, and then calls back.
+//! Writes frames in order, each with one write and one fsync, and then runs their callbacks.
 //!
-//! # Shape
+//! # Structure
 //!
-//! The shell around `batch`: wait, ask what to do, do it. [`Appender`] knows where the next frame
-//! goes; recovery uses it too. [`Writer::run`] is the whole log as one future for a simulation;
-//! [`Writer::spawn_thread`] gives it threads of its own, because on a host an fsync blocks its
-//! thread.
+//! The writer is the I/O loop around `batch`: it waits for the next step, and performs it.
+//! [`Appender`] tracks where the next frame goes, and is also used by recovery. [`Writer::run`]
+//! runs the whole log as one future, for simulations. [`Writer::spawn_thread`] gives it dedicated
+//! threads, because a real fsync blocks its thread.
 //!
 //! # Invariants
 //!
-//! - The first error ends the writer. All that wait get it, nothing is tried again.
-//! - Dropping the writer fails the log, so no caller waits for an fsync that will not come.
+//! - The first error stops the writer. All waiting callers receive it, and nothing is retried.
+//! - Dropping the writer fails the log, so no caller waits for an fsync that will never happen.
 //!
-//! Frames go through the page cache: `O_DIRECT` saves only 0.01 to 0.02 ms of a write.
+//! Frames go through the page cache, because `O_DIRECT` saves only 0.01 to 0.02 ms per write.
 
 use std::io;
 use std::sync::Arc;
@@ -32,47 +32,47 @@ use k3s_server_base::types::SegmentNo;
 /// The position in the log after which a frame is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
-    /// Number of the frame that comes next.
+    /// The sequence number of the next frame.
     pub(super) seq: u64,
-    /// Checksum of the frame before it.
+    /// The checksum of the preceding frame.
     pub(super) chain: u32,
     /// Raft's hard state as of the preceding frame.
     pub(super) state: HardState,
 }
 
 impl Position {
-    /// Whether replaying the segment starts here.
+    /// Returns whether the replay of the segment with this header starts at this position.
     pub(super) fn is_start_of(&self, header: &SegmentHeader) -> bool {
         (self.seq, self.chain) == (header.first_seq, header.chain)
     }
 }
 
-/// The next frame holds the records of an earlier one once more.
+/// A description of the earlier frame whose records the next frame repeats.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Repeat {
     /// The position before the repeated frame.
     pub(super) before: Position,
     /// The location of the repeated frame.
     pub(super) at: FrameAt,
-    /// Frames from it up to the next one.
+    /// The number of frames from the repeated one up to the next one.
     pub(super) replaces: u16,
 }
 
-/// Knows where the next frame goes.
+/// The write position of the log, which seals each frame and writes it after the previous one.
 #[derive(Debug)]
 pub(super) struct Appender {
     identity: LogIdentity,
     segment: Segment,
     next_block: u32,
     position: Position,
-    /// The segment's header has not been written: it goes out with the next frame.
+    /// Whether the segment's header must still be written, together with the next frame.
     header_due: bool,
     oldest_live: SegmentNo,
     repeat: Option<Repeat>,
 }
 
 impl Appender {
-    /// The first segment of a new log.
+    /// Creates an appender for the first segment of a new log.
     pub(super) fn create(slot: Arc<Slot>, identity: LogIdentity, generation: u64) -> Self {
         let number = SegmentNo::new(1);
         Self {
@@ -86,7 +86,7 @@ impl Appender {
         }
     }
 
-    /// Behind what recovery found.
+    /// Creates an appender that continues after the last frame that recovery found.
     pub(super) fn resume(
         segment: Segment,
         header: &SegmentHeader,
@@ -105,13 +105,13 @@ impl Appender {
         }
     }
 
-    /// Whether the segment has room.
+    /// Returns whether the current segment has space for `blocks` more.
     pub(super) fn fits(&self, blocks: u32) -> bool {
         blocks <= self.room()
     }
 
-    /// Goes on in another slot. `oldest_live` is the oldest segment that holds an entry, if there
-    /// are entries.
+    /// Starts the next segment in `slot`. `oldest_live` is the oldest segment that holds an entry,
+    /// if there are entries.
     pub(super) fn switch(
         &mut self,
         slot: Arc<Slot>,
@@ -125,7 +125,8 @@ impl Appender {
         self.oldest_live = oldest_live.unwrap_or(number);
     }
 
-    /// Writes a frame, which is not durable yet; `state` is what Raft must remember after it.
+    /// Writes a frame without syncing it, and returns its location and the bytes written. `state`
+    /// is Raft's hard state after the frame.
     pub(super) fn write(
         &mut self,
         frame: &mut FrameBuffer,
@@ -170,7 +171,7 @@ impl Appender {
         Ok((at, bytes))
     }
 
-    /// The fsync.
+    /// Syncs the current slot's file.
     pub(super) async fn sync(&self) -> io::Result<()> {
         self.segment.slot.file.sync().await
     }
@@ -188,13 +189,13 @@ impl Appender {
         self.position.state
     }
 
-    /// Blocks left in the segment.
+    /// Returns the number of free blocks in the current segment.
     pub(super) fn room(&self) -> u32 {
         self.segment.slot.copy_block().saturating_sub(self.next_block)
     }
 }
 
-/// The shell that writes. Does nothing until it is run.
+/// The worker that performs the log's I/O. It does nothing until it is run.
 #[derive(Debug)]
 pub struct Writer {
     pub(super) core: Core,
@@ -202,13 +203,13 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes until the log is closed or fails. For a simulation, or any runtime whose threads may
-    /// block.
+    /// Writes until the log is closed or fails. Use this in a simulation, or in a runtime whose
+    /// threads may block.
     pub async fn run(self) {
         futures_util::future::join(self.core.run(), self.filler.run()).await;
     }
 
-    /// Runs the writer on two new threads: one writes frames, and one fills slots ahead.
+    /// Runs the writer on two new threads: one writes frames, and one preallocates slots.
     pub fn spawn_thread(self) -> io::Result<thread::JoinHandle<()>> {
         let Self { core, filler } = self;
         let core_runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
@@ -217,18 +218,19 @@ impl Writer {
             io_priority::spawn("wal-filler", move || filler_runtime.block_on(filler.run()))?;
         io_priority::spawn("wal-writer", move || {
             core_runtime.block_on(core.run());
-            // A panic of the filler has been reported by then; the log no longer needs it.
+            // A panic of the filler has already been reported, and the log no longer needs the
+            // filler.
             drop(filler.join());
         })
     }
 }
 
-/// Writes frames.
+/// The part of the writer that writes frames.
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) shared: Arc<Shared>,
     pub(super) appender: Appender,
-    /// Reused for compression.
+    /// A buffer that is reused for compression.
     pub(super) scratch: Vec<u8>,
 }
 
@@ -259,14 +261,15 @@ impl Core {
         Ok(())
     }
 
-    /// One more frame behind the last acknowledged one: damage to that is not a torn write then.
+    /// Writes a closing frame, so that damage to the last acknowledged frame is not mistaken for a
+    /// torn write.
     async fn close(&mut self) -> Result<(), Failed> {
         let mut frame = FrameBuffer::new();
         frame.set(FrameFlags::CLOSE);
-        // Changes nothing, and tells where the log ended should the frames before it be damaged.
+        // This record changes nothing, but shows where the log ended if earlier frames are damaged.
         frame.push(&LogRecord::TruncateAfter(self.appender.state().last));
         let state = self.appender.state();
-        // At the very end of a segment it is left out rather than waiting for a slot to be filled.
+        // At the very end of a segment, omit the frame rather than wait for a slot to be filled.
         if self.appender.fits(frame.blocks()) || self.shared.has_spare() {
             self.write_frame(&mut frame, state).await?;
         }

@@ -1,19 +1,20 @@
 //! Decides which stream gets which message, and when a watcher must read history instead.
 //!
-//! A watcher is *live* while every published revision is put straight into its stream's queue. It
-//! is *behind* when it asked for the past, or when its stream's queue was full at a publish. A
-//! watcher that is behind gets its events from the ring or the store, only when its stream's queue
-//! is empty, and turns live when nothing published is left.
+//! A watcher is *live* while every published revision goes directly into its stream's queue. It is
+//! *behind* if it requested a past revision, or if its stream's queue was full at a publish. A
+//! watcher that is behind gets its events from the ring or the store, but only while its stream's
+//! queue is empty. It becomes live when it has caught up with the published revision.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Pure: no I/O, no clock, no waiting. [`Core::step`] says what a stream should do next; when that
-//! is reading the store, the caller reads and reports with [`Core::replayed`].
+//! This module has no I/O, clock or waiting. [`Core::step`] returns a stream's next action. If that
+//! is a read of the store, the caller performs it and passes the result to [`Core::replayed`].
 //!
 //! # Invariants
 //!
-//! - A live watcher is in `interest`; one that is behind is in its stream's `behind`; never both.
-//! - A live watcher was given everything in `next ..= published` that it wants.
+//! - A live watcher is in `interest`, and one that is behind is in its stream's `behind`. No
+//!   watcher is in both.
+//! - A live watcher has been given all matching events in `next ..= published`.
 //! - `queued_bytes` is the sum over all queues.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -30,21 +31,21 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const NEGATIVE_START: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// Queue cost of a message that carries no events.
+/// The size that is charged to a queue for a message, not counting its events.
 const MESSAGE_BYTES: u64 = 64;
 
-/// Messages that are taken together take no more than this, unless there is only one. Every message
-/// alone would cost a turn of its stream's task, and a frame on the wire.
+/// The size limit for messages that are sent together; a single message may exceed it. Sending each
+/// message alone would cost a task wakeup and a network frame.
 const BATCH_BYTES: u64 = 128 << 10;
 
-/// A stream, unique while the process lives.
+/// The id of a stream, which is unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct StreamKey(u64);
 
 /// A watch stream's next action.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Give these to the client.
+    /// Send these messages to the client.
     Send(Vec<WatchMessage>),
     /// Read history, then call [`Core::replayed`].
     Replay(Replay),
@@ -52,7 +53,7 @@ pub(super) enum Step {
     Idle,
 }
 
-/// History that a watcher needs.
+/// A request to read the history that a watcher has missed.
 #[derive(Clone, Debug)]
 pub(super) struct Replay {
     pub(super) watcher: WatcherKey,
@@ -60,12 +61,12 @@ pub(super) struct Replay {
     pub(super) from: Revision,
 }
 
-/// History that was read.
+/// The result of reading history for a watcher.
 #[derive(Clone, Debug)]
 pub struct Replayed {
-    /// Whole revisions, ascending.
+    /// The matching events, grouped by revision in ascending order.
     pub events: Vec<RevisionEvents>,
-    /// Every revision up to here was looked at.
+    /// The revision up to which the history was scanned.
     pub looked: Revision,
     /// The store's newest revision.
     pub current: Revision,
@@ -73,12 +74,13 @@ pub struct Replayed {
     pub compacted: Revision,
 }
 
-/// The read did not get past where it began, although there is more: a broken store.
+/// The error for a history read that made no progress although newer revisions exist, which
+/// indicates a broken store.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Stuck;
 
-/// An event that a watcher may want: its revision's place among those that were applied together,
-/// and its own place in that.
+/// An event in a watcher's key range, identified by the index of its revision in the batch and its
+/// own index in that revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Found {
     watcher: WatcherKey,
@@ -91,16 +93,17 @@ struct Watcher {
     stream: StreamKey,
     id: i64,
     range: KeyRange,
-    /// The first revision it asked for; 0 for "from now on".
+    /// The requested start revision, or 0 to start after the current one.
     start: Revision,
-    /// While behind: the first revision not sent. While live: nothing below it is sent.
+    /// The first unsent revision while the watcher is behind, and the lowest revision to send while
+    /// it is live.
     next: Revision,
     live: bool,
-    /// History has confirmed that its start is not compacted. Until then the ring must not serve
-    /// it: what is in memory may be compacted.
+    /// Whether the store has confirmed that the start revision is not compacted. Until then the
+    /// ring must not serve the watcher, because it may hold compacted revisions.
     known: bool,
     options: WatcherOptions,
-    /// Events were queued since the last progress tick.
+    /// Whether events were queued since the last progress tick.
     active: bool,
 }
 
@@ -111,11 +114,11 @@ struct Stream {
     watchers: BTreeMap<i64, WatcherKey>,
     next_id: i64,
     behind: BTreeSet<WatcherKey>,
-    /// The one served last, so that they take turns.
+    /// The watcher that was served last, for round-robin catch-up.
     served: Option<WatcherKey>,
 }
 
-/// All watchers and streams.
+/// The state of all watchers and streams of this node.
 #[derive(Debug)]
 pub(super) struct Core {
     limits: Limits,
@@ -126,7 +129,7 @@ pub(super) struct Core {
     streams: HashMap<StreamKey, Stream>,
     keys_made: u64,
     queued_bytes: u64,
-    /// Events given to streams since the start; for metrics.
+    /// The number of events that were delivered to streams, for metrics.
     events_sent: u64,
     woken: BTreeSet<StreamKey>,
 }
@@ -171,7 +174,7 @@ impl Core {
         self.events_sent
     }
 
-    /// Streams that have something to do since the last call.
+    /// Returns the streams that have received work since the last call.
     pub(super) fn take_woken(&mut self) -> BTreeSet<StreamKey> {
         std::mem::take(&mut self.woken)
     }
@@ -193,13 +196,13 @@ impl Core {
         }
     }
 
-    /// Bytes waiting for the client of a stream.
+    /// Returns the bytes that are queued for a stream's client.
     pub(super) fn backlog(&self, key: StreamKey) -> u64 {
         self.streams.get(&key).map_or(0, |stream| stream.bytes)
     }
 
-    /// Makes a watcher, or says why not. `current` is the store's revision, which may be ahead of
-    /// what was published; "from now on" counts from there.
+    /// Creates a watcher, or queues the reason for rejecting it. `current` is the store's revision,
+    /// which may be ahead of the published one. A watcher without a start revision starts after it.
     pub(super) fn create(&mut self, key: StreamKey, create: Create, current: Revision) {
         let current = current.max(self.published);
         match self.admit(key, &create) {
@@ -252,7 +255,7 @@ impl Core {
         );
     }
 
-    /// Removes a watcher at the client's wish. An unknown id changes nothing, as in etcd.
+    /// Removes a watcher at the client's request. An unknown id changes nothing, as in etcd.
     pub(super) fn cancel(&mut self, key: StreamKey, id: i64, current: Revision) {
         let watcher = self.streams.get(&key).and_then(|stream| stream.watchers.get(&id));
         if let Some(watcher) = watcher.copied() {
@@ -261,8 +264,8 @@ impl Core {
         }
     }
 
-    /// Answers a progress request: one message for all watchers of the stream, or nothing while one
-    /// of them still has something to receive or has not started.
+    /// Handles a progress request by queueing one message for all watchers of the stream. Nothing
+    /// is queued while a watcher is behind or has not reached its start revision.
     pub(super) fn request_progress(&mut self, key: StreamKey) {
         let Some(stream) = self.streams.get(&key) else { return };
         let mut keys = stream.watchers.values().peekable();
@@ -272,8 +275,8 @@ impl Core {
         }
     }
 
-    /// The progress timer of a stream fired: a message for each watcher that wants one and had no
-    /// events since.
+    /// Handles a stream's progress timer. It queues a progress message for each watcher that
+    /// requested them and has had no events since the last tick.
     pub(super) fn tick(&mut self, key: StreamKey) {
         let Some(stream) = self.streams.get(&key) else { return };
         let full = self.limits.stream_bytes_max <= stream.bytes;
@@ -298,8 +301,8 @@ impl Core {
             .is_some_and(|watcher| watcher.live && watcher.start <= self.published)
     }
 
-    /// Takes over what was applied. Revisions are consecutive; a gap means that some were not seen,
-    /// and then every watcher reads history.
+    /// Delivers applied revisions to the watchers. Revisions are consecutive, so a gap means that
+    /// some were missed, and the watchers must then read them from the store.
     pub(super) fn publish(&mut self, batch: &[Arc<RevisionEvents>], revision: Revision) {
         let known = batch.partition_point(|events| events.revision <= self.published);
         let news = batch.get(known..).unwrap_or_default();
@@ -319,8 +322,8 @@ impl Core {
         }
     }
 
-    /// The store jumped to `revision`: what is between is only there. Live watchers that need it
-    /// fall behind.
+    /// Advances to `revision` without events, which only the store has. Live watchers that need the
+    /// skipped revisions fall behind.
     pub(super) fn restored(&mut self, revision: Revision) {
         let sent = self.published.next();
         let live: Vec<_> =
@@ -351,7 +354,8 @@ impl Core {
         }
     }
 
-    /// Queues what was found for one watcher.
+    /// Queues the matching events for one watcher, or marks it as behind if its stream's queue is
+    /// full.
     fn offer(&mut self, run: &[Arc<RevisionEvents>], found: &[Found]) {
         let Some(key) = found.first().map(|found| found.watcher) else { return };
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
@@ -425,8 +429,8 @@ impl Core {
         self.woken.insert(key);
     }
 
-    /// About how many bytes the next messages of a stream take that can be taken together; `None`
-    /// when there is nothing to do.
+    /// Returns the approximate size of a stream's next batch of messages, or `None` if it has
+    /// nothing to do.
     pub(super) fn upcoming(&self, key: StreamKey) -> Option<u64> {
         let stream = self.streams.get(&key)?;
         let history = || (!stream.behind.is_empty()).then_some(self.limits.replay_bytes_max as u64);
@@ -501,8 +505,8 @@ impl Core {
         true
     }
 
-    /// Takes over what [`Step::Replay`] asked for. A watcher that was canceled meanwhile changes
-    /// nothing.
+    /// Queues the history that was read for a [`Step::Replay`]. This does nothing if the watcher
+    /// was canceled in the meantime.
     pub(super) fn replayed(&mut self, replay: &Replay, read: Replayed) -> Result<(), Stuck> {
         let Some(watcher) = self.watchers.get_mut(&replay.watcher) else { return Ok(()) };
         watcher.known = true;
@@ -527,7 +531,8 @@ impl Core {
         Ok(())
     }
 
-    /// Queues replayed events; the watcher turns live if nothing published is left for it.
+    /// Queues replayed events, and makes the watcher live if it has caught up with the published
+    /// revision.
     fn advance(&mut self, key: WatcherKey, parts: Vec<Part>, looked: Revision, current: Revision) {
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
         watcher.next = looked.next();
@@ -558,8 +563,8 @@ fn matching(
     part(events, options, inside)
 }
 
-/// The events at `indexes` that the options let through, if any. Needs no memory when that is all
-/// of them.
+/// Returns the events at `indexes` that pass the watcher's filters, if any. This allocates nothing
+/// if all events of the revision pass.
 fn part(
     events: &Arc<RevisionEvents>,
     options: WatcherOptions,

@@ -1,4 +1,4 @@
-//! Decisions of the watch core: one test per promise, and a random run against a plain model.
+//! Tests each guarantee of the watch core, and compares a random run with a simple model.
 
 use super::*;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ fn want(range: KeyRange, start: i64) -> Create {
     Create { id: 0, range, start, options: WatcherOptions::default() }
 }
 
-/// One line a message, for reading tests at a glance.
+/// Formats a message as one line, which keeps the tests readable.
 fn text(message: &WatchMessage) -> String {
     let WatchMessage { id, revision, body } = message;
     match body {
@@ -64,7 +64,7 @@ fn text(message: &WatchMessage) -> String {
     }
 }
 
-/// Everything the stream gets without reading the store.
+/// Returns all messages that the stream gets without reading the store.
 fn drain(core: &mut Core, stream: StreamKey) -> Vec<String> {
     let mut out = Vec::new();
     while let Step::Send(messages) = core.step(stream, 0) {
@@ -95,7 +95,7 @@ fn what_is_applied_together_is_one_message_for_each_watcher() {
     core.create(stream, want(one("a"), 4), rev(1));
     drain(&mut core, stream);
     core.publish(&[puts(2, &["a"]), puts(3, &["a", "b"]), puts(4, &["a"])], rev(4));
-    // A gap: what is between has to be read.
+    // After a gap, the missing revisions must be read from the store.
     core.publish(&[puts(4, &["a"]), puts(5, &["b"]), puts(8, &["a"])], rev(8));
     assert_eq!(drain(&mut core, stream), ["0@4 a:2 a:3 b:3 a:4", "1@4 a:4", "0@5 b:5"]);
     assert_eq!(core.behind_count(), 2);
@@ -415,7 +415,7 @@ fn cancel_during_a_replay_drops_what_was_read() {
     assert_eq!(drain(&mut core, stream), ["0@10 canceled"]);
 }
 
-/// SplitMix64.
+/// A SplitMix64 generator.
 struct Dice(u64);
 
 impl Dice {
@@ -442,7 +442,7 @@ fn read(history: &[Arc<RevisionEvents>], dice: &mut Dice, replay: &Replay) -> Re
     Replayed { events, looked, current, compacted: rev(0) }
 }
 
-/// Watchers by their expected events, checked against what they got.
+/// Compares the events that each watcher received with those that it should have.
 #[test]
 fn any_interleaving_gives_every_watcher_each_event_once_in_order() {
     for seed in 0..60_u64 {

@@ -1,7 +1,7 @@
-//! Connects the decisions of `core` to tasks: one lock, one wake-up per stream, reads of history on
-//! the blocking pool.
+//! Connects `core` to async tasks, with one lock, one waker per stream, and history reads on the
+//! blocking pool.
 //!
-//! The lock is held for memory operations only. The publisher takes it once per applied batch.
+//! The lock is held only for operations in memory. The publisher takes it once per applied batch.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,12 +16,14 @@ use crate::mvcc::{KeyRange, RevisionEvents, Store, StoreError};
 use k3s_server_base::env::io_priority;
 use k3s_server_base::types::Revision;
 
-/// Pieces of history that are read at a time: each holds a thread and some megabytes.
+/// The maximum number of concurrent history reads, each of which uses a thread and several
+/// megabytes.
 const REPLAYS_MAX: usize = 8;
 
 /// The source from which watchers read the revisions that they missed.
 pub trait History: Clone + Send + 'static {
-    /// Events in `range` from `from` on, whole revisions, about `bytes_max` of them. May block.
+    /// Reads about `bytes_max` of the events in `range`, in whole revisions, starting at `from`.
+    /// This may block.
     fn replay(
         &self,
         from: Revision,
@@ -51,7 +53,7 @@ impl History for Store {
 #[derive(Debug, Error)]
 pub enum WatchError {
     /// The store failed.
-    #[error("reading history: {0}")]
+    #[error("cannot read the watch history: {0}")]
     Store(#[from] StoreError),
     /// The store returned nothing although it has newer revisions.
     #[error("reading history from revision {0} made no progress")]
@@ -61,22 +63,23 @@ pub enum WatchError {
     Stopped,
 }
 
-/// Sizes for metrics.
+/// The watch hub's statistics, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Open streams.
+    /// The number of open streams.
     pub streams: usize,
-    /// Watchers on them.
+    /// The number of watchers on all streams.
     pub watchers: usize,
-    /// Watchers that read history.
+    /// The number of watchers that are catching up from history.
     pub behind: usize,
-    /// Bytes queued for clients.
+    /// The bytes that are queued for clients.
     pub queued_bytes: u64,
-    /// Events given to streams since the start.
+    /// The number of events that were delivered to streams since the start.
     pub events_sent: u64,
 }
 
-/// All watchers of this node. Clones are the same hub.
+/// The registry of this node's watchers, which distributes events to them. Clones share their
+/// state.
 #[derive(Clone)]
 pub struct Hub {
     shared: Arc<Mutex<Shared>>,
@@ -87,7 +90,7 @@ pub struct Hub {
 
 struct Shared {
     core: Core,
-    /// The process is stopping: every stream ends.
+    /// Whether the process is stopping, which ends every stream.
     closed: bool,
     wakers: HashMap<StreamKey, Arc<Notify>>,
 }
@@ -99,7 +102,7 @@ impl fmt::Debug for Hub {
 }
 
 impl Hub {
-    /// Starts without watchers, at the store's revision.
+    /// Creates a hub without watchers, at the store's current revision.
     pub fn new(revision: Revision, limits: Limits) -> Self {
         let shared =
             Shared { core: Core::new(revision, limits), closed: false, wakers: HashMap::new() };
@@ -117,13 +120,13 @@ impl Hub {
         self.change(|core| core.publish(batch, revision));
     }
 
-    /// The store was replaced and now ends at `revision`.
+    /// Notifies the hub that a snapshot has replaced the store, which is now at `revision`.
     pub fn restored(&self, revision: Revision) {
         self.change(|core| core.restored(revision));
     }
 
-    /// Ends every stream, now and later: the process is stopping, and watches never end by
-    /// themselves.
+    /// Ends all current and future streams. This is needed at shutdown, because watches never end
+    /// by themselves.
     pub fn close(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -134,18 +137,18 @@ impl Hub {
         self.closing.send_replace(true);
     }
 
-    /// Completes when the hub is closed: for other streams that never end by themselves.
+    /// Waits until the hub is closed. Other endless streams use this to end at shutdown.
     pub async fn closed(&self) {
-        // The sender is ours, so it is not gone.
+        // `self` holds the sender, so the wait cannot fail.
         drop(self.closing.subscribe().wait_for(|closed| *closed).await);
     }
 
-    /// The newest published revision.
+    /// Returns the newest published revision.
     pub fn published(&self) -> Revision {
         self.lock().core.published()
     }
 
-    /// Sizes for metrics.
+    /// Returns the hub's statistics, for metrics.
     pub fn statistics(&self) -> Statistics {
         let shared = self.lock();
         Statistics {
@@ -167,8 +170,8 @@ impl Hub {
         WatchStream { hub: self.clone(), key, waker, history }
     }
 
-    /// A panic while the lock was held cannot leave `Core` half changed in a way that memory safety
-    /// depends on, and the process stops on panics anyway.
+    /// Locks the hub and ignores poisoning. A half-changed `Core` is still memory safe, and a panic
+    /// stops the process anyway.
     fn lock(&self) -> MutexGuard<'_, Shared> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -185,7 +188,7 @@ impl Hub {
     }
 }
 
-/// One client's watchers. Dropping it removes them.
+/// One client's watch stream. Dropping it removes its watchers.
 #[derive(Debug)]
 pub struct WatchStream<H> {
     hub: Hub,
@@ -203,35 +206,36 @@ impl<H> Drop for WatchStream<H> {
 }
 
 impl<H: History> WatchStream<H> {
-    /// Makes a watcher; the answer comes through [`WatchStream::take`]. `current` is the store's
-    /// revision.
+    /// Creates a watcher. The response is delivered through [`WatchStream::take`]. `current` is the
+    /// store's revision.
     pub fn create(&self, create: Create, current: Revision) {
         self.hub.change(|core| core.create(self.key, create, current));
     }
 
-    /// Removes a watcher; the answer comes through [`WatchStream::take`].
+    /// Removes a watcher. The response is delivered through [`WatchStream::take`].
     pub fn cancel(&self, id: i64, current: Revision) {
         self.hub.change(|core| core.cancel(self.key, id, current));
     }
 
-    /// Asks for a progress message for all watchers together.
+    /// Requests one progress message for all watchers of the stream.
     pub fn request_progress(&self) {
         self.hub.change(|core| core.request_progress(self.key));
     }
 
-    /// The progress timer fired.
+    /// Queues periodic progress messages. Call this when the stream's progress timer fires.
     pub fn tick(&self) {
         self.hub.change(|core| core.tick(self.key));
     }
 
-    /// Bytes waiting for the client. Requests should wait while it is large.
+    /// Returns the bytes that are queued for the client. The caller should stop reading requests
+    /// while this is large.
     pub fn backlog(&self) -> u64 {
         self.hub.lock().core.backlog(self.key)
     }
 
-    /// Waits until there is something to do: about how many bytes the next messages take, or the
-    /// history that must be read for them. Nothing is taken yet, so that a stream without room for
-    /// it leaves it in a queue that is bounded.
+    /// Waits until the stream has work, and returns the approximate size of the next messages or of
+    /// the history that must be read for them. The messages stay in their bounded queue, so that
+    /// the caller can reserve memory first.
     pub async fn upcoming(&self) -> Result<u64, WatchError> {
         loop {
             let woken = self.waker.notified();
@@ -249,9 +253,9 @@ impl<H: History> WatchStream<H> {
         }
     }
 
-    /// The next messages, read from history if need be, and as many as fit into so many bytes, but
-    /// one in any case; empty if there are none after all. Does not wait for others. Cancel-safe: a
-    /// message is taken only when it is returned.
+    /// Takes the next messages that fit into `bytes_max`, but at least one, and reads history if
+    /// necessary. Returns an empty list instead of waiting if there are none. This is cancel-safe,
+    /// because a message leaves the queue only when it is returned.
     pub async fn take(&self, bytes_max: u64) -> Result<Vec<WatchMessage>, WatchError> {
         loop {
             if self.hub.lock().closed {
@@ -288,7 +292,7 @@ mod tests {
     use bytes::Bytes;
     use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 
-    /// History that is a list; revision n is at n - 2.
+    /// A history in a list, with revision n at index n - 2.
     #[derive(Clone)]
     struct List(Arc<Vec<RevisionEvents>>);
 
@@ -307,7 +311,7 @@ mod tests {
         }
     }
 
-    /// The next message, one at a time.
+    /// Waits for the next single message.
     async fn next<H: History>(stream: &WatchStream<H>) -> Result<WatchMessage, WatchError> {
         loop {
             stream.upcoming().await?;
@@ -397,8 +401,7 @@ mod tests {
             [WatchMessage { body: Body::Created, .. }]
         ));
 
-        // History is asked for in full, whatever of it the watcher will want; nothing is read
-        // meanwhile.
+        // A full history read is announced, however little of it matches, and nothing is read yet.
         let history = stream.upcoming().await.unwrap();
         assert_eq!(history, Limits::default().replay_bytes_max as u64);
         assert_eq!(hub.statistics().queued_bytes, 0);

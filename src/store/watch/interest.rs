@@ -1,7 +1,8 @@
-//! Finds the watchers of a key without looking at the others.
+//! An index that finds the watchers of a key without visiting the others.
 //!
-//! Watchers of one key sit in a hash map. Ranges sit in a treap ordered by start that knows the
-//! largest end below each node, so a lookup touches the ranges that match and about log n others.
+//! Single keys are stored in a hash map. Ranges are stored in a treap that is ordered by start, and
+//! in which each node records the largest end in its subtree, so a lookup touches the ranges that
+//! match and about log n others.
 //!
 //! # Invariants
 //!
@@ -16,11 +17,11 @@ use bytes::Bytes;
 
 use crate::mvcc::KeyRange;
 
-/// A watcher, unique while the process lives.
+/// The id of a watcher, which is unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct WatcherKey(pub(super) u64);
 
-/// Watchers by what they watch.
+/// An index of the watchers by the key or range that they watch.
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     keys: HashMap<Bytes, Vec<WatcherKey>>,
@@ -46,7 +47,7 @@ struct Span {
     end: End,
 }
 
-/// `Unbounded` is declared last, so it is the largest.
+/// The exclusive end of a range. `Unbounded` is declared last, so that it orders after every key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
@@ -87,7 +88,7 @@ impl Interest {
         self.root = Some(insert(self.root.take(), node));
     }
 
-    /// Takes a watcher out. One that is not in changes nothing.
+    /// Removes a watcher, if it is present.
     pub(super) fn remove(&mut self, range: &KeyRange, watcher: WatcherKey) {
         let span = match range {
             KeyRange::One(key) => {
@@ -107,7 +108,7 @@ impl Interest {
         self.root = remove(self.root.take(), &span, watcher);
     }
 
-    /// Calls back for each watcher whose range contains `key`.
+    /// Calls `found` for each watcher whose range contains `key`.
     pub(super) fn visit(&self, key: &[u8], mut found: impl FnMut(WatcherKey)) {
         for watcher in self.keys.get(key).into_iter().flatten() {
             found(*watcher);
@@ -116,8 +117,7 @@ impl Interest {
     }
 }
 
-/// SplitMix64: spreads a counter over all bits, so that the treap's shape does not follow insertion
-/// order.
+/// Hashes a counter with SplitMix64, so that the treap's shape does not follow insertion order.
 const fn scramble(counter: u64) -> u64 {
     let mut x = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -193,7 +193,7 @@ fn remove(link: Link, span: &Span, watcher: WatcherKey) -> Link {
     Some(node)
 }
 
-/// Joins two subtrees, everything in the first being before everything in the second.
+/// Merges two subtrees. All ranges in `left` must order before those in `right`.
 fn merge(left: Link, right: Link) -> Link {
     match (left, right) {
         (None, other) | (other, None) => other,

@@ -1,32 +1,33 @@
-//! Tells every watcher of every change it asked for: in order, once, in whole revisions.
+//! Delivers every matching change to every watcher: in order, exactly once, and in whole revisions.
 //!
-//! Kubernetes is built on this promise. One write may concern thousands of watchers, and one client
-//! that stopped reading must cost the writer and the other clients nothing. So the publisher only
-//! appends references to queues that are bounded in bytes; a watcher whose queue is full is marked
-//! *behind* and later reads what it missed from the store, on its own stream's time.
+//! Kubernetes depends on this guarantee. One write may concern thousands of watchers, and a client
+//! that has stopped reading must not slow down the writer or other clients. The publisher therefore
+//! only appends references to queues with a size limit. A watcher whose queue is full is marked as
+//! *behind*, and its own stream later reads the missed events from the store.
 //!
-//! # Shape
+//! # Structure
 //!
-//! [`Hub`] is fed by the apply path ([`Hub::publish`], [`Hub::restored`]) and never blocks it. A
-//! client's stream is a [`WatchStream`]: [`WatchStream::create`], [`WatchStream::cancel`],
-//! [`WatchStream::upcoming`], [`WatchStream::take`]. All decisions are in `core`, which does no
-//! I/O; `interest` finds the watchers of a key, `ring` keeps the newest history, `response` makes
-//! etcd's messages.
+//! The apply path feeds [`Hub`] ([`Hub::publish`], [`Hub::restored`]), which never blocks it. A
+//! client's stream is a [`WatchStream`], with [`WatchStream::create`], [`WatchStream::cancel`],
+//! [`WatchStream::upcoming`] and [`WatchStream::take`]. All decisions are made in `core`, which
+//! does no I/O. `interest` finds the watchers of a key, `ring` caches the newest history, and
+//! `response` builds etcd's messages.
 //!
-//! etcd's words map to ours so: *synced* is live, *unsynced* and *victim* are behind.
+//! etcd's *synced* watchers are called live here, and its *unsynced* and *victim* watchers are
+//! called behind.
 //!
 //! # Invariants
 //!
-//! - Per watcher, revisions never repeat, never go back and are never skipped.
+//! - A watcher's revisions never repeat, go back or are skipped.
 //! - All events of one revision are in one message.
-//! - The created message of an id precedes its events.
+//! - A watcher's created message precedes its events.
 //! - A progress message never names a revision whose events are not queued before it.
-//! - The bytes queued for a stream, and for all streams together, are bounded (a single message may
-//!   exceed the bound when nothing else is queued).
+//! - The bytes that are queued for one stream, and for all streams together, are limited. A single
+//!   message may exceed the limit if nothing else is queued.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! gRPC, headers and permissions: `etcd::watch`.
+//! `etcd::watch` handles gRPC, headers and permissions.
 
 mod core;
 mod hub;
@@ -47,20 +48,20 @@ pub use core::Replayed;
 pub use hub::{History, Hub, Statistics, WatchError, WatchStream};
 pub use response::{fragments, response};
 
-/// The id on messages that concern no single watcher.
+/// The watch id of messages that do not belong to a single watcher.
 pub const NO_WATCHER: i64 = -1;
 
-/// Bounds of the hub's memory.
+/// The memory limits of the watch hub.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Recent events kept for watchers that fell behind a little.
+    /// The size of the cache of recent events, for watchers that are slightly behind.
     pub ring_bytes_max: u64,
-    /// Queued for one stream before its watchers fall behind.
+    /// The queue size of one stream at which its watchers fall behind.
     pub stream_bytes_max: u64,
-    /// Queued for all streams before any stream with a backlog falls behind.
+    /// The total size of all queues at which every stream with a backlog falls behind.
     pub hub_bytes_max: u64,
-    /// History in one message. etcd sends up to 1,000 revisions, however large; most gRPC clients
-    /// refuse messages above 4 MiB.
+    /// The maximum size of the history in one message. etcd sends up to 1,000 revisions of any
+    /// size, but most gRPC clients refuse messages above 4 MiB.
     pub replay_bytes_max: usize,
 }
 
@@ -78,15 +79,15 @@ impl Default for Limits {
 /// A watcher's options, apart from its key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatcherOptions {
-    /// No puts.
+    /// Whether put events are filtered out.
     pub no_put: bool,
-    /// No deletes.
+    /// Whether delete events are filtered out.
     pub no_delete: bool,
-    /// Each event with the key-value before it.
+    /// Whether each event includes the previous key-value.
     pub prev_kv: bool,
-    /// A message now and then while nothing happens.
+    /// Whether the watcher gets periodic progress messages while it has no events.
     pub progress_notify: bool,
-    /// Large messages may be cut.
+    /// Whether large responses may be split into fragments.
     pub fragment: bool,
 }
 
@@ -99,22 +100,22 @@ impl WatcherOptions {
     }
 }
 
-/// A request for a watcher, checked for nothing yet.
+/// A request to create a watcher, which has not been validated yet.
 #[derive(Clone, Debug)]
 pub struct Create {
-    /// 0: choose one.
+    /// The watch id that the client chose, or 0 to let the server choose one.
     pub id: i64,
-    /// The keys.
+    /// The keys to watch.
     pub range: KeyRange,
-    /// 0: from now on.
+    /// The first revision to send, or 0 to start after the current one.
     pub start: i64,
-    /// The rest.
+    /// The watcher's filters and other options.
     pub options: WatcherOptions,
 }
 
 impl Create {
-    /// Reads etcd's request. An empty key means the smallest one; an end of one zero byte means "no
-    /// end".
+    /// Converts etcd's request. An empty key means the smallest key, and an end of one zero byte
+    /// means no end.
     pub fn from_request(request: &pb::WatchCreateRequest) -> Self {
         let key =
             if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
@@ -136,10 +137,10 @@ impl Create {
     }
 }
 
-/// Something for the client of a stream.
+/// A message for the client of a watch stream.
 #[derive(Clone, Debug)]
 pub struct WatchMessage {
-    /// The watcher, or [`NO_WATCHER`].
+    /// The id of the watcher, or [`NO_WATCHER`].
     pub id: i64,
     /// The revision for the response header. As in etcd, it is 0 when compaction cancels a watcher.
     pub revision: Revision,
@@ -149,19 +150,20 @@ pub struct WatchMessage {
 /// The content of a watch message.
 #[derive(Clone, Debug)]
 pub enum Body {
-    /// The watcher exists.
+    /// The watcher was created.
     Created,
-    /// The watcher was never created; why.
+    /// The watcher was not created, for the given reason.
     Refused(&'static str),
-    /// The watcher is gone because the client said so.
+    /// The watcher was removed at the client's request.
     Canceled,
-    /// The watcher is gone: what it wants next is compacted up to here.
+    /// The watcher was removed, because the history that it needs has been compacted up to this
+    /// revision.
     Compacted(Revision),
-    /// Everything up to the message's revision was sent.
+    /// All events up to the message's revision have been sent.
     Progress,
-    /// Changes.
+    /// Keys in the watcher's range have changed.
     Events {
-        /// Whole revisions, ascending.
+        /// The events, grouped by revision in ascending order.
         parts: Vec<Part>,
         /// The watcher's options, which determine how the events are sent.
         options: WatcherOptions,
@@ -196,7 +198,7 @@ enum Picks {
 }
 
 impl Part {
-    /// The events, oldest first.
+    /// Returns the selected events, oldest first.
     pub fn events(&self) -> impl Iterator<Item = &k3s_server_base::proto::mvccpb::Event> {
         let all = self.events.events.as_slice();
         let (whole, some): (&[_], &[u32]) = match &self.picks {

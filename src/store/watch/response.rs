@@ -1,5 +1,5 @@
-//! Makes etcd's watch responses out of the hub's messages, and cuts large ones when the watcher
-//! agreed to that.
+//! Converts the hub's messages into etcd's watch responses, and splits large ones if the watcher
+//! allows that.
 
 use prost::Message as _;
 
@@ -8,8 +8,9 @@ use k3s_server_base::proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 
-/// The response for a message. `header` has everything but the revision; `previous` finds the
-/// key-value before an event, if it still exists, and is asked only for watchers that want it.
+/// Builds the response for a message. `header` supplies all header fields except the revision.
+/// `previous` looks up the key-value before an event, and is called only for watchers with
+/// `prev_kv`.
 pub fn response<E>(
     message: WatchMessage,
     header: ResponseHeader,
@@ -40,7 +41,7 @@ pub fn response<E>(
     Ok(response)
 }
 
-/// Keys and values are shared with the hub, not copied.
+/// Collects the events of a response. Their keys and values share memory with the hub.
 fn events<E>(
     parts: &[Part],
     options: WatcherOptions,
@@ -60,8 +61,8 @@ fn events<E>(
     Ok(out)
 }
 
-/// Cuts a response so that each piece is below `bytes_max`, or holds a single event. All but the
-/// last are marked.
+/// Splits a response into pieces that are smaller than `bytes_max` or hold a single event. All
+/// pieces except the last are marked as fragments.
 pub fn fragments(response: WatchResponse, bytes_max: usize) -> Vec<WatchResponse> {
     if response.events.len() < 2 || response.encoded_len() < bytes_max {
         return vec![response];
@@ -88,7 +89,7 @@ pub fn fragments(response: WatchResponse, bytes_max: usize) -> Vec<WatchResponse
     pieces
 }
 
-/// Bytes of a length-delimited field with a one-byte tag.
+/// Returns the encoded size of a length-delimited protobuf field with a one-byte tag.
 fn field_bytes(len: usize) -> usize {
     1 + prost::length_delimiter_len(len) + len
 }

@@ -1,10 +1,11 @@
-//! Keeps the newest revisions in memory, bounded in bytes.
+//! Caches the newest revisions in memory, up to a size limit.
 //!
-//! Most watchers that fall behind fall behind by a little; this saves them the card.
+//! Most watchers that fall behind lag only slightly, and can catch up from here without reading the
+//! card.
 //!
 //! # Invariants
 //!
-//! - Every revision above `floor` that was published is here.
+//! - The ring holds every published revision above `floor`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::event_bytes;
 use crate::mvcc::RevisionEvents;
 use k3s_server_base::types::Revision;
 
-/// The newest revisions, ascending.
+/// A cache of the events of the newest revisions, in ascending order.
 #[derive(Debug)]
 pub(super) struct Ring {
     revisions: VecDeque<(Arc<RevisionEvents>, u64)>,
@@ -23,17 +24,17 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// Starts empty: nothing above `floor` was published yet.
+    /// Creates an empty ring. No revision above `floor` may have been published yet.
     pub(super) const fn new(floor: Revision, bytes_max: u64) -> Self {
         Self { revisions: VecDeque::new(), bytes: 0, bytes_max, floor }
     }
 
-    /// Forgets everything.
+    /// Empties the ring, and restarts it after revision `floor`.
     pub(super) fn reset(&mut self, floor: Revision) {
         *self = Self::new(floor, self.bytes_max);
     }
 
-    /// Appends the next revision and forgets the oldest ones that no longer fit.
+    /// Appends the next revision and evicts the oldest ones that no longer fit.
     pub(super) fn push(&mut self, events: Arc<RevisionEvents>) {
         let bytes = events.events.iter().map(event_bytes).sum();
         self.bytes += bytes;
@@ -45,7 +46,7 @@ impl Ring {
         }
     }
 
-    /// All revisions from `from` on, or `None` if some of them were forgotten.
+    /// Returns all revisions from `from` on, or `None` if some of them have been evicted.
     pub(super) fn since(
         &self,
         from: Revision,

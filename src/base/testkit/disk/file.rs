@@ -1,4 +1,4 @@
-//! An open file of a [`super::FaultDisk`]. It dies with the boot in which it was opened.
+//! An open file of a [`super::FaultDisk`]. It becomes invalid at the next restart or power cut.
 
 use std::fmt;
 use std::io;
@@ -109,7 +109,8 @@ impl DiskFile for FaultFile {
 }
 
 impl FaultFile {
-    /// Writing out takes as long as an fsync and fails as one, but makes nothing durable.
+    /// Simulates an fsync or a write-out. A write-out has the same delays and failures, but makes
+    /// nothing durable.
     fn wait_for_card(&self, is_barrier: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let (failure, upto, delay) = {

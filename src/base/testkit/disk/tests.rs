@@ -1,4 +1,4 @@
-//! The double must be as unforgiving as it says.
+//! Tests that the fault disk really produces the faults that it documents.
 
 use super::*;
 

@@ -1,5 +1,4 @@
-//! The state behind a [`super::FaultDisk`]: names, contents, what is not synced, and the fault that
-//! is set.
+//! The state of a [`super::FaultDisk`]: its names, contents, unsynced changes and current fault.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -27,13 +26,13 @@ pub(super) enum Node {
     File(InodeId),
 }
 
-/// A file's two contents, and what leads from one to the other.
+/// A file's cached and durable contents, and the pending changes between them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inode {
     pub(super) current: Arc<Vec<u8>>,
     pub(super) durable: Arc<Vec<u8>>,
     pending: Vec<Pending>,
-    /// Blocks that take room; counted on a sparse disk only.
+    /// The allocated blocks, which are tracked only on a sparse disk.
     allocated: BTreeSet<u64>,
 }
 
@@ -71,11 +70,11 @@ pub(super) struct World {
     pub(super) counters: HashMap<PathBuf, FileCounters>,
     pub(super) lying: bool,
     pub(super) sync_delay: Option<SyncDelay>,
-    /// 0 is no limit.
+    /// The capacity in bytes, or 0 for no limit.
     pub(super) capacity: u64,
-    /// Only blocks that were written take room.
+    /// Whether only written blocks use space.
     pub(super) sparse: bool,
-    /// Blocks that cannot be read.
+    /// The ranges of blocks that cannot be read.
     pub(super) broken: Vec<(PathBuf, Range<u64>)>,
     fault: Option<(Fault, u64)>,
     pub(super) failed: Option<DiskOperation>,
@@ -91,14 +90,15 @@ impl Inode {
         }
     }
 
-    /// Everything up to a change is on the card.
+    /// Makes all pending changes up to `upto` durable.
     pub(super) fn settle(&mut self, upto: u64) {
         for pending in self.pending.extract_if(.., |pending| pending.id <= upto) {
             Self::apply(&mut self.durable, &pending.change);
         }
     }
 
-    /// The kernel has given up on everything up to a change, and shows it all the same.
+    /// Drops all pending changes up to `upto` without making them durable. They stay visible in the
+    /// page cache.
     pub(super) fn forget(&mut self, upto: u64) {
         self.pending.retain(|pending| upto < pending.id);
     }
@@ -145,8 +145,8 @@ impl Inode {
                 Change::Write { offset, mut bytes } => {
                     let mut start = 0;
                     if !pending.grows {
-                        // Written inside a length that did not get there: the blocks belong to no
-                        // file.
+                        // If the file's new length was lost, so is the data that was written beyond
+                        // the old length.
                         bytes.truncate(self.durable.len().saturating_sub(offset));
                     }
                     while start < bytes.len() {
@@ -166,7 +166,8 @@ impl Inode {
     }
 }
 
-/// `Vec::resize` goes byte by byte in an unoptimised build, and a slot of the log has millions.
+/// Resizes a file's contents. `Vec::resize` works byte by byte in a debug build, which is too slow
+/// for a log slot.
 fn resize(content: &mut Vec<u8>, len: usize) {
     content.truncate(len);
     content.extend_from_slice(&vec![0; len - content.len()]);
@@ -196,8 +197,8 @@ fn tear(content: &mut Vec<u8>, at: usize, bytes: &[u8], fate: Fate) {
 }
 
 impl World {
-    /// Counts an operation and lets it fail if its time has come. A short write is the caller's to
-    /// cut short.
+    /// Counts an operation, and fails it if the fault applies. The caller must implement a short
+    /// write itself.
     pub(super) fn begin(&mut self, operation: DiskOperation) -> io::Result<()> {
         match self.strikes(operation) {
             None => Ok(()),
@@ -208,7 +209,7 @@ impl World {
     pub(super) fn strikes(&mut self, operation: DiskOperation) -> Option<FailureMode> {
         *self.operations.entry(operation).or_default() += 1;
         let (fault, seen) = self.fault.as_mut()?;
-        // Without power nothing works, whatever it is.
+        // After a power loss, every kind of operation fails.
         if fault.failure == FailureMode::PowerLoss && self.failed.is_some() {
             return Some(FailureMode::PowerLoss);
         }
@@ -287,7 +288,7 @@ impl World {
             }
         }
         self.names = self.durable_names.clone();
-        // A name in a directory whose own name is gone cannot be reached.
+        // An entry is unreachable if the entry of a parent directory was lost.
         let known: BTreeSet<PathBuf> = self.names.keys().cloned().collect();
         self.names
             .retain(|path, _| path.ancestors().skip(1).all(|a| is_root(a) || known.contains(a)));
@@ -445,7 +446,7 @@ impl World {
             .sum()
     }
 
-    /// Whether a block in this range of a file cannot be read.
+    /// Returns whether a block in this range of a file cannot be read.
     pub(super) fn is_broken(&self, path: &Path, offset: u64, len: usize) -> bool {
         let blocks = offset / BLOCK..(offset + len as u64).div_ceil(BLOCK);
         self.broken.iter().any(|(broken, range)| {
@@ -466,7 +467,7 @@ impl World {
             }
             return Err(Self::error(FailureMode::Enospc));
         }
-        // A card gives a sector that is written again another place.
+        // A card remaps a bad sector when it is rewritten.
         let written = offset / BLOCK..(offset + bytes.len() as u64).div_ceil(BLOCK);
         for (path, range) in
             self.broken.extract_if(.., |(broken, _)| broken == path).collect::<Vec<_>>()
@@ -486,7 +487,8 @@ impl World {
         Ok(())
     }
 
-    /// Takes room for a write on a sparse disk. If it runs out: how many of the bytes fit.
+    /// Allocates blocks for a write on a sparse disk. If space runs out, returns the number of
+    /// bytes that fit.
     fn allocate(&mut self, id: InodeId, offset: u64, len: usize) -> Option<usize> {
         let mut free = self.sparse.then(|| self.free_bytes() / BLOCK)?;
         let allocated = &mut self.inodes.get_mut(&id)?.allocated;
@@ -509,12 +511,12 @@ impl World {
         Ok(())
     }
 
-    /// The last change of a file so far.
+    /// Returns the id of the latest change to any file.
     pub(super) const fn last_change(&self) -> u64 {
         self.next_id
     }
 
-    /// Returns whether the file grew.
+    /// Applies a change to the page cache and marks it as pending. Returns whether the file grew.
     fn change_content(&mut self, id: InodeId, end: usize, change: Change) -> io::Result<bool> {
         let free = self.free_bytes();
         self.next_id += 1;

@@ -1,4 +1,4 @@
-//! The rules once more, in the simplest way that can be right: a whole map for every revision.
+//! A simple reference model of the state machine, which keeps a full map for every revision.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use k3s_server_base::proto::mvccpb::event::EventType;
 
 type Map = BTreeMap<Bytes, KeyValue>;
 
-/// Everything ever, and what is forgotten of it.
+/// The model's whole history, and its compacted revision.
 #[derive(Clone)]
 pub(super) struct Model {
     /// The state at every revision from 1 on.
     states: Vec<Map>,
-    /// The changes of every revision, at the same place.
+    /// The changes of every revision, indexed like the states.
     pub(super) events: Vec<Vec<Event>>,
-    /// The state that is being made, and its changes.
+    /// The state and the changes of the revision in progress.
     next: Map,
     changes: Vec<Event>,
     pub(super) leases: BTreeMap<i64, i64>,
@@ -238,7 +238,7 @@ impl Model {
         Ok(pb::RangeResponse { header, kvs, more, count })
     }
 
-    /// Filters, sorts and cuts; says whether something was cut.
+    /// Filters, sorts and limits the keys. Returns whether the limit dropped any.
     fn shape(&self, request: &pb::RangeRequest, kvs: &mut Vec<KeyValue>) -> bool {
         let (target, order) = (request.sort_target(), request.sort_order());
         let filtered = [
@@ -268,7 +268,7 @@ impl Model {
         kvs.sort_by_key(rank);
         if order == SortOrder::Descend {
             kvs.reverse();
-            // Equal ones keep the order of their keys.
+            // The sort is stable, so ties stay in key order.
             if target != SortTarget::Key {
                 kvs.chunk_by_mut(|a, b| rank(a) == rank(b)).for_each(<[KeyValue]>::reverse);
             }
@@ -315,7 +315,7 @@ impl Model {
         self.next.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
     }
 
-    /// The events that compaction has left, from `from` on.
+    /// Returns the uncompacted events from revision `from` on.
     pub(super) fn events_left(&self, from: i64) -> Vec<RevisionEvents> {
         (from.max(self.compacted).max(0)..=self.revision())
             .map(|revision| RevisionEvents {

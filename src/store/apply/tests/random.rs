@@ -1,4 +1,4 @@
-//! Thousands of random commands: the store against the model, and the store against itself.
+//! Runs thousands of random commands, and compares the store with the model and with other stores.
 
 use pb::compare::{CompareTarget, TargetUnion};
 
@@ -9,7 +9,7 @@ use crate::mvcc::KeyRange;
 const KEYS: [&str; 9] = ["a", "ab", "abc", "b", "ba", "c", "d", "e", "f"];
 const ENDS: [&str; 7] = ["", "", "", "\0", "b", "c", "e"];
 
-/// splitmix64: small, and the same everywhere.
+/// A splitmix64 generator, which gives the same numbers on every platform.
 struct Random(u64);
 
 impl Random {
@@ -37,7 +37,7 @@ impl Random {
         b(ENDS[self.below(ENDS.len() as u64) as usize])
     }
 
-    /// Near the newest revision, sometimes beyond, sometimes long compacted.
+    /// Returns a revision that is usually near the newest, and sometimes future or compacted.
     fn revision(&mut self, newest: i64) -> i64 {
         match self.below(10) {
             0..4 => 0,
@@ -111,7 +111,7 @@ impl Random {
         }
     }
 
-    /// Operations that no service would refuse: a key that is put is not touched by anything else.
+    /// Returns operations that pass validation: no other operation touches a key that is put.
     fn ops(&mut self, newest: i64, depth: u32, free: &mut Vec<Bytes>) -> Vec<pb::RequestOp> {
         let mut ops = Vec::new();
         for _ in 0..self.below(4) {
@@ -163,7 +163,7 @@ impl Random {
     }
 }
 
-/// A command per step; every reply, event and a random read are compared.
+/// Applies one command per step, and compares every reply, every event and a random read.
 fn run_against_model(seed: u64, steps: u64) {
     let mut random = Random(seed);
     let (mut machine, mut model) = (Machine::new(), Model::new());
@@ -209,7 +209,7 @@ fn compare_reads(machine: &Machine, model: &Model, random: &mut Random, context:
     }
 }
 
-/// How many keys came and went between two revisions.
+/// Compares the change in the number of keys between two revisions.
 fn compare_growth(machine: &Machine, model: &Model, random: &mut Random, context: &str) {
     let newest = model.revision();
     let mut revision = || (newest - random.below(60) as i64).max(model.compacted).max(1);
@@ -247,7 +247,8 @@ fn store_answers_what_the_model_answers() {
     }
 }
 
-/// The same history, in batches that end where `batch_ends` says, with whatever it does in between.
+/// Applies a history in batches. `batch_ends` decides where a batch ends, and may interrupt the
+/// store there.
 fn run_in_batches(
     seed: u64,
     mut after: impl FnMut(&mut Machine, &mut Random),

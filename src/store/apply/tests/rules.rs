@@ -1,4 +1,4 @@
-//! One test per rule.
+//! One test for each of etcd's rules.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -238,7 +238,8 @@ fn range_sorts_by_every_target_both_ways() {
     }
 }
 
-/// Seen on a real etcd: only an explicit order makes it look at the whole range before it cuts.
+/// As observed on a real etcd, only an explicit order sorts the whole range before the limit
+/// applies.
 #[test]
 fn sort_without_an_order_sorts_only_what_the_limit_let_through() {
     let mut machine = Machine::new();
@@ -479,7 +480,7 @@ fn negative_revision_in_a_txn_is_compacted_only_below_the_first_revision() {
     assert_eq!(machine.refusal(at(-2)), Refusal::Compacted);
 }
 
-/// No service lets these through; a log from somewhere else might hold them all the same.
+/// Validation rejects these transactions, but a log from another source might contain them.
 #[test]
 fn transactions_that_break_the_duplicate_rule_still_have_an_outcome() {
     let mut machine = Machine::new();
@@ -506,8 +507,8 @@ fn transactions_that_break_the_duplicate_rule_still_have_an_outcome() {
     assert_eq!(machine.get("a").unwrap().version, 2);
 }
 
-/// Overlaps are not looked for behind a delete without an end, not even by etcd, whose process this
-/// ends.
+/// The overlap check misses a delete without an end. etcd has the same gap, and crashes on this
+/// transaction.
 #[test]
 fn put_that_keeps_what_an_earlier_delete_takes_is_refused_with_nothing_done() {
     let mut machine = Machine::new();
@@ -542,14 +543,14 @@ fn put_that_keeps_what_an_earlier_delete_takes_is_refused_with_nothing_done() {
     }
     assert_eq!(machine.keys(), before);
 
-    // What is deleted later, or is another key, is no reason.
+    // A later delete, or a delete of another key, does not cause a rejection.
     machine.reply(Command::Txn(txn(vec![], vec![from("c"), value.clone()], vec![])));
     assert_eq!(machine.get("b").unwrap().value, "1");
     machine.reply(Command::Txn(txn(vec![], vec![value, from("a")], vec![])));
     assert!(machine.get("b").is_none());
 }
 
-/// Room for so many bytes.
+/// A response budget with a fixed number of bytes.
 struct Small {
     bytes: usize,
     asked: AtomicUsize,
@@ -580,7 +581,7 @@ fn answer_that_has_no_room_is_given_up_before_it_is_made() {
     assert!(!full && 50_000 < needed, "{needed}");
     assert_eq!(ask(needed), (false, needed));
     assert_eq!(ask(needed - 1), (true, needed));
-    // Not all keys are listed, and no value is read, to find out.
+    // The budget is exhausted before all keys are listed or any value is read.
     let (full, asked) = ask(1_000);
     assert!(full && asked < 2_000, "{asked}");
 
@@ -588,7 +589,7 @@ fn answer_that_has_no_room_is_given_up_before_it_is_made() {
     assert!(matches!(read_only_txn_within(&view, &txn, &room(needed)), Err(QueryError::NoRoom)));
     let twice = read_only_txn_within(&view, &txn, &room(2 * needed)).unwrap().unwrap();
     assert_eq!(twice, read_only_txn(&view, &txn).unwrap().unwrap());
-    // What is counted or cut off takes no room.
+    // Keys that are only counted, or are beyond the limit, use no budget.
     let few = pb::RangeRequest { limit: 2, ..all.clone() };
     let count = pb::RangeRequest { count_only: true, ..all };
     assert!(range_within(&view, &few, Counting::Whole, &room(5_000)).is_ok());

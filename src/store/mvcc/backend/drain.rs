@@ -1,13 +1,14 @@
-//! Writes closed epochs to the card, in order, slowly enough not to be in the log's way.
+//! The write-behind worker, which writes sealed epochs to the card in order, at a pace that does
+//! not delay the log.
 //!
 //! # Invariants
 //!
-//! - An epoch's last block is durable before its record is written, and the record before the next
-//!   epoch begins.
-//! - Nothing is written where anything is that the newest durable record needs, or the one before
-//!   it, as long as the newest was only read: what `open` finds may be in the page cache only, left
-//!   by a process that was killed.
-//! - The first error ends it. Only a write that was refused for lack of room is tried again.
+//! - An epoch's last block is durable before its map record is written, and the record is durable
+//!   before the next epoch begins.
+//! - Nothing that the newest durable record needs is overwritten. The same holds for the record
+//!   before it while the newest has only been read, because what `open` finds may be only in the
+//!   page cache, left by a process that was killed.
+//! - The first error stops the worker. Only a write that failed for lack of space is retried.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,21 +29,22 @@ use super::space::{
 use super::turn::Turn;
 use super::{BackendFailure, BackendOperation, Epoch, Shared};
 
-/// The only writer of the file. See [`super`] for the order in which it writes.
+/// The worker that writes buffered epochs to the state file, and the file's only writer. See
+/// [`super`] for the order of its writes.
 pub struct WriteBehind {
     pub(super) shared: Arc<Shared>,
     pub(super) env: Env,
     pub(super) space: FreeSpace,
-    /// The newest one.
+    /// The newest root.
     pub(super) root: Root,
     /// The copy of the root that is known to be durable. The other one is written first.
     pub(super) root_copy: usize,
     /// The offset of the next record in each copy of the map, or `None` until this process has
     /// written the map.
     pub(super) map_end: Option<usize>,
-    /// The epoch whose end `open` found.
+    /// The last complete epoch that `open` found.
     pub(super) found: Epoch,
-    /// Sectors that only the epoch before that one needs.
+    /// The sectors that only the epoch before `found` needs.
     pub(super) doubtful: Vec<Range<u32>>,
     pub(super) finished: bool,
 }
@@ -56,7 +58,7 @@ impl std::fmt::Debug for WriteBehind {
 impl Drop for WriteBehind {
     fn drop(&mut self) {
         if !self.finished {
-            // What is held will never be written: say so to the tasks that wait for it.
+            // The buffered writes will never reach the card, so fail the tasks that wait for them.
             self.shared.stop(&BackendFailure::Abandoned);
         }
     }
@@ -65,13 +67,13 @@ impl Drop for WriteBehind {
 impl WriteBehind {
     /// Runs until the backend is closed and everything is durable, or something fails.
     ///
-    /// In production this blocks its thread for as long as the card likes: see
+    /// In production this blocks its thread while the card is busy; see
     /// [`WriteBehind::spawn_thread`].
     pub async fn run(mut self) -> Result<(), BackendFailure> {
         let mut result = self.drain().await;
         self.finished = true;
         if self.shared.lock().retired {
-            // A remaining reader finds in memory what did not reach the file.
+            // Remaining readers get the unwritten blocks from memory.
             result = Ok(());
         }
         match &result {
@@ -81,8 +83,8 @@ impl WriteBehind {
         result
     }
 
-    /// Runs on a thread of its own. From now on writes beyond the memory bound, and `close`, wait
-    /// for it.
+    /// Runs the worker on its own thread. From then on, `close` and any write beyond the memory
+    /// limit wait for the worker.
     pub fn spawn_thread(self) -> io::Result<JoinHandle<Result<(), BackendFailure>>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let shared = self.shared.clone();
@@ -96,7 +98,7 @@ impl WriteBehind {
     async fn drain(&mut self) -> Result<(), BackendFailure> {
         self.begin().await?;
         loop {
-            // Asked before looking, so that a signal in between is not lost.
+            // Subscribe before checking the state, so that a signal in between is not lost.
             let shared = self.shared.clone();
             let work = shared.work.notified();
             let (writes, closing) = {
@@ -130,7 +132,7 @@ impl WriteBehind {
                     changes.insert(block, self.append(&mut row, &packed).await?);
                     self.shared.lock().stats.blocks_moved += 1;
                 }
-                // A read that needs it will report it, or the weekly check.
+                // The damage is reported by the next read of the block, or by the weekly scrub.
                 Err(_) => self.space.mark_stuck(place.zone()),
             }
         }
@@ -151,14 +153,16 @@ impl WriteBehind {
             state.is_hurried &= !state.overlay.is_drained();
         }
         self.shared.progress.send_modify(|progress| {
-            // A retired file is as durable as it will ever be needed.
+            // A retired file already counts as durable at the highest epoch, which must not be
+            // lowered.
             progress.durable = progress.durable.max(writes.epoch);
         });
         self.shared.drained.notify_all();
         Ok(())
     }
 
-    /// Blocks that an epoch of so many sectors should take along, so that their zones become free.
+    /// Returns the blocks to relocate together with an epoch of `sectors`, so that their zones
+    /// become free.
     fn in_the_way(
         &self,
         floor: u32,
@@ -180,7 +184,8 @@ impl WriteBehind {
             .collect()
     }
 
-    /// Puts a packed block behind the last one, and writes what has gathered once it is a chunk.
+    /// Appends a compressed block after the previous one, and writes the buffer whenever it holds a
+    /// full chunk.
     async fn append(
         &mut self,
         row: &mut Row,
@@ -201,7 +206,7 @@ impl WriteBehind {
         Ok(place)
     }
 
-    /// Writes what has gathered, up to the end of a block of the card.
+    /// Writes the rest of the buffer, padded to a whole 4 KiB block.
     async fn write_rest(&self, row: &mut Row) -> Result<(), BackendFailure> {
         if row.bytes.is_empty() {
             return Ok(());
@@ -211,13 +216,13 @@ impl WriteBehind {
         self.write_from(row, len).await
     }
 
-    /// Writes the first `len` bytes of what has gathered. Before that it is the log's turn, if it
-    /// is.
+    /// Writes the first `len` bytes of the buffer. If the current turn is used up, this first
+    /// pauses for the log.
     async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), BackendFailure> {
         if row.turn.is_over() {
             self.write_out().await?;
             self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
-            // For a writer that waits to write more.
+            // Wake a writer that waits for the backlog to shrink.
             self.shared.progress.send_modify(|_| {});
             row.turn = self.next_turn().await;
         }
@@ -235,7 +240,7 @@ impl WriteBehind {
         Turn::new(&self.shared.options, state.waiting_bytes(), has_time)
     }
 
-    /// Leaves the card to the log first.
+    /// Pauses to let the log use the card, and returns the next turn.
     async fn next_turn(&self) -> Turn {
         let turn = self.turn();
         self.env.clock.sleep(turn.pause).await;
@@ -254,13 +259,13 @@ impl WriteBehind {
         self.sync().await
     }
 
-    /// Writes the whole map to other zones, with room for a record of `room` bytes and more, and
-    /// says in the root where it is. Returns where records go.
+    /// Writes the whole map to new zones, with at least `room` bytes of space for records, and
+    /// points the root to them. Returns the offset of the first record.
     async fn renew_map(&mut self, epoch: Epoch, room: usize) -> Result<usize, BackendFailure> {
         let (bytes, is_awaited) = {
             let state = self.shared.lock();
             let bytes = map::encode_snapshot(self.shared.id, epoch, state.overlay.places());
-            // A start waits for the first one.
+            // Startup waits for the first map, so that one is not paced.
             (bytes, self.map_end.is_none() || state.is_awaited())
         };
         let Some(count) = map::zones_for(bytes.len() + room) else {
@@ -283,8 +288,8 @@ impl WriteBehind {
         Ok(bytes.len())
     }
 
-    /// Makes the file so long. Records then do not change its length, and one that was cut short is
-    /// noticed.
+    /// Extends the file to at least `len` bytes. Appending records then does not change its length,
+    /// and a truncated file can be detected.
     fn reach(&self, len: u64) -> io::Result<()> {
         if len <= self.shared.file.len()? { Ok(()) } else { self.shared.file.set_len(len) }
     }
@@ -315,8 +320,8 @@ impl WriteBehind {
         Ok(())
     }
 
-    /// One copy is durable before the other one is written. The next fsync, which is never far, is
-    /// the other one's.
+    /// Writes both copies of the root. The first is durable before the second is written, and the
+    /// next fsync, which always follows soon, covers the second.
     async fn write_root(&mut self) -> Result<(), BackendFailure> {
         let bytes = self.root.encode();
         self.shared.lock().stats.map_bytes += (COPIES * bytes.len()) as u64;
@@ -327,16 +332,17 @@ impl WriteBehind {
         self.write(BackendOperation::Map, &bytes, Root::OFFSETS[second]).await
     }
 
-    /// Makes sure, before anything else is written, that what `open` found is on the card, and not
-    /// only in the page cache. An fsync alone would not do: after one that failed the cache shows
-    /// what is not on the card.
+    /// Ensures that the state that `open` found is on the card, and not only in the page cache,
+    /// before anything else is written. An fsync alone is not enough, because after a failed one
+    /// the cache shows data that is not on the card.
     async fn begin(&mut self) -> Result<(), BackendFailure> {
         if self.root.number == 0 {
             self.root.number = 1;
             return self.write_root().await;
         }
         if self.root.zones[0].is_empty() {
-            // The process that made it was killed; there must be one before the file grows.
+            // The process that created the file was killed. A root must be durable before the file
+            // grows.
             self.sync().await?;
         }
         let found = self.found;
@@ -346,7 +352,7 @@ impl WriteBehind {
         Ok(())
     }
 
-    /// Writes, again and again while the card is full: see [`super`] for why that is safe.
+    /// Writes to the file, and retries while the card is full. [`super`] explains why that is safe.
     async fn write(
         &self,
         operation: BackendOperation,
@@ -367,7 +373,8 @@ impl WriteBehind {
                 return Err(failure);
             }
             self.shared.starve(Some(&failure));
-            // A task that can make room gets a turn, even where sleeping takes no time.
+            // Let a task that can free space run, even in a simulation in which sleeping takes no
+            // time.
             tokio::task::yield_now().await;
             tokio::select! {
                 () = self.env.clock.sleep(self.shared.options.starved_retry) => {
@@ -394,16 +401,16 @@ impl WriteBehind {
     }
 }
 
-/// An epoch's blocks on their way to the file.
+/// The buffer in which an epoch's blocks are collected for a sequential write.
 #[derive(Debug)]
 struct Row {
-    /// The sector where `bytes` go.
+    /// The sector at which `bytes` will be written.
     at: u32,
-    /// Packed blocks that follow each other in the file, and are not written yet.
+    /// The compressed blocks that are adjacent in the file and not written yet.
     bytes: Vec<u8>,
-    /// Blocks so far that redb wrote.
+    /// The number of redb's blocks that have been appended.
     blocks: usize,
-    /// Sectors taken so far.
+    /// The number of sectors that have been allocated.
     sectors: u32,
     turn: Turn,
 }
@@ -413,7 +420,7 @@ impl Row {
         Self { at: 0, bytes: Vec::new(), blocks: 0, sectors: 0, turn }
     }
 
-    /// Behind everything in it.
+    /// Returns the first sector after the buffered blocks.
     fn end(&self) -> u32 {
         self.at + sectors_for(self.bytes.len())
     }

@@ -7,23 +7,23 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// A block of the database file does not hold what was written there.
+/// A block of the state file whose checksum does not match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("state file damaged at offset {offset}: checksum {found:08x}, expected {expected:08x}")]
 pub struct DamagedBlock {
     /// The byte offset of the damage in the file.
     pub offset: u64,
-    /// Checksum of what was read.
+    /// The checksum of the data that was read.
     pub found: u32,
-    /// Checksum of what was written.
+    /// The checksum of the data that was written.
     pub expected: u32,
 }
 
 impl DamagedBlock {
-    /// The damage inside an error that redb passed on, if that is what it is about.
+    /// Extracts the damaged block from an error that redb passed on, if that was its cause.
     ///
-    /// Only the operation that met the damage carries it; redb answers later ones with
-    /// `PreviousIo`. Use [`super::Backend::failure`] to learn of it in any case.
+    /// Only the operation that found the damage has this cause, and redb fails later ones with
+    /// `PreviousIo`. [`super::Backend::failure`] reports the damage in either case.
     pub fn cause_of(error: &redb::StorageError) -> Option<Self> {
         let redb::StorageError::Io(error) = error else { return None };
         Self::inside(error)
@@ -49,9 +49,9 @@ pub enum BackendOperation {
     Write,
     /// An fsync on the database file.
     Sync,
-    /// Writing where its blocks are.
+    /// Writing the block map.
     Map,
-    /// Putting another file in its place.
+    /// Replacing the state file with another one.
     Replace,
 }
 
@@ -70,44 +70,45 @@ impl fmt::Display for BackendOperation {
 /// The consequence of a failure for the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
-    /// The card has no room. Nothing is wrong with what is on it: make room, open the file again.
+    /// The card is full, but the data is intact. The file can be reopened once space has been
+    /// freed.
     Full,
     /// The card returned different data than was written. The node must be rebuilt from the log or
     /// its peers.
     Damaged,
-    /// The card, or the way to it, does not work: nothing written from now on can be trusted.
+    /// The card or its connection has failed, so no further write can be trusted.
     Card,
 }
 
 /// A failure that makes the state file unusable for this process.
 #[derive(Clone, Debug, Error)]
 pub enum BackendFailure {
-    /// The kernel said no.
+    /// A system call failed.
     #[error("{operation} failed: {error}")]
     Io {
         operation: BackendOperation,
-        /// The kernel's answer.
+        /// The error of the system call.
         #[source]
         error: Arc<io::Error>,
     },
     /// A block read from the card is not what was written.
     #[error(transparent)]
     Damaged(#[from] DamagedBlock),
-    /// The blocks are whole, but what their reader found inside makes no sense.
+    /// The blocks' checksums match, but a record inside them is invalid.
     #[error("state table {table} is damaged: {what}")]
     Record {
-        /// The table.
+        /// The name of the table.
         table: &'static str,
         /// A description of the damage and its location.
         what: String,
     },
-    /// The drain was dropped, or panicked, with writes left.
-    #[error("the state file's writer stopped with writes left")]
+    /// The write-behind worker was dropped, or panicked, before it had written everything.
+    #[error("the state file's writer stopped before it had written all buffered data")]
     Abandoned,
 }
 
 impl BackendFailure {
-    /// The kernel's answer to an operation.
+    /// Wraps the I/O error of an operation.
     pub fn io(operation: BackendOperation, error: io::Error) -> Self {
         Self::Io { operation, error: Arc::new(error) }
     }
@@ -121,12 +122,13 @@ impl BackendFailure {
         }
     }
 
-    /// Whether the file system is full: the one failure after which reopening makes sense.
+    /// Returns whether the file system is full, which is the only failure after which the file can
+    /// be reopened.
     pub fn is_full(&self) -> bool {
         self.fault() == FailureKind::Full
     }
 
-    /// The failure inside an error that redb passed on.
+    /// Extracts the failure from an I/O error that redb passed on.
     pub fn inside(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
@@ -141,7 +143,7 @@ impl BackendFailure {
     }
 }
 
-/// Whether the kernel said that there is no room.
+/// Returns whether an I/O error means that the file system is full or the quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -161,17 +163,17 @@ impl Default for FailureReports {
 }
 
 impl FailureReports {
-    /// The first failure.
+    /// Returns a receiver for the first failure.
     pub fn failure(&self) -> watch::Receiver<Option<BackendFailure>> {
         self.failure.subscribe()
     }
 
-    /// Whether writes wait for room on the card.
+    /// Returns a receiver that shows whether writes are waiting for free space on the card.
     pub fn starved(&self) -> watch::Receiver<bool> {
         self.starved.subscribe()
     }
 
-    /// Whether they wait now.
+    /// Returns whether writes are currently waiting for free space on the card.
     pub fn is_starved(&self) -> bool {
         *self.starved.borrow()
     }

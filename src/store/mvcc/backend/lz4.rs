@@ -1,20 +1,21 @@
-//! Decompresses blocks of LZ4.
+//! An LZ4 block decompressor that is fast for overlapping matches.
 //!
-//! `lz4_flex` copies byte by byte where a match runs into itself. Half of a page of redb is one
-//! such match, the zeros behind its records, and a fifth of the time of a list went there. Here
-//! what was copied is copied on, twice as much each time.
+//! `lz4_flex` copies an overlapping match byte by byte. Half of a redb page is one such match, the
+//! zeros after its records, and that took a fifth of the time of a list request. This
+//! implementation doubles the length of each copy instead.
 //!
 //! # Invariants
 //!
-//! - No bytes make it panic, or write beyond the block.
+//! - No input causes a panic or a write beyond the output block.
 
-/// Short copies are this long, whatever is needed of them: that costs less than to look.
+/// The fixed length of a short copy. Copying too much is cheaper than a copy of variable length.
 const SHORT: usize = 16;
 
-/// Matches are never shorter.
+/// The minimum length of a match in LZ4.
 const MATCH_MIN: usize = 4;
 
-/// Fills `block`. `None` if the bytes are no block of this length.
+/// Decompresses `packed` into `block`. Returns `None` if the input is invalid or has another
+/// length.
 pub(super) fn decompress(mut packed: &[u8], block: &mut [u8]) -> Option<()> {
     let mut at = 0;
     loop {
@@ -33,7 +34,8 @@ pub(super) fn decompress(mut packed: &[u8], block: &mut [u8]) -> Option<()> {
     }
 }
 
-/// Four bits of a token, and the bytes that go on where they are all ones.
+/// Decodes a length from four bits of a token, and from the extension bytes that follow if all four
+/// are set.
 fn length(bits: u8, packed: &mut &[u8]) -> Option<usize> {
     let mut length = usize::from(bits);
     let mut last = if bits == 15 { u8::MAX } else { 0 };
@@ -59,7 +61,7 @@ fn copy_literals(packed: &[u8], count: usize, block: &mut [u8], at: usize) -> Op
     Some(end)
 }
 
-/// Repeats `count` bytes that begin `offset` before `at`, perhaps also some that this copies.
+/// Copies `count` bytes from `offset` bytes before `at` to `at`. The two ranges may overlap.
 fn copy_match(block: &mut [u8], at: usize, offset: usize, count: usize) -> Option<usize> {
     let from = at.checked_sub(offset).filter(|_| offset != 0)?;
     let end = at.checked_add(count).filter(|end| *end <= block.len())?;
@@ -72,7 +74,7 @@ fn copy_match(block: &mut [u8], at: usize, offset: usize, count: usize) -> Optio
         return Some(end);
     }
     if offset == 1 {
-        // Zeros, nearly always.
+        // This is nearly always a run of zeros.
         let byte = *block.get(from)?;
         block.get_mut(at..end)?.fill(byte);
         return Some(end);
@@ -91,7 +93,7 @@ mod tests {
     use super::*;
     use k3s_server_base::testkit::Random;
 
-    /// Noise, runs of every short period, and words that come back, in pieces of every length.
+    /// Returns a block of random bytes, runs with short periods, and repeated words of all lengths.
     fn block(random: &mut Random, bytes: usize) -> Vec<u8> {
         let mut block = Vec::new();
         while block.len() < bytes {
@@ -140,7 +142,7 @@ mod tests {
             let at = random.index(damaged.len());
             damaged[at] ^= 1 << (round % 8);
             damaged.truncate(1 + random.index(damaged.len()));
-            // Whatever it makes of it: no panic.
+            // Any result is acceptable, except a panic.
             decompress(&damaged, &mut found);
         }
     }

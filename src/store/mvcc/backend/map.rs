@@ -1,10 +1,10 @@
-//! The bytes that tell which place of the file holds which block: a snapshot, then a record for
-//! each epoch since.
+//! The on-disk block map, which gives the location of each block in the file. It consists of a
+//! snapshot, followed by one record for each later epoch.
 //!
-//! # Shape
+//! # Layout
 //!
 //! All numbers are little-endian; every part begins on a 4 KiB boundary and is padded to one, so
-//! that a torn write can hurt only the part being written. The file begins with two copies of the
+//! that a torn write can damage only the part being written. The file begins with two copies of the
 //! *root*, which names the zones of the two copies of the map.
 //!
 //! | root | bytes | | snapshot | bytes | | record | bytes |
@@ -17,17 +17,17 @@
 //! | reserved | 8 | | reserved | 8 | | floor and length, in blocks | 8 |
 //! | zones, first copy, then second | 4 each | | place and checksum | 8 each | | block, place, checksum | 12 each |
 //!
-//! A place is one number: its first sector times eight, and its length in sectors less one. 0 is a
-//! block that was never written.
+//! A place is the location of a block, encoded as its first sector times eight, plus its length in
+//! sectors minus one. 0 marks a block that was never written.
 //!
-//! The records continue the snapshot without a gap. Behind the last one may be anything: zones are
-//! used again. The id, which no client knows, keeps a value that a client stored from being taken
-//! for a record.
+//! The records continue the snapshot without a gap. Arbitrary data may follow the last one, because
+//! zones are reused. No client knows the file's id, so a stored value cannot be mistaken for a
+//! record.
 //!
 //! # Invariants
 //!
-//! - [`Map::decode`] never believes a damaged part, and tells "the last record was torn while being
-//!   written" from "a record in the middle is gone" by what follows.
+//! - [`Map::decode`] never accepts a damaged part. It distinguishes a torn last record from a
+//!   missing record in the middle by checking whether a later record follows.
 
 use super::Epoch;
 use super::space::{BLOCK_BYTES, BlockLocation, ZONE_BYTES, sector_offset, sectors_of};
@@ -39,10 +39,10 @@ const RECORD_MAGIC: [u8; 8] = *b"k3sepo3\n";
 const FIXED_BYTES: usize = 40;
 const PLACE_BYTES: usize = 8;
 const CHANGE_BYTES: usize = 4 + PLACE_BYTES;
-/// Everything before this offset is not covered by the part's own checksum.
+/// The offset from which a part's checksum covers its bytes.
 const CHECKED_FROM: usize = 12;
 
-/// Copies of the root and of the map.
+/// The number of copies of the root and of the map.
 pub const COPIES: usize = 2;
 
 /// The root record, which locates the block map in the file.
@@ -50,7 +50,7 @@ pub const COPIES: usize = 2;
 pub struct Root {
     /// The file's id.
     pub id: u64,
-    /// Roots are numbered; the newest holds.
+    /// The root's sequence number. The root with the highest number is current.
     pub number: u64,
     /// The zones of each copy of the map, in order.
     pub zones: [Vec<u32>; COPIES],
@@ -60,7 +60,8 @@ impl Root {
     /// The file offsets of the root's copies.
     pub const OFFSETS: [u64; COPIES] = [0, BLOCK_BYTES as u64];
 
-    /// The zones that a copy of the map may have: enough for a database of 60 GiB.
+    /// The maximum number of zones in one copy of the map, which is enough for a database of 60
+    /// GiB.
     pub const ZONES_MAX: usize = (BLOCK_BYTES - FIXED_BYTES) / 4 / COPIES;
 
     /// Returns the end of the map's last zone.
@@ -69,7 +70,7 @@ impl Root {
         last.map_or(0, |zone| sector_offset(sectors_of(*zone).end))
     }
 
-    /// One block.
+    /// Encodes the root as one block.
     pub fn encode(&self) -> Vec<u8> {
         let [first, second] = &self.zones;
         assert!(first.len() == second.len() && first.len() <= Self::ZONES_MAX, "{self:?}");
@@ -80,7 +81,7 @@ impl Root {
         finish(bytes)
     }
 
-    /// Reads one block.
+    /// Decodes a root from one block. Returns `None` if the block is not a valid root.
     pub fn decode(block: &[u8]) -> Option<Self> {
         let part = Part::decode(block, ROOT_MAGIC, 4 * COPIES)?;
         let zones: Vec<u32> = part.items.chunks_exact(4).map(|item| u32_at(item, 0)).collect();
@@ -93,30 +94,30 @@ impl Root {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapRecord {
     pub epoch: Epoch,
-    /// Shortest length during the epoch, in blocks.
+    /// The shortest length of the file during the epoch, in blocks.
     pub floor: u32,
-    /// Length at its end, in blocks.
+    /// The length of the file at the end of the epoch, in blocks.
     pub len: u32,
-    /// Blocks, ascending, and where they are now.
+    /// The changed blocks in ascending order, with their new locations.
     pub changes: Vec<(u32, BlockLocation)>,
 }
 
-/// A map read back.
+/// A block map that was decoded from the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Map {
-    /// The newest epoch in it.
+    /// The newest epoch that the map covers.
     pub epoch: Epoch,
     /// The location of each block.
     pub places: Vec<BlockLocation>,
-    /// Places that only the epoch before needs.
+    /// The locations that only the previous epoch needs.
     pub before: Vec<BlockLocation>,
 }
 
-/// Nothing of it can be believed.
+/// The error for a copy of the map that is damaged and cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unreadable;
 
-/// The bytes of a snapshot, padded.
+/// Encodes a snapshot of the map, padded to whole blocks.
 pub fn encode_snapshot(id: u64, epoch: Epoch, places: &[BlockLocation]) -> Vec<u8> {
     let mut bytes = start(SNAPSHOT_MAGIC, places.len(), id, epoch.get(), [0, 0]);
     for place in places {
@@ -141,7 +142,8 @@ fn decode_place(bytes: &[u8]) -> BlockLocation {
 }
 
 impl MapRecord {
-    /// Does to the places what the epoch did. Those that are not needed any more are told.
+    /// Applies the epoch's changes to `places`, and calls `unneeded` with each location that
+    /// becomes free.
     pub fn apply(&self, places: &mut Vec<BlockLocation>, mut unneeded: impl FnMut(BlockLocation)) {
         let mut forget = |place: BlockLocation| {
             if place != BlockLocation::NONE {
@@ -155,7 +157,7 @@ impl MapRecord {
         }
     }
 
-    /// The bytes of the record, padded.
+    /// Encodes the record, padded to whole blocks.
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let lens = [self.floor, self.len];
         let mut bytes = start(RECORD_MAGIC, self.changes.len(), id, self.epoch.get(), lens);
@@ -166,7 +168,8 @@ impl MapRecord {
         finish(bytes)
     }
 
-    /// The record at the start of `bytes` and its padded size, if it is whole and makes sense.
+    /// Decodes the record at the start of `bytes`, and returns it with its padded size. Returns
+    /// `None` if it is invalid.
     fn decode(bytes: &[u8], id: u64) -> Option<(Self, usize)> {
         let part = Part::decode(bytes, RECORD_MAGIC, CHANGE_BYTES)?;
         let [floor, len] = part.lens;
@@ -201,8 +204,8 @@ impl Map {
             map.epoch = record.epoch;
             at += padded;
         }
-        // A record of a later epoch: then the one that should come first is damaged, not torn,
-        // because only one is ever being written.
+        // Only one record is written at a time. If a record of a later epoch follows, the missing
+        // one is damaged rather than torn.
         let goes_on = (at..bytes.len()).step_by(BLOCK_BYTES).any(|at| {
             MapRecord::decode(&bytes[at..], id).is_some_and(|(record, _)| map.epoch < record.epoch)
         });
@@ -210,18 +213,18 @@ impl Map {
     }
 }
 
-/// Zones that a copy of the map needs for a snapshot of so many bytes, with room for records behind
-/// it. `None` if a root cannot name so many.
+/// Returns the number of zones that a copy of the map needs for a snapshot of this size and the
+/// records after it, or `None` if that exceeds what a root can list.
 ///
-/// The room grows with the snapshot. So the snapshots cost the card no more than the records
-/// between them, however large the file is.
+/// The space for records grows with the snapshot, so snapshots cause no more writes than the
+/// records between them, however large the file is.
 pub fn zones_for(snapshot_bytes: usize) -> Option<usize> {
     let least = (snapshot_bytes + ZONE_BYTES / 2).div_ceil(ZONE_BYTES);
     let ample = (2 * snapshot_bytes).div_ceil(ZONE_BYTES);
     (least <= Root::ZONES_MAX).then(|| ample.clamp(least, Root::ZONES_MAX))
 }
 
-/// The common shape of all parts.
+/// The decoded fields that roots, snapshots and records have in common.
 struct Part<'a> {
     id: u64,
     number: u64,
@@ -301,7 +304,7 @@ mod tests {
         MapRecord { epoch: Epoch::new(epoch), floor: 3, len: 4, changes }
     }
 
-    /// A snapshot of epoch 5 and records of 6 and 7.
+    /// Returns a snapshot of epoch 5, followed by the records of epochs 6 and 7.
     fn file() -> Vec<u8> {
         let mut bytes = encode_snapshot(ID, Epoch::new(5), &[10, 11, 12].map(place));
         bytes.extend(record(6, &[(0, 20), (2, 22)]).encode(ID));

@@ -1,83 +1,85 @@
-//! Gives redb a file whose fsyncs never wait for the card, whose blocks are compressed and written
-//! one behind the other, and whose every block is checked when it is read.
+//! A storage backend for redb. Its fsyncs never wait for the card, its blocks are compressed and
+//! written sequentially, and every block is verified when it is read.
 //!
-//! redb has one writer, and an SD card may keep an fsync waiting for seconds. On a plain file a
-//! checkpoint would stop applying, and with it every client, for as long as the card likes. redb
-//! also writes a page wherever one was free: for a card that is the slowest thing there is, and
-//! what wears it out. And redb checks its own page checksums only when it repairs: on a plain file
-//! one flipped bit of a resting card is served as data.
+//! A plain file has three problems. redb has one writer, and an SD card may stall an fsync for
+//! seconds, so a checkpoint would block all clients for that long. redb writes each page to
+//! whichever location is free, and such random writes are the slowest for a card and wear it the
+//! most. And redb verifies its own page checksums only during a repair, so a flipped bit would be
+//! served as data.
 //!
-//! # Shape
+//! # Structure
 //!
-//! - [`overlay`] (pure): where the newest bytes of each block are. Writes are held in memory,
-//!   grouped into *epochs*; redb's fsync seals the open epoch and returns at once.
-//! - [`space`] (pure): where in the file the next blocks go. Never where they were.
-//! - [`map`] (pure): the bytes that tell which place holds which block, with its checksum.
-//! - [`pack`] (pure): a block, compressed.
-//! - `turn` (pure): how the state shares the card with the log.
-//! - [`WriteBehind`]: one worker, the only code that writes. Takes sealed epochs in order.
-//! - `open`: what a crash left. `read`: blocks, checked.
-//! - [`Backend`]: what redb sees.
+//! - [`overlay`] (no I/O) tracks where the newest version of each block is. Writes are buffered in
+//!   memory and grouped into *epochs*. redb's fsync seals the open epoch and returns immediately.
+//! - [`space`] (no I/O) allocates space for blocks, which are never overwritten in place.
+//! - [`map`] (no I/O) encodes the location and checksum of each block.
+//! - [`pack`] (no I/O) compresses a block.
+//! - `turn` (no I/O) shares the card's time between the state and the log.
+//! - [`WriteBehind`] is the only code that writes to the file. It *drains* the sealed epochs in
+//!   order.
+//! - `open` recovers the file after a crash, and `read` reads and verifies blocks.
+//! - [`Backend`] is the interface to redb.
 //!
-//! # The order of writes, and why it is enough
+//! # Write order and crash safety
 //!
-//! For each epoch the drain does, each step durable before the next begins:
+//! For each epoch, the worker writes the following, and makes each step durable before the next:
 //!
-//! 1. the epoch's blocks, to places that nothing durable needs;
-//! 2. a *record* that says which blocks are where, behind both copies of the map.
+//! 1. the epoch's blocks, to locations that no durable state needs;
+//! 2. a *record* of the blocks' locations, appended to both copies of the map.
 //!
-//! So whenever the power fails the file holds the state at the end of an epoch: of the last one
-//! whose record is whole. That is what a plain file could hold whose fsyncs were taken where redb
-//! asked for them, and where every write before them, and none after, had arrived; hence redb's own
-//! recovery is right for it, whatever commit mode is used. (Closing an epoch early, when it grows
-//! large, only adds an fsync, which no reader of the file can tell from luck.) Nothing that was
-//! durable is ever overwritten, so there is no torn block to tell from a damaged one.
+//! After a power cut, the file therefore holds the state at the end of the last epoch whose record
+//! is complete. A plain file could be in the same state, if all writes before one of redb's fsyncs
+//! had arrived and none after it. redb's own recovery is thus correct for this file in every commit
+//! mode. Sealing a large epoch early only adds an fsync, and gives a state that a plain file could
+//! also reach. Durable data is never overwritten, so a torn block never has to be distinguished
+//! from a damaged one.
 //!
 //! # Invariants
 //!
-//! - A block read from the card has the checksum the map says, or the read fails with
+//! - A block that is read from the card has the checksum in the map, or the read fails with
 //!   [`DamagedBlock`].
-//! - A place is written to again only when a durable record says that its block is elsewhere.
-//! - A failed fsync is final, and so is a failed write, unless it failed for lack of room: the
-//!   drain stops, every later call fails with the same [`BackendFailure`].
-//! - After `open` no path is used again, only handles: a file that takes this one's name is not
-//!   written to.
-//! - No call waits for the card, with two exceptions, and those only when the drain has a thread of
-//!   its own: a write beyond [`BackendOptions::held_bytes_max`], and `close`. In a simulation,
-//!   where the drain is a task of the same thread, waiting would hang it: there the memory bound is
-//!   not enforced, and the task that dropped the database awaits [`Backend::drained`].
-//! - A task that awaits [`Backend::eased`] before a batch of writes does not meet the first of
-//!   these exceptions.
+//! - A location is reused only after a durable record has moved its block elsewhere.
+//! - A failed fsync is permanent, and so is a failed write unless the card is full. The worker
+//!   stops, and every later call fails with the same [`BackendFailure`].
+//! - After `open`, only the file handle is used, so a file that later takes over the name is never
+//!   written.
+//! - No call waits for the card, except `close` and a write beyond
+//!   [`BackendOptions::held_bytes_max`], and these only if the worker has its own thread. In a
+//!   simulation the worker is a task on the same thread, so waiting would deadlock. There the
+//!   memory limit is not enforced, and the task that dropped the database awaits
+//!   [`Backend::drained`].
+//! - A task that awaits [`Backend::eased`] before a batch of writes does not reach the memory
+//!   limit.
 //!
 //! # A full card
 //!
-//! A write that was refused for lack of room has lost nothing: its bytes are still held here. So
-//! the drain says that it is *starved* ([`FailureReports::starved`]) and tries again, every second
-//! and when it is told that room was made ([`Backend::room_made`]). Until then reads and writes go
-//! on, but nothing becomes durable: [`Backend::wait_durable`] says so at once. Only when the memory
-//! for held writes is used up as well, and no room is made for [`BackendOptions::starved_max`]
-//! attempts, is it a failure. (An *fsync* that fails with "no space" is a failure like any other:
-//! the kernel has then dropped data.)
+//! A write that fails for lack of space loses nothing, because its data is still buffered. The
+//! worker reports that it is *starved* ([`FailureReports::starved`]), and retries every second and
+//! when space has been freed ([`Backend::room_made`]). Meanwhile reads and writes continue, but
+//! nothing becomes durable, and [`Backend::wait_durable`] fails immediately. The backend fails only
+//! if the write buffer is also full and no space is freed within [`BackendOptions::starved_max`]
+//! attempts. An *fsync* that fails with "no space" is a permanent failure, because the kernel has
+//! then dropped data.
 //!
 //! # Damage
 //!
-//! Of the map and of its root there are two copies; what is lost of one is written again at the
-//! next checkpoint. A *block* that does not match is refused: the state can be rebuilt from the
-//! log, a snapshot or the peers.
+//! The map and its root have two copies each, and a damaged copy is rewritten at the next
+//! checkpoint. A read of a *block* with a wrong checksum fails. The state can then be rebuilt from
+//! the log, a snapshot or the peers.
 //!
 //! # Cost
 //!
-//! A record takes two blocks per 330 changed ones, and a checkpoint, which has two epochs, two
-//! fsyncs more than a plain file. When the records are as long as the whole map, and 128 KiB at
-//! least, that is written again (twice 200 KiB for a database of 100 MB). The file may be twice as
-//! long as what it holds; before it grows further, blocks in half-empty zones are written once
-//! more. Memory: 12 bytes per block, and the held writes. Processor: some 10 us to compress a
-//! block, against the 200 that a card takes to write it.
+//! A record takes two blocks per 330 changed blocks. A checkpoint has two epochs, and needs two
+//! more fsyncs than with a plain file. When the records are as long as the whole map, and at least
+//! 128 KiB, the map is rewritten (twice 200 KiB for a database of 100 MB). The file may grow to
+//! twice the size of its contents; beyond that, blocks are moved out of half-empty zones. The
+//! backend needs 12 bytes of memory per block, plus the write buffer. Compressing a block takes
+//! about 10 us, while a card takes 200 us to write it.
 //!
-//! # Not here
+//! # Out of scope
 //!
-//! When to make a checkpoint, what a failure means for the node (`mvcc`, `raft`), locking the
-//! directory.
+//! `mvcc` and `raft` decide when to checkpoint, and how the node handles a failure. The caller
+//! locks the directory.
 
 mod drain;
 mod failure;
@@ -112,7 +114,8 @@ use overlay::{BlockSource, Overlay};
 use read::{From, Miss};
 use space::BLOCK_BYTES;
 
-/// Everything written between two of redb's fsyncs. Numbered from 1, across restarts.
+/// The number of an epoch, which consists of all writes between two of redb's fsyncs. Numbers start
+/// at 1 and continue across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(u64);
 
@@ -122,12 +125,12 @@ impl Epoch {
         Self(raw)
     }
 
-    /// The raw number.
+    /// Returns the raw number.
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// The epoch after this one.
+    /// Returns the next epoch.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -143,27 +146,28 @@ impl fmt::Display for Epoch {
 /// The limits on buffered writes, and the pace at which they are written to the card.
 #[derive(Clone, Copy, Debug)]
 pub struct BackendOptions {
-    /// Most bytes of writes held in memory. Beyond it a write waits for the drain, with all of
-    /// redb.
+    /// The maximum size of the write buffer. A write beyond it blocks all of redb until the worker
+    /// has caught up.
     pub held_bytes_max: usize,
-    /// While more than this waits for the card, [`Backend::eased`] does. More than an epoch, so
-    /// that the drain always has one to write; and an epoch less than what may be held, which
-    /// counts what is written of an epoch until all of it is. Right after a checkpoint more may
-    /// wait, because redb's own buffer is empty then.
+    /// The backlog above which [`Backend::eased`] waits. It is more than one epoch, so that the
+    /// worker always has one to write. It is an epoch less than the buffer's limit, because an
+    /// epoch stays in the buffer until all of it is written. A larger backlog is allowed right
+    /// after a checkpoint, when redb's own buffer is empty.
     pub eased_bytes: usize,
-    /// An open epoch this large is closed without waiting for redb's fsync.
+    /// The size at which an open epoch is sealed without waiting for redb's fsync.
     pub epoch_bytes_max: usize,
-    /// Largest single write, and the most in one turn while there is time: an fsync of the log
-    /// waits for it.
+    /// The size of the largest single write, and of a whole turn while the worker is slowed down.
+    /// An fsync of the log may have to wait for this much.
     pub chunk_bytes: usize,
-    /// The shortest turn of the state at a busy card. The more waits, the more of these make a
-    /// turn.
+    /// The size of the state's shortest turn on a busy card. A turn consists of more bursts as the
+    /// backlog grows.
     pub burst_bytes: usize,
-    /// Longest pause after each of them: the log's turn. The more waits for the card the shorter it
-    /// is, and none while an epoch's worth does: otherwise the log would soon wait for the state.
+    /// The longest pause after a turn, during which the log has the card. The pause shrinks as the
+    /// backlog grows, and is zero at a backlog of one epoch, because the log would otherwise soon
+    /// wait for the state.
     pub pause: Duration,
-    /// Zones of 256 KiB that the file may have beside twice those it needs: a small database is
-    /// never tidied up.
+    /// The number of 256 KiB zones that the file may have beyond twice those that it needs. This
+    /// spares a small database from relocating blocks.
     pub spare_zones: usize,
     /// The interval between attempts to write to a full card.
     pub starved_retry: Duration,
@@ -176,8 +180,7 @@ impl Default for BackendOptions {
         let epoch_bytes_max = 4 << 20;
         Self {
             held_bytes_max: limits::STATE_HELD_BYTES_MAX,
-            // Beside what waits there is room for the epoch that is being written, and for one
-            // batch.
+            // This leaves space for the epoch that is being written, and for one batch.
             eased_bytes: limits::STATE_HELD_BYTES_MAX - 2 * epoch_bytes_max,
             epoch_bytes_max,
             chunk_bytes: 32 << 10,
@@ -193,36 +196,36 @@ impl Default for BackendOptions {
 /// The result of one step of a scrub.
 #[derive(Clone, Debug, Default)]
 pub struct Scrubbed {
-    /// Blocks looked at.
+    /// The number of blocks that were checked.
     pub checked: u32,
     /// The blocks that are unreadable or differ from what was written.
     pub damaged: Vec<BackendFailure>,
-    /// The block to go on with; `None` at the end of the file.
+    /// The block at which to continue, or `None` at the end of the file.
     pub next: Option<u32>,
 }
 
-/// Counters since the start, and what is held now.
+/// The backend's counters since it was opened, and the current size of its write buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendStats {
-    /// Bytes of writes held in memory.
+    /// The current size of the write buffer.
     pub held_bytes: usize,
-    /// Most bytes ever held.
+    /// The largest size that the write buffer has had.
     pub held_bytes_peak: usize,
-    /// Bytes of blocks written, as they are stored.
+    /// The bytes of blocks that were written, after compression.
     pub data_bytes: u64,
-    /// Blocks written once more, to make room.
+    /// The number of blocks that were relocated to free their zones.
     pub blocks_moved: u64,
-    /// Bytes written to say where they are.
+    /// The bytes that were written for the block map and its root.
     pub map_bytes: u64,
-    /// fsyncs.
+    /// The number of fsyncs.
     pub barriers: u64,
-    /// Epochs that redb closed, and that were closed for their size.
+    /// The number of epochs that were sealed, by redb's fsync or because of their size.
     pub epochs: u64,
     /// The number of epochs that were closed because of their size.
     pub spills: u64,
-    /// Writes that had to wait for the drain.
+    /// The number of writes that waited because the write buffer was full.
     pub waits: u64,
-    /// Blocks read from the file and checked.
+    /// The number of blocks that were read from the file and verified.
     pub blocks_read: u64,
 }
 
@@ -230,9 +233,9 @@ pub struct BackendStats {
 #[derive(Clone, Debug, Default)]
 struct Progress {
     durable: Epoch,
-    /// Closed, and everything durable.
+    /// Whether the backend is closed and everything is durable.
     finished: bool,
-    /// The card is full; the drain is waiting for room.
+    /// The write error, while the worker is waiting for space on a full card.
     starved: Option<BackendFailure>,
     stopped: Option<BackendFailure>,
 }
@@ -241,19 +244,20 @@ struct State {
     overlay: Overlay,
     stats: BackendStats,
     closing: bool,
-    /// The drain has a thread of its own, so that waiting for it is allowed.
+    /// Whether the worker has its own thread, so that a caller may block on it.
     threaded: bool,
-    /// A write waits for the drain to make room.
+    /// Whether a write is waiting for space in the write buffer.
     waiting: bool,
     /// The time until which the log gets a larger share of the card.
     unhurried_until: Option<Instant>,
-    /// A task waits for all of it.
+    /// Whether a task is waiting for the whole buffer to be written.
     is_hurried: bool,
-    /// redb has written nothing since its last fsync: its own buffer takes the next batches.
+    /// Whether redb has written nothing since its last fsync, so that its own buffer can absorb the
+    /// next batches.
     is_flushed: bool,
     /// The bytes of the oldest sealed epoch that are already written.
     written_bytes: usize,
-    /// Another file has taken this one's place: nothing is written any more.
+    /// Whether another file has replaced this one, after which nothing more is written.
     retired: bool,
     stopped: Option<BackendFailure>,
 }
@@ -264,8 +268,8 @@ impl State {
         self.overlay.held_bytes().saturating_sub(self.written_bytes)
     }
 
-    /// A checkpoint only moves what redb held to here. To wait until that is on the card would stop
-    /// all writes for nothing.
+    /// Returns whether another batch can be written without waiting. A checkpoint only moves redb's
+    /// buffer into this one, so waiting for that data would stop all writes needlessly.
     fn is_eased(&self, options: &BackendOptions) -> bool {
         let has_room =
             self.overlay.held_bytes() + options.epoch_bytes_max <= options.held_bytes_max;
@@ -286,11 +290,11 @@ struct Shared {
     id: u64,
     file: Arc<dyn DiskFile>,
     state: Mutex<State>,
-    /// Signalled when the drain has made room, finished or stopped.
+    /// Signalled when the worker has freed buffer space, finished or stopped.
     drained: Condvar,
-    /// Signalled when there may be work for the drain.
+    /// Signalled when there may be work for the worker.
     work: Notify,
-    /// Signalled when a full card may have room again.
+    /// Signalled when a full card may have free space again.
     room: Notify,
     progress: watch::Sender<Progress>,
     reports: FailureReports,
@@ -298,19 +302,19 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic inside the lock is a bug in pure bookkeeping; the drain's own `Drop` stops the
+        // A panic under the lock is a bug in the bookkeeping. The worker's `Drop` then stops the
         // backend.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells the owner, unless the file is none of its business any more.
+    /// Reports a failure to the owner, unless the file has been retired.
     fn report(&self, failure: &BackendFailure) {
         if !self.lock().retired {
             self.reports.fail(failure);
         }
     }
 
-    /// Ends everything: every later call gets `failure`.
+    /// Stops the backend permanently. Every later call fails with `failure`.
     fn stop(&self, failure: &BackendFailure) {
         self.lock().stopped.get_or_insert_with(|| failure.clone());
         self.report(failure);
@@ -321,7 +325,7 @@ impl Shared {
         self.work.notify_one();
     }
 
-    /// The card is full, or is not any more.
+    /// Publishes that the card is full, or with `None` that it has space again.
     fn starve(&self, failure: Option<&BackendFailure>) {
         self.progress.send_if_modified(|progress| {
             let news = progress.starved.is_some() != failure.is_some();
@@ -332,7 +336,7 @@ impl Shared {
     }
 }
 
-/// redb's view of the state file.
+/// The state file as redb sees it, with buffered, compressed and checksummed blocks.
 #[derive(Clone)]
 pub struct Backend {
     shared: Arc<Shared>,
@@ -345,7 +349,7 @@ impl fmt::Debug for Backend {
 }
 
 impl Backend {
-    /// Opens the file, making it if it is not there, and finds out what a crash left of it.
+    /// Opens the file, creates it if it is missing, and recovers it after a crash.
     ///
     /// Nothing is written before the [`WriteBehind`] runs. Give it a thread
     /// ([`WriteBehind::spawn_thread`]) or, in a simulation, a task ([`WriteBehind::run`]).
@@ -368,7 +372,7 @@ impl Backend {
         open::open(env, path, options, reports)
     }
 
-    /// The newest closed epoch. Called after a durable commit of redb returned, it names that
+    /// Returns the newest sealed epoch. After a durable commit of redb, this epoch contains that
     /// commit.
     pub fn epoch(&self) -> Epoch {
         self.shared.lock().overlay.last_sealed()
@@ -379,12 +383,13 @@ impl Backend {
         self.shared.lock().unhurried_until = Some(until);
     }
 
-    /// A task waits until all that is held now is on the card.
+    /// Ends any slowdown until the write buffer is empty, because a task is waiting for it.
     pub fn hurry(&self) {
         self.shared.lock().is_hurried = true;
     }
 
-    /// Completes when everything up to and including `epoch` survives a power cut, or never will.
+    /// Waits until everything up to and including `epoch` is durable. Fails if the backend has
+    /// stopped or the card is full.
     pub fn wait_durable(
         &self,
         epoch: Epoch,
@@ -392,10 +397,10 @@ impl Backend {
         self.wait_for(move |progress| epoch <= progress.durable)
     }
 
-    /// Completes when redb has closed the file and everything it wrote is durable.
+    /// Waits until redb has closed the file and everything that it wrote is durable.
     ///
-    /// redb hides what goes wrong in its last commit, which it makes when the database is dropped.
-    /// So this is also an error if anything, be it a read, failed before.
+    /// redb ignores errors in the final commit that it makes when the database is dropped. This
+    /// therefore also returns any earlier failure, even that of a read.
     pub fn drained(&self) -> impl Future<Output = Result<(), BackendFailure>> + Send + 'static {
         let done = self.wait_for(|progress| progress.finished);
         let failure = self.failure();
@@ -406,13 +411,13 @@ impl Backend {
         }
     }
 
-    /// Another file has taken this one's place, and is durable: nothing held is written any more,
-    /// and what waits for it to become durable may go on. Reads keep working.
+    /// Marks the file as replaced by another durable file. Buffered data is no longer written, and
+    /// tasks that wait for durability are released. Reads keep working.
     pub fn retire(&self) {
         {
             let mut state = self.shared.lock();
             state.retired = true;
-            // No task may wait for a drain that is gone.
+            // No task may wait for a worker that has exited.
             state.threaded = false;
         }
         self.shared.starve(None);
@@ -422,17 +427,17 @@ impl Backend {
         self.shared.room.notify_one();
     }
 
-    /// Ends everything: every later call gets `failure`.
+    /// Stops the backend permanently. Every later call fails with `failure`.
     pub fn fail(&self, failure: &BackendFailure) {
         self.shared.stop(failure);
     }
 
-    /// Tells the owner of something that a reader of the file has found out.
+    /// Reports a failure that a reader of the file has detected to the owner.
     pub fn report_failure(&self, failure: &BackendFailure) {
         self.shared.report(failure);
     }
 
-    /// A full card may have room again: tries at once.
+    /// Retries a blocked write immediately, because space may have been freed on the card.
     pub fn room_made(&self) {
         self.shared.room.notify_one();
     }
@@ -452,10 +457,9 @@ impl Backend {
         }
     }
 
-    /// Completes when so little is held that another batch of writes need not wait for the card. A
-    /// writer that awaits this before writing waits as a task; in the write it would wait as a
-    /// thread, and redb's readers with it. Completes as well when waiting is no use: then the write
-    /// says why.
+    /// Waits until the write buffer has space for another batch. A writer that awaits this first
+    /// waits as a task, whereas inside the write it would block its thread and redb's readers. This
+    /// also returns if waiting is pointless, and the write then reports the error.
     pub fn eased(&self) -> impl Future<Output = ()> + Send + 'static {
         let (shared, mut progress) = (Arc::clone(&self.shared), self.shared.progress.subscribe());
         async move {
@@ -472,7 +476,7 @@ impl Backend {
         }
     }
 
-    /// The first failure, be it of a read, a write or an fsync.
+    /// Returns a receiver for the first failure of a read, a write or an fsync.
     pub fn failure(&self) -> watch::Receiver<Option<BackendFailure>> {
         self.shared.reports.failure()
     }
@@ -483,15 +487,15 @@ impl Backend {
         space::offset_of(self.shared.lock().overlay.filled_blocks())
     }
 
-    /// Counters.
+    /// Returns the backend's statistics.
     pub fn stats(&self) -> BackendStats {
         let state = self.shared.lock();
         BackendStats { held_bytes: state.overlay.held_bytes(), ..state.stats }
     }
 
-    /// Reads and checks up to `count` blocks from block `from` on, on the card itself: the weekly
-    /// patrol against rot in blocks that are never read. What it finds is told to the caller only;
-    /// a read that needs the block will meet it.
+    /// Reads up to `count` blocks from block `from` on, bypassing the page cache, and verifies
+    /// them. The weekly scrub uses this to find damage in blocks that are never read. Damage is
+    /// only returned to the caller; the backend fails when a read needs the block.
     pub fn scrub(&self, from: u32, count: u32) -> io::Result<Scrubbed> {
         let mut scrubbed = Scrubbed::default();
         let end = self.shared.lock().overlay.len().min(from.saturating_add(count));
@@ -505,7 +509,7 @@ impl Backend {
                     next += u32::try_from(miss.index).unwrap_or(u32::MAX) + 1;
                     scrubbed.damaged.push(miss.failure);
                 }
-                // The file was cut meanwhile.
+                // The file was truncated in the meantime.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 Err(error) => return Err(error),
             }
@@ -521,7 +525,7 @@ impl Backend {
         if offset.is_multiple_of(block_bytes) && out.len().is_multiple_of(BLOCK_BYTES) {
             return self.read_blocks(overlay::block_at(offset)?, out);
         }
-        // redb reads anything but whole pages only from the header.
+        // redb reads partial pages only from its header.
         let first = overlay::block_at(offset)?;
         let skip = overlay::index(offset % block_bytes);
         let mut blocks = vec![0; (skip + out.len()).next_multiple_of(BLOCK_BYTES)];
@@ -538,15 +542,16 @@ impl Backend {
         })
     }
 
-    /// The inner result is of what is on the card.
+    /// Reads blocks into `out`. The inner error describes a block that is damaged or unreadable on
+    /// the card.
     fn read_from(&self, from: From, first: u32, out: &mut [u8]) -> io::Result<Result<(), Miss>> {
         loop {
             let plan = self.plan_read(first, out.len() / BLOCK_BYTES)?;
             let Err(miss) = read::fill(&*self.shared.file, from, &plan, out) else {
                 return Ok(Ok(()));
             };
-            // The block may have been written, drained and forgotten while we read, and its place
-            // used again: then the plan was stale, not the block damaged.
+            // During the read, the block may have been rewritten and its old location reused. In
+            // that case the plan was stale, and the block is not damaged.
             let block = first + u32::try_from(miss.index).unwrap_or(u32::MAX);
             let source = self.shared.lock().overlay.source(block);
             if source == BlockSource::File(miss.place) {
@@ -576,8 +581,8 @@ impl Backend {
         if offset.is_multiple_of(block_bytes) && data.len().is_multiple_of(BLOCK_BYTES) {
             return self.hold(overlay::block_at(offset)?, data);
         }
-        // Only the header: redb serialises its writes, so nothing changes between the read and the
-        // write.
+        // Only the header is written partially. redb serialises its writes, so nothing changes
+        // between the read and the write.
         let first = overlay::block_at(offset)?;
         let skip = overlay::index(offset % block_bytes);
         let mut blocks = vec![0; (skip + data.len()).next_multiple_of(BLOCK_BYTES)];
@@ -603,7 +608,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Waits, where waiting is allowed, until `bytes` more may be held.
+    /// Waits until the write buffer has space for `bytes` more. This never waits if the worker has
+    /// no thread of its own.
     fn wait_for_room(&self, bytes: usize) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.shared.lock();
         let mut waited = false;
@@ -612,7 +618,7 @@ impl Backend {
                 return Err(failure.to_io());
             }
             let held = state.overlay.held_bytes();
-            // A single write larger than the bound is let through once nothing else is held.
+            // A single write that exceeds the limit is accepted once the buffer is empty.
             let fits = held == 0 || held + bytes <= self.shared.options.held_bytes_max;
             if fits || !state.threaded {
                 return Ok(state);
@@ -628,7 +634,7 @@ impl Backend {
         }
     }
 
-    /// Waits for news of the drain.
+    /// Blocks until the worker signals progress.
     fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         blocking(|| self.shared.drained.wait(state)).unwrap_or_else(PoisonError::into_inner)
     }
@@ -697,13 +703,14 @@ impl redb::StorageBackend for Backend {
     }
 }
 
-/// Puts a closed database in the place of another one. A crash in between leaves one of the two.
+/// Durably renames a closed database over another one. A crash leaves either the old or the new
+/// file.
 pub fn install(env: &Env, from: &Path, to: &Path) -> io::Result<()> {
     env.disk.rename(from, to)?;
     env.disk.sync_dir(parent(to))
 }
 
-/// Removes a database, if it is there.
+/// Durably removes a database file, if it exists.
 pub fn remove(env: &Env, path: &Path) -> io::Result<()> {
     // A start that finds nothing to remove need not wait for the card.
     if !env.disk.exists(path)? {

@@ -1,15 +1,13 @@
 //! Decides which parts of the state file are valid after a clean stop, a crash or damage.
 //!
-//! # Shape
-//!
-//! | found | then |
+//! | Finding | Result |
 //! |---|---|
-//! | no file, or hardly more than a root that is not whole | its creation was cut off, or never began: a new one |
-//! | a root, and a whole copy of the map | the state at the end of the newest epoch in it |
-//! | neither copy of the root, or of the map | refused |
-//! | a file that ends before the last block of the map | refused |
+//! | no file, or at most an incomplete root | creation never finished, so a new file is started |
+//! | a root and an intact copy of the map | the state at the end of the map's newest epoch |
+//! | no intact copy of the root, or of the map | an error |
+//! | a file that ends before the last block in the map | an error |
 //!
-//! Nothing is written here: see [`WriteBehind`].
+//! This module writes nothing; see [`WriteBehind`].
 
 use std::io;
 use std::ops::Range;
@@ -38,22 +36,22 @@ const REDB_MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 /// An error opening the state file.
 #[derive(Debug, Error)]
 pub enum StateOpenError {
-    /// The kernel said no.
+    /// A system call failed.
     #[error("cannot open the state file: {0}")]
     Io(#[from] io::Error),
-    /// The file is shorter than its map says.
-    #[error("state file damaged: {found} bytes long, expected {expected} or more")]
+    /// The file is shorter than its block map requires.
+    #[error("state file damaged: it is {found} bytes long, expected at least {expected}")]
     Length {
-        /// Bytes found.
+        /// The actual length of the file in bytes.
         found: u64,
         /// The minimum length that the file must have.
         expected: u64,
     },
-    /// Neither copy of the root is whole.
-    #[error("state file damaged: it does not begin as one")]
+    /// Neither copy of the root is intact.
+    #[error("state file damaged: neither copy of its header is valid")]
     Root,
-    /// Neither copy of the map is whole.
-    #[error("state file damaged: both copies of its map cannot be read")]
+    /// Neither copy of the block map is intact.
+    #[error("state file damaged: neither copy of its block map is readable")]
     Map,
 }
 
@@ -63,7 +61,7 @@ struct Found {
     /// The copy of the root that was used.
     root_copy: usize,
     map: Map,
-    /// Sectors that are not free before the drain has written the map again.
+    /// The sectors that must not be reused until the worker has rewritten the map.
     doubtful: Vec<Range<u32>>,
 }
 
@@ -79,8 +77,8 @@ pub(super) fn open(
     let Found { root, root_copy, map, doubtful } = match find(&*file)? {
         Some(found) => found,
         None => {
-            // Also of a file that is there: the process that made it may have been killed before
-            // this.
+            // This is also needed for an existing file, whose creator may have been killed before
+            // it synced the directory.
             env.disk.sync_dir(parent(path))?;
             Found {
                 root: Root { id: env.entropy.next_u64(), number: 0, zones: Default::default() },
@@ -117,11 +115,13 @@ pub(super) fn open(
     Ok((Backend { shared }, drain))
 }
 
-/// Whether the power went while redb made the database, which redb itself does not recover from.
+/// Returns whether the power failed while redb was creating the database. redb itself does not
+/// recover from that.
 fn is_unborn(file: &dyn DiskFile, overlay: &Overlay) -> bool {
     let mut header = vec![0; BLOCK_BYTES];
     match overlay.source(0) {
-        // What cannot be read is not what redb left; it will be met, and said.
+        // An unreadable header is damage rather than an interrupted creation, and redb's first read
+        // reports it.
         BlockSource::File(place) => {
             read_place(file, From::Cache, place, &mut header).is_ok()
                 && !header.starts_with(&REDB_MAGIC)
@@ -163,11 +163,11 @@ fn shared(
     })
 }
 
-/// `None`: the file was never finished.
+/// Reads the root and the block map. Returns `None` if the file's creation never finished.
 fn find(file: &dyn DiskFile) -> Result<Option<Found>, StateOpenError> {
     let len = file.len()?;
-    // From the card: after an fsync that failed, the page cache may show in both places what is in
-    // one, and the next root would be written over that one.
+    // Bypass the page cache. After a failed fsync it may show two copies although the card has only
+    // one, and the next root would then overwrite that one.
     let read_root = |copy: usize| {
         let place = [(Root::OFFSETS[copy], BLOCK_BYTES)];
         read_twice(file, len, [From::Card, From::Cache], &place, Root::decode)
@@ -176,7 +176,7 @@ fn find(file: &dyn DiskFile) -> Result<Option<Found>, StateOpenError> {
     let mut roots: Vec<(usize, Root)> = (0..COPIES).filter_map(read_root).collect();
     roots.sort_by_key(|(_, root)| root.number);
     let Some((root_copy, root)) = roots.pop() else {
-        // The first copy is durable before anything behind it is written.
+        // The first copy is durable before anything after it is written.
         return if len <= BLOCK_BYTES as u64 { Ok(None) } else { Err(StateOpenError::Root) };
     };
     let map = find_map(file, len, &root)?;
@@ -185,14 +185,16 @@ fn find(file: &dyn DiskFile) -> Result<Option<Found>, StateOpenError> {
     if len < expected {
         return Err(StateOpenError::Length { found: len, expected });
     }
-    // A root that is not on the card yet leaves the older one there, with its map.
+    // If the newest root is not on the card yet, a power cut leaves the older root, which needs its
+    // map.
     let older = roots.into_iter().map(|(_, older)| older).filter(|older| *older != root);
     let doubtful = older.flat_map(|older| older.zones.into_iter().flatten()).map(sectors_of);
     let doubtful = doubtful.chain(map.before.iter().map(|place| place.sectors())).collect();
     Ok(Some(Found { root, root_copy, map, doubtful }))
 }
 
-/// The newest copy of the map. One that was being written when the power went has an epoch less.
+/// Returns the newest copy of the map. A copy whose write was interrupted by a power cut is one
+/// epoch behind.
 fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, StateOpenError> {
     let [first, _] = &root.zones;
     if first.is_empty() {
@@ -216,14 +218,15 @@ fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, StateOpen
     if unreadable != 0 {
         announce!(
             EventId::ReadHealed,
-            "one copy of the state file's map is damaged; the other one is whole, and will be written twice again"
+            "one copy of the state file's block map is damaged; both copies will be rewritten \
+             from the intact one"
         );
     }
     Ok(newest)
 }
 
-/// Reads parts of the file as one, and once more from elsewhere if that makes no sense: the page
-/// cache may be all that is wrong.
+/// Reads and decodes the concatenated `parts` of the file. If that fails, it tries the second
+/// source, because only the page cache may be corrupt.
 fn read_twice<T>(
     file: &dyn DiskFile,
     len: u64,
@@ -236,7 +239,7 @@ fn read_twice<T>(
         for (offset, size) in parts {
             let begin = bytes.len();
             bytes.resize(begin + size, 0);
-            // Beyond the end are zeros.
+            // Bytes beyond the end of the file read as zeros.
             let there = usize::try_from(len.saturating_sub(*offset)).unwrap_or(*size).min(*size);
             from.read(file, &mut bytes[begin..begin + there], *offset).ok()?;
         }
@@ -269,12 +272,12 @@ mod tests {
             backend.close()
         };
         if write().is_ok() {
-            // What went wrong is what the test has planted.
+            // Any error here was injected by the test.
             drop(wait(drain.run()));
         }
     }
 
-    /// The number of the newest root that a power cut now would leave.
+    /// Returns the number of the newest root that would survive a power cut now.
     fn newest(disk: &FaultDisk) -> Option<u64> {
         let content = disk.durable(Path::new(FILE)).unwrap_or_default();
         let root = |offset: u64| Root::decode(content.get(index(offset)..)?.get(..BLOCK_BYTES)?);

@@ -1,16 +1,16 @@
-//! Knows where the newest bytes of every block are: held in memory, or in the file.
+//! Tracks whether the newest version of each block is in the write buffer or in the file.
 //!
-//! # Shape
+//! # Structure
 //!
-//! A queue of epochs, oldest first; the last one is open and takes the writes. A block is looked up
-//! from the newest epoch to the oldest, then in the file. Pure: what is done with an epoch is
-//! [`super::WriteBehind`]'s.
+//! The buffer is a queue of epochs, oldest first. The last one is open and receives the writes. A
+//! lookup searches the epochs from newest to oldest, and then the file. This module does no I/O;
+//! [`super::WriteBehind`] writes the epochs.
 //!
 //! # Invariants
 //!
-//! - The places are those of the file once every epoch that has left the queue is in it. A block
-//!   that is in no queued epoch is therefore exactly there, with that checksum.
-//! - Epochs leave the queue oldest first, whole, and only when durable.
+//! - The block locations describe the file with every epoch that has left the queue. A block that
+//!   is in no queued epoch is therefore at its recorded location, with its recorded checksum.
+//! - Epochs leave the queue oldest first, as a whole, and only when they are durable.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -23,24 +23,25 @@ use super::space::{BLOCK_BYTES, BlockLocation};
 /// One block's bytes.
 pub type Block = Arc<[u8]>;
 
-/// The block that holds this byte.
+/// Returns the number of the block that contains the byte at `offset`.
 pub fn block_at(offset: u64) -> io::Result<u32> {
     u32::try_from(offset / BLOCK_BYTES as u64).map_err(|_| io::ErrorKind::FileTooLarge.into())
 }
 
-/// A file quantity as an index into memory. Saturates on 32-bit machines, where it is then out of
-/// range.
+/// Converts a file offset or length to `usize`. On 32-bit machines it saturates, which gives an
+/// index that is out of range.
 pub fn index(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Everything one epoch changes.
+/// The buffered writes of one epoch.
 #[derive(Debug)]
 pub struct EpochWrites {
     pub epoch: Epoch,
-    /// The shortest the file was during the epoch, in blocks. What was beyond is gone.
+    /// The shortest length of the file during the epoch, in blocks. Older blocks beyond it were
+    /// truncated.
     pub floor: u32,
-    /// The file's length at its end, in blocks.
+    /// The length of the file at the end of the epoch, in blocks.
     pub len: u32,
     /// The blocks written, all below `len`.
     pub blocks: BTreeMap<u32, Block>,
@@ -55,9 +56,9 @@ impl EpochWrites {
 /// The source from which a block is read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BlockSource {
-    /// Here.
+    /// The block is in the write buffer.
     Held(Block),
-    /// The database was extended over it and it was not written since.
+    /// The block has not been written since the file was extended over it, and reads as zeros.
     Zero,
     /// The block is in the file at this location.
     File(BlockLocation),
@@ -69,18 +70,19 @@ pub struct Overlay {
     places: Vec<BlockLocation>,
     sealed: VecDeque<Arc<EpochWrites>>,
     open: EpochWrites,
-    /// Length before the open epoch.
+    /// The length of the file before the open epoch, in blocks.
     open_base: u32,
     held_blocks: usize,
-    /// Blocks that something was written to, of those redb sees.
+    /// The number of blocks within redb's file length that have been written.
     filled_blocks: u32,
 }
 
 impl Overlay {
-    /// Starts with a file that holds these blocks. `last` is the newest epoch used up.
+    /// Creates an empty overlay over a file with these block locations. `last` is the file's newest
+    /// epoch.
     pub fn new(places: Vec<BlockLocation>, last: Epoch) -> Self {
         let Ok(len) = u32::try_from(places.len()) else {
-            unreachable!("the map has room for fewer than 2^32 blocks");
+            unreachable!("the map holds fewer than 2^32 blocks");
         };
         let empty = places.iter().filter(|place| **place == BlockLocation::NONE).count();
         let filled_blocks = len - u32::try_from(empty).unwrap_or(len);
@@ -94,12 +96,12 @@ impl Overlay {
         }
     }
 
-    /// The length redb sees, in blocks.
+    /// Returns the file length that redb sees, in blocks.
     pub fn len(&self) -> u32 {
         self.open.len
     }
 
-    /// Whether the file has no blocks.
+    /// Returns whether the file has no blocks.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -109,13 +111,14 @@ impl Overlay {
         &self.places
     }
 
-    /// Blocks that redb has written to and not cut off since, whether or not it still needs them.
-    /// It extends the file long before it does, so this is less than the length.
+    /// Returns the number of blocks that redb has written and not truncated, whether or not it
+    /// still needs them. This is less than the length, because redb extends the file well in
+    /// advance.
     pub fn filled_blocks(&self) -> u32 {
         self.filled_blocks
     }
 
-    /// Bytes held in memory.
+    /// Returns the size of the write buffer in bytes.
     pub fn held_bytes(&self) -> usize {
         self.held_blocks * BLOCK_BYTES
     }
@@ -125,7 +128,7 @@ impl Overlay {
         self.open.blocks.len() * BLOCK_BYTES
     }
 
-    /// The newest closed epoch.
+    /// Returns the newest sealed epoch.
     pub fn last_sealed(&self) -> Epoch {
         Epoch::new(self.open.epoch.get() - 1)
     }
@@ -152,7 +155,7 @@ impl Overlay {
         self.source(block) != BlockSource::Zero
     }
 
-    /// Takes a write into the open epoch, extending the file if it is beyond the end.
+    /// Buffers a block in the open epoch, and extends the file if the block is beyond its end.
     pub fn write(&mut self, block: u32, bytes: Block) {
         debug_assert_eq!(bytes.len(), BLOCK_BYTES);
         self.filled_blocks += u32::from(!self.is_filled(block));
@@ -162,7 +165,7 @@ impl Overlay {
         }
     }
 
-    /// Cuts or extends the file.
+    /// Truncates or extends the file to `len` blocks.
     pub fn set_len(&mut self, len: u32) {
         let cut = (len..self.len()).filter(|block| self.is_filled(*block)).count();
         self.filled_blocks -= u32::try_from(cut).unwrap_or(self.filled_blocks);
@@ -171,10 +174,11 @@ impl Overlay {
         self.open.len = len;
     }
 
-    /// Closes the open epoch, unless nothing happened in it but that the file grew.
+    /// Seals the open epoch and returns `true`, unless the epoch at most extended the file.
     ///
-    /// redb asks for a sync each time it extends the file, before it writes the new length into its
-    /// header. Here both reach the card with one record, so the extension needs none of its own.
+    /// redb syncs each time it extends the file, before it writes the new length into its header.
+    /// Here both changes reach the card with one record, so the extension needs no epoch of its
+    /// own.
     pub fn seal(&mut self) -> bool {
         let kept = self.open.floor == self.open_base;
         if self.open.blocks.is_empty() && kept {
@@ -186,13 +190,14 @@ impl Overlay {
         true
     }
 
-    /// The oldest closed epoch, which stays until it is [`Overlay::complete`].
+    /// Returns the oldest sealed epoch, which stays in the queue until [`Overlay::complete`] is
+    /// called.
     pub fn oldest_sealed(&self) -> Option<Arc<EpochWrites>> {
         self.sealed.front().cloned()
     }
 
-    /// The oldest closed epoch is durable, as this record says. Tells the places that are no longer
-    /// needed.
+    /// Removes the oldest sealed epoch, which `record` has made durable. Calls `unneeded` with each
+    /// location that becomes free.
     pub fn complete(&mut self, record: &MapRecord, unneeded: impl FnMut(BlockLocation)) {
         let Some(writes) = self.sealed.pop_front() else {
             unreachable!("an epoch became durable that was never closed");
@@ -201,7 +206,7 @@ impl Overlay {
         record.apply(&mut self.places, unneeded);
     }
 
-    /// Whether nothing is held back.
+    /// Returns whether all sealed epochs have been written.
     pub fn is_drained(&self) -> bool {
         self.sealed.is_empty()
     }

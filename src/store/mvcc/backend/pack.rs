@@ -1,10 +1,10 @@
-//! A block as it is stored: compressed, if that saves a sector.
+//! Compresses a block for storage, if that saves at least one sector.
 //!
-//! redb's pages are never full, and Kubernetes' objects say the same things again and again: half
-//! of what a checkpoint writes need not reach the card.
+//! redb's pages are never full, and Kubernetes objects are repetitive, so compression halves what a
+//! checkpoint writes.
 //!
-//! A block that is as long as a block is one. A shorter one begins with its compressed length (u16,
-//! little-endian), then comes LZ4, then zeros up to the next sector.
+//! A stored block of full length is uncompressed. A shorter one consists of its compressed length
+//! (u16, little-endian), the LZ4 data, and zeros up to the next sector boundary.
 
 use super::lz4;
 use super::space::{BLOCK_BYTES, SECTOR_BYTES};
@@ -14,7 +14,7 @@ const LENGTH_BYTES: usize = 2;
 /// The longest that a compressed block may be: a sector less than a block.
 const PACKED_BYTES_MAX: usize = BLOCK_BYTES - SECTOR_BYTES;
 
-/// Packs a block into `packed`, which is replaced.
+/// Replaces the contents of `packed` with the stored form of `block`.
 pub fn pack(block: &[u8], packed: &mut Vec<u8>) {
     packed.resize(LENGTH_BYTES + lz4_flex::block::get_maximum_output_size(block.len()), 0);
     let compressed = lz4_flex::block::compress_into(block, &mut packed[LENGTH_BYTES..]);
@@ -31,7 +31,8 @@ pub fn pack(block: &[u8], packed: &mut Vec<u8>) {
     }
 }
 
-/// Fills `block`. False if the bytes are none that [`pack`] made.
+/// Restores `block` from its stored form. Returns `false` if `packed` is not valid output of
+/// [`pack`].
 pub fn unpack(packed: &[u8], block: &mut [u8]) -> bool {
     if packed.len() == block.len() {
         block.copy_from_slice(packed);
@@ -53,7 +54,7 @@ mod tests {
         for said in [0, 1, 300, 600, 2_000, 3_500, 3_800, BLOCK_BYTES] {
             let mut block = random.noise(said);
             block.resize(BLOCK_BYTES, 0);
-            // What was there before does not matter.
+            // The previous contents of the buffer do not matter.
             let mut packed = vec![9; 10_000];
             pack(&block, &mut packed);
             let mut found = vec![1; BLOCK_BYTES];
@@ -72,7 +73,7 @@ mod tests {
         assert!(!unpack(&[0; SECTOR_BYTES], &mut block));
         let mut random = Random::new(7);
         for round in 0..500 {
-            // Whatever it makes of it: no panic.
+            // Any result is acceptable, except a panic.
             unpack(&random.noise(SECTOR_BYTES * (1 + round % 7)), &mut block);
         }
     }

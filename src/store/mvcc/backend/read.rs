@@ -16,14 +16,14 @@ use super::space::{BLOCK_BYTES, BlockLocation, SECTOR_BYTES, sector_offset};
 /// The source of blocks that are not buffered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
-    /// The page cache, where it has them; what is wrong there, once more from the card.
+    /// The page cache. A block that fails verification is read again from the card.
     Cache,
-    /// The card, because it is what is asked about.
+    /// The card itself, bypassing the page cache.
     Card,
 }
 
 impl From {
-    /// Reads at `offset`.
+    /// Fills `bytes` from this source, starting at `offset`.
     pub fn read(self, file: &dyn DiskFile, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         match self {
             Self::Cache => file.read_at(bytes, offset),
@@ -42,8 +42,8 @@ pub struct Miss {
     pub failure: BackendFailure,
 }
 
-/// Reads these sectors, with all of the file's 4 KiB blocks that they are in: the card is not read
-/// in smaller pieces.
+/// Reads a range of sectors. The read covers whole 4 KiB blocks, because the card is not read in
+/// smaller units.
 fn read_sectors(file: &dyn DiskFile, from: From, sectors: &Range<u32>) -> io::Result<Vec<u8>> {
     let block_bytes = BLOCK_BYTES as u64;
     let (start, end) = (sector_offset(sectors.start), sector_offset(sectors.end));
@@ -55,7 +55,8 @@ fn read_sectors(file: &dyn DiskFile, from: From, sectors: &Range<u32>) -> io::Re
     Ok(bytes)
 }
 
-/// Reads what is stored at a place, one more time from the card if need be.
+/// Reads and verifies the stored form of a block. If the cached copy is bad, the block is read
+/// again from the card.
 pub fn read_packed(
     file: &dyn DiskFile,
     from: From,
@@ -75,7 +76,8 @@ pub fn read_packed(
     {
         announce!(
             EventId::ReadHealed,
-            "the state file was read wrong at offset {}, and right when read again from the card",
+            "a read of the state file at offset {} failed verification, but succeeded when it \
+             was retried past the page cache",
             place.offset()
         );
         return Ok(packed);
@@ -83,7 +85,7 @@ pub fn read_packed(
     Err(failure)
 }
 
-/// Reads one block, one more time from the card if need be.
+/// Reads, verifies and decompresses one block.
 pub fn read_place(
     file: &dyn DiskFile,
     from: From,
@@ -100,7 +102,8 @@ fn unpack(packed: &[u8], place: BlockLocation, block: &mut [u8]) -> Result<(), B
     if pack::unpack(packed, block) { Ok(()) } else { Err(damaged.into()) }
 }
 
-/// Fills `out` as planned, one read per run of blocks that follow each other in the file.
+/// Fills `out` from the sources in `plan`, with one read for each run of blocks that are adjacent
+/// in the file.
 pub fn fill(
     file: &dyn DiskFile,
     from: From,
@@ -130,7 +133,7 @@ pub fn fill(
     Ok(())
 }
 
-/// Reads blocks that follow each other in the file. An error says which of them is at fault.
+/// Reads blocks that are adjacent in the file. An error includes the index of the bad block.
 fn fill_run<'a>(
     file: &dyn DiskFile,
     from: From,
@@ -148,7 +151,7 @@ fn fill_run<'a>(
         let packed = rest.split_off(..len).filter(|packed| crc32c::crc32c(packed) == place.crc);
         let filled = match packed {
             Some(packed) => unpack(packed, *place, block),
-            // One by one what cannot be read together, to name the one that is at fault.
+            // If the combined read failed, read the block alone to find the bad one.
             None => read_place(file, from, *place, block),
         };
         filled.map_err(|failure| (nth, failure))?;
@@ -156,7 +159,7 @@ fn fill_run<'a>(
     Ok(())
 }
 
-/// The blocks at the beginning of the plan that follow each other in the file.
+/// Returns the locations of the leading blocks of `plan` that are adjacent in the file.
 fn run_of(plan: &[BlockSource]) -> Vec<BlockLocation> {
     let mut run: Vec<BlockLocation> = Vec::new();
     while let Some(BlockSource::File(place)) = plan.get(run.len())

@@ -1,30 +1,32 @@
 //! Allocates space in the file, so that blocks are written sequentially.
 //!
-//! A card takes about as long for one block that is out of order as for fifteen in a row, and
-//! programs a whole flash page for it. So nothing is written where it was. The file is divided into
-//! *zones*; blocks fill a free zone from its beginning to its end, and a zone is free again when
-//! newer versions of all its blocks are elsewhere.
+//! A card takes about as long for one random block as for fifteen sequential ones, and programs a
+//! whole flash page for it. Blocks are therefore never overwritten in place. The file is divided
+//! into *zones*. Blocks fill a free zone from start to end, and a zone becomes free again when all
+//! its blocks have newer versions elsewhere.
 //!
-//! # Shape
+//! # Structure
 //!
-//! Pure bookkeeping: how many sectors of each zone are in use. [`super::WriteBehind`] asks where to
-//! write, and says what is not needed any more once that is durable. While the file is small for
-//! what it holds it grows; after that the emptiest zones are emptied: the next write takes their
-//! blocks along ([`FreeSpace::to_empty`]).
+//! This module does no I/O, and only counts the used sectors of each zone. [`super::WriteBehind`]
+//! allocates sectors, and releases old ones once their replacement is durable. The file grows while
+//! it is small relative to its contents. After that, the next write also relocates the blocks of
+//! the emptiest zones ([`FreeSpace::to_empty`]).
 //!
 //! # Invariants
 //!
-//! - A sector in use is not given out, and neither is another one of the same 4 KiB after
-//!   [`FreeSpace::settle`]: a card that loses power may lose all of what it was writing.
-//! - The file is at most about twice as long as what it holds, and three epochs.
+//! - A sector that is in use is never allocated. After [`FreeSpace::settle`], neither is another
+//!   sector of the same 4 KiB block, because a power cut may destroy the whole block that is being
+//!   written.
+//! - The file is at most about twice as long as its contents, plus three epochs.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// The unit of holding and checking: redb's page. Also what a card writes at once.
+/// The unit of buffering and checksums, which is the size of a redb page and of a card's smallest
+/// write.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// The unit of storing: a compressed block is shorter than a block.
+/// The unit of allocation. A compressed block takes fewer sectors than an uncompressed one.
 pub const SECTOR_BYTES: usize = 512;
 
 const BLOCK_SECTORS: u32 = 8;
@@ -43,7 +45,7 @@ pub struct BlockLocation {
     pub at: u32,
     /// The length in sectors.
     pub len: u32,
-    /// Checksum of what is there.
+    /// The checksum of the stored bytes.
     pub crc: u32,
 }
 
@@ -62,7 +64,7 @@ impl BlockLocation {
         self.at..self.at + self.len
     }
 
-    /// The zone in which it is: a block is never in two.
+    /// Returns the zone that contains the block. A block never spans two zones.
     pub const fn zone(self) -> u32 {
         self.at / ZONE_SECTORS
     }
@@ -78,32 +80,32 @@ pub fn sector_offset(sector: u32) -> u64 {
     u64::from(sector) * SECTOR_BYTES as u64
 }
 
-/// The sectors of a zone.
+/// Returns the sectors of a zone.
 pub const fn sectors_of(zone: u32) -> Range<u32> {
     zone * ZONE_SECTORS..(zone + 1) * ZONE_SECTORS
 }
 
-/// Sectors that so many bytes take.
+/// Returns the number of sectors that are needed for `bytes`.
 pub fn sectors_for(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(SECTOR_BYTES)).unwrap_or(u32::MAX)
 }
 
-/// The free space of the state's file.
+/// The allocator for the sectors of the state file.
 #[derive(Debug)]
 pub struct FreeSpace {
-    /// Sectors in use of each zone.
+    /// The number of used sectors in each zone.
     used: Vec<u32>,
     /// The sector for the next block. At a zone boundary, a new zone is chosen.
     next: u32,
     /// Zones with a block that cannot be read, and so cannot be moved.
     stuck: BTreeSet<u32>,
-    /// Zones that the file may have beside twice those it needs.
+    /// The number of zones that the file may have beyond twice those that it needs.
     spare: usize,
 }
 
 impl FreeSpace {
-    /// A file in which these sectors are in use, no range in more than one zone. Goes on behind the
-    /// last of them.
+    /// Creates an allocator for a file in which these sectors are in use. No range may span two
+    /// zones. Allocation continues after the last used sector.
     pub fn new(in_use: impl IntoIterator<Item = Range<u32>>, spare: usize) -> Self {
         let mut space = Self { used: Vec::new(), next: 0, stuck: BTreeSet::new(), spare };
         for sectors in in_use {
@@ -140,14 +142,14 @@ impl FreeSpace {
         self.next = self.next.next_multiple_of(BLOCK_SECTORS);
     }
 
-    /// A whole zone, apart from the blocks.
+    /// Allocates a whole zone, separately from the zone that blocks are filling.
     pub fn take_zone(&mut self) -> u32 {
         let zone = self.free_zone();
         self.occupy(&sectors_of(zone));
         zone
     }
 
-    /// The first free zone: the file's end may then be all that is free one day.
+    /// Returns the lowest free zone, so that free space tends to collect at the end of the file.
     fn free_zone(&self) -> u32 {
         let open = self.open_zone();
         let free = |zone: &u32| self.used[*zone as usize] == 0 && open != Some(*zone);
@@ -158,7 +160,7 @@ impl FreeSpace {
         u32::try_from(self.used.len()).unwrap_or(u32::MAX)
     }
 
-    /// The one that is being filled.
+    /// Returns the zone that is being filled, if any.
     fn open_zone(&self) -> Option<u32> {
         (!self.next.is_multiple_of(ZONE_SECTORS)).then_some(self.next / ZONE_SECTORS)
     }
@@ -168,14 +170,14 @@ impl FreeSpace {
         self.used[(sectors.start / ZONE_SECTORS) as usize] -= sectors.end - sectors.start;
     }
 
-    /// A block of this zone stays where it is, because it cannot be read.
+    /// Excludes a zone from relocation, because one of its blocks cannot be read.
     pub fn mark_stuck(&mut self, zone: u32) {
         self.stuck.insert(zone);
     }
 
-    /// Zones whose blocks should be written again behind the `written` sectors of an epoch: the
-    /// emptiest, until the file need not grow beyond what it may. None while there is room for what
-    /// the epoch takes along and for another one.
+    /// Returns the zones whose blocks should be relocated together with an epoch of `written`
+    /// sectors. It picks the emptiest zones, until the file can stay within its size limit. It
+    /// picks none while the free zones can hold twice that many sectors.
     pub fn to_empty(&self, written: u32) -> BTreeSet<u32> {
         let wanted = (2 * written).div_ceil(ZONE_SECTORS) as usize;
         let free = self.used.iter().filter(|used| **used == 0).count();
@@ -189,7 +191,7 @@ impl FreeSpace {
         let mut worth: Vec<(u32, u32)> = (0..self.zones())
             .filter(|zone| open != Some(*zone) && !self.stuck.contains(zone))
             .map(|zone| (self.used[zone as usize], zone))
-            // Fuller ones cost more than they bring.
+            // Relocating a fuller zone would write more than it frees.
             .filter(|(used, _)| (1..=ZONE_SECTORS * 3 / 4).contains(used))
             .collect();
         worth.sort_unstable();
@@ -255,7 +257,7 @@ mod tests {
         assert_eq!(space.take(8), block.end);
     }
 
-    /// Random overwriting of a database that does not grow.
+    /// Overwrites random blocks of a database of constant size.
     #[test]
     fn file_stays_small_and_little_is_written_twice() {
         const BLOCKS: usize = 6_400;

@@ -1,24 +1,25 @@
 //! Shares the card between the state and the log.
 //!
-//! An fsync of the log waits for all that was given to the card before it. So the state writes in
-//! turns, and a turn is what a client waits for at worst.
+//! An fsync of the log waits for all data that was sent to the card before it. The state is
+//! therefore written in limited *turns*, and a client waits for at most one turn.
 //!
-//! Turns grow under load. If they stayed small, 64 and more clients with values of 2 KiB would get
-//! 30 % fewer writes, and wait longer too.
+//! Turns grow under load. With small turns, 64 or more clients with values of 2 KiB would get 30 %
+//! less throughput and higher latency.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use super::BackendOptions;
 
-/// While so many MiB wait, turns stay as they are. A checkpoint brings this much at once, but it
-/// also empties redb's own buffer, so nothing more comes for a while.
+/// The range of the backlog, in MiB, in which turns do not grow. A checkpoint adds this much at
+/// once, but it also empties redb's own buffer, so nothing more arrives for a while.
 const STEADY_MIB: Range<usize> = 4..13;
 
-/// A log that catches up after a pause takes turns of 2 MiB. The state must keep up with that.
+/// The maximum number of bursts in a turn. A log that catches up after a stall writes 2 MiB at a
+/// time, and the state must keep up with that.
 const BURSTS_MAX: usize = 32;
 
-/// One turn of the state.
+/// A period in which the state file may write to the card without pausing for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Turn {
     /// The time before this turn during which the log has the card to itself.
@@ -31,7 +32,8 @@ impl Turn {
     /// An unlimited turn, for data that is written in one go.
     pub(super) const ENDLESS: Self = Self { pause: Duration::ZERO, bytes: usize::MAX };
 
-    /// The turn while so many bytes wait for the card.
+    /// Returns the next turn for a backlog of `waiting_bytes`. With `has_time`, the turn is short
+    /// unless the backlog is near its limit.
     pub(super) fn new(options: &BackendOptions, waiting_bytes: usize, has_time: bool) -> Self {
         if has_time && waiting_bytes < options.eased_bytes.saturating_sub(options.epoch_bytes_max) {
             return Self { pause: options.pause, bytes: options.chunk_bytes };
@@ -47,7 +49,7 @@ impl Turn {
         self.bytes == 0
     }
 
-    /// Counts a write, and says how much of it the turn had room for.
+    /// Deducts a write from the turn, and returns how many of its bytes fit.
     pub(super) fn take(&mut self, bytes: usize) -> usize {
         let taken = bytes.min(self.bytes);
         self.bytes -= taken;
@@ -55,7 +57,8 @@ impl Turn {
     }
 }
 
-/// The longer the state's turns, the sooner it has caught up. It must, before memory runs out.
+/// Returns the number of bursts in a turn. It grows with the backlog, so that the state catches up
+/// before the write buffer is full.
 fn bursts(waiting_mib: usize) -> usize {
     let behind = waiting_mib.saturating_sub(STEADY_MIB.end);
     BURSTS_MAX.min(1 + waiting_mib.min(STEADY_MIB.start) + 2 * behind)
@@ -65,7 +68,7 @@ fn bursts(waiting_mib: usize) -> usize {
 mod tests {
     use super::*;
 
-    /// Milliseconds of the log, and KiB of the state.
+    /// Returns the log's pause in milliseconds, and the state's turn in KiB.
     fn shares(waiting_mib: usize, has_time: bool) -> (u128, usize) {
         let turn = Turn::new(&BackendOptions::default(), waiting_mib << 20, has_time);
         (turn.pause.as_millis(), turn.bytes >> 10)

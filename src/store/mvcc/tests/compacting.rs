@@ -1,4 +1,4 @@
-//! What a compaction keeps, and what size is left.
+//! Tests what a compaction keeps, and how it affects the store's size.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Records that are not what was written: an error, never an answer.
+//! Tests that corrupted records cause an error and are never served.
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn file_that_is_no_state_file_gives_an_error() {
     assert!(Store::open(&host::env(), &path(&dir), &OPTIONS).is_err());
 }
 
-/// Every read the store offers; an error if any of them fails.
+/// Runs every kind of read, and fails if any of them does.
 fn read_everything(store: &Store) -> Result<Vec<KeyValue>, StoreError> {
     let read = store.read()?;
     let mut found = Vec::new();

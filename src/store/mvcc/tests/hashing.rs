@@ -1,8 +1,8 @@
-//! The hash of the history: etcd's number, and the same on every server.
+//! Tests that the key-value hash matches etcd's, and is the same on every server.
 
 use super::*;
 
-/// The numbers were given by a real etcd for the same requests.
+/// The numbers were returned by a real etcd for the same requests.
 #[test]
 fn hash_kv_is_the_number_that_etcd_gives_once_it_is_compacted_there() {
     let empty = fixture();
@@ -16,8 +16,7 @@ fn hash_kv_is_the_number_that_etcd_gives_once_it_is_compacted_there() {
     assert_eq!(hash(&store), (168_415_639, revision(6), revision(6)));
 }
 
-/// One has compacted in steps as it went, one at once, one a part, and one is behind with all of
-/// it.
+/// The stores have compacted in steps, at once, partly, and not at all.
 #[test]
 fn stores_hash_alike_whenever_and_in_whatever_steps_they_compacted() {
     let stores: [Fixture; 4] = std::array::from_fn(|_| fixture());
@@ -25,7 +24,7 @@ fn stores_hash_alike_whenever_and_in_whatever_steps_they_compacted() {
     for at in 2..=60 {
         let (key, removes) = (format!("k{}", random.below(6)), random.percent(30));
         for (nth, Fixture { store, .. }) in stores.iter().enumerate() {
-            // A revision of its own, whether or not the key is there.
+            // This creates a revision whether or not the key exists.
             if !removes || delete(store, &key) == 0 {
                 put(store, &key, &format!("value {at}"));
             }

@@ -1,4 +1,4 @@
-//! What ranges, single revisions and the stream of events give back.
+//! Tests range scans, reads at a revision, and event history.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A whole state as a stream, and files that are made again.
+//! Tests snapshot streams and defragmentation.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What writes leave behind: whole revisions or nothing, seen by all readers or by none.
+//! Tests that writes are atomic, and become visible to all readers together.
 
 use super::*;
 
@@ -92,7 +92,7 @@ fn lazy_writes_are_read_at_once_and_leave_the_same_state_as_others() {
         let (key, value) = (format!("k{}", round % 7), round.to_string());
         put_lazily(&lazy.store, &key, &value);
         put(&eager.store, &key, &value);
-        // Alone, and with several before a look.
+        // Read after a single write, and after several.
         if round % 10 < 3 {
             let read = lazy.store.read().unwrap();
             assert_eq!(read.get(key.as_bytes(), None).unwrap().unwrap().value, value);
@@ -115,7 +115,7 @@ fn a_failed_write_takes_no_lazy_one_with_it() {
 #[test]
 fn when_lazy_writes_are_lost_nothing_older_is_served() {
     let Fixture { store, .. } = history();
-    // Alone it takes nothing with it.
+    // Without earlier lazy writes, a failure loses nothing.
     fail_lazily(&store);
     assert_eq!(store.read().unwrap().get(b"a", None).unwrap().unwrap().value, "3");
 
@@ -206,7 +206,7 @@ fn uncheckpointed_writes_are_readable_and_checkpointed_ones_survive_a_crash() {
     put(&store, "a", "after the checkpoint");
     assert_eq!(value_at(&store, "a", 7).unwrap(), "after the checkpoint");
 
-    // What a power cut leaves: the file as it is, without a clean close.
+    // Simulate a power cut by using the file as it is, without a clean close.
     let image = dir.path().join("image.redb");
     std::fs::copy(path(&dir), &image).unwrap();
     let store = Store::open(&host::env(), &image, &OPTIONS).unwrap();

@@ -1,4 +1,4 @@
-//! Golden bytes, and bytes that no writer produces.
+//! Tests the log format with golden bytes and with invalid input.
 
 use bytes::Bytes;
 
@@ -216,7 +216,7 @@ fn every_cut_frame_is_noticed() {
     }
 }
 
-/// Correct checksums over nonsense: what a bug or an attacker could write.
+/// Invalid data with correct checksums, which a bug or an attacker could write, is rejected.
 #[test]
 fn nonsense_with_valid_checksums_is_refused_without_large_allocations() {
     let mut random = Random::new(11);
