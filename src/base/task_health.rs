@@ -209,8 +209,8 @@ mod tests {
             assert_eq!(whys(), []);
             clock.sleep(hour).await;
             assert_eq!(whys(), [None]);
-            for expected in [vec![], vec![Some("no room".to_owned())]] {
-                failed("no room");
+            for expected in [vec![], vec![Some("disk full".to_owned())]] {
+                failed("disk full");
                 rest(&*clock, long * 2 / 3).await;
                 assert_eq!(whys(), expected);
             }
@@ -219,7 +219,7 @@ mod tests {
         };
         duties.watch("a test", &clock, rounds).await;
         clock.sleep(hour).await;
-        assert_eq!(whys(), [], "it has ended");
+        assert_eq!(whys(), [], "the task has ended");
     }
 
     #[tokio::test(start_paused = true)]

@@ -239,7 +239,7 @@ mod tests {
         );
         assert!(fixes(&KernelFacts { mount: Some(&good), ..options.clone() }).is_empty());
         let disk = KernelFacts { medium: Some(Medium::SolidState), ..options };
-        assert!(fixes(&disk).is_empty(), "an SSD does not mind");
+        assert!(fixes(&disk).is_empty(), "an SSD needs no mount options");
     }
 
     #[test]

@@ -144,9 +144,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let silent = watch(dir.path(), &HostClock, Duration::from_secs(20)).await;
         assert!(matches!(silent, ReleaseHealth::Broken(_)), "{silent:?}");
-        Phases::new(Some(dir.path().to_owned())).set(StartupPhase::Meeting, "asks pi-2");
+        Phases::new(Some(dir.path().to_owned())).set(StartupPhase::Meeting, "contacting pi-2");
         let waits = watch(dir.path(), &HostClock, PATIENCE).await;
         let ReleaseHealth::Well(why) = waits else { panic!("{waits:?}") };
-        assert!(why.ends_with("asks pi-2"), "{why}");
+        assert!(why.ends_with("contacting pi-2"), "{why}");
     }
 }

@@ -163,9 +163,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let phases = Phases::new(Some(dir.path().to_owned()));
         assert_eq!(PhaseReport::read(dir.path()), None);
-        phases.set(StartupPhase::Meeting, "asks pi-2");
+        phases.set(StartupPhase::Meeting, "contacting pi-2");
         let report = PhaseReport::read(dir.path()).unwrap();
-        assert_eq!((report.phase, report.detail.as_str()), (StartupPhase::Meeting, "asks pi-2"));
+        assert_eq!(
+            (report.phase, report.detail.as_str()),
+            (StartupPhase::Meeting, "contacting pi-2")
+        );
         assert!(report.is_alive());
         phases.failed(78, "wrong");
         let report = PhaseReport::read(dir.path()).unwrap();

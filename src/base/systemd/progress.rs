@@ -49,7 +49,7 @@ mod tests {
             extend_while_moving(notifier, &HostClock, amount).await;
         });
         tokio::time::sleep(TICK * 3).await;
-        assert!(listener.drain().is_empty(), "nothing moved");
+        assert!(listener.drain().is_empty(), "there was no progress");
         written.store(1, Ordering::Relaxed);
         tokio::time::sleep(TICK * 3).await;
         assert_eq!(listener.drain(), ["EXTEND_TIMEOUT_USEC=60000000"]);

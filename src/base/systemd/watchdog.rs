@@ -202,12 +202,12 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(59)).await;
         assert_eq!(
             listener.drain(),
-            ["WATCHDOG=1", "WATCHDOG=1", "STATUS=the main loop has been silent for 40 s"]
+            ["WATCHDOG=1", "WATCHDOG=1", "STATUS=the main loop has not responded for 40 s"]
         );
 
         pulse.tick();
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(listener.drain(), ["WATCHDOG=1", "STATUS=the main loop is alive again"]);
+        assert_eq!(listener.drain(), ["WATCHDOG=1", "STATUS=the main loop is responding again"]);
 
         shutdown.begin(StopReason::Requested("the test"));
         feeder.await.unwrap();

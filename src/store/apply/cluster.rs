@@ -210,7 +210,7 @@ mod tests {
 
     fn done(machine: &mut Machine, change: Change) -> ClusterReply {
         let applied = machine.apply(Command::Cluster(ClusterChange { change: Some(change) }));
-        assert_eq!(applied.outcome.revision.get(), 1, "no revision for etcd's clients");
+        assert_eq!(applied.outcome.revision.get(), 1, "a metadata change creates no revision");
         let Ok(Reply::Cluster(reply)) = applied.outcome.reply else {
             panic!("{:?}", applied.outcome)
         };
@@ -259,22 +259,46 @@ mod tests {
     fn format_is_raised_when_every_member_reads_it_and_never_lowered() {
         let mut machine = Machine::new();
         let now = |machine: &Machine| format(&machine.store.read().unwrap()).unwrap().format;
-        assert_eq!(done(&mut machine, raise(2)), answer(Answer::Conflict), "nobody is a member");
+        assert_eq!(
+            done(&mut machine, raise(2)),
+            answer(Answer::Conflict),
+            "the cluster has no members"
+        );
         let members = [7, 8].map(|id| wire::Member { id, ..Default::default() }).to_vec();
         let membership = wire::Membership { members, ..Default::default() };
         let stored = StoredMembership { membership: Some(membership), log_id: None };
         machine.store.write(|txn| txn.set_membership(&stored.encode_to_vec())).unwrap();
 
         done(&mut machine, boots(7, 1, 2));
-        assert_eq!(done(&mut machine, raise(2)), answer(Answer::Conflict), "8 never started");
+        assert_eq!(
+            done(&mut machine, raise(2)),
+            answer(Answer::Conflict),
+            "node 8 has never started"
+        );
         done(&mut machine, boots(8, 1, 0));
-        assert_eq!(done(&mut machine, raise(2)), answer(Answer::Conflict), "8 reads the first");
+        assert_eq!(
+            done(&mut machine, raise(2)),
+            answer(Answer::Conflict),
+            "node 8 reads only format 1"
+        );
         done(&mut machine, boots(8, 2, 3));
-        assert_eq!(done(&mut machine, raise(3)), answer(Answer::Conflict), "7 does not");
+        assert_eq!(
+            done(&mut machine, raise(3)),
+            answer(Answer::Conflict),
+            "node 7 does not read format 3"
+        );
         assert_eq!(now(&machine), 1);
         assert_eq!(done(&mut machine, raise(2)), answer(Answer::Done));
-        assert_eq!(done(&mut machine, raise(2)), answer(Answer::Done), "asked again");
-        assert_eq!(done(&mut machine, raise(1)), answer(Answer::Done), "it is at least that");
+        assert_eq!(
+            done(&mut machine, raise(2)),
+            answer(Answer::Done),
+            "a repeated request succeeds"
+        );
+        assert_eq!(
+            done(&mut machine, raise(1)),
+            answer(Answer::Done),
+            "the format is already higher"
+        );
         assert_eq!(now(&machine), 2);
         // A node that is no longer a member does not count.
         done(&mut machine, boots(7, 2, 3));
@@ -293,7 +317,11 @@ mod tests {
             Change::SetFlag(SetFlag { flags, expected, flag: String::new() })
         };
         assert_eq!(done(&mut machine, record(b"a")), answer(Answer::Done));
-        assert_eq!(done(&mut machine, record(b"a")), answer(Answer::Done), "asked again");
+        assert_eq!(
+            done(&mut machine, record(b"a")),
+            answer(Answer::Done),
+            "a repeated request succeeds"
+        );
         assert_eq!(done(&mut machine, record(b"b")), answer(Answer::Conflict));
         assert_eq!(done(&mut machine, set(b"x", b"c")), answer(Answer::Conflict));
         assert_eq!(done(&mut machine, set(b"a", b"c")), answer(Answer::Done));

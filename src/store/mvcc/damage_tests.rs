@@ -259,7 +259,7 @@ async fn no_flipped_bit_of_any_file_is_served() {
             let found = std::panic::catch_unwind(AssertUnwindSafe(|| open_and_read(&env)));
             let what = format!("bit {bit} of {}", name.display());
             match found.unwrap_or_else(|_| panic!("{what}: panicked")) {
-                Ok(found) => assert!(found == expected, "{what}: a wrong answer"),
+                Ok(found) => assert!(found == expected, "{what}: wrong data was served"),
                 Err(error) => {
                     assert!(error.is_damage(), "{what}: {error}");
                     refused += 1;

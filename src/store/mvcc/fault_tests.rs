@@ -67,7 +67,7 @@ fn dies_at_every_operation(work: fn(&Store) -> Result<(), StoreError>) {
         assert!(k < 2_000, "the work never ends");
         let Run { before, result, found, survived } = run(work, k);
         match &result {
-            Ok(()) => assert_eq!(found, after, "{k}: it said it was done"),
+            Ok(()) => assert_eq!(found, after, "{k}: the work reported success"),
             Err(error) => {
                 assert!(error.is_no_space() || matches!(error, StoreError::Closed), "{k}: {error}");
                 assert!(

@@ -77,7 +77,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
     let failed = store.failed();
     let watching = tokio::spawn(guard.run(store.clone()));
     let held = || Ballast::open(&env, ballast(), SIZES.ballast).unwrap().held();
-    wait_until("the ballast is taken", || held() == SIZES.ballast).await;
+    wait_until("the ballast is allocated", || held() == SIZES.ballast).await;
 
     let mut keys = 0;
     while *space.borrow() == SpaceState::Enough {
@@ -102,7 +102,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
         .unwrap();
     durable(&store).await.unwrap();
     store.defragment().await.unwrap();
-    wait_until("there is room again", || *space.borrow() == SpaceState::Enough).await;
+    wait_until("there is free space again", || *space.borrow() == SpaceState::Enough).await;
 
     assert_eq!(held(), SIZES.ballast);
     assert!(!store.is_short_of_room());
@@ -129,7 +129,7 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
 
     assert_eq!(error.fault(), Some(FailureKind::Full), "{error}");
     assert!(*store.starved().borrow());
-    assert!(store.is_short_of_room(), "clients are told before anybody has looked at the card");
+    assert!(store.is_short_of_room(), "puts are rejected before the next space check");
     put(&store, 200);
     assert_eq!(count(&store), 300);
     // A power cut now leaves the last checkpoint.
@@ -159,7 +159,7 @@ async fn puts_end_before_the_ballast_is_given_back() {
     disk.fail(disk::Fault { only, ..disk::Fault::for_good(1, disk::FailureMode::Eio) });
 
     let watching = tokio::spawn(guard.run(store.clone()));
-    wait_until("puts end", || store.is_short_of_room()).await;
+    wait_until("puts are rejected", || store.is_short_of_room()).await;
 
     assert!(disk.exists(ballast()).unwrap(), "the ballast could not be removed");
     watching.abort();

@@ -140,7 +140,7 @@ async fn close_waits_for_readers_but_not_with_their_data() {
         tokio::task::yield_now().await;
     }
 
-    assert!(!closing.is_finished(), "closed under a reader");
+    assert!(!closing.is_finished(), "the store closed while a reader was active");
     assert!(matches!(store.write(|_| Ok(())), Err(StoreError::Closed)));
     assert_eq!(reader.get(b"a", None).unwrap().unwrap().value, "1");
     let image = Store::open(&disk.fork().env(), &state(), &options(DrainOn::Task)).unwrap();
@@ -148,5 +148,5 @@ async fn close_waits_for_readers_but_not_with_their_data() {
     drop(reader);
     closing.await.unwrap().unwrap();
     assert!(matches!(store.close().await, Err(StoreError::Closed)));
-    assert!(failed.now_or_never().is_none(), "an orderly close is no failure");
+    assert!(failed.now_or_never().is_none(), "a clean close was reported as a failure");
 }

@@ -406,7 +406,7 @@ mod tests {
         assert_eq!(
             batcher.step(end),
             WriterStep::WaitUntil(end + moment),
-            "for two more of the six"
+            "waits for two more records"
         );
         append(&mut batcher, 1);
         assert_eq!(batcher.step(end), WriterStep::WaitUntil(end + moment));
@@ -417,7 +417,7 @@ mod tests {
         batcher.started(end, seq(9), 0);
         append(&mut batcher, 3);
         assert_eq!(batcher.finished(end + took).upto(), seq(9));
-        assert_eq!(batcher.step(end + took), WriterStep::Write, "as many came meanwhile");
+        assert_eq!(batcher.step(end + took), WriterStep::Write, "enough records arrived meanwhile");
     }
 
     #[test]
@@ -459,10 +459,14 @@ mod tests {
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
         assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER + GRACE));
-        assert_eq!(batcher.step(start + LINGER + GRACE), WriterStep::Write, "no word came");
+        assert_eq!(
+            batcher.step(start + LINGER + GRACE),
+            WriterStep::Write,
+            "no commit was reported"
+        );
 
         batcher.accepted(start, 10, Urgency::Urgent);
-        assert_eq!(batcher.step(start), WriterStep::Write, "nothing urgent waits for anybody");
+        assert_eq!(batcher.step(start), WriterStep::Write, "an urgent record never waits");
     }
 
     #[test]
@@ -498,7 +502,7 @@ mod tests {
         assert_eq!(
             batcher.step(word),
             WriterStep::WaitUntil(start + LINGER + GRACE),
-            "of older ones"
+            "the commit covers only older records"
         );
         batcher.committed(word, Some(late));
         assert_eq!(batcher.step(word), WriterStep::WaitUntil(late + LINGER + GRACE));
@@ -512,7 +516,11 @@ mod tests {
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
         batcher.set_backed(false);
-        assert_eq!(batcher.step(start), WriterStep::WaitUntil(start + LINGER), "as without others");
+        assert_eq!(
+            batcher.step(start),
+            WriterStep::WaitUntil(start + LINGER),
+            "the timing is as without followers"
+        );
 
         batcher.set_backed(true);
         batcher.committed(start, None);

@@ -209,7 +209,7 @@ pub enum Defect {
         found: SegmentNo,
     },
     /// The card returned a read error, also when the read was retried.
-    #[error("the read failed: {}", std::io::Error::from_raw_os_error(*code))]
+    #[error("the data cannot be read: {}", std::io::Error::from_raw_os_error(*code))]
     Unreadable {
         /// The kernel's error number.
         code: i32,

@@ -93,7 +93,7 @@ async fn lease_renewals_wait_for_company_and_anything_urgent_releases_them() {
     settle().await;
     bench.wal.append(vec![entry(2, 10)], Urgency::Lease, |_| ()).unwrap();
     settle().await;
-    assert_eq!(barriers(&bench), start, "nobody asked for a barrier yet");
+    assert_eq!(barriers(&bench), start, "no record needs an fsync yet");
     bench.clock.advance(Duration::from_millis(1));
     settle().await;
     assert_eq!(barriers(&bench), start + 1, "the linger counts from the first");
@@ -169,7 +169,7 @@ async fn what_arrives_during_a_barrier_shares_the_next_one() {
     assert_eq!(bench.wal.stats().stalled_for, Some(Duration::ZERO));
     bench.clock.advance(Duration::from_millis(99));
     settle().await;
-    assert!(order.lock().unwrap().is_empty(), "acknowledged before the barrier returned");
+    assert!(order.lock().unwrap().is_empty(), "acknowledged before the fsync returned");
     assert_eq!(bench.wal.stats().stalled_for, Some(Duration::from_millis(99)));
     bench.clock.advance(Duration::from_millis(1));
     settle().await;
@@ -215,14 +215,14 @@ async fn steady_state_creates_renames_and_grows_nothing() {
     assert_eq!(
         bench.disk.operations(|op| op == DiskOperation::Sync) - syncs,
         200,
-        "a switch is free"
+        "a segment switch needs no extra fsync"
     );
     let after: u64 = files.iter().map(|path| bench.disk.counters(path).growths).sum();
     assert_eq!(after, growths);
     assert_eq!(bench.disk.files(), files);
     let written = bench.wal.stats().bytes_written - segments.bytes_written;
     let switches = bench.wal.stats().segments_started - segments.segments_started;
-    assert_eq!(written, 4096 * (200 + switches), "a block a frame, and a header a segment");
+    assert_eq!(written, 4096 * (200 + switches), "one block per frame, and one header per segment");
 }
 
 /// The filler must not treat the slot of a new segment as free while its first fsync is in
@@ -481,7 +481,7 @@ async fn durable_state_follows_the_barrier_and_not_the_append() {
     bench.wal.append(vec![entry(1, 10)], Urgency::Lease, |_| ()).unwrap();
     settle().await;
     assert_eq!(bench.wal.hard_state().last, Some(id(1)));
-    assert_eq!(bench.wal.durable().last, None, "still waiting for company");
+    assert_eq!(bench.wal.durable().last, None, "the renewal is still lingering");
 
     let vote = Vote { term: Term::new(2), node: NodeId::new(1), committed: false };
     let durable = Arc::new(Mutex::new(None));
@@ -490,5 +490,9 @@ async fn durable_state_follows_the_barrier_and_not_the_append() {
     bench.wal.append(vec![LogRecord::Vote(vote)], Urgency::Urgent, look).unwrap();
     settle().await;
     let seen = durable.lock().unwrap().unwrap();
-    assert_eq!((seen.last, seen.vote), (Some(id(1)), Some(vote)), "known before anybody is told");
+    assert_eq!(
+        (seen.last, seen.vote),
+        (Some(id(1)), Some(vote)),
+        "the state is updated before the callback runs"
+    );
 }

@@ -169,7 +169,7 @@ async fn power_loss_keeps_the_write_it_struck_within_reach_of_the_card() {
     let file = synced(&disk, "a", b"old").await;
     disk.fail(Fault::power_loss(1));
     assert!(file.write_at(b"new", 0).is_err());
-    assert!(disk.open(&path("a"), Open::Read).is_err(), "something works without power");
+    assert!(disk.open(&path("a"), Open::Read).is_err(), "an operation succeeded without power");
     assert_eq!(disk.unsynced_bytes(), 3);
     disk.power_cut(|_| Fate::KEPT);
     assert_eq!(disk.content(&path("a")).unwrap(), b"new");
@@ -198,6 +198,6 @@ async fn write_inside_a_length_that_was_lost_is_lost_with_it() {
     assert_eq!(kept.content(&path("a")).unwrap().len(), 1030);
     disk.power_cut(lost_growth);
     let found = disk.content(&path("a")).unwrap();
-    assert!(found.starts_with(&[0; 6]), "data of a block that the file did not have");
+    assert!(found.starts_with(&[0; 6]), "data survived beyond the file's durable length");
     assert!(found.ends_with(b"behind"));
 }

@@ -318,7 +318,7 @@ mod tests {
 
         assert_eq!(map.epoch, Epoch::new(7));
         assert_eq!(map.places, [20, 11, 22, 33].map(place));
-        assert!(map.before.is_empty(), "the last record took a block's place for the first time");
+        assert!(map.before.is_empty(), "the last record freed no location");
         assert_eq!(Map::decode(&file(), ID + 1), Err(Unreadable));
     }
 

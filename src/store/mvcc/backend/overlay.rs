@@ -284,7 +284,7 @@ mod tests {
             Overlay::new(vec![place(1), BlockLocation::NONE, place(3)], Epoch::new(0));
         assert_eq!(overlay.filled_blocks(), 2);
         overlay.set_len(100);
-        assert_eq!(overlay.filled_blocks(), 2, "an extension holds nothing");
+        assert_eq!(overlay.filled_blocks(), 2, "extending the file fills no block");
 
         for at in [0, 1, 1, 50] {
             overlay.write(at, block(5));
@@ -293,7 +293,7 @@ mod tests {
         overlay.write(50, block(6));
         assert_eq!(overlay.filled_blocks(), 4);
         overlay.complete(&record(1, 3, 100, &[0, 1, 50].map(|at| (at, place(at)))), drop);
-        assert_eq!(overlay.filled_blocks(), 4, "the card changes nothing of it");
+        assert_eq!(overlay.filled_blocks(), 4, "writing an epoch does not change the count");
 
         overlay.set_len(2);
         overlay.set_len(100);
@@ -314,12 +314,12 @@ mod tests {
         let mut overlay = Overlay::new(vec![place(1)], Epoch::new(0));
         assert!(!overlay.seal());
         overlay.set_len(5);
-        assert!(!overlay.seal(), "the record of the next write says so, too");
+        assert!(!overlay.seal(), "an extension alone needs no epoch");
         overlay.write(1, block(2));
         assert!(overlay.seal());
         assert!(!overlay.seal());
         overlay.set_len(4);
-        assert!(overlay.seal(), "what is cut off gives its place back");
+        assert!(overlay.seal(), "a truncation needs an epoch to free its blocks");
         assert_eq!(overlay.last_sealed(), Epoch::new(2));
     }
 }

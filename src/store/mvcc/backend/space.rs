@@ -296,7 +296,7 @@ mod tests {
         assert!(space.used.len() <= 3 * zones_needed, "{} of {zones_needed}", space.used.len());
         assert!(moved * 2 < written, "{moved} of {written} were moved");
         places.sort_by_key(|place| place.start);
-        assert!(places.is_sorted_by(|a, b| a.end <= b.start), "two blocks in one place");
+        assert!(places.is_sorted_by(|a, b| a.end <= b.start), "two blocks overlap");
     }
 
     #[test]

@@ -41,7 +41,7 @@ fn snapshot_stream_carries_everything_and_replaces_everything() {
     assert_eq!(summary.hash, source.store.read().unwrap().state_hash().unwrap());
     assert_eq!(target.store.read().unwrap().state_hash().unwrap(), summary.hash);
     assert_eq!(target.store.size().unwrap().in_use, source.store.size().unwrap().in_use);
-    assert!(old_reader.get(b"must", None).unwrap().is_some(), "a reader lost its moment");
+    assert!(old_reader.get(b"must", None).unwrap().is_some(), "the old reader's view changed");
     put(&target.store, "a", "goes on");
     let Fixture { store, dir } = target;
     drop((old_reader, store));
@@ -128,7 +128,7 @@ fn snapshot_is_sent_and_received_unit_by_unit_while_both_stores_go_on() {
     assert!(4 < units.len(), "{} units", units.len());
 
     let mut receiving = target.store.receive().unwrap().unwrap();
-    assert!(target.store.receive().unwrap().is_none(), "one at a time");
+    assert!(target.store.receive().unwrap().is_none(), "only one snapshot is received at a time");
     for unit in &units {
         assert!(!receiving.has_ended());
         receiving.take(unit).unwrap();
@@ -167,13 +167,13 @@ fn snapshot_that_ends_early_or_is_not_adopted_leaves_nothing() {
     assert!(matches!(altered.take(&long), Err(StoreError::Stream(_))));
     assert!(
         matches!(altered.take(&units[1]), Err(StoreError::Stream(_))),
-        "nothing after an error"
+        "no unit is accepted after an error"
     );
     drop(altered);
 
     let mut whole = target.store.receive().unwrap().unwrap();
     units.iter().for_each(|unit| whole.take(unit).unwrap());
-    assert!(whole.take(&units[1]).is_err(), "nothing after the end");
+    assert!(whole.take(&units[1]).is_err(), "no unit is accepted after the end");
     drop(whole);
     let mut whole = target.store.receive().unwrap().unwrap();
     units.iter().for_each(|unit| whole.take(unit).unwrap());

@@ -269,5 +269,5 @@ fn newer_versions_are_named() {
     block[SLOT_CRC_AT..SLOT_CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
     assert_eq!(SlotHeader::decode(&block), Err(Defect::Version { found: 2 }));
     let text = Defect::Version { found: 2 }.to_string();
-    assert_eq!(text, "format version 2, this release reads up to 1");
+    assert_eq!(text, "the format version is 2, but this release reads up to 1");
 }
