@@ -193,7 +193,7 @@ pub const WAL_GRACE: Duration = Duration::from_millis(250);
 
 /// The longest time for which a leader defers writing a lease renewal that a majority has already
 /// stored. Memory use is bounded separately, because a full batch never waits.
-pub const WAL_SPARED_MAX: Duration = Duration::from_secs(5);
+pub const WAL_DEFERRAL_MAX: Duration = Duration::from_secs(5);
 
 /// The amount of new log at which a checkpoint is due.
 pub const CHECKPOINT_LOG_BYTES: u64 = 16 * MIB;

@@ -15,10 +15,10 @@ use crate::timings::Timings;
 
 /// The common tick. Tasks that sleep at least this long wake on a tick, so that they share one
 /// wakeup.
-const BEAT: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
-    static OWN: Arc<Pulse>;
+    static CURRENT_TASK: Arc<TaskStatus>;
 }
 
 /// A background task that is stuck or keeps failing.
@@ -39,23 +39,23 @@ struct State {
     has_failed: bool,
 }
 
-struct Pulse {
+struct TaskStatus {
     name: &'static str,
     clock: Arc<dyn Clock>,
-    patience: Duration,
+    timeout: Duration,
     /// The time of the first tick, which all tasks share.
     origin: Instant,
     state: Mutex<State>,
 }
 
-impl Pulse {
+impl TaskStatus {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn ailment(&self) -> Option<TaskFailure> {
+    fn failure(&self) -> Option<TaskFailure> {
         let (state, now) = (self.state(), self.clock.now());
-        let failing = state.failing.as_ref().filter(|(since, _)| *since + self.patience <= now);
+        let failing = state.failing.as_ref().filter(|(since, _)| *since + self.timeout <= now);
         let why = failing.map(|(_, why)| why.clone());
         let hangs = state.due.is_some_and(|due| due <= now);
         (hangs || why.is_some()).then(|| TaskFailure { duty: self.name.to_owned(), why })
@@ -63,28 +63,28 @@ impl Pulse {
 }
 
 /// A guard for the wait between iterations. Dropping it starts the next iteration's timeout.
-struct Rest(Arc<Pulse>);
+struct IdleGuard(Arc<TaskStatus>);
 
-impl Rest {
-    fn begin(pulse: &Arc<Pulse>) -> Self {
-        let mut state = pulse.state();
+impl IdleGuard {
+    fn begin(status: &Arc<TaskStatus>) -> Self {
+        let mut state = status.state();
         state.due = None;
         if !std::mem::take(&mut state.has_failed) {
             state.failing = None;
         }
-        Self(Arc::clone(pulse))
+        Self(Arc::clone(status))
     }
 }
 
-impl Drop for Rest {
+impl Drop for IdleGuard {
     fn drop(&mut self) {
-        self.0.state().due = Some(self.0.clock.now() + self.0.patience);
+        self.0.state().due = Some(self.0.clock.now() + self.0.timeout);
     }
 }
 
 /// The monitored tasks of a process. Clones share their state.
 #[derive(Clone, Default)]
-pub struct TaskHealth(Arc<Mutex<Vec<Weak<Pulse>>>>);
+pub struct TaskHealth(Arc<Mutex<Vec<Weak<TaskStatus>>>>);
 
 impl TaskHealth {
     /// Wraps `work` so that it is monitored under `name` until it ends.
@@ -94,22 +94,22 @@ impl TaskHealth {
         clock: &Arc<dyn Clock>,
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let (clock, patience) = (Arc::clone(clock), Timings::of_process().duty_patience);
+        let (clock, timeout) = (Arc::clone(clock), Timings::of_process().duty_patience);
         let origin = self.all().iter().find_map(Weak::upgrade).map_or(clock.now(), |it| it.origin);
-        let pulse = Arc::new(Pulse { name, clock, patience, origin, state: Mutex::default() });
-        drop(Rest::begin(&pulse));
-        self.all().push(Arc::downgrade(&pulse));
-        OWN.scope(pulse, work)
+        let status = Arc::new(TaskStatus { name, clock, timeout, origin, state: Mutex::default() });
+        drop(IdleGuard::begin(&status));
+        self.all().push(Arc::downgrade(&status));
+        CURRENT_TASK.scope(status, work)
     }
 
     /// Returns the tasks that are stuck or have been failing for a while.
     pub fn ailing(&self) -> Vec<TaskFailure> {
         let mut all = self.all();
-        all.retain(|pulse| 0 < pulse.strong_count());
-        all.iter().filter_map(|pulse| pulse.upgrade()?.ailment()).collect()
+        all.retain(|status| 0 < status.strong_count());
+        all.iter().filter_map(|status| status.upgrade()?.failure()).collect()
     }
 
-    fn all(&self) -> MutexGuard<'_, Vec<Weak<Pulse>>> {
+    fn all(&self) -> MutexGuard<'_, Vec<Weak<TaskStatus>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -117,7 +117,7 @@ impl TaskHealth {
 /// Ends an iteration and waits for `event` without a timeout. The call itself ends the iteration,
 /// so this also works in a `select!` arm that is never polled.
 pub fn idle<F: Future>(event: F) -> impl Future<Output = F::Output> {
-    let rest = OWN.try_with(Rest::begin).ok();
+    let rest = CURRENT_TASK.try_with(IdleGuard::begin).ok();
     async move {
         let _rest = rest;
         event.await
@@ -131,33 +131,37 @@ pub fn rest(clock: &dyn Clock, pause: Duration) -> impl Future<Output = ()> {
 
 /// Shortens a pause so that it ends on a tick. A pause below one second is unchanged.
 pub fn on_the_beat(pause: Duration) -> Duration {
-    let cut = |pulse: &Arc<Pulse>| {
-        let end = pulse.clock.now().saturating_duration_since(pulse.origin).saturating_add(pause);
+    let cut = |status: &Arc<TaskStatus>| {
+        let end = status.clock.now().saturating_duration_since(status.origin).saturating_add(pause);
         pause - Duration::new(0, end.subsec_nanos())
     };
-    if pause < BEAT { pause } else { OWN.try_with(cut).unwrap_or(pause) }
+    if pause < TICK { pause } else { CURRENT_TASK.try_with(cut).unwrap_or(pause) }
 }
 
 /// Returns the name of the calling task, if it is monitored.
 pub fn name() -> Option<&'static str> {
-    OWN.try_with(|pulse| pulse.name).ok()
+    CURRENT_TASK.try_with(|status| status.name).ok()
 }
 
 /// Reports that the current iteration failed. The text is shown to the operator, so it must hold no
 /// secret.
 pub fn failed(why: impl Display) {
     tracing::debug!("an iteration of a background task failed: {why}");
-    OWN.try_with(|pulse| {
-        let mut state = pulse.state();
-        let since = state.failing.as_ref().map_or_else(|| pulse.clock.now(), |(since, _)| *since);
-        (state.failing, state.has_failed) = (Some((since, why.to_string())), true);
-    })
-    .unwrap_or_default();
+    CURRENT_TASK
+        .try_with(|status| {
+            let mut state = status.state();
+            let since =
+                state.failing.as_ref().map_or_else(|| status.clock.now(), |(since, _)| *since);
+            (state.failing, state.has_failed) = (Some((since, why.to_string())), true);
+        })
+        .unwrap_or_default();
 }
 
 /// Sets the current iteration's deadline to `time` from now, for long work such as a scrub.
 pub fn allow(time: Duration) {
-    OWN.try_with(|pulse| pulse.state().due = Some(pulse.clock.now() + time)).unwrap_or_default();
+    CURRENT_TASK
+        .try_with(|status| status.state().due = Some(status.clock.now() + time))
+        .unwrap_or_default();
 }
 
 /// Faults that a test injects into a running server.

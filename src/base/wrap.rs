@@ -35,8 +35,8 @@ pub fn hanging(lead: &str, text: &str) -> String {
     for line in text.lines() {
         let words = line.trim_start();
         let inner = &line[..line.len() - words.len()];
-        let room = COLUMNS.saturating_sub(below.len() + inner.len());
-        lines.extend(fold(words, room).into_iter().map(|piece| format!("{inner}{piece}")));
+        let width = COLUMNS.saturating_sub(below.len() + inner.len());
+        lines.extend(fold(words, width).into_iter().map(|piece| format!("{inner}{piece}")));
     }
     format!("{lead}{}", lines.join(&format!("\n{below}")))
 }

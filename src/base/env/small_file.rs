@@ -14,18 +14,18 @@ pub const BYTES_MAX: u64 = 64 * 1024;
 /// The length of a new spare file: one block, which is too large to be stored in the inode.
 const SPARE_BYTES: usize = 4096;
 
-fn beside(path: &Path, ending: &str) -> PathBuf {
+fn with_suffix(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ending);
     PathBuf::from(name)
 }
 
 fn unfinished(path: &Path) -> PathBuf {
-    beside(path, ".new")
+    with_suffix(path, ".new")
 }
 
 fn spare(path: &Path) -> PathBuf {
-    beside(path, ".spare")
+    with_suffix(path, ".spare")
 }
 
 fn dir_of(path: &Path) -> &Path {

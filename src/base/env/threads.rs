@@ -66,9 +66,9 @@ pub async fn apart<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    let (done, answer) = oneshot::channel();
+    let (done, result) = oneshot::channel();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(done.send(work())))?;
-    answer.await.map_err(io::Error::other)
+    result.await.map_err(io::Error::other)
 }
 
 /// Polls a future in [`blocking`]. Each poll holds a permit of `turns`; between polls the future

@@ -368,8 +368,12 @@ mod tests {
             let urgent = event.level() <= Level::WARN;
             assert_eq!(event.remedy().is_some(), urgent, "{event:?}");
             if let Some(remedy) = event.remedy() {
-                let told = format!("Remedy: {}", words(remedy));
-                assert!(entry.body.contains(&told), "{event:?}: {}\n{told}", entry.body);
+                let expected_fix = format!("Remedy: {}", words(remedy));
+                assert!(
+                    entry.body.contains(&expected_fix),
+                    "{event:?}: {}\n{expected_fix}",
+                    entry.body
+                );
             }
         }
     }

@@ -12,7 +12,7 @@ use super::EventId;
 use crate::env::Clock;
 
 /// The time for which a transient error is shown after its last occurrence.
-const MOMENT_SHOWN: Duration = Duration::from_secs(3_600);
+const TRANSIENT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// An error that this process has logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,9 @@ impl Errors {
     }
 
     fn expire(&mut self, now: Instant) {
-        self.0.retain(|(event, said, _)| event.is_some_and(is_state) || now < *said + MOMENT_SHOWN);
+        self.0.retain(|(event, logged_at, _)| {
+            event.is_some_and(is_state) || now < *logged_at + TRANSIENT_SHOWN_FOR
+        });
     }
 
     fn last(&self) -> Option<Trouble> {
@@ -154,11 +156,11 @@ mod tests {
         errors.remember(Some(EventId::SplitCluster), "split", &clock);
         for _ in 0..3 {
             errors.remember(None, "odd", &clock);
-            clock.advance(MOMENT_SHOWN / 2);
+            clock.advance(TRANSIENT_SHOWN_FOR / 2);
             errors.expire(clock.now());
             assert_eq!(shown(&errors).as_deref(), Some("odd"));
         }
-        clock.advance(MOMENT_SHOWN);
+        clock.advance(TRANSIENT_SHOWN_FOR);
         errors.expire(clock.now());
         assert_eq!(shown(&errors).as_deref(), Some("split"));
     }

@@ -40,13 +40,13 @@ pub enum ReleaseHealth {
 
 /// Evaluates one phase report. Returns `None` if it is too early to decide. `steady` is how long
 /// the same process has been in the same phase.
-fn judge(
+fn evaluate(
     seen: Option<&PhaseReport>,
     alive: bool,
     steady: Duration,
     time_is_up: bool,
 ) -> Option<ReleaseHealth> {
-    let well = |why: String| Some(ReleaseHealth::Well(why));
+    let healthy = |why: String| Some(ReleaseHealth::Well(why));
     let late = |why: String| time_is_up.then_some(ReleaseHealth::Broken(why));
     let Some(report) = seen else {
         return late("k3s-server has not started: see `systemctl status k3s-server`".to_owned());
@@ -61,11 +61,11 @@ fn judge(
             time_is_up.then(|| ReleaseHealth::Well("k3s-server was stopped cleanly".to_owned()))
         }
         (_, false) => late(format!("k3s-server exited in the phase `{}`", report.phase.word())),
-        (StartupPhase::Ready, true) => well("k3s-server is serving clients".to_owned()),
+        (StartupPhase::Ready, true) => healthy("k3s-server is serving clients".to_owned()),
         (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true)
             if STEADY <= steady =>
         {
-            well(format!(
+            healthy(format!(
                 "this server is healthy, and is only waiting for the other servers: {detail}"
             ))
         }
@@ -74,8 +74,8 @@ fn judge(
     }
 }
 
-/// Polls the phase file until the release's health is clear, or until `patience` has elapsed.
-pub async fn watch(directory: &Path, clock: &dyn Clock, patience: Duration) -> ReleaseHealth {
+/// Polls the phase file until the release's health is clear, or until `timeout` has elapsed.
+pub async fn watch(directory: &Path, clock: &dyn Clock, timeout: Duration) -> ReleaseHealth {
     let begun = clock.now();
     let mut since = (None, begun);
     loop {
@@ -87,8 +87,8 @@ pub async fn watch(directory: &Path, clock: &dyn Clock, patience: Duration) -> R
         }
         let alive = seen.as_ref().is_some_and(PhaseReport::is_alive);
         let steady = now.saturating_duration_since(since.1);
-        let time_is_up = patience <= now.saturating_duration_since(begun);
-        if let Some(health) = judge(seen.as_ref(), alive, steady, time_is_up) {
+        let time_is_up = timeout <= now.saturating_duration_since(begun);
+        if let Some(health) = evaluate(seen.as_ref(), alive, steady, time_is_up) {
             return health;
         }
         clock.sleep(POLL).await;
@@ -105,7 +105,7 @@ mod tests {
         PhaseReport { phase, detail: "why".to_owned(), pid: 1, exit }
     }
 
-    fn is_well(health: Option<ReleaseHealth>) -> Option<bool> {
+    fn is_healthy(health: Option<ReleaseHealth>) -> Option<bool> {
         health.map(|health| matches!(health, ReleaseHealth::Well(_)))
     }
 
@@ -114,14 +114,14 @@ mod tests {
     #[test]
     fn only_what_is_this_servers_own_counts_against_a_release() {
         use StartupPhase::{Failed, Joining, Meeting, Opening, Ready, Settling, Stopping};
-        let (well, broken) = (Some(true), Some(false));
+        let (healthy, broken) = (Some(true), Some(false));
         for (phase, exit, alive, at_once, steady, at_the_end) in [
-            (Ready, None, true, well, well, well),
-            (Meeting, None, true, None, well, well),
-            (Joining, None, true, None, well, well),
-            (Settling, None, true, None, well, well),
+            (Ready, None, true, healthy, healthy, healthy),
+            (Meeting, None, true, None, healthy, healthy),
+            (Joining, None, true, None, healthy, healthy),
+            (Settling, None, true, None, healthy, healthy),
             (Opening, None, true, None, None, broken),
-            (Stopping, None, false, None, None, well),
+            (Stopping, None, false, None, None, healthy),
             (Ready, None, false, None, None, broken),
             (Meeting, None, false, None, None, broken),
             (Failed, Some(78), false, broken, broken, broken),
@@ -129,14 +129,14 @@ mod tests {
             (Failed, Some(1), false, None, None, broken),
         ] {
             let seen = report(phase, exit);
-            let look = |steady, up| is_well(judge(Some(&seen), alive, steady, up));
+            let look = |steady, up| is_healthy(evaluate(Some(&seen), alive, steady, up));
             assert_eq!(look(Duration::ZERO, false), at_once, "{phase:?} at once");
             assert_eq!(look(STEADY, false), steady, "{phase:?} steady");
             let expected = at_the_end;
             assert_eq!(look(STEADY, true), expected, "{phase:?} when time is up");
         }
-        assert_eq!(judge(None, false, STEADY, false), None);
-        assert_eq!(is_well(judge(None, false, STEADY, true)), broken);
+        assert_eq!(evaluate(None, false, STEADY, false), None);
+        assert_eq!(is_healthy(evaluate(None, false, STEADY, true)), broken);
     }
 
     #[tokio::test(start_paused = true)]

@@ -27,24 +27,24 @@ const SOCKETS: NotifyState<'static> = NotifyState::FdName("clients");
 /// A sender of notifications to systemd, which does nothing if there is no service manager.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Notifier {
-    heard: bool,
+    has_socket: bool,
 }
 
 impl Notifier {
     /// Creates a notifier that sends nothing.
     pub const fn silent() -> Self {
-        Self { heard: false }
+        Self { has_socket: false }
     }
 
     /// Creates a notifier for the socket in `$NOTIFY_SOCKET`. It sends nothing if the variable is
     /// not set.
     pub fn from_environment() -> Self {
-        Self { heard: std::env::var_os("NOTIFY_SOCKET").is_some_and(|name| !name.is_empty()) }
+        Self { has_socket: std::env::var_os("NOTIFY_SOCKET").is_some_and(|name| !name.is_empty()) }
     }
 
     /// Returns whether a service manager is listening.
-    pub const fn is_heard(self) -> bool {
-        self.heard
+    pub const fn is_connected(self) -> bool {
+        self.has_socket
     }
 
     /// Reports that the service is ready (`READY=1`).
@@ -77,7 +77,7 @@ impl Notifier {
     /// Passes these sockets to systemd, which keeps them for the next process.
     pub fn keep(self, sockets: &[OwnedFd]) {
         let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(OwnedFd::as_fd).collect();
-        if self.heard
+        if self.has_socket
             && let Err(error) =
                 sd_notify::notify_with_fds(&[NotifyState::FdStore, SOCKETS], &sockets)
         {
@@ -88,7 +88,7 @@ impl Notifier {
     /// Removes the inherited sockets from systemd's store. Otherwise they would keep accepting
     /// connections after a crash.
     pub fn has_taken_over(self) {
-        if self.heard
+        if self.has_socket
             && let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, SOCKETS])
         {
             tracing::debug!(%error, "cannot remove the listening sockets from systemd's store");
@@ -96,7 +96,7 @@ impl Notifier {
     }
 
     fn send(self, message: NotifyState<'_>) {
-        if !self.heard {
+        if !self.has_socket {
             return;
         }
         if let Err(error) = sd_notify::notify(std::slice::from_ref(&message)) {
@@ -141,7 +141,7 @@ pub(crate) mod tests {
             let socket = UnixDatagram::bind(std::env::var_os("NOTIFY_SOCKET").unwrap()).unwrap();
             socket.set_nonblocking(true).unwrap();
             let notifier = Notifier::from_environment();
-            assert!(notifier.is_heard());
+            assert!(notifier.is_connected());
             Some((Self(socket), notifier))
         }
 
@@ -217,6 +217,6 @@ pub(crate) mod tests {
             rerun::pass(TEST, rerun::this_binary().env_remove("NOTIFY_SOCKET"));
             return;
         }
-        assert!(!Notifier::from_environment().is_heard());
+        assert!(!Notifier::from_environment().is_connected());
     }
 }

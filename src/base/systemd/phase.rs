@@ -118,7 +118,7 @@ impl Phases {
 
     /// Publishes a new phase.
     pub fn set(&self, phase: StartupPhase, detail: impl Into<String>) {
-        self.tell(PhaseReport {
+        self.publish(PhaseReport {
             phase,
             detail: detail.into(),
             pid: std::process::id(),
@@ -129,7 +129,7 @@ impl Phases {
     /// Publishes that the server is exiting with this status, and the reason.
     pub fn failed(&self, exit: u8, detail: impl Into<String>) {
         let (phase, pid) = (StartupPhase::Failed, std::process::id());
-        self.tell(PhaseReport { phase, detail: detail.into(), pid, exit: Some(exit) });
+        self.publish(PhaseReport { phase, detail: detail.into(), pid, exit: Some(exit) });
     }
 
     /// Returns a receiver for the current phase and its changes.
@@ -137,7 +137,7 @@ impl Phases {
         self.now.subscribe()
     }
 
-    fn tell(&self, report: PhaseReport) {
+    fn publish(&self, report: PhaseReport) {
         if *self.now.borrow() == report {
             return;
         }

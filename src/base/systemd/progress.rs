@@ -44,7 +44,7 @@ mod tests {
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
         let written = std::sync::Arc::new(AtomicU64::new(0));
         let amount = std::sync::Arc::clone(&written);
-        let asks = tokio::spawn(async move {
+        let extender = tokio::spawn(async move {
             let amount = move || amount.load(Ordering::Relaxed);
             extend_while_moving(notifier, &HostClock, amount).await;
         });
@@ -53,6 +53,6 @@ mod tests {
         written.store(1, Ordering::Relaxed);
         tokio::time::sleep(TICK * 3).await;
         assert_eq!(listener.drain(), ["EXTEND_TIMEOUT_USEC=60000000"]);
-        asks.abort();
+        extender.abort();
     }
 }

@@ -29,7 +29,7 @@ pub struct LoopHeartbeat {
 
 impl std::fmt::Debug for LoopHeartbeat {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pulse").field("silence", &self.silence()).finish_non_exhaustive()
+        f.debug_struct("LoopHeartbeat").field("silence", &self.silence()).finish_non_exhaustive()
     }
 }
 
@@ -60,7 +60,7 @@ impl LoopHeartbeat {
 
 /// The result of checking the loop's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum LoopState {
     /// The loop is alive, so systemd is notified.
     Alive,
     /// The loop is alive again after a reported stall, so systemd is notified.
@@ -74,12 +74,12 @@ enum Verdict {
 
 /// Decides whether to notify systemd. Half of the watchdog's interval is allowed for the loop, and
 /// the other half for the notifying task.
-fn judge(silence: Duration, interval: Duration, was_silent: bool) -> Verdict {
+fn classify(silence: Duration, interval: Duration, was_silent: bool) -> LoopState {
     match (silence <= interval / 2, was_silent) {
-        (true, false) => Verdict::Alive,
-        (true, true) => Verdict::Recovered,
-        (false, false) => Verdict::Silent(silence),
-        (false, true) => Verdict::StillSilent,
+        (true, false) => LoopState::Alive,
+        (true, true) => LoopState::Recovered,
+        (false, false) => LoopState::Silent(silence),
+        (false, true) => LoopState::StillSilent,
     }
 }
 
@@ -109,17 +109,17 @@ impl Watchdog {
 
     /// Notifies the watchdog periodically until the shutdown begins. After that, systemd's stop
     /// timeout guards the process.
-    pub async fn feed(self, notifier: Notifier, pulse: LoopHeartbeat, shutdown: Shutdown) {
+    pub async fn feed(self, notifier: Notifier, heartbeat: LoopHeartbeat, shutdown: Shutdown) {
         let mut silent = false;
         loop {
-            match judge(pulse.silence(), self.interval, silent) {
-                Verdict::Alive => notifier.watchdog(),
-                Verdict::Recovered => {
+            match classify(heartbeat.silence(), self.interval, silent) {
+                LoopState::Alive => notifier.watchdog(),
+                LoopState::Recovered => {
                     silent = false;
                     notifier.watchdog();
                     notifier.status("the main loop is responding again");
                 }
-                Verdict::Silent(silence) => {
+                LoopState::Silent(silence) => {
                     silent = true;
                     let seconds = silence.as_secs();
                     notifier.status(&format!("the main loop has not responded for {seconds} s"));
@@ -130,10 +130,10 @@ impl Watchdog {
                          systemd's watchdog"
                     );
                 }
-                Verdict::StillSilent => {}
+                LoopState::StillSilent => {}
             }
             tokio::select! {
-                () = pulse.clock.sleep(self.period()) => {}
+                () = heartbeat.clock.sleep(self.period()) => {}
                 _ = shutdown.begun() => return,
             }
         }
@@ -182,10 +182,10 @@ mod tests {
     fn silence_of_half_the_interval_stops_the_feeding() {
         let half = MINUTE / 2;
         let longer = half + Duration::from_millis(1);
-        assert_eq!(judge(half, MINUTE, false), Verdict::Alive);
-        assert_eq!(judge(longer, MINUTE, false), Verdict::Silent(longer));
-        assert_eq!(judge(longer, MINUTE, true), Verdict::StillSilent);
-        assert_eq!(judge(half, MINUTE, true), Verdict::Recovered);
+        assert_eq!(classify(half, MINUTE, false), LoopState::Alive);
+        assert_eq!(classify(longer, MINUTE, false), LoopState::Silent(longer));
+        assert_eq!(classify(longer, MINUTE, true), LoopState::StillSilent);
+        assert_eq!(classify(half, MINUTE, true), LoopState::Recovered);
     }
 
     /// tokio's paused clock moves to the next timer by itself, so the whole minute takes no time.
@@ -194,10 +194,10 @@ mod tests {
         const TEST: &str =
             concat!(module_path!(), "::dead_loop_is_fed_for_half_a_minute_and_then_no_more");
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
-        let pulse = LoopHeartbeat::new(Arc::new(HostClock));
+        let heartbeat = LoopHeartbeat::new(Arc::new(HostClock));
         let shutdown = Shutdown::new();
         let feeder =
-            tokio::spawn(Watchdog::new(MINUTE).feed(notifier, pulse.clone(), shutdown.clone()));
+            tokio::spawn(Watchdog::new(MINUTE).feed(notifier, heartbeat.clone(), shutdown.clone()));
 
         tokio::time::sleep(Duration::from_secs(59)).await;
         assert_eq!(
@@ -205,7 +205,7 @@ mod tests {
             ["WATCHDOG=1", "WATCHDOG=1", "STATUS=the main loop has not responded for 40 s"]
         );
 
-        pulse.tick();
+        heartbeat.tick();
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(listener.drain(), ["WATCHDOG=1", "STATUS=the main loop is responding again"]);
 

@@ -39,12 +39,12 @@ pub fn pass(test: &str, command: &mut Command) -> String {
         Ok(output) => output,
         Err(error) => panic!("{command:?} cannot be run: {error}"),
     };
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     // The exit status alone is not enough, because a filter that matches no test also succeeds.
     assert!(
-        output.status.success() && said.contains("test result: ok. 1 passed"),
-        "{test} did not pass in its own process: {}\n{said}{stderr}",
+        output.status.success() && stdout.contains("test result: ok. 1 passed"),
+        "{test} did not pass in its own process: {}\n{stdout}{stderr}",
         output.status
     );
     stderr

@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::mvcc::{ReadTxn, StoreError, WriteTxn};
 use k3s_server_base::proto::node::cluster_change::Change;
-use k3s_server_base::proto::node::cluster_reply::Result as Answer;
+use k3s_server_base::proto::node::cluster_reply::Result as ReplyResult;
 use k3s_server_base::proto::node::{
     Boot, ClusterChange, ClusterReply, FormatRecord, NodeRecord, RaiseFormat, Reset, Resets,
     Retire, StoredMembership,
@@ -36,7 +36,7 @@ fn node_name(id: u64) -> String {
     format!("{NODES}{id:016x}")
 }
 
-fn answer(result: Answer) -> ClusterReply {
+fn reply_with(result: ReplyResult) -> ClusterReply {
     ClusterReply { result: result.into(), epoch: 0 }
 }
 
@@ -49,7 +49,7 @@ pub(super) fn change(txn: &mut WriteTxn<'_>, change: &ClusterChange) -> Step<Clu
         Some(Change::RaiseFormat(raise)) => raise_format(txn, raise)?,
         Some(Change::RecordReset(reset)) => record_reset(txn, reset)?,
         // A later release wrote a change that this release does not know, so it is not applied.
-        None => answer(Answer::Conflict),
+        None => reply_with(ReplyResult::Conflict),
     };
     Ok(done)
 }
@@ -63,23 +63,23 @@ fn replace_flags(
 ) -> Step<ClusterReply> {
     let found = txn.record(FLAGS)?;
     if found.as_deref() == Some(flags) {
-        return Ok(answer(Answer::Done));
+        return Ok(reply_with(ReplyResult::Done));
     }
     if found.as_deref() != expected {
-        return Ok(answer(Answer::Conflict));
+        return Ok(reply_with(ReplyResult::Conflict));
     }
     txn.set_record(FLAGS, flags)?;
-    Ok(answer(Answer::Done))
+    Ok(reply_with(ReplyResult::Done))
 }
 
 fn boot(txn: &mut WriteTxn<'_>, boot: &Boot) -> Step<ClusterReply> {
     let name = node_name(boot.node);
     let known = decode(txn.record(&name)?.as_deref())?;
     if known.retired {
-        return Ok(answer(Answer::Retired));
+        return Ok(reply_with(ReplyResult::Retired));
     }
     if boot.epoch <= known.epoch {
-        return Ok(ClusterReply { result: Answer::StaleEpoch.into(), epoch: known.epoch });
+        return Ok(ClusterReply { result: ReplyResult::StaleEpoch.into(), epoch: known.epoch });
     }
     let record = NodeRecord {
         epoch: boot.epoch,
@@ -90,7 +90,7 @@ fn boot(txn: &mut WriteTxn<'_>, boot: &Boot) -> Step<ClusterReply> {
         ..known
     };
     txn.set_record(&name, &record.encode_to_vec())?;
-    Ok(answer(Answer::Done))
+    Ok(reply_with(ReplyResult::Done))
 }
 
 fn retire(txn: &mut WriteTxn<'_>, retire: &Retire) -> Step<ClusterReply> {
@@ -100,7 +100,7 @@ fn retire(txn: &mut WriteTxn<'_>, retire: &Retire) -> Step<ClusterReply> {
         let record = NodeRecord { retired: true, retired_reason: retire.reason.clone(), ..known };
         txn.set_record(&name, &record.encode_to_vec())?;
     }
-    Ok(answer(Answer::Done))
+    Ok(reply_with(ReplyResult::Done))
 }
 
 fn record_reset(txn: &mut WriteTxn<'_>, reset: &Reset) -> Step<ClusterReply> {
@@ -109,7 +109,7 @@ fn record_reset(txn: &mut WriteTxn<'_>, reset: &Reset) -> Step<ClusterReply> {
         all.push(reset.clone());
         txn.set_record(RESETS, &Resets { all }.encode_to_vec())?;
     }
-    Ok(answer(Answer::Done))
+    Ok(reply_with(ReplyResult::Done))
 }
 
 fn decode_resets(bytes: Option<&[u8]>) -> Result<Vec<Reset>, StoreError> {
@@ -131,24 +131,24 @@ pub fn resets_in(records: &[(String, Bytes)]) -> Result<Vec<Reset>, StoreError> 
 fn raise_format(txn: &mut WriteTxn<'_>, raise: &RaiseFormat) -> Step<ClusterReply> {
     let known = decode_format(txn.record(FORMAT)?.as_deref())?;
     if raise.format <= known.format {
-        return Ok(answer(Answer::Done));
+        return Ok(reply_with(ReplyResult::Done));
     }
-    let Some(members) = txn.membership()? else { return Ok(answer(Answer::Conflict)) };
+    let Some(members) = txn.membership()? else { return Ok(reply_with(ReplyResult::Conflict)) };
     let members = StoredMembership::decode(members.as_ref())
         .map_err(|error| StoreError::damaged("meta", error.to_string()))?;
     let members = members.membership.unwrap_or_default().members;
     for member in &members {
         let record = decode(txn.record(&node_name(member.id))?.as_deref())?;
         if versions::announced(record.format) < raise.format {
-            return Ok(answer(Answer::Conflict));
+            return Ok(reply_with(ReplyResult::Conflict));
         }
     }
     if members.is_empty() {
-        return Ok(answer(Answer::Conflict));
+        return Ok(reply_with(ReplyResult::Conflict));
     }
     let record = FormatRecord { format: raise.format, release: raise.release.clone() };
     txn.set_record(FORMAT, &record.encode_to_vec())?;
-    Ok(answer(Answer::Done))
+    Ok(reply_with(ReplyResult::Done))
 }
 
 fn decode_format(bytes: Option<&[u8]>) -> Result<FormatRecord, StoreError> {
@@ -224,10 +224,10 @@ mod tests {
     #[test]
     fn a_start_is_known_once() {
         let mut machine = Machine::new();
-        assert_eq!(done(&mut machine, boot(1)), answer(Answer::Done));
-        assert_eq!(done(&mut machine, boot(3)), answer(Answer::Done));
+        assert_eq!(done(&mut machine, boot(1)), reply_with(ReplyResult::Done));
+        assert_eq!(done(&mut machine, boot(3)), reply_with(ReplyResult::Done));
         for old in [1, 3] {
-            let reply = ClusterReply { result: Answer::StaleEpoch.into(), epoch: 3 };
+            let reply = ClusterReply { result: ReplyResult::StaleEpoch.into(), epoch: 3 };
             assert_eq!(done(&mut machine, boot(old)), reply);
         }
         let known = node(&machine.store.read().unwrap(), NodeId::new(7)).unwrap().unwrap();
@@ -240,8 +240,8 @@ mod tests {
         done(&mut machine, boot(1));
         let reason = "removed by an operator".to_owned();
         let retire = Change::Retire(Retire { node: 7, reason });
-        assert_eq!(done(&mut machine, retire), answer(Answer::Done));
-        assert_eq!(done(&mut machine, boot(9)), answer(Answer::Retired));
+        assert_eq!(done(&mut machine, retire), reply_with(ReplyResult::Done));
+        assert_eq!(done(&mut machine, boot(9)), reply_with(ReplyResult::Retired));
         let nodes = nodes(&machine.store.read().unwrap()).unwrap();
         assert_eq!(nodes.len(), 1);
         assert!(nodes[0].1.retired && nodes[0].1.retired_reason.contains("operator"));
@@ -261,7 +261,7 @@ mod tests {
         let now = |machine: &Machine| format(&machine.store.read().unwrap()).unwrap().format;
         assert_eq!(
             done(&mut machine, raise(2)),
-            answer(Answer::Conflict),
+            reply_with(ReplyResult::Conflict),
             "the cluster has no members"
         );
         let members = [7, 8].map(|id| wire::Member { id, ..Default::default() }).to_vec();
@@ -272,38 +272,38 @@ mod tests {
         done(&mut machine, boots(7, 1, 2));
         assert_eq!(
             done(&mut machine, raise(2)),
-            answer(Answer::Conflict),
+            reply_with(ReplyResult::Conflict),
             "node 8 has never started"
         );
         done(&mut machine, boots(8, 1, 0));
         assert_eq!(
             done(&mut machine, raise(2)),
-            answer(Answer::Conflict),
+            reply_with(ReplyResult::Conflict),
             "node 8 reads only format 1"
         );
         done(&mut machine, boots(8, 2, 3));
         assert_eq!(
             done(&mut machine, raise(3)),
-            answer(Answer::Conflict),
+            reply_with(ReplyResult::Conflict),
             "node 7 does not read format 3"
         );
         assert_eq!(now(&machine), 1);
-        assert_eq!(done(&mut machine, raise(2)), answer(Answer::Done));
+        assert_eq!(done(&mut machine, raise(2)), reply_with(ReplyResult::Done));
         assert_eq!(
             done(&mut machine, raise(2)),
-            answer(Answer::Done),
+            reply_with(ReplyResult::Done),
             "a repeated request succeeds"
         );
         assert_eq!(
             done(&mut machine, raise(1)),
-            answer(Answer::Done),
+            reply_with(ReplyResult::Done),
             "the format is already higher"
         );
         assert_eq!(now(&machine), 2);
         // A node that is no longer a member does not count.
         done(&mut machine, boots(7, 2, 3));
         done(&mut machine, boots(9, 1, 1));
-        assert_eq!(done(&mut machine, raise(3)), answer(Answer::Done));
+        assert_eq!(done(&mut machine, raise(3)), reply_with(ReplyResult::Done));
         assert_eq!(now(&machine), 3);
     }
 
@@ -316,15 +316,15 @@ mod tests {
             let (flags, expected) = (flags.into(), expected.into());
             Change::SetFlag(SetFlag { flags, expected, flag: String::new() })
         };
-        assert_eq!(done(&mut machine, record(b"a")), answer(Answer::Done));
+        assert_eq!(done(&mut machine, record(b"a")), reply_with(ReplyResult::Done));
         assert_eq!(
             done(&mut machine, record(b"a")),
-            answer(Answer::Done),
+            reply_with(ReplyResult::Done),
             "a repeated request succeeds"
         );
-        assert_eq!(done(&mut machine, record(b"b")), answer(Answer::Conflict));
-        assert_eq!(done(&mut machine, set(b"x", b"c")), answer(Answer::Conflict));
-        assert_eq!(done(&mut machine, set(b"a", b"c")), answer(Answer::Done));
+        assert_eq!(done(&mut machine, record(b"b")), reply_with(ReplyResult::Conflict));
+        assert_eq!(done(&mut machine, set(b"x", b"c")), reply_with(ReplyResult::Conflict));
+        assert_eq!(done(&mut machine, set(b"a", b"c")), reply_with(ReplyResult::Done));
         assert_eq!(flags(&machine.store.read().unwrap()).unwrap().unwrap(), "c");
     }
 }

@@ -9,7 +9,7 @@ use crate::mvcc::{ReadTxn, StoredValue};
 use k3s_server_base::env::io_priority;
 use k3s_server_base::proto::etcdserverpb as pb;
 
-use super::range::{Chosen, Found, choose, known};
+use super::range::{SelectedKey, Selection, choose, known};
 use super::{Counting, ResponseBudget, Step, Stop};
 
 /// The approximate size of the pieces of a response. Each piece is freed as soon as it has been
@@ -18,7 +18,7 @@ const PIECE_BYTES: usize = 96 << 10;
 
 /// The maximum number of keys handled by one thread. Below this, a second thread costs more than it
 /// saves.
-const KEYS_ALONE_MAX: usize = 200;
+const KEYS_PER_THREAD_MAX: usize = 200;
 
 /// The protobuf tag of `kvs` in a `RangeResponse`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
@@ -47,16 +47,16 @@ pub(super) fn list(
     request: &pb::RangeRequest,
     counting: Counting,
     half_max: usize,
-    room: &(impl ResponseBudget + Sync),
+    budget: &(impl ResponseBudget + Sync),
 ) -> Step<List> {
     let known = known(view, request, counting)?;
-    let Chosen { found, more, count } = choose(view, request, known, room)?;
-    let encode = |found: &[Found]| encode(view, request.keys_only, found, half_max, room);
-    let Encoded { pieces, keys } = if found.len() <= KEYS_ALONE_MAX {
+    let Selection { found, more, count } = choose(view, request, known, budget)?;
+    let encode = |found: &[SelectedKey]| encode(view, request.keys_only, found, half_max, budget);
+    let Encoded { pieces, keys } = if found.len() <= KEYS_PER_THREAD_MAX {
         encode(&found)?
     } else {
         let (front, back) = found.split_at(found.len() / 2);
-        let (first, second) = both(|| encode(front), || encode(back));
+        let (first, second) = in_parallel(|| encode(front), || encode(back));
         let mut whole = first?;
         if whole.keys == front.len() {
             let mut second = second?;
@@ -76,7 +76,7 @@ struct Encoded {
 }
 
 /// Runs two closures in parallel, or in sequence if no thread can be started.
-fn both<T: Send>(one: impl FnOnce() -> T, other: impl Fn() -> T + Sync) -> (T, T) {
+fn in_parallel<T: Send>(one: impl FnOnce() -> T, other: impl Fn() -> T + Sync) -> (T, T) {
     thread::scope(|scope| {
         let helper = thread::Builder::new()
             .name("list".to_owned())
@@ -93,12 +93,12 @@ fn both<T: Send>(one: impl FnOnce() -> T, other: impl Fn() -> T + Sync) -> (T, T
 fn encode(
     view: &ReadTxn,
     keys_only: bool,
-    found: &[Found],
+    found: &[SelectedKey],
     bytes_max: usize,
-    room: &impl ResponseBudget,
+    budget: &impl ResponseBudget,
 ) -> Step<Encoded> {
     let (mut pieces, mut bytes_left) = (Vec::new(), bytes_max);
-    for (keys, Found { key, entry, .. }) in found.iter().enumerate() {
+    for (keys, SelectedKey { key, entry, .. }) in found.iter().enumerate() {
         let mut add = |stored: &StoredValue<'_>| {
             let length = stored.encoded_len();
             let bytes = 1 + prost::length_delimiter_len(length) + length;
@@ -106,7 +106,7 @@ fn encode(
                 return Ok(false);
             }
             bytes_left = bytes_left.saturating_sub(bytes);
-            if !room.keep(stored.value.len()) {
+            if !budget.keep(stored.value.len()) {
                 return Err(Stop::NoRoom);
             }
             append(stored, length, bytes, found.len() - keys, &mut pieces);

@@ -173,7 +173,7 @@ impl From<RevisionError> for Stop {
 
 /// Converts a step's result into a nested one: a rejection is the inner error, and a failure is the
 /// outer one.
-fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
+fn into_result<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
     match step {
         Ok(value) => Ok(Ok(value)),
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
@@ -182,9 +182,9 @@ fn settle<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
     }
 }
 
-/// Converts a result like [`settle`], for a step with an unlimited budget.
-fn settle_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
-    settle(step).map_err(|error| match error {
+/// Converts a result like [`into_result`], for a step with an unlimited budget.
+fn into_result_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
+    into_result(step).map_err(|error| match error {
         QueryError::Store(error) => error,
         QueryError::NoRoom => unreachable!("an unbounded budget is never exhausted"),
     })
@@ -204,7 +204,7 @@ pub enum QueryError {
 /// Applies one committed command. Deterministic: equal stores and equal commands give equal stores.
 pub fn apply(txn: &mut WriteTxn<'_>, id: LogId, command: &Command) -> Result<Applied, StoreError> {
     let mut leases = Vec::new();
-    let reply = settle_unbounded(
+    let reply = into_result_unbounded(
         alarm::permit(txn, command).and_then(|()| run(txn, command, &mut leases)),
     )?;
     let events = txn.end_revision();
@@ -241,8 +241,8 @@ pub fn range(
     view: &ReadTxn,
     request: &pb::RangeRequest,
 ) -> Result<Result<pb::RangeResponse, Refusal>, StoreError> {
-    let answer = range::range(view, request, None, &Unbounded);
-    settle_unbounded(answer.map(without_header))
+    let result = range::range(view, request, None, &Unbounded);
+    into_result_unbounded(result.map(without_header))
 }
 
 /// Serves a range request from a consistent view, within a memory budget.
@@ -250,11 +250,11 @@ pub fn range_within(
     view: &ReadTxn,
     request: &pb::RangeRequest,
     counting: Counting,
-    room: &impl ResponseBudget,
+    budget: &impl ResponseBudget,
 ) -> Result<Result<pb::RangeResponse, Refusal>, QueryError> {
     let known = range::known(view, request, counting);
-    let answer = known.and_then(|known| range::range(view, request, known, room));
-    settle(answer.map(without_header))
+    let result = known.and_then(|known| range::range(view, request, known, budget));
+    into_result(result.map(without_header))
 }
 
 /// Serves a range request like [`range_within`], but returns the response already encoded. The list
@@ -264,9 +264,9 @@ pub fn list_within(
     request: &pb::RangeRequest,
     counting: Counting,
     half_max: usize,
-    room: &(impl ResponseBudget + Sync),
+    budget: &(impl ResponseBudget + Sync),
 ) -> Result<Result<List, Refusal>, QueryError> {
-    settle(list::list(view, request, counting, half_max, room))
+    into_result(list::list(view, request, counting, half_max, budget))
 }
 
 fn without_header(response: pb::RangeResponse) -> pb::RangeResponse {
@@ -278,16 +278,16 @@ pub fn read_only_txn(
     view: &ReadTxn,
     request: &pb::TxnRequest,
 ) -> Result<Result<pb::TxnResponse, Refusal>, StoreError> {
-    settle_unbounded(txn::read(view, request, &Unbounded))
+    into_result_unbounded(txn::read(view, request, &Unbounded))
 }
 
 /// Serves a read-only transaction within a memory budget.
 pub fn read_only_txn_within(
     view: &ReadTxn,
     request: &pb::TxnRequest,
-    room: &impl ResponseBudget,
+    budget: &impl ResponseBudget,
 ) -> Result<Result<pb::TxnResponse, Refusal>, QueryError> {
-    settle(txn::read(view, request, room))
+    into_result(txn::read(view, request, budget))
 }
 
 /// Returns whether [`read_only_txn`] can serve a transaction, which requires that both branches

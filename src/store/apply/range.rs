@@ -16,8 +16,8 @@ use k3s_server_base::types::Revision;
 
 use super::{ResponseBudget, Step, Stop, inner_header};
 
-/// The memory overhead per key, as a [`Found`] and in the response.
-const KEY_BYTES: usize = size_of::<Found>() + size_of::<KeyValue>() + 64;
+/// The memory overhead per key, as a [`SelectedKey`] and in the response.
+const KEY_BYTES: usize = size_of::<SelectedKey>() + size_of::<KeyValue>() + 64;
 
 /// The way to compute a response's `count`. An exact count requires a scan of the whole range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Counted {
 const KEYS_PER_CHANGE: usize = 4;
 
 /// A key that was selected for the response.
-pub(super) struct Found {
+pub(super) struct SelectedKey {
     pub(super) key: Bytes,
     pub(super) entry: KeyEntry,
     /// The value, which is loaded at this stage only if the request sorts by value.
@@ -61,14 +61,14 @@ pub(super) fn known(
     };
     let at = view.resolve(request.revision)?;
     let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let worth = usize::try_from(counted.count).unwrap_or(0) / KEYS_PER_CHANGE;
-    let growth = view.growth(&keys, counted.revision, at, worth)?;
+    let changes_max = usize::try_from(counted.count).unwrap_or(0) / KEYS_PER_CHANGE;
+    let growth = view.growth(&keys, counted.revision, at, changes_max)?;
     Ok(growth.map(|growth| counted.count + growth))
 }
 
 /// The keys selected for a response, without their values.
-pub(super) struct Chosen {
-    pub(super) found: Vec<Found>,
+pub(super) struct Selection {
+    pub(super) found: Vec<SelectedKey>,
     pub(super) more: bool,
     pub(super) count: i64,
 }
@@ -77,12 +77,12 @@ pub(super) fn range(
     view: &impl StoreView,
     request: &pb::RangeRequest,
     known: Option<i64>,
-    room: &impl ResponseBudget,
+    budget: &impl ResponseBudget,
 ) -> Step<pb::RangeResponse> {
-    let Chosen { found, more, count } = choose(view, request, known, room)?;
+    let Selection { found, more, count } = choose(view, request, known, budget)?;
     let kvs = found
         .into_iter()
-        .map(|found| answer(view, request, found, room))
+        .map(|found| load_key_value(view, request, found, budget))
         .collect::<Step<Vec<KeyValue>>>()?;
     Ok(pb::RangeResponse { header: inner_header(view.revision()), kvs, more, count })
 }
@@ -92,18 +92,18 @@ pub(super) fn choose(
     view: &impl StoreView,
     request: &pb::RangeRequest,
     known: Option<i64>,
-    room: &impl ResponseBudget,
-) -> Step<Chosen> {
+    budget: &impl ResponseBudget,
+) -> Step<Selection> {
     let at = view.resolve(request.revision)?;
     let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let (mut found, count) = collect(view, request, &keys, at, known, room)?;
+    let (mut found, count) = collect(view, request, &keys, at, known, budget)?;
     sort(request, &mut found);
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let more = 0 < limit && limit < found.len();
     if more {
         found.truncate(limit);
     }
-    Ok(Chosen { found, more, count })
+    Ok(Selection { found, more, count })
 }
 
 /// Returns the keys that pass the filters, up to the number that the request can need, and the
@@ -114,8 +114,8 @@ fn collect(
     keys: &KeyRange,
     at: Revision,
     known: Option<i64>,
-    room: &impl ResponseBudget,
-) -> Step<(Vec<Found>, i64)> {
+    budget: &impl ResponseBudget,
+) -> Step<(Vec<SelectedKey>, i64)> {
     let most = if request.count_only { 0 } else { fetched_max(request) };
     if let Some(count) = known.filter(|_| most == 0) {
         return Ok((Vec::new(), count));
@@ -126,8 +126,8 @@ fn collect(
         count += 1;
         if found.len() < most && passes(request, entry) {
             let value = if by_value { view.load(key, entry)?.value } else { Bytes::new() };
-            full = !room.keep(KEY_BYTES + 2 * key.len() + value.len());
-            found.push(Found { key: Bytes::copy_from_slice(key), entry: *entry, value });
+            full = !budget.keep(KEY_BYTES + 2 * key.len() + value.len());
+            found.push(SelectedKey { key: Bytes::copy_from_slice(key), entry: *entry, value });
         }
         let enough = known.is_some() && found.len() == most;
         Ok(if full || enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -182,11 +182,11 @@ fn sort_target(request: &pb::RangeRequest) -> Option<SortTarget> {
     }
 }
 
-fn sort(request: &pb::RangeRequest, found: &mut [Found]) {
+fn sort(request: &pb::RangeRequest, found: &mut [SelectedKey]) {
     let Some(target) = sort_target(request) else {
         return;
     };
-    let compare = |a: &Found, b: &Found| -> Ordering {
+    let compare = |a: &SelectedKey, b: &SelectedKey| -> Ordering {
         match target {
             SortTarget::Key => a.key.cmp(&b.key),
             SortTarget::Version => a.entry.version.cmp(&b.entry.version),
@@ -202,14 +202,14 @@ fn sort(request: &pb::RangeRequest, found: &mut [Found]) {
     }
 }
 
-fn answer(
+fn load_key_value(
     view: &impl StoreView,
     request: &pb::RangeRequest,
-    found: Found,
-    room: &impl ResponseBudget,
+    found: SelectedKey,
+    budget: &impl ResponseBudget,
 ) -> Step<KeyValue> {
     if request.keys_only {
-        let Found { key, entry, .. } = found;
+        let SelectedKey { key, entry, .. } = found;
         return Ok(KeyValue {
             key,
             create_revision: entry.create,
@@ -220,5 +220,5 @@ fn answer(
         });
     }
     let kv = view.load(&found.key, &found.entry)?;
-    if room.keep(kv.value.len()) { Ok(kv) } else { Err(Stop::NoRoom) }
+    if budget.keep(kv.value.len()) { Ok(kv) } else { Err(Stop::NoRoom) }
 }

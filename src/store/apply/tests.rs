@@ -98,10 +98,10 @@ impl Machine {
     /// Serves a range both as a message and as an encoded list.
     pub(super) fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Refusal> {
         let view = self.store.read().unwrap();
-        let answer = super::range(&view, &request).unwrap();
+        let ranged = super::range(&view, &request).unwrap();
         let list = list_within(&view, &request, Counting::Whole, usize::MAX, &Unbounded).unwrap();
-        assert_eq!(list.map(|list| decoded(&list)), answer);
-        answer
+        assert_eq!(list.map(|list| decoded(&list)), ranged);
+        ranged
     }
 }
 

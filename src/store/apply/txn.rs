@@ -27,24 +27,24 @@ use super::{Refusal, ResponseBudget, Step, Unbounded, kv, range};
 /// The executor of a transaction's operations: the writer, or a reader that rejects writes.
 trait Target {
     type View: StoreView;
-    type Room: ResponseBudget;
+    type Budget: ResponseBudget;
 
     fn view(&self) -> &Self::View;
     /// Returns the memory budget for the response.
-    fn room(&self) -> &Self::Room;
+    fn budget(&self) -> &Self::Budget;
     fn put(&mut self, request: &pb::PutRequest) -> Step<pb::PutResponse>;
     fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Step<pb::DeleteRangeResponse>;
 }
 
 impl Target for WriteTxn<'_> {
     type View = Self;
-    type Room = Unbounded;
+    type Budget = Unbounded;
 
     fn view(&self) -> &Self {
         self
     }
 
-    fn room(&self) -> &Unbounded {
+    fn budget(&self) -> &Unbounded {
         &Unbounded
     }
 
@@ -66,11 +66,11 @@ pub(super) fn write(txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Step<pb
 pub(super) fn read(
     view: &ReadTxn,
     request: &pb::TxnRequest,
-    room: &impl ResponseBudget,
+    budget: &impl ResponseBudget,
 ) -> Step<pb::TxnResponse> {
     let path = Path::choose(view, request)?;
     path.check(view, &mut Vec::new())?;
-    path.execute(&mut Reader { view, room })
+    path.execute(&mut Reader { view, budget })
 }
 
 /// The operations that a transaction will execute, chosen from the state before it.
@@ -133,8 +133,8 @@ impl<'a> Path<'a> {
         for op in &self.ops {
             let response = match op {
                 Op::Range(request) => {
-                    let (view, room) = (target.view(), target.room());
-                    Response::ResponseRange(range::range(view, request, None, room)?)
+                    let (view, budget) = (target.view(), target.budget());
+                    Response::ResponseRange(range::range(view, request, None, budget)?)
                 }
                 Op::Put(request) => Response::ResponsePut(target.put(request)?),
                 Op::DeleteRange(request) => {
@@ -174,9 +174,9 @@ fn holds(view: &impl StoreView, compare: &pb::Compare) -> Result<bool, StoreErro
         any = true;
         all = if by_value {
             let KeyValue { value, .. } = view.load(key, entry)?;
-            verdict(compare, value.as_ref().cmp(operand_value(compare)))
+            satisfies(compare, value.as_ref().cmp(operand_value(compare)))
         } else {
-            verdict(compare, ordering(compare, entry))
+            satisfies(compare, ordering(compare, entry))
         };
         Ok(if all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
@@ -184,7 +184,7 @@ fn holds(view: &impl StoreView, compare: &pb::Compare) -> Result<bool, StoreErro
         return Ok(all);
     }
     let nothing = KeyEntry { at: Default::default(), create: 0, version: 0, lease: 0 };
-    Ok(!by_value && verdict(compare, ordering(compare, &nothing)))
+    Ok(!by_value && satisfies(compare, ordering(compare, &nothing)))
 }
 
 /// Compares the key with the operand. A missing or mismatched operand counts as zero, and an
@@ -219,7 +219,7 @@ fn operand_value(compare: &pb::Compare) -> &[u8] {
 
 /// Returns whether an ordering satisfies the comparison's operator. As in etcd, an unknown operator
 /// is always satisfied.
-fn verdict(compare: &pb::Compare, found: Ordering) -> bool {
+fn satisfies(compare: &pb::Compare, found: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => found.is_eq(),
         Ok(CompareResult::Greater) => found.is_gt(),
@@ -232,19 +232,19 @@ fn verdict(compare: &pb::Compare, found: Ordering) -> bool {
 /// A read-only view that executes a transaction.
 struct Reader<'a, R> {
     view: &'a ReadTxn,
-    room: &'a R,
+    budget: &'a R,
 }
 
 impl<R: ResponseBudget> Target for Reader<'_, R> {
     type View = ReadTxn;
-    type Room = R;
+    type Budget = R;
 
     fn view(&self) -> &ReadTxn {
         self.view
     }
 
-    fn room(&self) -> &R {
-        self.room
+    fn budget(&self) -> &R {
+        self.budget
     }
 
     fn put(&mut self, _: &pb::PutRequest) -> Step<pb::PutResponse> {

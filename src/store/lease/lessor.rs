@@ -58,7 +58,7 @@ pub struct Lease {
 
 /// The state of a lease checkpoint that this leader proposed and the store does not show yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Written {
+enum CheckpointWrite {
     /// No checkpoint is outstanding.
     No,
     /// The checkpoint's proposal is in progress.
@@ -72,7 +72,7 @@ struct State {
     ttl_secs: i64,
     /// The remaining seconds in the last applied checkpoint; 0 if there is none.
     checkpoint_secs: i64,
-    written: Written,
+    written: CheckpointWrite,
     /// The expiry time, which only the leader knows.
     expires: Option<Instant>,
     /// The time at which the next checkpoint is due.
@@ -143,7 +143,7 @@ impl Lessor {
             // A leader clears a checkpoint only while it has none in progress, so this one follows
             // all that it has written.
             if remaining_secs == 0 {
-                state.written = Written::No;
+                state.written = CheckpointWrite::No;
                 if self.leader {
                     self.start_clock(now, id, Duration::ZERO);
                     return;
@@ -158,9 +158,10 @@ impl Lessor {
     pub fn checkpoints_ended(&mut self, ids: impl IntoIterator<Item = LeaseId>, applied: bool) {
         for id in ids {
             if let Some(state) = self.leases.get_mut(&id)
-                && state.written == Written::UnderWay
+                && state.written == CheckpointWrite::UnderWay
             {
-                state.written = if applied { Written::No } else { Written::Unknown };
+                state.written =
+                    if applied { CheckpointWrite::No } else { CheckpointWrite::Unknown };
             }
         }
     }
@@ -186,7 +187,7 @@ impl Lessor {
             state.revoking_until = None;
             // An outstanding checkpoint is resolved before this node leads again, because a leader
             // first applies its whole log.
-            state.written = Written::No;
+            state.written = CheckpointWrite::No;
         }
     }
 
@@ -205,10 +206,12 @@ impl Lessor {
             return Err(RenewError::Expired);
         }
         match state.written {
-            Written::UnderWay => return Err(RenewError::CheckpointUnderWay),
-            Written::Unknown => return Err(RenewError::ClearCheckpoint),
-            Written::No if 0 < state.checkpoint_secs => return Err(RenewError::ClearCheckpoint),
-            Written::No => {}
+            CheckpointWrite::UnderWay => return Err(RenewError::CheckpointUnderWay),
+            CheckpointWrite::Unknown => return Err(RenewError::ClearCheckpoint),
+            CheckpointWrite::No if 0 < state.checkpoint_secs => {
+                return Err(RenewError::ClearCheckpoint);
+            }
+            CheckpointWrite::No => {}
         }
         let ttl_secs = state.ttl_secs;
         self.start_clock(now, id, Duration::ZERO);
@@ -284,9 +287,11 @@ impl Lessor {
             let Some(state) = self.leases.get_mut(&id) else { continue };
             let Some(expires) = state.expires else { continue };
             let remaining_secs = round_up(expires.saturating_duration_since(now));
-            if 0 < remaining_secs && remaining_secs < state.ttl_secs && state.written == Written::No
+            if 0 < remaining_secs
+                && remaining_secs < state.ttl_secs
+                && state.written == CheckpointWrite::No
             {
-                state.written = Written::UnderWay;
+                state.written = CheckpointWrite::UnderWay;
                 out.push((id, remaining_secs));
             }
         }
@@ -348,7 +353,7 @@ impl State {
         Self {
             ttl_secs,
             checkpoint_secs,
-            written: Written::No,
+            written: CheckpointWrite::No,
             expires: None,
             checkpoint_due: None,
             revoking_until: None,

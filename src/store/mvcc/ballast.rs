@@ -48,7 +48,7 @@ use super::{Store, backend};
 
 /// The interval between checks of free space. A check needs no I/O, and whatever clients write in
 /// between must fit in the space that remains when puts are stopped.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The size of the largest single write.
 const CHUNK_BYTES: u64 = 128 << 10;
@@ -256,7 +256,7 @@ impl SpaceGuard {
             space: watch::Sender::new(SpaceState::Enough),
             applied: None,
         };
-        let step = guard.rule.step(guard.look(false)?);
+        let step = guard.rule.step(guard.observe(false)?);
         guard.space.send_replace(guard.rule.space());
         if step == BallastStep::Release {
             guard.ballast.release()?;
@@ -273,14 +273,14 @@ impl SpaceGuard {
     /// [`SpaceGuard::spawn_thread`].
     pub async fn run(mut self, store: Store) {
         let mut starved = store.starved();
-        let mut complaint = None;
+        let mut last_error = None;
         while !store.is_closed() {
             let is_starved = *starved.borrow_and_update();
             match self.act(&store, is_starved).await {
-                Ok(()) => complaint = None,
+                Ok(()) => last_error = None,
                 Err(error) => {
                     // Log a recurring error only once.
-                    if complaint.replace(error.kind()) != Some(error.kind()) {
+                    if last_error.replace(error.kind()) != Some(error.kind()) {
                         let path = self.ballast.path.display();
                         tracing::warn!(%error, "cannot update the disk space reserve {path}");
                     }
@@ -291,7 +291,7 @@ impl SpaceGuard {
                 _ = starved.changed() => {}
                 // Add jitter. Servers that started together would otherwise write their chunks at
                 // the same time, which delays a quorum and therefore clients.
-                () = self.env.clock.sleep(self.env.entropy.about(LOOK_EVERY).min(LOOK_EVERY)) => {}
+                () = self.env.clock.sleep(self.env.entropy.about(CHECK_INTERVAL).min(CHECK_INTERVAL)) => {}
             }
         }
     }
@@ -305,14 +305,14 @@ impl SpaceGuard {
     }
 
     async fn act(&mut self, store: &Store, starved: bool) -> io::Result<()> {
-        let step = self.rule.step(self.look(starved)?);
+        let step = self.rule.step(self.observe(starved)?);
         // Publish the state first, because releasing the ballast may block for a long time.
-        self.tell(store);
+        self.publish(store);
         match step {
             BallastStep::Rest => {}
             BallastStep::Release => {
                 self.ballast.release()?;
-                store.room_made();
+                store.space_freed();
             }
             BallastStep::Take => {
                 let applied = store.read().ok().and_then(|view| view.applied());
@@ -328,22 +328,22 @@ impl SpaceGuard {
                     Err(error) if backend::is_full(&error) => {}
                     taken => {
                         taken?;
-                        let _: BallastStep = self.rule.step(self.look(starved)?);
+                        let _: BallastStep = self.rule.step(self.observe(starved)?);
                     }
                 }
             }
         }
-        self.tell(store);
+        self.publish(store);
         Ok(())
     }
 
-    fn tell(&self, store: &Store) {
+    fn publish(&self, store: &Store) {
         let space = self.rule.space();
         store.set_room_low(space == SpaceState::Low);
         self.space.send_if_modified(|now| std::mem::replace(now, space) != space);
     }
 
-    fn look(&self, starved: bool) -> io::Result<SpaceObservation> {
+    fn observe(&self, starved: bool) -> io::Result<SpaceObservation> {
         let free = self.env.disk.free_bytes(dir_of(&self.ballast.path))?;
         Ok(SpaceObservation { free, held: self.ballast.held(), starved })
     }

@@ -40,7 +40,7 @@ struct Obsolete {
     at: RevisionPosition,
     previous: Option<RevisionPosition>,
     /// The key, if the record is a tombstone that is removed as well.
-    buried: Option<Vec<u8>>,
+    deleted_key: Option<Vec<u8>>,
 }
 
 /// Returns what the next records make obsolete if the store is compacted to `to`.
@@ -56,11 +56,11 @@ fn obsolete(
         let (key, bytes) = item?;
         let at = RevisionPosition::from_key(key.value());
         let record = RevRecord::decode(at, bytes.value())?;
-        let goes = record.tombstone && at.main < to;
+        let is_removed = record.tombstone && at.main < to;
         step.push(Obsolete {
             at,
             previous: record.previous,
-            buried: goes.then(|| record.key.to_vec()),
+            deleted_key: is_removed.then(|| record.key.to_vec()),
         });
     }
     Ok(step)
@@ -95,7 +95,7 @@ impl ReadTxn {
             if let Some(previous) = &record.previous {
                 drop(self.rev.get(&previous.to_key())?);
             }
-            if let Some(key) = &record.buried {
+            if let Some(key) = &record.deleted_key {
                 drop(self.cur.get(key.as_slice())?);
             }
         }
@@ -143,7 +143,7 @@ impl WriteTxn<'_> {
         if is_planted(Mutant::CompactionRemovesLive) {
             removed.push(record.at);
         }
-        let Some(key) = &record.buried else {
+        let Some(key) = &record.deleted_key else {
             return Ok(());
         };
         removed.push(record.at);

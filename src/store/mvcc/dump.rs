@@ -72,7 +72,7 @@ const TABLES: [Table; 5] = [Table::Rev, Table::Cur, Table::Lease, Table::LeaseKe
 
 /// The position of a walk over all records: a table and the last key visited.
 #[derive(Debug, Default)]
-struct Place {
+struct WalkPosition {
     table: usize,
     after: Option<Vec<u8>>,
 }
@@ -80,17 +80,21 @@ struct Place {
 impl ReadTxn {
     /// Calls `visit` with every record of every table, in order, after verifying it.
     pub(super) fn each_record(&self, visit: &mut VisitRecord<'_>) -> Result<(), StoreError> {
-        self.walk(&mut Place::default(), &mut |table, key, value| {
+        self.walk(&mut WalkPosition::default(), &mut |table, key, value| {
             visit(table, key, value)?;
             Ok(ControlFlow::Continue(()))
         })
     }
 
-    /// Continues a walk from `place` until the records end or `visit` stops it.
-    fn walk(&self, place: &mut Place, visit: &mut VisitSome<'_>) -> Result<(), StoreError> {
+    /// Continues a walk from `position` until the records end or `visit` stops it.
+    fn walk(
+        &self,
+        position: &mut WalkPosition,
+        visit: &mut VisitSome<'_>,
+    ) -> Result<(), StoreError> {
         self.checked(|| {
-            while let Some(&table) = TABLES.get(place.table) {
-                let after = place.after.as_deref();
+            while let Some(&table) = TABLES.get(position.table) {
+                let after = position.after.as_deref();
                 let stopped_after = match table {
                     Table::Rev => self.walk_rev(after, visit)?,
                     Table::Cur => walk_table(table, &self.cur, after, visit)?,
@@ -100,11 +104,11 @@ impl ReadTxn {
                     }
                     Table::Meta => walk_table(table, &self.meta, after, visit)?,
                 };
-                place.after = stopped_after;
-                if place.after.is_some() {
+                position.after = stopped_after;
+                if position.after.is_some() {
                     return Ok(());
                 }
-                place.table += 1;
+                position.table += 1;
             }
             Ok(())
         })
@@ -139,7 +143,7 @@ impl ReadTxn {
                 Unit::More(bytes) => send(out, &bytes)?,
                 Unit::End(bytes, summary) => {
                     send(out, &bytes)?;
-                    out.flush().map_err(not_carried)?;
+                    out.flush().map_err(transport_error)?;
                     return Ok(summary);
                 }
             }
@@ -209,7 +213,7 @@ enum Unit {
 #[derive(Debug, Default)]
 struct Packer {
     started: bool,
-    place: Place,
+    position: WalkPosition,
     raw: Vec<u8>,
     records: u64,
     hasher: StateHasher,
@@ -223,9 +227,9 @@ impl Packer {
                 [MAGIC.as_slice(), &STREAM_VERSION.to_le_bytes()].concat().into(),
             ));
         }
-        let Self { place, raw, records, hasher, .. } = self;
+        let Self { position, raw, records, hasher, .. } = self;
         raw.clear();
-        view.walk(place, &mut |table, key, value| {
+        view.walk(position, &mut |table, key, value| {
             hasher.record(table, key, value);
             *records += 1;
             raw.push(table.tag());
@@ -294,13 +298,13 @@ impl StreamReader {
                 }
                 Ok(())
             }
-            Chunk::End(said) => {
+            Chunk::End(declared) => {
                 let hash = mem::take(&mut self.hasher).finish();
                 let found = DumpSummary { records: self.records, hash };
-                if said != found {
+                if declared != found {
                     return Err(stream(format!(
                         "received {} records with hash {}, expected {} with hash {}",
-                        found.records, found.hash, said.records, said.hash
+                        found.records, found.hash, declared.records, declared.hash
                     )));
                 }
                 self.ended = Some(found);
@@ -507,17 +511,17 @@ fn fill(input: &mut dyn Read, buffer: &mut [u8], what: &str) -> Result<(), Store
         if error.kind() == io::ErrorKind::UnexpectedEof {
             stream(format!("the stream ended in the middle of {what}"))
         } else {
-            not_carried(error)
+            transport_error(error)
         }
     })
 }
 
 fn send(out: &mut dyn Write, bytes: &[u8]) -> Result<(), StoreError> {
-    out.write_all(bytes).map_err(not_carried)
+    out.write_all(bytes).map_err(transport_error)
 }
 
 /// Wraps an error of the stream's transport, which does not indicate a problem with the store.
-fn not_carried(error: io::Error) -> StoreError {
+fn transport_error(error: io::Error) -> StoreError {
     stream(error.to_string())
 }
 

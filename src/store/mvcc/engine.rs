@@ -176,7 +176,10 @@ impl Engine {
 
     /// Inspects an operation's result. A failure that makes the file unusable is reported to
     /// [`super::Store::failed`], and a follow-up error is replaced by its original cause.
-    pub(super) fn noted<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    pub(super) fn report_failure_of<T>(
+        &self,
+        result: Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         result.map_err(|error| {
             if let Some(failure) = error.failure() {
                 self.backend.report_failure(&failure);
@@ -191,7 +194,7 @@ impl Engine {
 
     /// Returns whether the file contains the store's tables. Fails if their format is too new for
     /// this release.
-    pub(super) fn is_founded(&self) -> Result<bool, StoreError> {
+    pub(super) fn is_initialized(&self) -> Result<bool, StoreError> {
         let txn = self.begin_read()?;
         let meta = match txn.open_table(META) {
             Ok(meta) => meta,
@@ -212,10 +215,10 @@ impl Engine {
     }
 
     /// Creates the store's tables in a new file.
-    pub(super) fn found(&self) -> Result<(), StoreError> {
+    pub(super) fn initialize(&self) -> Result<(), StoreError> {
         let mut txn = self.database.begin_write()?;
         txn.set_quick_repair(true);
-        WriteTxn::found(&txn)?;
+        WriteTxn::initialize(&txn)?;
         Ok(txn.commit()?)
     }
 

@@ -136,7 +136,7 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
     assert_eq!(count(&open(&disk.fork().env())), 100);
 
     disk.set_free(64 * MIB);
-    store.room_made();
+    store.space_freed();
     store.starved().wait_for(|starved| !starved).await.unwrap();
     assert!(!store.is_short_of_room());
     durable(&store).await.unwrap();

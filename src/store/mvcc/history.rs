@@ -67,7 +67,7 @@ pub struct Takeover {
 const HELD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 
 /// The memory overhead per key.
-const HELD_BESIDE: usize = 128;
+const KEY_OVERHEAD_BYTES: usize = 128;
 
 impl Takeover {
     /// Imports one change. Returns `false`, and changes nothing, if a later change has already been
@@ -92,7 +92,7 @@ impl Takeover {
             Some(held) => *held = new,
             None => {
                 self.newest.insert(Box::from(&**key), new);
-                self.bytes += key.len() + HELD_BESIDE;
+                self.bytes += key.len() + KEY_OVERHEAD_BYTES;
             }
         }
         let detached = old.map_or(0, |old| old.lease);

@@ -57,7 +57,7 @@ impl ReadTxn {
         &self,
         read: impl FnOnce() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        self.engine.noted(read())
+        self.engine.report_failure_of(read())
     }
 
     /// Returns the newest revision in this view.

@@ -74,7 +74,7 @@ struct Inner {
     /// The counter behind [`Store::records_version`].
     records_version: AtomicU64,
     /// Whether the card is nearly full, as last set by [`Store::set_room_low`].
-    room_low: AtomicBool,
+    space_low: AtomicBool,
 }
 
 /// The state that the writer's lock protects.
@@ -127,8 +127,8 @@ impl Store {
         }
         let reports = FailureReports::default();
         let engine = Engine::open(env, path, options, &reports)?;
-        if !engine.is_founded()? {
-            engine.found()?;
+        if !engine.is_initialized()? {
+            engine.initialize()?;
         }
         Self::with(env, path, options, engine, reports)
     }
@@ -155,7 +155,7 @@ impl Store {
                 reports,
                 bytes: AtomicU64::new(head.bytes),
                 records_version: AtomicU64::new(0),
-                room_low: AtomicBool::new(false),
+                space_low: AtomicBool::new(false),
             }),
         })
     }
@@ -168,7 +168,7 @@ impl Store {
         options: &StoreOptions,
         input: &mut (dyn Read + Send),
     ) -> Result<Self, StoreError> {
-        build_beside(env, path, options, |engine| load(engine, input)).await?;
+        build_replacement(env, path, options, |engine| load(engine, input)).await?;
         blocking(|| {
             backend::install(env, &incoming_path(path), path)?;
             let reports = FailureReports::default();
@@ -193,14 +193,14 @@ impl Store {
             self.publish()?;
         }
         let engine = self.engine()?;
-        engine.noted(self.beside_writer(|| ReadTxn::begin(Arc::clone(&engine))))
+        engine.report_failure_of(self.beside_writer(|| ReadTxn::begin(Arc::clone(&engine))))
     }
 
     /// Runs a short read. If the writer is active, the read runs as blocking work, because the
     /// writer may hold redb's locks while it waits for the card.
     pub fn beside_writer<T>(&self, read: impl FnOnce() -> T) -> T {
-        let is_at_work = self.inner.writer.try_lock().is_err();
-        if is_at_work { blocking(read) } else { read() }
+        let is_writing = self.inner.writer.try_lock().is_err();
+        if is_writing { blocking(read) } else { read() }
     }
 
     /// Returns a counter that changes whenever a cluster metadata record does. Records that are
@@ -259,13 +259,13 @@ impl Store {
         let batch = match mem::replace(&mut writer.open, Open::Lost) {
             Open::None => {
                 writer.open = Open::None;
-                engine.noted(engine.begin_write())?
+                engine.report_failure_of(engine.begin_write())?
             }
             Open::Batch(batch) => batch,
-            Open::Lost => return engine.noted(Err(StoreError::Closed)),
+            Open::Lost => return engine.report_failure_of(Err(StoreError::Closed)),
         };
         let written = batch.write(|txn| Ok((body(txn)?, mem::take(&mut txn.has_set_record))));
-        let (batch, (value, has_set_record)) = engine.noted(written)?;
+        let (batch, (value, has_set_record)) = engine.report_failure_of(written)?;
         writer.writes += 1;
         self.inner.bytes.store(batch.bytes(), Ordering::Relaxed);
         writer.open = Open::Batch(batch);
@@ -289,7 +289,7 @@ impl Store {
         } else {
             writer.open = Open::Lost;
         }
-        engine.noted(committed)
+        engine.report_failure_of(committed)
     }
 
     /// Waits until a write would not block on the card. See [`backend::Backend::eased`].
@@ -311,7 +311,7 @@ impl Store {
         self.commit(&mut writer)?;
         let engine = self.engine()?;
         let begin = || Ok((engine.head()?.applied, engine.checkpoint()?));
-        let (applied, epoch) = engine.noted(blocking(begin))?;
+        let (applied, epoch) = engine.report_failure_of(blocking(begin))?;
         Ok(Checkpoint { applied, epoch, engine })
     }
 
@@ -355,8 +355,8 @@ impl Store {
     pub fn receive(&self) -> Result<Option<Receiving>, StoreError> {
         let Ok(only) = Arc::clone(&self.inner.receiving).try_lock_owned() else { return Ok(None) };
         let Inner { env, path, options, .. } = &*self.inner;
-        let file = OwnFile { env: env.clone(), path: received_path(path), _only: only };
-        let engine = open_beside(env, &file.path, options)?;
+        let file = TemporaryFile { env: env.clone(), path: received_path(path), _only: only };
+        let engine = open_replacement(env, &file.path, options)?;
         Ok(Some(Receiving {
             engine: Unfinished(Some(engine)),
             reader: StreamReader::default(),
@@ -458,7 +458,7 @@ impl Store {
 
     /// Returns a receiver that shows whether the card is full. In that state, reads and writes
     /// continue, but writes are only buffered in memory. When the buffer is full too,
-    /// [`Store::failed`] completes. The store retries every second, and when [`Store::room_made`]
+    /// [`Store::failed`] completes. The store retries every second, and when [`Store::space_freed`]
     /// is called.
     pub fn starved(&self) -> watch::Receiver<bool> {
         self.inner.reports.starved()
@@ -467,18 +467,18 @@ impl Store {
     /// Returns whether the card is full or nearly full, so that only deletes and compaction are
     /// allowed. This is cheap enough to call before every client write.
     pub fn is_short_of_room(&self) -> bool {
-        self.inner.room_low.load(Ordering::Relaxed) || self.inner.reports.is_starved()
+        self.inner.space_low.load(Ordering::Relaxed) || self.inner.reports.is_starved()
     }
 
     /// Records whether free space is low; see [`super::ballast`].
     pub fn set_room_low(&self, low: bool) {
-        self.inner.room_low.store(low, Ordering::Relaxed);
+        self.inner.space_low.store(low, Ordering::Relaxed);
     }
 
     /// Retries blocked writes immediately, because space may have been freed on the card.
-    pub fn room_made(&self) {
+    pub fn space_freed(&self) {
         if let Ok(engine) = self.engine() {
-            engine.backend.room_made();
+            engine.backend.space_freed();
         }
     }
 
@@ -493,7 +493,7 @@ impl Store {
         build: impl FnOnce(&Engine) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let Inner { env, path, options, .. } = &*self.inner;
-        let built = build_beside(env, path, options, build).await?;
+        let built = build_replacement(env, path, options, build).await?;
         blocking(|| self.swap_in(before, &incoming_path(path)))?;
         Ok(built)
     }
@@ -570,13 +570,13 @@ fn replace_failure(error: &StoreError) -> BackendFailure {
 /// A temporary file next to the state file, which is removed on drop unless it has replaced the
 /// state file.
 #[derive(Debug)]
-struct OwnFile {
+struct TemporaryFile {
     env: Env,
     path: PathBuf,
     _only: OwnedMutexGuard<()>,
 }
 
-impl Drop for OwnFile {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         // If this fails, the next open removes the file.
         drop(backend::remove(&self.env, &self.path));
@@ -590,7 +590,7 @@ pub struct Receiving {
     engine: Unfinished,
     reader: StreamReader,
     pending: Pending,
-    file: OwnFile,
+    file: TemporaryFile,
 }
 
 impl Receiving {
@@ -611,7 +611,7 @@ impl Receiving {
                 Err(StoreError::Stream("a message has extra bytes after its chunk".into()))
             }
         });
-        let taken = engine.noted(taken);
+        let taken = engine.report_failure_of(taken);
         if taken.is_err() {
             self.engine = Unfinished(None);
         }
@@ -634,7 +634,7 @@ impl Receiving {
             return Err(StoreError::Stream("the stream ended before its final chunk".to_owned()));
         };
         let mut loader = Loader::resume(&engine.database, mem::take(&mut self.pending));
-        let head = engine.noted(blocking(|| {
+        let head = engine.report_failure_of(blocking(|| {
             let head = complete(&engine, &mut loader)?;
             engine.checkpoint()?;
             Ok(head)
@@ -669,7 +669,7 @@ impl Drop for Unfinished {
 pub struct Received {
     head: Head,
     summary: DumpSummary,
-    file: OwnFile,
+    file: TemporaryFile,
 }
 
 impl Received {
@@ -689,7 +689,7 @@ impl Received {
     }
 }
 
-fn open_beside(env: &Env, path: &Path, options: &StoreOptions) -> Result<Engine, StoreError> {
+fn open_replacement(env: &Env, path: &Path, options: &StoreOptions) -> Result<Engine, StoreError> {
     backend::remove(env, path)?;
     // Failures of this file must not be reported as failures of the open one.
     let options =
@@ -698,20 +698,20 @@ fn open_beside(env: &Env, path: &Path, options: &StoreOptions) -> Result<Engine,
 }
 
 /// Builds a durable, closed file under another name.
-async fn build_beside<T>(
+async fn build_replacement<T>(
     env: &Env,
     path: &Path,
     options: &StoreOptions,
     build: impl FnOnce(&Engine) -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
     let incoming = incoming_path(path);
-    let engine = open_beside(env, &incoming, options)?;
+    let engine = open_replacement(env, &incoming, options)?;
     let built = blocking(|| {
         let built = build(&engine)?;
         engine.checkpoint()?;
         Ok(built)
     });
-    let built = engine.noted(built);
+    let built = engine.report_failure_of(built);
     if built.is_err() {
         // An incomplete file is useless, so discard its buffered writes.
         engine.backend.retire();
@@ -744,21 +744,21 @@ fn fill<T>(
 /// afterwards.
 fn complete(engine: &Engine, loader: &mut Loader<'_>) -> Result<Head, StoreError> {
     loader.finish()?;
-    if !engine.is_founded()? {
+    if !engine.is_initialized()? {
         return Err(StoreError::Stream("the stream contains no state".to_owned()));
     }
     engine.head()
 }
 
 fn incoming_path(path: &Path) -> PathBuf {
-    beside(path, ".incoming")
+    with_suffix(path, ".incoming")
 }
 
 fn received_path(path: &Path) -> PathBuf {
-    beside(path, ".received")
+    with_suffix(path, ".received")
 }
 
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)

@@ -69,7 +69,7 @@ impl<'txn> WriteTxn<'txn> {
     }
 
     /// Creates the tables of a new file.
-    pub(super) fn found(txn: &'txn WriteTransaction) -> Result<(), StoreError> {
+    pub(super) fn initialize(txn: &'txn WriteTransaction) -> Result<(), StoreError> {
         let mut meta = txn.open_table(META)?;
         meta.insert(FORMAT_KEY, format::encode_file_version(format::FILE_VERSION).as_slice())?;
         meta.insert(HEAD_KEY, Head::default().encode().as_slice())?;
@@ -100,16 +100,16 @@ impl<'txn> WriteTxn<'txn> {
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: i64) -> Result<(), StoreError> {
         let old = self.keys().newest(key)?;
         let at = self.next_position();
-        let living = old.filter(|old| !old.tombstone);
+        let existing = old.filter(|old| !old.tombstone);
         let new = CurRecord {
             at,
             tombstone: false,
-            create: living.map_or(at.main, |old| old.create),
-            version: living.map_or(1, |old| old.version.saturating_add(1)),
+            create: existing.map_or(at.main, |old| old.create),
+            version: existing.map_or(1, |old| old.version.saturating_add(1)),
             lease,
         };
         self.write(key, value, &new, old)?;
-        let detached = living.map_or(0, |old| old.lease);
+        let detached = existing.map_or(0, |old| old.lease);
         if detached != lease {
             self.detach(detached, key)?;
             self.attach(lease, key)?;
@@ -131,15 +131,15 @@ impl<'txn> WriteTxn<'txn> {
 
     /// Deletes every key of the range, in key order, and returns their number.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StoreError> {
-        let mut doomed = Vec::new();
+        let mut matched = Vec::new();
         StoreView::visit(self, range, StoreView::revision(self), &mut |key, _| {
-            doomed.push(Bytes::copy_from_slice(key));
+            matched.push(Bytes::copy_from_slice(key));
             Ok(ControlFlow::Continue(()))
         })?;
-        for key in &doomed {
+        for key in &matched {
             self.delete(key)?;
         }
-        Ok(doomed.len() as u64)
+        Ok(matched.len() as u64)
     }
 
     fn delete(&mut self, key: &Bytes) -> Result<(), StoreError> {

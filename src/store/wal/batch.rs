@@ -21,7 +21,7 @@
 //! because its followers write the same entry at the same time. While the followers alone form a
 //! responsive majority ([`Batcher::set_backed`]), the leader therefore waits a little longer than
 //! they do ([`BatchPolicy::grace`]). Normally it learns within that time that they have the entry,
-//! and then defers its own write ([`BatchPolicy::spared`]), which usually joins the next urgent
+//! and then defers its own write ([`BatchPolicy::deferral`]), which usually joins the next urgent
 //! batch. If the followers do not write in time, the leader does, and the client has waited one
 //! grace period longer.
 //!
@@ -44,10 +44,10 @@
 //! - At most one fsync is in flight. The records that arrive meanwhile form the next batch, so a
 //!   slower card gets larger batches without any tuning.
 //! - An urgent record, a vote or an explicit flush causes all earlier records to be written within
-//!   [`COMPANY_WAIT_MAX`]. Unless an fsync is in flight, a lease-class record waits at most
+//!   [`GROUP_COMMIT_WAIT_MAX`]. Unless an fsync is in flight, a lease-class record waits at most
 //!   `BatchPolicy::linger` from the oldest record of its batch, plus `BatchPolicy::grace` if the
 //!   followers form a majority.
-//! - A record that the followers have stored waits at most `BatchPolicy::spared`, and is written
+//! - A record that the followers have stored waits at most `BatchPolicy::deferral`, and is written
 //!   immediately if they stop forming a majority.
 //! - `RideAlong` records alone never cause an fsync.
 //!
@@ -61,7 +61,7 @@ use k3s_server_base::types::WriteSeq;
 
 /// The longest time that an urgent record waits for a group commit, however long the previous fsync
 /// took.
-const COMPANY_WAIT_MAX: Duration = Duration::from_millis(5);
+const GROUP_COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// The limits on a batch that is not urgent. It is written when the first limit is reached.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ pub struct BatchPolicy {
     /// The extra time that a batch may wait to learn that a majority of other nodes has it.
     pub grace: Duration,
     /// The longest time that a batch may wait after a majority of other nodes has stored it.
-    pub spared: Duration,
+    pub deferral: Duration,
     /// The batch size in bytes at which the batch is written without further waiting.
     pub bytes_max: u64,
 }
@@ -127,7 +127,7 @@ pub struct Batcher {
     pending: Option<Pending>,
     in_flight: Option<InFlight>,
     durable: Durable,
-    company: Option<Company>,
+    group_commit: Option<GroupCommit>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -135,7 +135,7 @@ struct Pending {
     /// The arrival time of the first record that a client waits for.
     waiting_since: Option<Instant>,
     /// The time of the first report that other nodes have the pending records.
-    spared_since: Option<Instant>,
+    deferred_since: Option<Instant>,
     bytes: u64,
     /// The number of urgent records.
     urgent: u32,
@@ -152,7 +152,7 @@ struct InFlight {
 
 /// The group commit that the batch after an fsync may wait for.
 #[derive(Clone, Copy, Debug)]
-struct Company {
+struct GroupCommit {
     /// The number of urgent records at which the batch stops waiting.
     records: u32,
     until: Instant,
@@ -163,7 +163,7 @@ impl Batcher {
     /// opening the log ends with an fsync.
     pub const fn new(policy: BatchPolicy) -> Self {
         let durable = Durable(WriteSeq::new(0));
-        Self { policy, backed: false, pending: None, in_flight: None, durable, company: None }
+        Self { policy, backed: false, pending: None, in_flight: None, durable, group_commit: None }
     }
 
     /// Adds an appended record of `bytes` to the pending batch.
@@ -182,7 +182,7 @@ impl Batcher {
     pub fn set_backed(&mut self, backed: bool) {
         self.backed = backed;
         if let Some(pending) = &mut self.pending {
-            pending.release |= !backed && pending.spared_since.is_some();
+            pending.release |= !backed && pending.deferred_since.is_some();
         }
     }
 
@@ -195,7 +195,7 @@ impl Batcher {
             && rest.is_none_or(|rest| since < rest)
         {
             pending.waiting_since = rest;
-            pending.spared_since.get_or_insert(now);
+            pending.deferred_since.get_or_insert(now);
         }
     }
 
@@ -222,17 +222,20 @@ impl Batcher {
             return WriterStep::Write;
         }
         if 0 < pending.urgent {
-            let company = self.company.filter(|company| pending.urgent < company.records);
-            return match company {
-                Some(company) if now < company.until => WriterStep::WaitUntil(company.until),
+            let group_commit =
+                self.group_commit.filter(|group_commit| pending.urgent < group_commit.records);
+            return match group_commit {
+                Some(group_commit) if now < group_commit.until => {
+                    WriterStep::WaitUntil(group_commit.until)
+                }
                 _ => WriterStep::Write,
             };
         }
-        let BatchPolicy { linger, grace, spared, .. } = self.policy;
-        let patience = if self.backed { linger + grace } else { linger };
-        let needed = pending.waiting_since.map(|since| since + patience);
-        let spared = pending.spared_since.map(|since| since + spared);
-        match needed.into_iter().chain(spared).min() {
+        let BatchPolicy { linger, grace, deferral, .. } = self.policy;
+        let wait_max = if self.backed { linger + grace } else { linger };
+        let needed = pending.waiting_since.map(|since| since + wait_max);
+        let deferral = pending.deferred_since.map(|since| since + deferral);
+        match needed.into_iter().chain(deferral).min() {
             None => WriterStep::Idle,
             Some(deadline) if deadline <= now => WriterStep::Write,
             Some(deadline) => WriterStep::WaitUntil(deadline),
@@ -247,7 +250,7 @@ impl Batcher {
         let urgent = self.pending.map_or(0, |pending| pending.urgent);
         self.pending = (0 < rest_bytes).then_some(Pending {
             waiting_since: Some(now),
-            spared_since: None,
+            deferred_since: None,
             bytes: rest_bytes,
             urgent: 0,
             release: true,
@@ -262,9 +265,9 @@ impl Batcher {
         };
         let took = now.saturating_duration_since(in_flight.since);
         let waiting = self.pending.map_or(0, |pending| pending.urgent);
-        self.company = Some(Company {
+        self.group_commit = Some(GroupCommit {
             records: (in_flight.urgent + waiting) / 2,
-            until: now + COMPANY_WAIT_MAX.min(took / 4),
+            until: now + GROUP_COMMIT_WAIT_MAX.min(took / 4),
         });
         self.durable = Durable(in_flight.last);
         self.durable
@@ -304,10 +307,15 @@ mod tests {
     const LINGER: Duration = Duration::from_millis(250);
 
     const GRACE: Duration = Duration::from_millis(200);
-    const SPARED: Duration = Duration::from_secs(5);
+    const DEFERRAL: Duration = Duration::from_secs(5);
 
     fn batcher() -> Batcher {
-        Batcher::new(BatchPolicy { linger: LINGER, grace: GRACE, spared: SPARED, bytes_max: 100 })
+        Batcher::new(BatchPolicy {
+            linger: LINGER,
+            grace: GRACE,
+            deferral: DEFERRAL,
+            bytes_max: 100,
+        })
     }
 
     /// Returns the batcher of a leader whose followers respond.
@@ -436,8 +444,8 @@ mod tests {
         let later = end + Duration::from_secs(7);
         assert_eq!(batcher.finished(later).upto(), seq(11));
         batcher.accepted(later, 1, Urgency::Urgent);
-        assert_eq!(batcher.step(later), WriterStep::WaitUntil(later + COMPANY_WAIT_MAX));
-        assert_eq!(batcher.step(later + COMPANY_WAIT_MAX), WriterStep::Write);
+        assert_eq!(batcher.step(later), WriterStep::WaitUntil(later + GROUP_COMMIT_WAIT_MAX));
+        assert_eq!(batcher.step(later + GROUP_COMMIT_WAIT_MAX), WriterStep::Write);
         batcher.flush(later);
         assert_eq!(batcher.step(later), WriterStep::Write);
     }
@@ -476,15 +484,15 @@ mod tests {
         batcher.accepted(start, 10, Urgency::Lease);
         let word = start + LINGER;
         batcher.committed(word, None);
-        assert_eq!(batcher.step(word), WriterStep::WaitUntil(word + SPARED));
+        assert_eq!(batcher.step(word), WriterStep::WaitUntil(word + DEFERRAL));
 
         // Later renewals have their own deadline, and do not extend that of the first.
-        let next = word + SPARED / 2;
+        let next = word + DEFERRAL / 2;
         batcher.accepted(next, 10, Urgency::Lease);
         assert_eq!(batcher.step(next), WriterStep::WaitUntil(next + LINGER + GRACE));
         batcher.committed(next + LINGER, None);
-        assert_eq!(batcher.step(next + LINGER), WriterStep::WaitUntil(word + SPARED));
-        assert_eq!(batcher.step(word + SPARED), WriterStep::Write);
+        assert_eq!(batcher.step(next + LINGER), WriterStep::WaitUntil(word + DEFERRAL));
+        assert_eq!(batcher.step(word + DEFERRAL), WriterStep::Write);
 
         batcher.accepted(next, 10, Urgency::Urgent);
         batcher.committed(next, None);
@@ -507,7 +515,7 @@ mod tests {
         batcher.committed(word, Some(late));
         assert_eq!(batcher.step(word), WriterStep::WaitUntil(late + LINGER + GRACE));
         batcher.committed(late + LINGER, None);
-        assert_eq!(batcher.step(late + LINGER), WriterStep::WaitUntil(word + SPARED));
+        assert_eq!(batcher.step(late + LINGER), WriterStep::WaitUntil(word + DEFERRAL));
     }
 
     #[test]

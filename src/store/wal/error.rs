@@ -112,7 +112,7 @@ pub enum Failed {
 
 impl Failed {
     /// Returns whether the failure was caused by a full card.
-    pub(super) fn is_for_lack_of_room(&self) -> bool {
+    pub(super) fn is_disk_full(&self) -> bool {
         match self {
             Self::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

@@ -79,7 +79,7 @@ impl Wal {
         let policy = BatchPolicy {
             linger: options.linger,
             grace: limits::WAL_GRACE,
-            spared: limits::WAL_SPARED_MAX,
+            deferral: limits::WAL_DEFERRAL_MAX,
             bytes_max: options.batch_bytes_max,
         };
         let mut state = State {
@@ -96,7 +96,7 @@ impl Wal {
             queue: VecDeque::new(),
             idle_buffers: Vec::new(),
             in_flight_done: Vec::new(),
-            room: appender.room(),
+            free_blocks: appender.free_blocks(),
             filler: FillerState::Ready,
             filling: false,
             closing: false,
@@ -172,8 +172,8 @@ impl Wal {
     pub fn flush(&self) -> impl Future<Output = Result<Durable, Failed>> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.shared.lock();
-        let answer = state.refusal().map(Err).or_else(|| state.idle().map(Ok));
-        if answer.is_none() {
+        let immediate = state.refusal().map(Err).or_else(|| state.idle().map(Ok));
+        if immediate.is_none() {
             state.batcher.flush(self.shared.env.clock.now());
             // If the receiver is gone, the result is not needed.
             let done = state.when_durable(Box::new(move |result| {
@@ -187,8 +187,8 @@ impl Wal {
         drop(state);
         self.shared.wake_writer.notify_one();
         async move {
-            match answer {
-                Some(answer) => answer,
+            match immediate {
+                Some(immediate) => immediate,
                 None => receiver.await.unwrap_or(Err(Failed::Closed)),
             }
         }
@@ -319,7 +319,7 @@ pub(super) struct State {
     idle_buffers: Vec<FrameBuffer>,
     in_flight_done: Vec<Done>,
     /// The number of free blocks in the active segment.
-    room: u32,
+    free_blocks: u32,
     filler: FillerState,
     /// Whether a slot is being filled, in which case the filler is woken after each fsync.
     filling: bool,
@@ -401,8 +401,8 @@ impl Shared {
             state.batcher.accepted(now, size as u64, urgency);
             state.last_write = state.last_write.next();
             let last = state.last_write;
-            let room_for = size.max(mem::take(&mut unsplit));
-            if state.queue.back().is_none_or(|b| raw_max < b.frame.raw_bytes() + room_for) {
+            let needed_bytes = size.max(mem::take(&mut unsplit));
+            if state.queue.back().is_none_or(|b| raw_max < b.frame.raw_bytes() + needed_bytes) {
                 state.open_batch(now);
             }
             let after = state.view.state_after(&record);
@@ -475,7 +475,7 @@ impl Shared {
             state.retire(appender.oldest_live());
             add(&counters.segments_started, 1);
         }
-        state.room = appender.room();
+        state.free_blocks = appender.free_blocks();
         state.view.evict(durable.upto(), self.options.cache_bytes);
         state.idle_buffers.push(frame);
         state.idle_buffers.truncate(2);
@@ -528,7 +528,7 @@ impl Shared {
 
     fn start_closing(&self, closer: Option<oneshot::Sender<Result<(), Failed>>>) {
         let mut state = self.lock();
-        let answer = match &state.failed {
+        let immediate = match &state.failed {
             None => {
                 state.closing = true;
                 state.batcher.flush(self.env.clock.now());
@@ -537,9 +537,9 @@ impl Shared {
             Some(Failed::Closed) => Some(Ok(())),
             Some(failed @ Failed::Io { .. }) => Some(Err(failed.clone())),
         };
-        match (answer, closer) {
-            (Some(answer), Some(closer)) => {
-                closer.send(answer).ok();
+        match (immediate, closer) {
+            (Some(immediate), Some(closer)) => {
+                closer.send(immediate).ok();
             }
             (None, Some(closer)) => state.closers.push(closer),
             (_, None) => {}
@@ -612,7 +612,7 @@ impl Shared {
 
     pub(super) fn fill_failed(&self, failed: Failed) {
         add(&self.counters.fill_failures, 1);
-        self.starved.store(failed.is_for_lack_of_room(), Ordering::Relaxed);
+        self.starved.store(failed.is_disk_full(), Ordering::Relaxed);
         let mut state = self.lock();
         if matches!(state.filler, FillerState::Awaited) {
             state.filler = FillerState::Failed(failed);
@@ -641,7 +641,7 @@ impl Shared {
         if matches!(state.filler, FillerState::Awaited) {
             return Some(0);
         }
-        state.spares.is_empty().then(|| segment::offset_of(state.room))
+        state.spares.is_empty().then(|| segment::offset_of(state.free_blocks))
     }
 
     /// Returns whether the filler should wait, because its next chunk would compete with an fsync

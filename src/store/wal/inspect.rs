@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use super::format::SlotHeader;
-use super::reader::{self, Found as Entries};
+use super::reader::{self, CollectedEntries};
 use super::recovery::{self, Found};
 use super::segment::{self, ReadError, Slot};
 use super::{Cut, Damage, HardState, LogEntry, LogIdentity, WalOpenError};
@@ -145,7 +145,7 @@ impl Dump {
         let Some((segment, at, before)) = located else {
             unreachable!("entry {} is in no frame that was replayed", self.next);
         };
-        let mut read = Entries { entries: Vec::new(), bytes: 0, bytes_max: u64::MAX };
+        let mut read = CollectedEntries { entries: Vec::new(), bytes: 0, bytes_max: u64::MAX };
         match reader::read_frame(segment, at, self.next, before, &mut read) {
             Ok(next) => self.next = next,
             Err(ReadError::Io(error)) => {

@@ -216,10 +216,10 @@ impl Filler {
         finish(&shared.env, dir, number, identity, slot_bytes).await.map(Some)
     }
 
-    /// Sleeps for `duration`, but returns early if `in_a_hurry` becomes true or the log closes.
-    async fn pause_unless(&self, in_a_hurry: impl Fn(&Shared) -> bool, duration: Duration) {
+    /// Sleeps for `duration`, but returns early if `is_urgent` becomes true or the log closes.
+    async fn pause_unless(&self, is_urgent: impl Fn(&Shared) -> bool, duration: Duration) {
         let mut sleep = self.shared.env.clock.sleep(duration);
-        while !in_a_hurry(&self.shared) && !self.shared.is_closed() {
+        while !is_urgent(&self.shared) && !self.shared.is_closed() {
             let changed = Box::pin(self.shared.wake_filler.notified());
             match select(sleep, changed).await {
                 Either::Left(_) => return,

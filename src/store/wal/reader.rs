@@ -33,7 +33,7 @@ impl Wal {
     pub fn entries(&self, range: Range<LogIndex>, bytes_max: u64) -> io::Result<Vec<LogEntry>> {
         'again: loop {
             let truncations = self.shared.lock().view.truncations();
-            let mut found = Found { entries: Vec::new(), bytes: 0, bytes_max };
+            let mut found = CollectedEntries { entries: Vec::new(), bytes: 0, bytes_max };
             let mut next = range.start;
             loop {
                 match self.lookup(&mut next, range.end, truncations, &mut found) {
@@ -61,7 +61,7 @@ impl Wal {
         next: &mut LogIndex,
         end: LogIndex,
         truncations: u64,
-        found: &mut Found,
+        found: &mut CollectedEntries,
     ) -> Lookup {
         let state = self.shared.lock();
         if state.view.truncations() != truncations {
@@ -137,13 +137,13 @@ pub(super) fn damaged(segment: &Segment, at: FrameAt, defect: &Defect) -> super:
 }
 
 /// The entries that a read has collected, with its size limit.
-pub(super) struct Found {
+pub(super) struct CollectedEntries {
     pub(super) entries: Vec<LogEntry>,
     pub(super) bytes: u64,
     pub(super) bytes_max: u64,
 }
 
-impl Found {
+impl CollectedEntries {
     const fn is_full(&self) -> bool {
         self.bytes_max <= self.bytes
     }
@@ -170,7 +170,7 @@ pub(super) fn read_frame(
     at: FrameAt,
     from: LogIndex,
     before: LogIndex,
-    found: &mut Found,
+    found: &mut CollectedEntries,
 ) -> Result<LogIndex, ReadError> {
     let mut raw = Vec::new();
     let frame = segment.read(at, &mut raw)?;

@@ -282,7 +282,7 @@ fn nothing_found(survey: Survey) -> Result<Found, WalOpenError> {
         }
     }
     for slot in &survey.spares {
-        if let Some(frame) = later_life(slot, None, 1) {
+        if let Some(frame) = frame_of_later_generation(slot, None, 1) {
             return Err(old_header(slot, &frame, &HardState::default()).into());
         }
     }
@@ -320,7 +320,11 @@ const FREE_BLOCKS_SEARCHED: u32 = 64;
 /// Searches a slot for a frame beyond the log's end, from a generation other than that of its
 /// header. The first frame is skipped, because it is written together with the header, and a crash
 /// may leave either of them alone. Later frames are written only after both are durable.
-fn later_life(slot: &Slot, generation: Option<u64>, end: u64) -> Option<FrameHeader> {
+fn frame_of_later_generation(
+    slot: &Slot,
+    generation: Option<u64>,
+    end: u64,
+) -> Option<FrameHeader> {
     let mut buffer = Vec::new();
     for block in 2..FREE_BLOCKS_SEARCHED.min(slot.blocks) {
         match slot.frame_header(Source::Cache, block, &mut buffer) {
@@ -516,7 +520,7 @@ impl Replay {
             }
             Err(error) => error.into_defect(),
         };
-        if let Some(frame) = self.stand_in(segment, &defect, raw)? {
+        if let Some(frame) = self.find_repetition(segment, &defect, raw)? {
             self.take(segment, &frame, raw)?;
             return Ok(true);
         }
@@ -543,7 +547,7 @@ impl Replay {
         buffer: &mut Vec<u8>,
         raw: &mut Vec<u8>,
     ) -> Result<FrameHeader, ReadError> {
-        segment::twice(&segment.slot.path, |source| {
+        segment::read_with_retry(&segment.slot.path, |source| {
             let frame = segment.slot.frame_header(source, self.next_block, buffer)?;
             frame.check_place(segment.generation, segment.number, self.next_block)?;
             frame.check_order(self.position.seq, self.position.chain)?;
@@ -554,7 +558,7 @@ impl Replay {
 
     /// Searches for a later frame that repeats the bad one. Any other later frame proves damage,
     /// and causes an error.
-    fn stand_in(
+    fn find_repetition(
         &mut self,
         segment: &Segment,
         defect: &Defect,
@@ -574,10 +578,10 @@ impl Replay {
             if is_planted(Mutant::DamageTakenForTear) {
                 return Ok(None);
             }
-            if !self.can_stand_in(&frame) {
+            if !self.can_replace(&frame) {
                 return Err(self.damage_in(segment.number, defect.clone()).into());
             }
-            let read = segment::twice(&segment.slot.path, |source| {
+            let read = segment::read_with_retry(&segment.slot.path, |source| {
                 segment.slot.frame_header(source, frame.block, &mut buffer)?;
                 segment.slot.payload(source, &frame, &mut buffer, raw)
             });
@@ -594,7 +598,7 @@ impl Replay {
     }
 
     /// Returns whether `frame` repeats the next expected frame, or the last replayed one.
-    fn can_stand_in(&self, frame: &FrameHeader) -> bool {
+    fn can_replace(&self, frame: &FrameHeader) -> bool {
         frame.repeats(self.position.seq, self.position.chain) || self.is_repetition(frame)
     }
 
@@ -652,7 +656,7 @@ impl Replay {
             let record: RecordRef<'_> =
                 record.map_err(|defect| self.damage_in(segment.number, defect))?;
             if self.end_unknown.is_some() {
-                self.apply_behind_damage(&mut state, &record);
+                self.apply_after_damage(&mut state, &record);
             }
             state.apply(&record).map_err(|Gap { found, last }| {
                 self.damage_in(segment.number, Defect::Gap { found, last })
@@ -668,7 +672,7 @@ impl Replay {
     }
 
     /// Applies a record that follows damage, to learn where the log ends.
-    fn apply_behind_damage(&mut self, state: &mut HardState, record: &RecordRef<'_>) {
+    fn apply_after_damage(&mut self, state: &mut HardState, record: &RecordRef<'_>) {
         let Some(EndUnknown { covered }) = self.end_unknown else { return };
         match record {
             // The first entry may have any index.
@@ -741,7 +745,7 @@ impl Replay {
 
     /// Checks that a slot whose header marks it as free holds no frames beyond the log's end.
     fn check_free(&self, slot: &Slot, generation: Option<u64>) -> Result<(), WalOpenError> {
-        match later_life(slot, generation, self.position.seq) {
+        match frame_of_later_generation(slot, generation, self.position.seq) {
             Some(frame) => Err(old_header(slot, &frame, &self.position.state).into()),
             None => Ok(()),
         }

@@ -2,7 +2,7 @@
 //!
 //! `format` validates the bytes, and `recovery` decides what a missing or bad frame means.
 //!
-//! A read that fails or returns invalid data is retried past the page cache ([`twice`]), because
+//! A read that fails or returns invalid data is retried past the page cache ([`read_with_retry`]), because
 //! only the cache may be corrupt. It counts as a defect only if the retry fails too.
 
 use std::io;
@@ -73,7 +73,7 @@ pub(super) enum Source {
 }
 
 /// Runs `read` on the page cache, and again on the card itself if that fails.
-pub(super) fn twice<T>(
+pub(super) fn read_with_retry<T>(
     path: &Path,
     mut read: impl FnMut(Source) -> Result<T, ReadError>,
 ) -> Result<T, ReadError> {
@@ -84,12 +84,12 @@ pub(super) fn twice<T>(
     };
     let again = read(Source::Card);
     if again.is_ok() {
-        healed(path, &first);
+        log_successful_retry(path, &first);
     }
     again
 }
 
-fn healed(path: &Path, reason: &str) {
+fn log_successful_retry(path: &Path, reason: &str) {
     announce!(
         EventId::ReadHealed,
         { fields::PATH } = %path.display(),
@@ -134,7 +134,7 @@ impl Slot {
             return Err(Defect::Short { found: 0, expected: BLOCK }.into());
         }
         let mut bytes = vec![0; BLOCK];
-        twice(&self.path, |source| {
+        read_with_retry(&self.path, |source| {
             self.read_at(source, &mut bytes, block)?;
             Ok(SlotHeader::decode(&bytes)?)
         })
@@ -203,7 +203,7 @@ impl Slot {
         while block < self.blocks {
             let blocks = SEARCH_BLOCKS.min(self.blocks - block);
             window.resize(blocks as usize * BLOCK, 0);
-            match self.read_what_can_be(&mut window, block) {
+            match self.read_readable_blocks(&mut window, block) {
                 Ok(()) => any = true,
                 Err(error) => unreadable = Some(error),
             }
@@ -233,7 +233,7 @@ impl Slot {
     }
 
     /// Fills `window`, with zeros for unreadable blocks. Fails only if no block is readable.
-    fn read_what_can_be(&self, window: &mut [u8], first: u32) -> io::Result<()> {
+    fn read_readable_blocks(&self, window: &mut [u8], first: u32) -> io::Result<()> {
         if self.read_at(Source::Cache, window, first).is_ok() {
             return Ok(());
         }
@@ -271,7 +271,7 @@ impl Segment {
     /// Reads and verifies a frame with one read, and puts its uncompressed payload into `raw`.
     pub(super) fn read(&self, at: FrameAt, raw: &mut Vec<u8>) -> Result<FrameHeader, ReadError> {
         let mut buffer = vec![0; at.blocks as usize * BLOCK];
-        twice(&self.slot.path, |source| {
+        read_with_retry(&self.slot.path, |source| {
             self.slot.read_at(source, &mut buffer, at.block)?;
             let header = FrameHeader::decode(&buffer)?;
             header.check_place(self.generation, self.number, at.block)?;

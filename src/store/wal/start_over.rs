@@ -96,23 +96,23 @@ pub async fn start_over(
     for number in numbers {
         let path = segment::path_of(dir, number);
         match (old, path.file_name()) {
-            (Old::MoveTo(aside), Some(name)) => disk.rename(&path, &aside.join(name)),
+            (Old::MoveTo(archive_dir), Some(name)) => disk.rename(&path, &archive_dir.join(name)),
             (Old::Remove | Old::MoveTo(_), _) => disk.remove(&path),
         }
         .map_err(WalOpenError::io("remove", &path))?;
     }
-    if let Old::MoveTo(aside) = old {
-        disk.sync_dir(aside).map_err(WalOpenError::io("sync", aside))?;
+    if let Old::MoveTo(archive_dir) = old {
+        disk.sync_dir(archive_dir).map_err(WalOpenError::io("sync", archive_dir))?;
     }
     disk.sync_dir(dir).map_err(WalOpenError::io("sync", dir))
 }
 
 fn prepare_dirs(disk: &dyn Disk, dir: &Path, old: Old<'_>) -> Result<(), WalOpenError> {
-    let aside = match old {
+    let archive_dir = match old {
         Old::Remove => None,
-        Old::MoveTo(aside) => Some(aside),
+        Old::MoveTo(archive_dir) => Some(archive_dir),
     };
-    for dir in aside.into_iter().chain([dir]) {
+    for dir in archive_dir.into_iter().chain([dir]) {
         disk.create_dir_all(dir).map_err(WalOpenError::io("create", dir))?;
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             disk.sync_dir(parent).map_err(WalOpenError::io("sync", parent))?;

@@ -107,7 +107,7 @@ async fn lease_renewals_wait_for_company_and_anything_urgent_releases_them() {
 
 /// Returns the number of fsyncs in a minute with a renewal every half second, each of which is
 /// committed a quarter of a second later.
-async fn barriers_of_a_minute(backed: bool) -> u64 {
+async fn fsyncs_per_minute(backed: bool) -> u64 {
     let bench = bench().await;
     bench.wal.set_backed(backed);
     let start = barriers(&bench);
@@ -127,10 +127,10 @@ async fn barriers_of_a_minute(backed: bool) -> u64 {
 
 #[tokio::test]
 async fn leader_whose_followers_write_needs_a_barrier_every_few_seconds() {
-    assert_eq!(barriers_of_a_minute(false).await, 120);
+    assert_eq!(fsyncs_per_minute(false).await, 120);
     // The fsync comes five seconds after the first commit, which comes a quarter of a second after
     // the first renewal.
-    assert_eq!(barriers_of_a_minute(true).await, 60_000 / 5_500);
+    assert_eq!(fsyncs_per_minute(true).await, 60_000 / 5_500);
 }
 
 #[tokio::test]

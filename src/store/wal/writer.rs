@@ -107,7 +107,7 @@ impl Appender {
 
     /// Returns whether the current segment has space for `blocks` more.
     pub(super) fn fits(&self, blocks: u32) -> bool {
-        blocks <= self.room()
+        blocks <= self.free_blocks()
     }
 
     /// Starts the next segment in `slot`. `oldest_live` is the oldest segment that holds an entry,
@@ -190,7 +190,7 @@ impl Appender {
     }
 
     /// Returns the number of free blocks in the current segment.
-    pub(super) fn room(&self) -> u32 {
+    pub(super) fn free_blocks(&self) -> u32 {
         self.segment.slot.copy_block().saturating_sub(self.next_block)
     }
 }

@@ -82,7 +82,7 @@ pub(super) struct Stuck;
 /// An event in a watcher's key range, identified by the index of its revision in the batch and its
 /// own index in that revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Found {
+struct MatchedEvent {
     watcher: WatcherKey,
     revision: u32,
     event: u32,
@@ -305,8 +305,8 @@ impl Core {
     /// some were missed, and the watchers must then read them from the store.
     pub(super) fn publish(&mut self, batch: &[Arc<RevisionEvents>], revision: Revision) {
         let known = batch.partition_point(|events| events.revision <= self.published);
-        let news = batch.get(known..).unwrap_or_default();
-        for run in news.chunk_by(|a, b| a.revision.next() == b.revision) {
+        let unpublished = batch.get(known..).unwrap_or_default();
+        for run in unpublished.chunk_by(|a, b| a.revision.next() == b.revision) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             if self.published.next() < first.revision {
                 self.restored(Revision::new(first.revision.get() - 1));
@@ -340,12 +340,13 @@ impl Core {
 
     /// Delivers revisions that were applied together, as one message per watcher.
     fn deliver(&mut self, run: &[Arc<RevisionEvents>]) {
-        let mut found: Vec<Found> = Vec::new();
+        let mut found: Vec<MatchedEvent> = Vec::new();
         for (revision, events) in (0_u32..).zip(run) {
             for (event, Event { kv, .. }) in (0_u32..).zip(&events.events) {
                 let Some(kv) = kv else { continue };
-                self.interest
-                    .visit(&kv.key, |watcher| found.push(Found { watcher, revision, event }));
+                self.interest.visit(&kv.key, |watcher| {
+                    found.push(MatchedEvent { watcher, revision, event })
+                });
             }
         }
         found.sort_unstable();
@@ -356,7 +357,7 @@ impl Core {
 
     /// Queues the matching events for one watcher, or marks it as behind if its stream's queue is
     /// full.
-    fn offer(&mut self, run: &[Arc<RevisionEvents>], found: &[Found]) {
+    fn offer(&mut self, run: &[Arc<RevisionEvents>], found: &[MatchedEvent]) {
         let Some(key) = found.first().map(|found| found.watcher) else { return };
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
         let mut parts = Vec::new();
@@ -373,7 +374,7 @@ impl Core {
         let bytes = parts.iter().map(Part::bytes).sum::<u64>() + MESSAGE_BYTES;
         let (stream, id, options) = (watcher.stream, watcher.id, watcher.options);
         watcher.active = true;
-        if self.has_room(stream, bytes) {
+        if self.has_capacity(stream, bytes) {
             let body = Body::Events { parts, options };
             self.enqueue(stream, WatchMessage { id, revision, body }, bytes);
         } else {
@@ -381,7 +382,7 @@ impl Core {
         }
     }
 
-    fn has_room(&self, key: StreamKey, bytes: u64) -> bool {
+    fn has_capacity(&self, key: StreamKey, bytes: u64) -> bool {
         let backlog = self.backlog(key);
         let fits = backlog + bytes <= self.limits.stream_bytes_max
             && self.queued_bytes + bytes <= self.limits.hub_bytes_max;

@@ -128,14 +128,14 @@ mod tests {
         delete.r#type = EventType::Delete.into();
         let events = vec![event("a", 1, 9, 9), event("b", 1, 4, 9), delete];
         let options = WatcherOptions { prev_kv: true, ..WatcherOptions::default() };
-        let mut asked = Vec::new();
+        let mut looked_up = Vec::new();
         let response = response(message(events, options), ResponseHeader::default(), |kv| {
-            asked.push(kv.key.clone());
+            looked_up.push(kv.key.clone());
             Ok::<_, Infallible>(Some(KeyValue::default()))
         })
         .unwrap();
 
-        assert_eq!(asked, ["b", "c"]);
+        assert_eq!(looked_up, ["b", "c"]);
         let with: Vec<bool> = response.events.iter().map(|e| e.prev_kv.is_some()).collect();
         assert_eq!(with, [false, true, true]);
         assert_eq!(response.header.unwrap().revision, 9);

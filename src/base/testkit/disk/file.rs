@@ -111,7 +111,7 @@ impl DiskFile for FaultFile {
 impl FaultFile {
     /// Simulates an fsync or a write-out. A write-out has the same delays and failures, but makes
     /// nothing durable.
-    fn wait_for_card(&self, is_barrier: bool) -> BoxFuture<'_, io::Result<()>> {
+    fn wait_for_card(&self, is_fsync: bool) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let (failure, upto, delay) = {
                 let mut world = self.lock_to_change()?;
@@ -132,7 +132,7 @@ impl FaultFile {
                     inode.forget(upto);
                     return Err(World::error(failure));
                 }
-                None if !is_barrier => return Ok(()),
+                None if !is_fsync => return Ok(()),
                 None if lying => {}
                 None => inode.settle(upto),
             }

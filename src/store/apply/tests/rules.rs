@@ -87,9 +87,9 @@ fn put_answers_the_previous_key_value_only_when_asked() {
     let old = machine.get("a");
 
     let quiet = machine.reply(put("a", "2"));
-    let asked = pb::PutRequest { prev_kv: true, ..put_request("b", "1") };
-    let none = machine.reply(Command::Put(asked.clone()));
-    let some = machine.reply(Command::Put(pb::PutRequest { key: b("a"), ..asked }));
+    let requested = pb::PutRequest { prev_kv: true, ..put_request("b", "1") };
+    let none = machine.reply(Command::Put(requested.clone()));
+    let some = machine.reply(Command::Put(pb::PutRequest { key: b("a"), ..requested }));
 
     assert_eq!(quiet, Reply::Put(pb::PutResponse::default()));
     assert_eq!(none, Reply::Put(pb::PutResponse::default()));
@@ -553,12 +553,12 @@ fn put_that_keeps_what_an_earlier_delete_takes_is_refused_with_nothing_done() {
 /// A response budget with a fixed number of bytes.
 struct Small {
     bytes: usize,
-    asked: AtomicUsize,
+    requested: AtomicUsize,
 }
 
 impl ResponseBudget for Small {
     fn keep(&self, bytes: usize) -> bool {
-        self.asked.fetch_add(bytes, Relaxed) + bytes <= self.bytes
+        self.requested.fetch_add(bytes, Relaxed) + bytes <= self.bytes
     }
 }
 
@@ -571,29 +571,29 @@ fn answer_that_has_no_room_is_given_up_before_it_is_made() {
     let view = machine.store.read().unwrap();
     let all = pb::RangeRequest { key: b("k"), range_end: b("l"), ..Default::default() };
     let txn = txn(vec![], vec![op(Request::RequestRange(all.clone())); 2], vec![]);
-    let ask = |bytes| {
-        let room = Small { bytes, asked: Default::default() };
+    let run_with = |bytes| {
+        let budget = Small { bytes, requested: Default::default() };
         let full =
-            matches!(range_within(&view, &all, Counting::Whole, &room), Err(QueryError::NoRoom));
-        (full, room.asked.load(Relaxed))
+            matches!(range_within(&view, &all, Counting::Whole, &budget), Err(QueryError::NoRoom));
+        (full, budget.requested.load(Relaxed))
     };
-    let (full, needed) = ask(usize::MAX);
+    let (full, needed) = run_with(usize::MAX);
     assert!(!full && 50_000 < needed, "{needed}");
-    assert_eq!(ask(needed), (false, needed));
-    assert_eq!(ask(needed - 1), (true, needed));
+    assert_eq!(run_with(needed), (false, needed));
+    assert_eq!(run_with(needed - 1), (true, needed));
     // The budget is exhausted before all keys are listed or any value is read.
-    let (full, asked) = ask(1_000);
-    assert!(full && asked < 2_000, "{asked}");
+    let (full, requested) = run_with(1_000);
+    assert!(full && requested < 2_000, "{requested}");
 
-    let room = |bytes| Small { bytes, asked: Default::default() };
-    assert!(matches!(read_only_txn_within(&view, &txn, &room(needed)), Err(QueryError::NoRoom)));
-    let twice = read_only_txn_within(&view, &txn, &room(2 * needed)).unwrap().unwrap();
+    let budget = |bytes| Small { bytes, requested: Default::default() };
+    assert!(matches!(read_only_txn_within(&view, &txn, &budget(needed)), Err(QueryError::NoRoom)));
+    let twice = read_only_txn_within(&view, &txn, &budget(2 * needed)).unwrap().unwrap();
     assert_eq!(twice, read_only_txn(&view, &txn).unwrap().unwrap());
     // Keys that are only counted, or are beyond the limit, use no budget.
     let few = pb::RangeRequest { limit: 2, ..all.clone() };
     let count = pb::RangeRequest { count_only: true, ..all };
-    assert!(range_within(&view, &few, Counting::Whole, &room(5_000)).is_ok());
-    assert!(range_within(&view, &count, Counting::Whole, &room(0)).is_ok());
+    assert!(range_within(&view, &few, Counting::Whole, &budget(5_000)).is_ok());
+    assert!(range_within(&view, &count, Counting::Whole, &budget(0)).is_ok());
 }
 
 #[test]
@@ -609,9 +609,9 @@ fn long_list_is_the_same_whoever_reads_its_halves() {
     }
     let view = machine.store.read().unwrap();
     let list = |bytes| {
-        let room = Small { bytes, asked: Default::default() };
-        let list = list_within(&view, &all(), Counting::Whole, usize::MAX, &room);
-        (list.map(|list| list.unwrap().keys), room.asked.load(Relaxed))
+        let budget = Small { bytes, requested: Default::default() };
+        let list = list_within(&view, &all(), Counting::Whole, usize::MAX, &budget);
+        (list.map(|list| list.unwrap().keys), budget.requested.load(Relaxed))
     };
     let (whole, needed) = list(usize::MAX);
     assert_eq!(whole.unwrap(), 1_001);
@@ -798,7 +798,7 @@ fn corrupt_refuses_every_write_and_wins_over_nospace() {
 fn alarms_are_raised_listed_and_cleared_as_in_etcd() {
     use pb::alarm_request::AlarmAction::{Activate, Deactivate, Get};
     let mut machine = Machine::new();
-    let mut ask = |action, kind| match machine.reply(alarm(action, kind)) {
+    let mut run_with = |action, kind| match machine.reply(alarm(action, kind)) {
         Reply::Alarm(response) => {
             response.alarms.iter().map(|a| (a.member_id, a.alarm)).collect::<Vec<_>>()
         }
@@ -807,14 +807,14 @@ fn alarms_are_raised_listed_and_cleared_as_in_etcd() {
     let (none, nospace, corrupt) =
         (pb::AlarmType::None, pb::AlarmType::Nospace, pb::AlarmType::Corrupt);
 
-    assert_eq!(ask(Activate, none), []);
-    assert_eq!(ask(Activate, nospace), [(5, 1)]);
-    assert_eq!(ask(Activate, nospace), [(5, 1)]);
-    assert_eq!(ask(Get, none), [(5, 1)]);
-    assert_eq!(ask(Get, corrupt), []);
-    assert_eq!(ask(Deactivate, corrupt), []);
-    assert_eq!(ask(Deactivate, nospace), [(5, 1)]);
-    assert_eq!(ask(Get, none), []);
+    assert_eq!(run_with(Activate, none), []);
+    assert_eq!(run_with(Activate, nospace), [(5, 1)]);
+    assert_eq!(run_with(Activate, nospace), [(5, 1)]);
+    assert_eq!(run_with(Get, none), [(5, 1)]);
+    assert_eq!(run_with(Get, corrupt), []);
+    assert_eq!(run_with(Deactivate, corrupt), []);
+    assert_eq!(run_with(Deactivate, nospace), [(5, 1)]);
+    assert_eq!(run_with(Get, none), []);
     let strange = pb::AlarmRequest { action: 42, member_id: 1, alarm: 42 };
     let reply = machine.reply(Command::Alarm(strange));
     assert_eq!(reply, Reply::Alarm(pb::AlarmResponse::default()));

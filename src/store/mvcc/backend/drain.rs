@@ -45,13 +45,13 @@ pub struct WriteBehind {
     /// The last complete epoch that `open` found.
     pub(super) found: Epoch,
     /// The sectors that only the epoch before `found` needs.
-    pub(super) doubtful: Vec<Range<u32>>,
+    pub(super) reserved_sectors: Vec<Range<u32>>,
     pub(super) finished: bool,
 }
 
 impl std::fmt::Debug for WriteBehind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Drain").field("id", &self.shared.id).finish_non_exhaustive()
+        f.debug_struct("WriteBehind").field("id", &self.shared.id).finish_non_exhaustive()
     }
 }
 
@@ -118,18 +118,18 @@ impl WriteBehind {
     }
 
     async fn write_epoch(&mut self, writes: &EpochWrites) -> Result<(), BackendFailure> {
-        let mut row = Row::new(self.turn());
+        let mut write_run = WriteRun::new(self.turn());
         let mut changes = BTreeMap::new();
         let mut packed = Vec::new();
         for (block, bytes) in &writes.blocks {
             pack::pack(bytes, &mut packed);
-            row.blocks += 1;
-            changes.insert(*block, self.append(&mut row, &packed).await?);
+            write_run.blocks += 1;
+            changes.insert(*block, self.append(&mut write_run, &packed).await?);
         }
-        for (block, place) in self.in_the_way(writes.floor, &changes, row.sectors) {
+        for (block, place) in self.blocks_to_relocate(writes.floor, &changes, write_run.sectors) {
             match read_packed(&*self.shared.file, From::Cache, place) {
                 Ok(packed) => {
-                    changes.insert(block, self.append(&mut row, &packed).await?);
+                    changes.insert(block, self.append(&mut write_run, &packed).await?);
                     self.shared.lock().stats.blocks_moved += 1;
                 }
                 // The damage is reported by the next read of the block, or by the weekly scrub.
@@ -137,7 +137,7 @@ impl WriteBehind {
             }
         }
         self.space.settle();
-        self.write_rest(&mut row).await?;
+        self.write_remainder(&mut write_run).await?;
         if !changes.is_empty() {
             self.sync().await?;
         }
@@ -163,7 +163,7 @@ impl WriteBehind {
 
     /// Returns the blocks to relocate together with an epoch of `sectors`, so that their zones
     /// become free.
-    fn in_the_way(
+    fn blocks_to_relocate(
         &self,
         floor: u32,
         changes: &BTreeMap<u32, BlockLocation>,
@@ -188,56 +188,57 @@ impl WriteBehind {
     /// full chunk.
     async fn append(
         &mut self,
-        row: &mut Row,
+        write_run: &mut WriteRun,
         packed: &[u8],
     ) -> Result<BlockLocation, BackendFailure> {
         let len = sectors_for(packed.len());
         let place = BlockLocation { at: self.space.take(len), len, crc: crc32c::crc32c(packed) };
-        if place.at != row.end() {
-            self.write_rest(row).await?;
-            row.at = place.at;
+        if place.at != write_run.end() {
+            self.write_remainder(write_run).await?;
+            write_run.at = place.at;
         }
-        row.bytes.extend_from_slice(packed);
-        row.sectors += len;
+        write_run.bytes.extend_from_slice(packed);
+        write_run.sectors += len;
         let chunk_bytes = self.shared.options.chunk_bytes;
-        while chunk_bytes <= row.bytes.len() {
-            self.write_from(row, chunk_bytes).await?;
+        while chunk_bytes <= write_run.bytes.len() {
+            self.write_from(write_run, chunk_bytes).await?;
         }
         Ok(place)
     }
 
     /// Writes the rest of the buffer, padded to a whole 4 KiB block.
-    async fn write_rest(&self, row: &mut Row) -> Result<(), BackendFailure> {
-        if row.bytes.is_empty() {
+    async fn write_remainder(&self, write_run: &mut WriteRun) -> Result<(), BackendFailure> {
+        if write_run.bytes.is_empty() {
             return Ok(());
         }
-        let len = row.bytes.len().next_multiple_of(BLOCK_BYTES);
-        row.bytes.resize(len, 0);
-        self.write_from(row, len).await
+        let len = write_run.bytes.len().next_multiple_of(BLOCK_BYTES);
+        write_run.bytes.resize(len, 0);
+        self.write_from(write_run, len).await
     }
 
     /// Writes the first `len` bytes of the buffer. If the current turn is used up, this first
     /// pauses for the log.
-    async fn write_from(&self, row: &mut Row, len: usize) -> Result<(), BackendFailure> {
-        if row.turn.is_over() {
+    async fn write_from(&self, write_run: &mut WriteRun, len: usize) -> Result<(), BackendFailure> {
+        if write_run.turn.is_over() {
             self.write_out().await?;
-            self.shared.lock().written_bytes = row.blocks * BLOCK_BYTES;
+            self.shared.lock().written_bytes = write_run.blocks * BLOCK_BYTES;
             // Wake a writer that waits for the backlog to shrink.
             self.shared.progress.send_modify(|_| {});
-            row.turn = self.next_turn().await;
+            write_run.turn = self.next_turn().await;
         }
         self.shared.lock().stats.data_bytes += len as u64;
-        self.write(BackendOperation::Write, &row.bytes[..len], sector_offset(row.at)).await?;
-        row.turn.take(len);
-        row.at += sectors_for(len);
-        row.bytes.drain(..len);
+        self.write(BackendOperation::Write, &write_run.bytes[..len], sector_offset(write_run.at))
+            .await?;
+        write_run.turn.take(len);
+        write_run.at += sectors_for(len);
+        write_run.bytes.drain(..len);
         Ok(())
     }
 
     fn turn(&self) -> Turn {
         let state = self.shared.lock();
-        let has_time = state.has_time(self.env.clock.now());
-        Turn::new(&self.shared.options, state.waiting_bytes(), has_time)
+        let is_slowed = state.is_slowed(self.env.clock.now());
+        Turn::new(&self.shared.options, state.waiting_bytes(), is_slowed)
     }
 
     /// Pauses to let the log use the card, and returns the next turn.
@@ -249,9 +250,9 @@ impl WriteBehind {
 
     async fn write_record(&mut self, record: &MapRecord) -> Result<(), BackendFailure> {
         let bytes = record.encode(self.shared.id);
-        let room = self.root.zones[0].len() * ZONE_BYTES;
+        let capacity = self.root.zones[0].len() * ZONE_BYTES;
         let end = match self.map_end {
-            Some(end) if end + bytes.len() <= room => end,
+            Some(end) if end + bytes.len() <= capacity => end,
             _ => self.renew_map(Epoch::new(record.epoch.get() - 1), bytes.len()).await?,
         };
         self.write_map(&bytes, end, Turn::ENDLESS).await?;
@@ -259,16 +260,16 @@ impl WriteBehind {
         self.sync().await
     }
 
-    /// Writes the whole map to new zones, with at least `room` bytes of space for records, and
+    /// Writes the whole map to new zones, with at least `reserve` bytes of space for records, and
     /// points the root to them. Returns the offset of the first record.
-    async fn renew_map(&mut self, epoch: Epoch, room: usize) -> Result<usize, BackendFailure> {
+    async fn renew_map(&mut self, epoch: Epoch, reserve: usize) -> Result<usize, BackendFailure> {
         let (bytes, is_awaited) = {
             let state = self.shared.lock();
             let bytes = map::encode_snapshot(self.shared.id, epoch, state.overlay.places());
             // Startup waits for the first map, so that one is not paced.
             (bytes, self.map_end.is_none() || state.is_awaited())
         };
-        let Some(count) = map::zones_for(bytes.len() + room) else {
+        let Some(count) = map::zones_for(bytes.len() + reserve) else {
             return Err(BackendFailure::io(
                 BackendOperation::Map,
                 io::ErrorKind::FileTooLarge.into(),
@@ -278,7 +279,7 @@ impl WriteBehind {
         let root =
             Root { id: self.shared.id, number: self.root.number + 1, zones: [zones(), zones()] };
         let old = std::mem::replace(&mut self.root, root);
-        self.reach(self.root.end())
+        self.extend_to(self.root.end())
             .map_err(|error| BackendFailure::io(BackendOperation::Map, error))?;
         let turn = if is_awaited { Turn::ENDLESS } else { self.turn() };
         self.write_map(&bytes, 0, turn).await?;
@@ -290,7 +291,7 @@ impl WriteBehind {
 
     /// Extends the file to at least `len` bytes. Appending records then does not change its length,
     /// and a truncated file can be detected.
-    fn reach(&self, len: u64) -> io::Result<()> {
+    fn extend_to(&self, len: u64) -> io::Result<()> {
         if len <= self.shared.file.len()? { Ok(()) } else { self.shared.file.set_len(len) }
     }
 
@@ -347,7 +348,7 @@ impl WriteBehind {
         }
         let found = self.found;
         self.map_end = Some(self.renew_map(found, 0).await?);
-        self.doubtful.drain(..).for_each(|sectors| self.space.release(&sectors));
+        self.reserved_sectors.drain(..).for_each(|sectors| self.space.release(&sectors));
         self.shared.progress.send_modify(|progress| progress.durable = progress.durable.max(found));
         Ok(())
     }
@@ -359,7 +360,7 @@ impl WriteBehind {
         bytes: &[u8],
         offset: u64,
     ) -> Result<(), BackendFailure> {
-        let mut patience = self.shared.options.starved_max;
+        let mut attempts_left = self.shared.options.starved_max;
         loop {
             let failure = match self.shared.file.write_at(bytes, offset) {
                 Ok(()) => break,
@@ -369,7 +370,7 @@ impl WriteBehind {
                 let state = self.shared.lock();
                 (state.closing || state.retired || state.stopped.is_some(), state.waiting)
             };
-            if !failure.is_full() || closing || (waiting && patience == 0) {
+            if !failure.is_full() || closing || (waiting && attempts_left == 0) {
                 return Err(failure);
             }
             self.shared.starve(Some(&failure));
@@ -378,9 +379,9 @@ impl WriteBehind {
             tokio::task::yield_now().await;
             tokio::select! {
                 () = self.env.clock.sleep(self.shared.options.starved_retry) => {
-                    patience = patience.saturating_sub(u32::from(waiting));
+                    attempts_left = attempts_left.saturating_sub(u32::from(waiting));
                 }
-                () = self.shared.room.notified() => {}
+                () = self.shared.space_available.notified() => {}
             }
         }
         self.shared.starve(None);
@@ -403,7 +404,7 @@ impl WriteBehind {
 
 /// The buffer in which an epoch's blocks are collected for a sequential write.
 #[derive(Debug)]
-struct Row {
+struct WriteRun {
     /// The sector at which `bytes` will be written.
     at: u32,
     /// The compressed blocks that are adjacent in the file and not written yet.
@@ -415,7 +416,7 @@ struct Row {
     turn: Turn,
 }
 
-impl Row {
+impl WriteRun {
     const fn new(turn: Turn) -> Self {
         Self { at: 0, bytes: Vec::new(), blocks: 0, sectors: 0, turn }
     }

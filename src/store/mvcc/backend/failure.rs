@@ -180,11 +180,11 @@ impl FailureReports {
 
     pub(super) fn fail(&self, failure: &BackendFailure) {
         self.failure.send_if_modified(|first| {
-            let news = first.is_none();
-            if news {
+            let is_changed = first.is_none();
+            if is_changed {
                 *first = Some(failure.clone());
             }
-            news
+            is_changed
         });
     }
 

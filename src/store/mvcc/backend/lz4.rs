@@ -52,9 +52,9 @@ fn copy_literals(packed: &[u8], count: usize, block: &mut [u8], at: usize) -> Op
     let end = at.checked_add(count)?;
     if count <= SHORT
         && let Some(short) = packed.first_chunk::<SHORT>()
-        && let Some(room) = block.get_mut(at..).and_then(<[u8]>::first_chunk_mut::<SHORT>)
+        && let Some(target) = block.get_mut(at..).and_then(<[u8]>::first_chunk_mut::<SHORT>)
     {
-        *room = *short;
+        *target = *short;
     } else {
         block.get_mut(at..end)?.copy_from_slice(packed.get(..count)?);
     }
@@ -68,9 +68,9 @@ fn copy_match(block: &mut [u8], at: usize, offset: usize, count: usize) -> Optio
     if count <= SHORT
         && SHORT <= offset
         && let Some(&short) = block.get(from..).and_then(<[u8]>::first_chunk::<SHORT>)
-        && let Some(room) = block.get_mut(at..).and_then(<[u8]>::first_chunk_mut::<SHORT>)
+        && let Some(target) = block.get_mut(at..).and_then(<[u8]>::first_chunk_mut::<SHORT>)
     {
-        *room = short;
+        *target = short;
         return Some(end);
     }
     if offset == 1 {

@@ -37,8 +37,8 @@ const SNAPSHOT_MAGIC: [u8; 8] = *b"k3smap2\n";
 const RECORD_MAGIC: [u8; 8] = *b"k3sepo3\n";
 
 const FIXED_BYTES: usize = 40;
-const PLACE_BYTES: usize = 8;
-const CHANGE_BYTES: usize = 4 + PLACE_BYTES;
+const LOCATION_BYTES: usize = 8;
+const CHANGE_BYTES: usize = 4 + LOCATION_BYTES;
 /// The offset from which a part's checksum covers its bytes.
 const CHECKED_FROM: usize = 12;
 
@@ -121,20 +121,20 @@ pub struct Unreadable;
 pub fn encode_snapshot(id: u64, epoch: Epoch, places: &[BlockLocation]) -> Vec<u8> {
     let mut bytes = start(SNAPSHOT_MAGIC, places.len(), id, epoch.get(), [0, 0]);
     for place in places {
-        bytes.extend_from_slice(&encode_place(*place));
+        bytes.extend_from_slice(&encode_location(*place));
     }
     finish(bytes)
 }
 
-fn encode_place(place: BlockLocation) -> [u8; PLACE_BYTES] {
+fn encode_location(place: BlockLocation) -> [u8; LOCATION_BYTES] {
     let number = if place == BlockLocation::NONE { 0 } else { place.at << 3 | (place.len - 1) };
-    let mut bytes = [0; PLACE_BYTES];
+    let mut bytes = [0; LOCATION_BYTES];
     bytes[..4].copy_from_slice(&number.to_le_bytes());
     bytes[4..].copy_from_slice(&place.crc.to_le_bytes());
     bytes
 }
 
-fn decode_place(bytes: &[u8]) -> BlockLocation {
+fn decode_location(bytes: &[u8]) -> BlockLocation {
     match u32_at(bytes, 0) {
         0 => BlockLocation::NONE,
         number => BlockLocation { at: number >> 3, len: (number & 7) + 1, crc: u32_at(bytes, 4) },
@@ -163,7 +163,7 @@ impl MapRecord {
         let mut bytes = start(RECORD_MAGIC, self.changes.len(), id, self.epoch.get(), lens);
         for (block, place) in &self.changes {
             bytes.extend_from_slice(&block.to_le_bytes());
-            bytes.extend_from_slice(&encode_place(*place));
+            bytes.extend_from_slice(&encode_location(*place));
         }
         finish(bytes)
     }
@@ -173,7 +173,7 @@ impl MapRecord {
     fn decode(bytes: &[u8], id: u64) -> Option<(Self, usize)> {
         let part = Part::decode(bytes, RECORD_MAGIC, CHANGE_BYTES)?;
         let [floor, len] = part.lens;
-        let change = |item: &[u8]| (u32_at(item, 0), decode_place(&item[4..]));
+        let change = |item: &[u8]| (u32_at(item, 0), decode_location(&item[4..]));
         let changes: Vec<_> = part.items.chunks_exact(CHANGE_BYTES).map(change).collect();
         let sound = part.id == id
             && changes.iter().all(|(block, _)| *block < len)
@@ -186,12 +186,12 @@ impl MapRecord {
 impl Map {
     /// Reads one copy of the map of the file with this id.
     pub fn decode(bytes: &[u8], id: u64) -> Result<Self, Unreadable> {
-        let part = Part::decode(bytes, SNAPSHOT_MAGIC, PLACE_BYTES)
+        let part = Part::decode(bytes, SNAPSHOT_MAGIC, LOCATION_BYTES)
             .filter(|part| part.id == id)
             .ok_or(Unreadable)?;
         let mut map = Self {
             epoch: Epoch::new(part.number),
-            places: part.items.chunks_exact(PLACE_BYTES).map(decode_place).collect(),
+            places: part.items.chunks_exact(LOCATION_BYTES).map(decode_location).collect(),
             before: Vec::new(),
         };
         let mut at = part.padded;
@@ -206,10 +206,10 @@ impl Map {
         }
         // Only one record is written at a time. If a record of a later epoch follows, the missing
         // one is damaged rather than torn.
-        let goes_on = (at..bytes.len()).step_by(BLOCK_BYTES).any(|at| {
+        let continues = (at..bytes.len()).step_by(BLOCK_BYTES).any(|at| {
             MapRecord::decode(&bytes[at..], id).is_some_and(|(record, _)| map.epoch < record.epoch)
         });
-        if goes_on { Err(Unreadable) } else { Ok(map) }
+        if continues { Err(Unreadable) } else { Ok(map) }
     }
 }
 

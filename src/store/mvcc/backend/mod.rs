@@ -55,7 +55,7 @@
 //!
 //! A write that fails for lack of space loses nothing, because its data is still buffered. The
 //! worker reports that it is *starved* ([`FailureReports::starved`]), and retries every second and
-//! when space has been freed ([`Backend::room_made`]). Meanwhile reads and writes continue, but
+//! when space has been freed ([`Backend::space_freed`]). Meanwhile reads and writes continue, but
 //! nothing becomes durable, and [`Backend::wait_durable`] fails immediately. The backend fails only
 //! if the write buffer is also full and no space is freed within [`BackendOptions::starved_max`]
 //! attempts. An *fsync* that fails with "no space" is a permanent failure, because the kernel has
@@ -111,7 +111,7 @@ pub use failure::{
 pub use open::StateOpenError;
 
 use overlay::{BlockSource, Overlay};
-use read::{From, Miss};
+use read::{BlockReadError, From};
 use space::BLOCK_BYTES;
 
 /// The number of an epoch, which consists of all writes between two of redb's fsyncs. Numbers start
@@ -249,7 +249,7 @@ struct State {
     /// Whether a write is waiting for space in the write buffer.
     waiting: bool,
     /// The time until which the log gets a larger share of the card.
-    unhurried_until: Option<Instant>,
+    slow_until: Option<Instant>,
     /// Whether a task is waiting for the whole buffer to be written.
     is_hurried: bool,
     /// Whether redb has written nothing since its last fsync, so that its own buffer can absorb the
@@ -270,18 +270,18 @@ impl State {
 
     /// Returns whether another batch can be written without waiting. A checkpoint only moves redb's
     /// buffer into this one, so waiting for that data would stop all writes needlessly.
-    fn is_eased(&self, options: &BackendOptions) -> bool {
-        let has_room =
+    fn accepts_batch(&self, options: &BackendOptions) -> bool {
+        let has_space =
             self.overlay.held_bytes() + options.epoch_bytes_max <= options.held_bytes_max;
-        self.waiting_bytes() <= options.eased_bytes || (self.is_flushed && has_room)
+        self.waiting_bytes() <= options.eased_bytes || (self.is_flushed && has_space)
     }
 
     fn is_awaited(&self) -> bool {
         self.closing || self.retired || self.is_hurried
     }
 
-    fn has_time(&self, now: Instant) -> bool {
-        !self.is_awaited() && self.unhurried_until.is_some_and(|until| now < until)
+    fn is_slowed(&self, now: Instant) -> bool {
+        !self.is_awaited() && self.slow_until.is_some_and(|until| now < until)
     }
 }
 
@@ -295,7 +295,7 @@ struct Shared {
     /// Signalled when there may be work for the worker.
     work: Notify,
     /// Signalled when a full card may have free space again.
-    room: Notify,
+    space_available: Notify,
     progress: watch::Sender<Progress>,
     reports: FailureReports,
 }
@@ -328,9 +328,9 @@ impl Shared {
     /// Publishes that the card is full, or with `None` that it has space again.
     fn starve(&self, failure: Option<&BackendFailure>) {
         self.progress.send_if_modified(|progress| {
-            let news = progress.starved.is_some() != failure.is_some();
+            let is_changed = progress.starved.is_some() != failure.is_some();
             progress.starved = failure.cloned();
-            news
+            is_changed
         });
         self.reports.starve(failure.is_some());
     }
@@ -380,7 +380,7 @@ impl Backend {
 
     /// Slows the write-behind until `until`, giving the log a larger share of the card.
     pub fn take_time(&self, until: Instant) {
-        self.shared.lock().unhurried_until = Some(until);
+        self.shared.lock().slow_until = Some(until);
     }
 
     /// Ends any slowdown until the write buffer is empty, because a task is waiting for it.
@@ -424,7 +424,7 @@ impl Backend {
         self.shared.progress.send_modify(|progress| progress.durable = Epoch::new(u64::MAX));
         self.shared.drained.notify_all();
         self.shared.work.notify_one();
-        self.shared.room.notify_one();
+        self.shared.space_available.notify_one();
     }
 
     /// Stops the backend permanently. Every later call fails with `failure`.
@@ -438,8 +438,8 @@ impl Backend {
     }
 
     /// Retries a blocked write immediately, because space may have been freed on the card.
-    pub fn room_made(&self) {
-        self.shared.room.notify_one();
+    pub fn space_freed(&self) {
+        self.shared.space_available.notify_one();
     }
 
     fn wait_for(
@@ -448,10 +448,10 @@ impl Backend {
     ) -> impl Future<Output = Result<(), BackendFailure>> + Send + 'static {
         let mut progress = self.shared.progress.subscribe();
         async move {
-            let hopeless = |now: &Progress| now.stopped.clone().or_else(|| now.starved.clone());
-            match progress.wait_for(|now| done(now) || hopeless(now).is_some()).await {
+            let failure_of = |now: &Progress| now.stopped.clone().or_else(|| now.starved.clone());
+            match progress.wait_for(|now| done(now) || failure_of(now).is_some()).await {
                 Ok(now) if done(&now) => Ok(()),
-                Ok(now) => Err(hopeless(&now).unwrap_or(BackendFailure::Abandoned)),
+                Ok(now) => Err(failure_of(&now).unwrap_or(BackendFailure::Abandoned)),
                 Err(_) => Err(BackendFailure::Abandoned),
             }
         }
@@ -464,12 +464,12 @@ impl Backend {
         let (shared, mut progress) = (Arc::clone(&self.shared), self.shared.progress.subscribe());
         async move {
             loop {
-                let useless = {
+                let cannot_progress = {
                     let now = progress.borrow_and_update();
                     now.finished || now.starved.is_some() || now.stopped.is_some()
                 };
-                let is_eased = shared.lock().is_eased(&shared.options);
-                if useless || is_eased || progress.changed().await.is_err() {
+                let accepts_batch = shared.lock().accepts_batch(&shared.options);
+                if cannot_progress || accepts_batch || progress.changed().await.is_err() {
                     return;
                 }
             }
@@ -505,9 +505,9 @@ impl Backend {
             let out = &mut blocks[..BLOCK_BYTES * (end - next) as usize];
             match self.read_from(From::Card, next, out) {
                 Ok(Ok(())) => next = end,
-                Ok(Err(miss)) => {
-                    next += u32::try_from(miss.index).unwrap_or(u32::MAX) + 1;
-                    scrubbed.damaged.push(miss.failure);
+                Ok(Err(error)) => {
+                    next += u32::try_from(error.index).unwrap_or(u32::MAX) + 1;
+                    scrubbed.damaged.push(error.failure);
                 }
                 // The file was truncated in the meantime.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
@@ -536,26 +536,31 @@ impl Backend {
 
     fn read_blocks(&self, first: u32, out: &mut [u8]) -> io::Result<()> {
         let read = self.read_from(From::Cache, first, out)?;
-        read.map_err(|miss| {
-            self.shared.report(&miss.failure);
-            miss.failure.to_io()
+        read.map_err(|error| {
+            self.shared.report(&error.failure);
+            error.failure.to_io()
         })
     }
 
     /// Reads blocks into `out`. The inner error describes a block that is damaged or unreadable on
     /// the card.
-    fn read_from(&self, from: From, first: u32, out: &mut [u8]) -> io::Result<Result<(), Miss>> {
+    fn read_from(
+        &self,
+        from: From,
+        first: u32,
+        out: &mut [u8],
+    ) -> io::Result<Result<(), BlockReadError>> {
         loop {
             let plan = self.plan_read(first, out.len() / BLOCK_BYTES)?;
-            let Err(miss) = read::fill(&*self.shared.file, from, &plan, out) else {
+            let Err(error) = read::fill(&*self.shared.file, from, &plan, out) else {
                 return Ok(Ok(()));
             };
             // During the read, the block may have been rewritten and its old location reused. In
             // that case the plan was stale, and the block is not damaged.
-            let block = first + u32::try_from(miss.index).unwrap_or(u32::MAX);
+            let block = first + u32::try_from(error.index).unwrap_or(u32::MAX);
             let source = self.shared.lock().overlay.source(block);
-            if source == BlockSource::File(miss.place) {
-                return Ok(Err(miss));
+            if source == BlockSource::File(error.place) {
+                return Ok(Err(error));
             }
         }
     }
@@ -594,7 +599,7 @@ impl Backend {
     }
 
     fn hold(&self, first: u32, data: &[u8]) -> io::Result<()> {
-        let mut state = self.wait_for_room(data.len())?;
+        let mut state = self.wait_for_buffer(data.len())?;
         state.is_flushed = false;
         for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK_BYTES)) {
             state.overlay.write(block, bytes.into());
@@ -610,7 +615,7 @@ impl Backend {
 
     /// Waits until the write buffer has space for `bytes` more. This never waits if the worker has
     /// no thread of its own.
-    fn wait_for_room(&self, bytes: usize) -> io::Result<MutexGuard<'_, State>> {
+    fn wait_for_buffer(&self, bytes: usize) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.shared.lock();
         let mut waited = false;
         loop {
@@ -692,7 +697,7 @@ impl redb::StorageBackend for Backend {
         self.seal(&mut state);
         state.closing = true;
         self.shared.work.notify_one();
-        self.shared.room.notify_one();
+        self.shared.space_available.notify_one();
         while state.threaded && state.stopped.is_none() && !state.overlay.is_drained() {
             state = self.wait(state);
         }
@@ -745,12 +750,12 @@ mod tests {
         let (env, dir) = (k3s_server_base::env::host::env(), tempfile::tempdir().unwrap());
         let (backend, _drain) = Backend::open(&env, &dir.path().join("state"), options).unwrap();
         backend.set_len(space::offset_of(5)).unwrap();
-        let is_eased = || backend.eased().now_or_never().is_some();
+        let accepts_batch = || backend.eased().now_or_never().is_some();
         let before_and_after_a_barrier = [0, 1, 2, 3, 4].map(|block| {
             backend.write(space::offset_of(block), &[7; BLOCK_BYTES]).unwrap();
-            let before = is_eased();
+            let before = accepts_batch();
             backend.sync_data().unwrap();
-            (before, is_eased())
+            (before, accepts_batch())
         });
         let expected = [(true, true), (true, true), (false, true), (false, true), (false, false)];
         assert_eq!(before_and_after_a_barrier, expected);

@@ -23,7 +23,7 @@ use k3s_server_base::events::EventId;
 
 use super::map::{COPIES, Map, Root};
 use super::overlay::{BlockSource, Overlay};
-use super::read::{From, read_place};
+use super::read::{From, read_block};
 use super::space::{BLOCK_BYTES, FreeSpace, ZONE_BYTES, sector_offset, sectors_for, sectors_of};
 use super::{
     Backend, BackendOptions, BackendStats, FailureReports, Progress, Shared, State, WriteBehind,
@@ -62,7 +62,7 @@ struct Found {
     root_copy: usize,
     map: Map,
     /// The sectors that must not be reused until the worker has rewritten the map.
-    doubtful: Vec<Range<u32>>,
+    reserved_sectors: Vec<Range<u32>>,
 }
 
 /// Implements [`Backend::open`].
@@ -74,7 +74,7 @@ pub(super) fn open(
 ) -> Result<(Backend, WriteBehind), StateOpenError> {
     let how = if env.disk.exists(path)? { Open::Write } else { Open::Create };
     let file = env.disk.open(path, how)?;
-    let Found { root, root_copy, map, doubtful } = match find(&*file)? {
+    let Found { root, root_copy, map, reserved_sectors } = match find(&*file)? {
         Some(found) => found,
         None => {
             // This is also needed for an existing file, whose creator may have been killed before
@@ -85,19 +85,20 @@ pub(super) fn open(
                 // So that the first copy is written first.
                 root_copy: 1,
                 map: Map::default(),
-                doubtful: Vec::new(),
+                reserved_sectors: Vec::new(),
             }
         }
     };
     let roots = 0..sectors_for(COPIES * BLOCK_BYTES);
     let blocks = map.places.iter().map(|place| place.sectors()).filter(|place| !place.is_empty());
     let of_map = root.zones.iter().flatten().copied().map(sectors_of);
-    let in_use = [roots].into_iter().chain(blocks).chain(of_map).chain(doubtful.iter().cloned());
+    let in_use =
+        [roots].into_iter().chain(blocks).chain(of_map).chain(reserved_sectors.iter().cloned());
     let space = FreeSpace::new(in_use, options.spare_zones);
 
     let found = map.epoch;
     let mut overlay = Overlay::new(map.places, found);
-    if is_unborn(&*file, &overlay) {
+    if is_creation_incomplete(&*file, &overlay) {
         overlay.set_len(0);
     }
     let shared = shared(file, root.id, overlay, options, reports);
@@ -109,7 +110,7 @@ pub(super) fn open(
         root_copy,
         map_end: None,
         found,
-        doubtful,
+        reserved_sectors,
         finished: false,
     };
     Ok((Backend { shared }, drain))
@@ -117,13 +118,13 @@ pub(super) fn open(
 
 /// Returns whether the power failed while redb was creating the database. redb itself does not
 /// recover from that.
-fn is_unborn(file: &dyn DiskFile, overlay: &Overlay) -> bool {
+fn is_creation_incomplete(file: &dyn DiskFile, overlay: &Overlay) -> bool {
     let mut header = vec![0; BLOCK_BYTES];
     match overlay.source(0) {
         // An unreadable header is damage rather than an interrupted creation, and redb's first read
         // reports it.
         BlockSource::File(place) => {
-            read_place(file, From::Cache, place, &mut header).is_ok()
+            read_block(file, From::Cache, place, &mut header).is_ok()
                 && !header.starts_with(&REDB_MAGIC)
         }
         BlockSource::Zero => !overlay.is_empty(),
@@ -148,7 +149,7 @@ fn shared(
             closing: false,
             threaded: false,
             waiting: false,
-            unhurried_until: None,
+            slow_until: None,
             is_hurried: false,
             is_flushed: false,
             written_bytes: 0,
@@ -157,7 +158,7 @@ fn shared(
         }),
         drained: Condvar::new(),
         work: Notify::new(),
-        room: Notify::new(),
+        space_available: Notify::new(),
         progress: watch::Sender::new(Progress::default()),
         reports,
     })
@@ -188,9 +189,11 @@ fn find(file: &dyn DiskFile) -> Result<Option<Found>, StateOpenError> {
     // If the newest root is not on the card yet, a power cut leaves the older root, which needs its
     // map.
     let older = roots.into_iter().map(|(_, older)| older).filter(|older| *older != root);
-    let doubtful = older.flat_map(|older| older.zones.into_iter().flatten()).map(sectors_of);
-    let doubtful = doubtful.chain(map.before.iter().map(|place| place.sectors())).collect();
-    Ok(Some(Found { root, root_copy, map, doubtful }))
+    let reserved_sectors =
+        older.flat_map(|older| older.zones.into_iter().flatten()).map(sectors_of);
+    let reserved_sectors =
+        reserved_sectors.chain(map.before.iter().map(|place| place.sectors())).collect();
+    Ok(Some(Found { root, root_copy, map, reserved_sectors }))
 }
 
 /// Returns the newest copy of the map. A copy whose write was interrupted by a power cut is one

@@ -51,15 +51,15 @@ mod tests {
     #[test]
     fn block_comes_back_and_takes_as_many_sectors_as_it_has_to_say() {
         let (mut random, mut sizes) = (Random::new(7), Vec::new());
-        for said in [0, 1, 300, 600, 2_000, 3_500, 3_800, BLOCK_BYTES] {
-            let mut block = random.noise(said);
+        for content_bytes in [0, 1, 300, 600, 2_000, 3_500, 3_800, BLOCK_BYTES] {
+            let mut block = random.noise(content_bytes);
             block.resize(BLOCK_BYTES, 0);
             // The previous contents of the buffer do not matter.
             let mut packed = vec![9; 10_000];
             pack(&block, &mut packed);
             let mut found = vec![1; BLOCK_BYTES];
             assert!(unpack(&packed, &mut found));
-            assert!(found == block, "{said} bytes");
+            assert!(found == block, "{content_bytes} bytes");
             sizes.push(packed.len() / SECTOR_BYTES);
         }
         assert_eq!(sizes, [1, 1, 1, 2, 4, 7, 8, 8]);

@@ -34,7 +34,7 @@ impl From {
 
 /// A block that could not be read as planned.
 #[derive(Debug)]
-pub struct Miss {
+pub struct BlockReadError {
     /// The index of the block among those requested.
     pub index: usize,
     /// The block's location in the file.
@@ -86,7 +86,7 @@ pub fn read_packed(
 }
 
 /// Reads, verifies and decompresses one block.
-pub fn read_place(
+pub fn read_block(
     file: &dyn DiskFile,
     from: From,
     place: BlockLocation,
@@ -109,7 +109,7 @@ pub fn fill(
     from: From,
     plan: &[BlockSource],
     out: &mut [u8],
-) -> Result<(), Miss> {
+) -> Result<(), BlockReadError> {
     let mut index = 0;
     while index < plan.len() {
         let block = &mut out[index * BLOCK_BYTES..][..BLOCK_BYTES];
@@ -119,7 +119,7 @@ pub fn fill(
             BlockSource::File(_) => {
                 let run = run_of(&plan[index..]);
                 let blocks = out[index * BLOCK_BYTES..].chunks_exact_mut(BLOCK_BYTES);
-                fill_run(file, from, &run, blocks).map_err(|(nth, failure)| Miss {
+                fill_run(file, from, &run, blocks).map_err(|(nth, failure)| BlockReadError {
                     index: index + nth,
                     place: run[nth],
                     failure,
@@ -152,7 +152,7 @@ fn fill_run<'a>(
         let filled = match packed {
             Some(packed) => unpack(packed, *place, block),
             // If the combined read failed, read the block alone to find the bad one.
-            None => read_place(file, from, *place, block),
+            None => read_block(file, from, *place, block),
         };
         filled.map_err(|failure| (nth, failure))?;
     }

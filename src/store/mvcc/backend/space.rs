@@ -188,20 +188,20 @@ impl FreeSpace {
             return BTreeSet::new();
         }
         let open = self.open_zone();
-        let mut worth: Vec<(u32, u32)> = (0..self.zones())
+        let mut candidates: Vec<(u32, u32)> = (0..self.zones())
             .filter(|zone| open != Some(*zone) && !self.stuck.contains(zone))
             .map(|zone| (self.used[zone as usize], zone))
             // Relocating a fuller zone would write more than it frees.
             .filter(|(used, _)| (1..=ZONE_SECTORS * 3 / 4).contains(used))
             .collect();
-        worth.sort_unstable();
-        let mut room = 0;
+        candidates.sort_unstable();
+        let mut freed = 0;
         let enough = |(used, _): &(u32, u32)| {
-            let goes_on = room < over * ZONE_SECTORS as usize;
-            room += (ZONE_SECTORS - used) as usize;
-            goes_on
+            let continues = freed < over * ZONE_SECTORS as usize;
+            freed += (ZONE_SECTORS - used) as usize;
+            continues
         };
-        worth.into_iter().take_while(enough).map(|(_, zone)| zone).collect()
+        candidates.into_iter().take_while(enough).map(|(_, zone)| zone).collect()
     }
 }
 

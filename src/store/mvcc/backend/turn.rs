@@ -32,10 +32,11 @@ impl Turn {
     /// An unlimited turn, for data that is written in one go.
     pub(super) const ENDLESS: Self = Self { pause: Duration::ZERO, bytes: usize::MAX };
 
-    /// Returns the next turn for a backlog of `waiting_bytes`. With `has_time`, the turn is short
+    /// Returns the next turn for a backlog of `waiting_bytes`. With `is_slowed`, the turn is short
     /// unless the backlog is near its limit.
-    pub(super) fn new(options: &BackendOptions, waiting_bytes: usize, has_time: bool) -> Self {
-        if has_time && waiting_bytes < options.eased_bytes.saturating_sub(options.epoch_bytes_max) {
+    pub(super) fn new(options: &BackendOptions, waiting_bytes: usize, is_slowed: bool) -> Self {
+        if is_slowed && waiting_bytes < options.eased_bytes.saturating_sub(options.epoch_bytes_max)
+        {
             return Self { pause: options.pause, bytes: options.chunk_bytes };
         }
         let left = options.epoch_bytes_max.saturating_sub(waiting_bytes);
@@ -69,8 +70,8 @@ mod tests {
     use super::*;
 
     /// Returns the log's pause in milliseconds, and the state's turn in KiB.
-    fn shares(waiting_mib: usize, has_time: bool) -> (u128, usize) {
-        let turn = Turn::new(&BackendOptions::default(), waiting_mib << 20, has_time);
+    fn shares(waiting_mib: usize, is_slowed: bool) -> (u128, usize) {
+        let turn = Turn::new(&BackendOptions::default(), waiting_mib << 20, is_slowed);
         (turn.pause.as_millis(), turn.bytes >> 10)
     }
 
