@@ -202,7 +202,7 @@ mod tests {
     use crate::env::host;
 
     #[tokio::test(start_paused = true)]
-    async fn duty_ails_while_a_round_does_not_end_or_all_fail_and_never_while_it_waits() {
+    async fn task_is_reported_when_stuck_or_always_failing_but_never_while_idle() {
         let (duties, clock) = (TaskHealth::default(), host::env().clock);
         let (long, hour) = (Timings::usual().duty_patience, Duration::from_hours(1));
         let whys = || duties.ailing().into_iter().map(|one| one.why).collect::<Vec<_>>();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn duties_wake_together_and_none_later_than_it_asked() {
+    async fn tasks_wake_together_and_never_later_than_requested() {
         let (duties, clock) = (TaskHealth::default(), crate::env::host::env().clock);
         let begin = clock.now();
         let wakes = |work_ms, pause_ms| {

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_talk_in_the_newest_version_that_both_read() {
+    fn newest_common_version_is_chosen() {
         for (ours, theirs, expected) in [
             (1..=1, 1..=1, Some(1)),
             (1..=2, 1..=1, Some(1)),

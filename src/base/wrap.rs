@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_goes_on_below_the_beginning() {
+    fn continuation_lines_are_aligned_below_the_start_of_the_text() {
         let text = "word ".repeat(20);
         let hung = hanging("  fix: ", text.trim_end());
         assert_eq!(hung.lines().count(), 2);

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_learns_what_another_account_may_read() {
+    fn root_can_check_the_file_access_of_another_account() {
         let Some(nobody) = Account::named("nobody") else { return };
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");

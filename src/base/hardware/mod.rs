@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_card_below_a_partition_is_found_and_what_is_missing_names_the_file() {
+    fn card_below_a_partition_is_found_and_fixes_name_the_file() {
         let root = pi();
         let mount = mount::of(root.path(), Path::new("/var/lib/k3s-server")).unwrap();
         assert_eq!((mount.source.as_str(), mount.kind.as_str()), ("/dev/mmcblk0p2", "ext4"));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_what_the_kernel_has() {
+    fn total_memory_is_parsed_from_meminfo() {
         let pi = pi();
         assert_eq!(memory_bytes(pi.path()), None);
         let meminfo = "MemTotal:        3884388 kB\nMemFree:          102400 kB\n";

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_deepest_mount_counts_and_of_two_at_one_place_the_later() {
+    fn deepest_mount_is_chosen_and_a_later_one_hides_an_earlier_one() {
         let table = "1 0 8:1 / / rw,relatime - ext4 /dev/sda1 rw\n\
             2 1 179:3 / /var/lib\\040x rw,noatime shared:2 - ext4 /dev/mmcblk0p3 rw,commit=60\n\
             3 1 0:9 / /var rw - tmpfs tmpfs rw\n\

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_names_the_file_to_edit() {
+    fn fix_for_a_missing_prerequisite_names_the_file_to_edit() {
         let bare = Mount { kind: "ext4".to_owned(), point: "/".into(), ..Mount::default() };
         let good =
             Mount { options: vec!["noatime".to_owned(), "commit=60".to_owned()], ..bare.clone() };

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn collected_values_are_read_when_the_page_is_asked_for() {
+    fn collected_values_are_read_at_each_scrape() {
         let mut metrics = metrics();
         let log = std::sync::Arc::new(Log(Histogram::new(&MICROS)));
         metrics.collect(std::sync::Arc::clone(&log));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn handles_count_onto_the_page() {
+    fn updates_of_handles_appear_on_the_page() {
         let metrics = metrics();
         metrics.grpc.method("/etcdserverpb.KV/Range").unwrap().call().finish(0);
         metrics.network.client_sent_bytes.inc_by(5);

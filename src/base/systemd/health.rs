@@ -112,7 +112,7 @@ mod tests {
     /// Columns: phase, exit status, alive, and the result immediately, when steady, and at the
     /// timeout.
     #[test]
-    fn only_what_is_this_servers_own_counts_against_a_release() {
+    fn only_local_failures_count_against_a_release() {
         use StartupPhase::{Failed, Joining, Meeting, Opening, Ready, Settling, Stopping};
         let (healthy, broken) = (Some(true), Some(false));
         for (phase, exit, alive, at_once, steady, at_the_end) in [
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_for_others_becomes_well_and_silence_becomes_broken() {
+    async fn waiting_for_peers_is_healthy_and_no_report_is_broken() {
         let dir = tempfile::tempdir().unwrap();
         let silent = watch(dir.path(), &HostClock, Duration::from_secs(20)).await;
         assert!(matches!(silent, ReleaseHealth::Broken(_)), "{silent:?}");

@@ -159,8 +159,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn messages_arrive_as_systemd_spells_them() {
-        const TEST: &str = concat!(module_path!(), "::messages_arrive_as_systemd_spells_them");
+    fn messages_arrive_in_the_format_of_sd_notify() {
+        const TEST: &str = concat!(module_path!(), "::messages_arrive_in_the_format_of_sd_notify");
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
         notifier.ready();
         notifier.status("leader is pi-2");
@@ -199,9 +199,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn silent_notifier_says_nothing_and_a_deaf_manager_is_fine() {
+    fn silent_notifier_sends_nothing_and_send_errors_are_ignored() {
         const TEST: &str =
-            concat!(module_path!(), "::silent_notifier_says_nothing_and_a_deaf_manager_is_fine");
+            concat!(module_path!(), "::silent_notifier_sends_nothing_and_send_errors_are_ignored");
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
         Notifier::silent().ready();
         assert!(listener.drain().is_empty());
@@ -210,9 +210,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn without_a_socket_in_the_environment_nobody_listens() {
+    fn notifier_is_silent_without_a_socket_in_the_environment() {
         const TEST: &str =
-            concat!(module_path!(), "::without_a_socket_in_the_environment_nobody_listens");
+            concat!(module_path!(), "::notifier_is_silent_without_a_socket_in_the_environment");
         if !rerun::is_child(TEST) {
             rerun::pass(TEST, rerun::this_binary().env_remove("NOTIFY_SOCKET"));
             return;

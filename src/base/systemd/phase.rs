@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_can_be_read_back_and_names_a_living_process() {
+    fn published_phase_can_be_read_back_and_names_a_running_process() {
         let dir = tempfile::tempdir().unwrap();
         let phases = Phases::new(Some(dir.path().to_owned()));
         assert_eq!(PhaseReport::read(dir.path()), None);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_those_of_the_file() {
+    fn phase_names_match_the_serialised_form() {
         for phase in [
             StartupPhase::Opening,
             StartupPhase::Joining,
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_runtime_directory_nobody_is_told_and_nothing_fails() {
+    fn without_a_runtime_directory_nothing_is_written_and_nothing_fails() {
         let phases = Phases::new(None);
         phases.set(StartupPhase::Ready, "");
         assert_eq!(phases.watch().borrow().phase, StartupPhase::Ready);

@@ -38,9 +38,9 @@ mod tests {
     use crate::env::host::HostClock;
 
     #[tokio::test(start_paused = true)]
-    async fn time_is_asked_for_only_while_something_moves() {
+    async fn timeout_is_extended_only_while_there_is_progress() {
         const TEST: &str =
-            concat!(module_path!(), "::time_is_asked_for_only_while_something_moves");
+            concat!(module_path!(), "::timeout_is_extended_only_while_there_is_progress");
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
         let written = std::sync::Arc::new(AtomicU64::new(0));
         let amount = std::sync::Arc::clone(&written);

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_waits_is_woken() {
+    async fn waiting_task_is_woken_when_all_latches_are_set() {
         let (readiness, [api]) = Readiness::new(Notifier::silent(), ["port 2379"]);
         let waiter = tokio::spawn({
             let readiness = readiness.clone();

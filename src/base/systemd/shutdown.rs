@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_reason_is_kept_and_everyone_hears_it() {
+    async fn first_reason_is_kept_and_reaches_every_waiter() {
         let shutdown = Shutdown::new();
         let early = tokio::spawn({
             let shutdown = shutdown.clone();

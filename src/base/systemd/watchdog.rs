@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_of_half_the_interval_stops_the_feeding() {
+    fn stall_of_half_the_interval_stops_the_notifications() {
         let half = MINUTE / 2;
         let longer = half + Duration::from_millis(1);
         assert_eq!(classify(half, MINUTE, false), LoopState::Alive);
@@ -190,9 +190,11 @@ mod tests {
 
     /// tokio's paused clock moves to the next timer by itself, so the whole minute takes no time.
     #[tokio::test(start_paused = true)]
-    async fn dead_loop_is_fed_for_half_a_minute_and_then_no_more() {
-        const TEST: &str =
-            concat!(module_path!(), "::dead_loop_is_fed_for_half_a_minute_and_then_no_more");
+    async fn watchdog_is_notified_for_half_a_minute_after_the_loop_stops() {
+        const TEST: &str = concat!(
+            module_path!(),
+            "::watchdog_is_notified_for_half_a_minute_after_the_loop_stops"
+        );
         let Some((listener, notifier)) = Listener::in_child(TEST) else { return };
         let heartbeat = LoopHeartbeat::new(Arc::new(HostClock));
         let shutdown = Shutdown::new();

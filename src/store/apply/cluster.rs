@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_known_once() {
+    fn boot_with_a_known_epoch_is_rejected() {
         let mut machine = Machine::new();
         assert_eq!(done(&mut machine, boot(1)), reply_with(ReplyResult::Done));
         assert_eq!(done(&mut machine, boot(3)), reply_with(ReplyResult::Done));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_node_does_not_come_back() {
+    fn retired_node_cannot_boot_again() {
         let mut machine = Machine::new();
         done(&mut machine, boot(1));
         let reason = "removed by an operator".to_owned();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_recorded_once_and_changed_only_as_they_were_seen() {
+    fn flags_are_recorded_once_and_changed_only_by_compare_and_set() {
         let mut machine = Machine::new();
         let record =
             |flags: &'static [u8]| Change::RecordFlags(RecordFlags { flags: flags.into() });

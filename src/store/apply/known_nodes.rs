@@ -52,7 +52,7 @@ mod tests {
     use k3s_server_base::proto::node::{ClusterChange, Retire};
 
     #[tokio::test]
-    async fn follows_commands_and_snapshots_and_reads_nothing_in_between() {
+    async fn cache_is_reloaded_only_after_a_command_or_snapshot_changes_a_record() {
         let (mut machine, mut snapshot) = (Machine::new(), Vec::new());
         machine.store.dump(&mut snapshot).unwrap();
         let known = KnownNodes::new(machine.store.clone());

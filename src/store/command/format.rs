@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_gives_back_what_was_encoded() {
+    fn encoding_round_trips() {
         for command in samples() {
             assert_eq!(decode(&encode(&command, Class::Urgent, 1)), Ok(command));
         }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_bytes_are_refused_with_the_reason() {
+    fn invalid_bytes_are_rejected_with_the_reason() {
         assert_eq!(decode(&Bytes::new()), Err(DecodeError::Short(0)));
         assert_eq!(decode(&Bytes::from_static(&[2, 1, 0])), Err(DecodeError::Version { found: 2 }));
         assert_eq!(decode(&Bytes::from_static(&[1, 99, 0])), Err(DecodeError::Kind(99)));

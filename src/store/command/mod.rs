@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_sweeping_wherever_it_stands() {
+    fn range_anywhere_in_a_command_counts_as_touching_many_keys() {
         let around = |request| pb::TxnRequest {
             failure: vec![pb::RequestOp { request: Some(request) }],
             ..Default::default()

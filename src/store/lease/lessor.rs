@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_starts_the_time_again() {
+    fn renewal_restarts_the_ttl() {
         let start = Instant::now();
         let mut lessor = leader(start);
         lessor.granted(start, A, 10);
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn one_revocation_is_under_way_and_a_lost_one_is_tried_again() {
+    fn only_one_revocation_is_in_progress_and_a_lost_one_is_retried() {
         let start = Instant::now();
         let mut lessor = leader(start);
         lessor.granted(start, A, 10);
@@ -505,7 +505,7 @@ mod tests {
     /// its log. It must not keep the time of the older checkpoint, because the renewal promised the
     /// full TTL.
     #[test]
-    fn renewal_that_is_applied_after_the_start_gives_the_whole_time() {
+    fn renewal_applied_after_promotion_restores_the_full_ttl() {
         let start = Instant::now();
         let mut lessor = Lessor::new(LessorSettings::default());
         lessor.restore(start, [ReplicatedLease { id: A, ttl_secs: 400, checkpoint_secs: 100 }]);
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_waits_for_a_checkpoint_on_its_way_and_clears_what_may_have_been_written() {
+    fn renewal_waits_for_a_pending_checkpoint_and_clears_one_with_unknown_outcome() {
         let start = Instant::now();
         let mut lessor = leader(start);
         lessor.granted(start, A, 1_000);
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn granting_again_replaces_the_old_clock() {
+    fn granting_again_replaces_the_old_timer() {
         let start = Instant::now();
         let mut lessor = leader(start);
         lessor.granted(start, A, 10);

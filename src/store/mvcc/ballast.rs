@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn ballast_is_taken_only_where_there_is_plenty_of_room() {
+    fn ballast_is_allocated_only_with_ample_free_space() {
         use SpaceState::Enough;
         assert_eq!(
             steps(&[(127, 0, false), (128, 0, false)]),
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn ballast_is_given_back_on_a_full_card_and_does_not_flutter() {
+    fn ballast_is_released_on_a_full_card_and_does_not_flap() {
         use SpaceState::{Enough, Low};
         let life = [
             (96, 32, false),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn starving_store_gets_the_ballast_whatever_the_file_system_says() {
+    fn starved_store_releases_the_ballast_regardless_of_reported_free_space() {
         assert_eq!(
             steps(&[(1_000, 32, true), (1_000, 0, true)]),
             [(BallastStep::Release, SpaceState::Low), (BallastStep::Rest, SpaceState::Low)]

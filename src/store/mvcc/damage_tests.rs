@@ -62,7 +62,7 @@ fn find(file: &[u8], pattern: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn bit_flipped_on_a_resting_card_is_reported_once_with_its_place() {
+fn bit_flip_on_the_card_is_reported_once_with_its_offset() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state.redb");
     let open = || Store::open(&host::env(), &path, &options(DrainOn::Thread)).unwrap();
@@ -135,7 +135,7 @@ async fn bad_page_in_the_cache_is_read_again_from_the_card() {
 }
 
 #[tokio::test]
-async fn record_that_makes_no_sense_is_reported_by_readers_and_by_the_writer() {
+async fn invalid_record_is_reported_by_readers_and_by_the_writer() {
     for by_writer in [false, true] {
         let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
         let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
@@ -190,7 +190,7 @@ async fn damage_in_a_replaced_file_concerns_only_its_readers() {
 }
 
 #[tokio::test]
-async fn failure_of_the_new_file_is_told_to_who_asked_before_the_replacement() {
+async fn failure_of_the_new_file_reaches_subscribers_from_before_the_replacement() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");

@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_gives_back_what_was_encoded() {
+    fn encoding_round_trips() {
         assert_eq!(RevRecord::decode(AT, &encoded_rev()).unwrap(), rev());
         assert_eq!(CurRecord::decode(b"k", &cur().encode(b"k")).unwrap(), cur());
         let lease = LeaseValue { ttl_secs: 60, remaining_secs: 12 };
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_record_version_is_not_called_damage() {
+    fn newer_record_version_is_not_reported_as_damage() {
         let key = lease_key(5);
         let mut bytes = LeaseValue { ttl_secs: 1, remaining_secs: 2 }.encode(&key);
         bytes[0] = 2;

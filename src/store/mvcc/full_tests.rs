@@ -115,7 +115,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn starving_store_serves_and_holds_writes_until_there_is_room() {
+async fn starved_store_keeps_serving_and_buffers_writes_until_space_is_freed() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let store = open(&env);
@@ -147,7 +147,7 @@ async fn starving_store_serves_and_holds_writes_until_there_is_room() {
 /// Releasing the ballast needs an fsync, which is slow on a full card. Puts must already be
 /// rejected during that time.
 #[tokio::test(start_paused = true)]
-async fn puts_end_before_the_ballast_is_given_back() {
+async fn puts_are_rejected_before_the_ballast_is_released() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let mut file = Ballast::open(&env, ballast(), SIZES.ballast).unwrap();
@@ -166,7 +166,7 @@ async fn puts_end_before_the_ballast_is_given_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_is_noticed_without_being_told() {
+async fn freed_space_is_detected_without_a_notification() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = open(&disk.env());
     durable(&store).await.unwrap();
@@ -182,7 +182,7 @@ async fn room_is_noticed_without_being_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_on_a_full_card_does_not_wait_for_room() {
+async fn closing_on_a_full_card_does_not_wait_for_space() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let store = open(&env);
@@ -201,7 +201,7 @@ async fn closing_on_a_full_card_does_not_wait_for_room() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn defragmentation_without_room_changes_nothing() {
+async fn defragmentation_without_free_space_changes_nothing() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let store = open(&env);
@@ -223,7 +223,7 @@ async fn defragmentation_without_room_changes_nothing() {
 }
 
 #[test]
-fn start_on_a_full_card_gives_the_ballast_back_first() {
+fn start_on_a_full_card_releases_the_ballast_first() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let env = disk.env();
     let mut file = Ballast::open(&env, ballast(), SIZES.ballast).unwrap();

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_do_not_show() {
+    fn marks_do_not_depend_on_batching() {
         let revision = |index: u64| i64::try_from(index / 10 - 5).unwrap();
         let note = |marks: &mut Marks, indexes: std::ops::Range<u64>| {
             indexes.for_each(|index| marks.note(LogIndex::new(index), revision(index)));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_rows_are_none() {
+    fn truncated_row_is_rejected() {
         assert_eq!(Row::decode(&[0; 31]), None);
         assert_eq!(Row::decode(&[0; 33]), None);
     }

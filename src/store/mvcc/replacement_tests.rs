@@ -111,7 +111,7 @@ async fn reader_during_a_replacement_misses_no_write() {
 }
 
 #[tokio::test]
-async fn two_replacements_at_once_take_turns() {
+async fn concurrent_replacements_run_in_sequence() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");
@@ -124,7 +124,7 @@ async fn two_replacements_at_once_take_turns() {
 }
 
 #[tokio::test]
-async fn close_waits_for_readers_but_not_with_their_data() {
+async fn close_waits_for_readers_but_makes_the_data_durable_first() {
     let disk = FaultDisk::sparse(Path::new("db"), 64 * MIB);
     let store = Store::open(&disk.env(), &state(), &options(DrainOn::Task)).unwrap();
     put(&store, "a", b"1");

@@ -78,7 +78,7 @@ mod tests {
     use k3s_server_base::proto::mvccpb::KeyValue;
 
     #[test]
-    fn encoding_is_that_of_the_message() {
+    fn encoding_matches_the_protobuf_message() {
         let long = vec![b'v'; 70_000];
         for (key, value) in [("k", &long[..]), ("/registry/pods/a", b"x"), ("k", b""), ("", b"")] {
             for number in [0, 1, 127, 128, 1 << 40, i64::MAX, -1] {

@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_record_is_written_at_once_and_takes_everything_along() {
+    fn urgent_record_is_written_at_once_with_all_pending_records() {
         let start = Instant::now();
         let mut batcher = batcher();
         assert_eq!(batcher.step(start), WriterStep::Idle);
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_ride_along_never_cause_a_barrier_and_do_not_start_the_linger() {
+    fn ride_along_records_cause_no_fsync_and_do_not_start_the_linger() {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 10, Urgency::RideAlong);
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn flush_releases_what_only_rides_along() {
+    fn flush_writes_ride_along_records() {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.flush(start);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn record_appended_during_a_barrier_is_not_released_by_it() {
+    fn record_appended_during_an_fsync_is_not_covered_by_it() {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 10, Urgency::Urgent);
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_answered_with_others_is_waited_for_a_moment() {
+    fn batch_after_a_shared_fsync_waits_briefly_for_a_group_commit() {
         let start = Instant::now();
         let (took, moment) = (Duration::from_millis(8), Duration::from_millis(2));
         let mut batcher = batcher();
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn lone_client_and_whoever_comes_late_wait_for_nobody_and_a_flush_neither() {
+    fn single_client_late_record_and_flush_skip_the_group_commit() {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 1, Urgency::Urgent);
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn card_that_others_stand_in_for_waits_a_little_longer_for_their_word() {
+    fn backed_leader_waits_a_grace_period_for_the_commit() {
         let start = Instant::now();
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_have_waits_for_something_urgent_but_not_for_ever() {
+    fn committed_renewal_is_deferred_until_an_urgent_record_or_the_deadline() {
         let start = Instant::now();
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrives_while_the_word_is_on_its_way_waits_for_its_own() {
+    fn renewal_after_a_committed_one_waits_for_its_own_commit() {
         let start = Instant::now();
         let (late, word) = (start + LINGER, start + LINGER + GRACE / 2);
         let mut batcher = backed();
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn card_is_needed_at_once_when_the_others_are_no_majority_any_more() {
+    fn deferred_batch_is_written_at_once_when_the_followers_lose_their_majority() {
         let start = Instant::now();
         let mut batcher = backed();
         batcher.accepted(start, 10, Urgency::Lease);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn word_of_a_majority_that_may_need_this_card_changes_nothing() {
+    fn commit_defers_nothing_unless_the_followers_alone_are_a_majority() {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 10, Urgency::Lease);
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn stall_is_measured_from_the_start_of_the_running_barrier() {
+    fn stall_is_measured_from_the_start_of_the_running_fsync() {
         let start = Instant::now();
         let mut batcher = batcher();
         batcher.accepted(start, 10, Urgency::Urgent);

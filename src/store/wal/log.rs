@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_after_a_committed_entry_is_found_also_when_that_one_left_the_cache() {
+    fn entry_after_a_committed_one_is_found_even_if_that_one_was_evicted() {
         let start = Instant::now();
         let at = |index| start + Duration::from_secs(index);
         let mut view = View::new(HardState::default());
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn purged_runs_are_forgotten_and_with_them_their_segments() {
+    fn purging_drops_runs_and_releases_their_segments() {
         let frames: [(FrameAt, &[LogRecord]); 3] = [
             (at(1, 1), &[entry(1), entry(2)]),
             (at(2, 1), &[entry(3), entry(4)]),

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filling_makes_up_for_what_it_is_behind_the_writer() {
+    fn filler_writes_more_chunks_when_it_lags_behind_the_writer() {
         let chunk = CHUNK_BYTES as u64;
         for (left, due) in [
             (None, 0),

@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replaying_goes_on_behind_the_place_it_began() {
+    fn start_positions_are_ordered_by_segment_and_block() {
         let at = |segment, block| Start { segment: SegmentNo::new(segment), block };
         assert!(at(1, 5) < at(1, 6) && at(1, 6) < at(2, 0) && at(2, 0) < at(2, 1));
     }

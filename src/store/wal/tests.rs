@@ -71,7 +71,7 @@ fn barriers(bench: &Bench) -> u64 {
 }
 
 #[tokio::test]
-async fn isolated_write_is_one_block_and_one_barrier() {
+async fn isolated_write_is_one_block_and_one_fsync() {
     let bench = bench().await;
     let before = bench.disk.counters(&slot(0));
     bench.wal.append(vec![entry(1, 300)], Urgency::Urgent, |_| ()).unwrap();
@@ -84,7 +84,7 @@ async fn isolated_write_is_one_block_and_one_barrier() {
 }
 
 #[tokio::test]
-async fn lease_renewals_wait_for_company_and_anything_urgent_releases_them() {
+async fn lease_renewals_linger_until_an_urgent_record_releases_them() {
     let bench = bench().await;
     let start = barriers(&bench);
     bench.wal.append(vec![entry(1, 10)], Urgency::Lease, |_| ()).unwrap();
@@ -126,7 +126,7 @@ async fn fsyncs_per_minute(backed: bool) -> u64 {
 }
 
 #[tokio::test]
-async fn leader_whose_followers_write_needs_a_barrier_every_few_seconds() {
+async fn backed_leader_needs_only_one_fsync_every_few_seconds() {
     assert_eq!(fsyncs_per_minute(false).await, 120);
     // The fsync comes five seconds after the first commit, which comes a quarter of a second after
     // the first renewal.
@@ -134,7 +134,7 @@ async fn leader_whose_followers_write_needs_a_barrier_every_few_seconds() {
 }
 
 #[tokio::test]
-async fn vote_ends_what_a_leader_was_told_of_its_followers() {
+async fn vote_ends_the_deferral_of_renewals() {
     let bench = bench().await;
     bench.wal.set_backed(true);
     bench.wal.append(vec![LogRecord::Vote(Vote::default())], Urgency::Urgent, |_| ()).unwrap();
@@ -149,7 +149,7 @@ async fn vote_ends_what_a_leader_was_told_of_its_followers() {
 }
 
 #[tokio::test]
-async fn what_arrives_during_a_barrier_shares_the_next_one() {
+async fn records_that_arrive_during_an_fsync_share_the_next_one() {
     let bench = bench().await;
     let start = barriers(&bench);
     let clock = bench.clock.clone();
@@ -229,7 +229,7 @@ async fn steady_state_creates_renames_and_grows_nothing() {
 /// progress, or it would zero the slot. The test needs fsync delays, because the filler is
 /// otherwise asleep at that moment.
 #[tokio::test]
-async fn filler_keeps_away_from_the_slot_of_a_switch_under_way() {
+async fn filler_does_not_touch_the_slot_of_a_segment_switch_in_progress() {
     let disk = FaultDisk::with_dir(Path::new("/data"));
     let clock = ManualClock::new();
     let env = testkit::env(&disk, &clock, 1);
@@ -257,7 +257,7 @@ async fn filler_keeps_away_from_the_slot_of_a_switch_under_way() {
 }
 
 #[tokio::test]
-async fn slots_beyond_the_maximum_go_when_they_are_free() {
+async fn slots_beyond_the_maximum_are_removed_when_they_are_free() {
     let bench = bench().await;
     for index in 1..=100 {
         bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();
@@ -311,7 +311,7 @@ async fn entries_are_read_in_portions_from_memory_and_from_files() {
 }
 
 #[tokio::test]
-async fn refused_append_changes_nothing_and_calls_nobody() {
+async fn rejected_append_changes_nothing_and_runs_no_callback() {
     let bench = bench().await;
     let called = Arc::new(Mutex::new(0));
     let count = |called: &Arc<Mutex<i32>>| {
@@ -333,7 +333,7 @@ async fn refused_append_changes_nothing_and_calls_nobody() {
 }
 
 #[tokio::test]
-async fn more_than_a_frame_goes_out_in_several_and_is_acknowledged_as_a_whole() {
+async fn append_larger_than_a_frame_is_split_and_acknowledged_as_a_whole() {
     let bench = bench().await;
     let start = barriers(&bench);
     let mut noise = testkit::Random::new(9);
@@ -355,7 +355,7 @@ async fn more_than_a_frame_goes_out_in_several_and_is_acknowledged_as_a_whole() 
 }
 
 #[tokio::test]
-async fn closing_writes_what_lingers_and_refuses_what_comes_later() {
+async fn closing_writes_lingering_records_and_rejects_later_ones() {
     let bench = bench().await;
     bench.wal.append(vec![entry(1, 10)], Urgency::Lease, |_| ()).unwrap();
     bench.wal.append(vec![LogRecord::Committed(id(1))], Urgency::Lease, |_| ()).unwrap();
@@ -393,7 +393,7 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
 
 /// The log's fsyncs do not shorten the filler's pauses, and still no write waits for a slot.
 #[tokio::test]
-async fn filling_goes_as_fast_as_the_writer_however_long_its_pauses() {
+async fn filler_keeps_up_with_the_writer_however_long_its_pauses_are() {
     let fill_pause = Duration::from_secs(3600);
     let bench = bench_with(WalOptions { segment_bytes: 1 << 20, fill_pause, ..options() }).await;
     let write = async |indexes: std::ops::Range<u64>| {
@@ -424,7 +424,7 @@ async fn a_log_that_outgrows_its_slots_has_a_whole_segment_of_time_to_fill_the_n
 }
 
 #[tokio::test]
-async fn filling_ahead_that_fails_is_tried_again_when_nobody_waits() {
+async fn failed_preallocation_is_retried_while_no_write_waits_for_it() {
     let bench = bench().await;
     bench.disk.fail(Fault {
         nth: 1,
@@ -476,7 +476,7 @@ async fn writer_runs_on_threads_of_its_own() {
 }
 
 #[tokio::test]
-async fn durable_state_follows_the_barrier_and_not_the_append() {
+async fn durable_state_follows_the_fsync_and_not_the_append() {
     let bench = bench().await;
     bench.wal.append(vec![entry(1, 10)], Urgency::Lease, |_| ()).unwrap();
     settle().await;

@@ -88,7 +88,7 @@ fn created_comes_first_and_one_revision_is_one_message() {
 }
 
 #[test]
-fn what_is_applied_together_is_one_message_for_each_watcher() {
+fn revisions_applied_together_are_one_message_for_each_watcher() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
     core.create(stream, want(all(), 0), rev(1));
@@ -144,7 +144,7 @@ fn ids_count_from_zero_and_jump_over_ids_the_client_chose() {
 }
 
 #[test]
-fn bad_requests_are_refused_with_etcds_words() {
+fn invalid_requests_are_rejected_with_etcds_messages() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
     let span = |a: &str, b: &str| {
@@ -188,7 +188,7 @@ fn start_from_now_counts_from_the_store_even_if_the_hub_lags() {
 }
 
 #[test]
-fn past_start_asks_the_store_whether_it_is_compacted_and_the_ring_does_the_rest() {
+fn past_start_is_checked_against_the_store_and_then_served_from_the_ring() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
     for n in 2..=4 {
@@ -205,7 +205,7 @@ fn past_start_asks_the_store_whether_it_is_compacted_and_the_ring_does_the_rest(
 }
 
 #[test]
-fn older_past_is_asked_of_the_store_and_compaction_ends_the_watcher() {
+fn old_history_is_read_from_the_store_and_compaction_cancels_the_watcher() {
     let mut core = Core::new(rev(10), SMALL);
     let stream = core.open();
     core.create(stream, want(one("a"), 3), rev(10));
@@ -297,7 +297,7 @@ fn filters_drop_events_but_not_revisions() {
 }
 
 #[test]
-fn progress_is_answered_only_when_every_watcher_is_current() {
+fn progress_is_sent_only_when_every_watcher_is_current() {
     let mut core = Core::new(rev(10), SMALL);
     let stream = core.open();
     core.request_progress(stream);
@@ -326,7 +326,7 @@ fn progress_is_answered_only_when_every_watcher_is_current() {
 }
 
 #[test]
-fn progress_never_overtakes_events_the_client_has_not_got() {
+fn progress_never_overtakes_undelivered_events() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
     let options = WatcherOptions { progress_notify: true, ..WatcherOptions::default() };
@@ -366,7 +366,7 @@ fn periodic_progress_skips_watchers_that_had_events() {
 }
 
 #[test]
-fn cancel_answers_for_live_ids_only_and_frees_the_id() {
+fn cancel_is_confirmed_only_for_existing_ids_and_frees_the_id() {
     let mut core = Core::new(rev(1), SMALL);
     let stream = core.open();
     core.create(stream, Create { id: 7, ..want(one("a"), 0) }, rev(1));
@@ -379,7 +379,7 @@ fn cancel_answers_for_live_ids_only_and_frees_the_id() {
 }
 
 #[test]
-fn snapshot_sends_live_watchers_to_the_store_for_what_they_did_not_see() {
+fn live_watchers_read_skipped_revisions_from_the_store_after_a_snapshot() {
     let mut core = Core::new(rev(5), SMALL);
     let stream = core.open();
     core.create(stream, want(one("a"), 0), rev(5));

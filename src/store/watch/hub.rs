@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn message_stays_in_its_queue_until_there_is_room_for_it() {
+    async fn message_stays_in_its_queue_until_it_is_taken() {
         let hub = Hub::new(Revision::new(1), Limits::default());
         let stream = hub.open(List(Arc::new((2..=4).map(revision).collect())));
         assert!(stream.take(0).await.unwrap().is_empty());

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_agrees_with_asking_every_watcher() {
+    fn lookup_matches_a_linear_search() {
         for seed in 0..40 {
             println!("seed {seed}");
             let mut dice = Dice(seed * 1_000_003);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_is_asked_for_updates_and_deletes_but_not_for_creates() {
+    fn previous_value_is_looked_up_for_updates_and_deletes_but_not_for_creates() {
         let mut delete = event("c", 0, 0, 9);
         delete.r#type = EventType::Delete.into();
         let events = vec![event("a", 1, 9, 9), event("b", 1, 4, 9), delete];

@@ -21,7 +21,7 @@ fn path(name: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn only_what_a_barrier_covered_survives() {
+async fn only_synced_writes_survive() {
     let disk = disk();
     let file = synced(&disk, "a", b"old").await;
     file.write_at(b"new", 0).unwrap();
@@ -33,7 +33,7 @@ async fn only_what_a_barrier_covered_survives() {
 }
 
 #[tokio::test]
-async fn name_without_directory_barrier_is_lost() {
+async fn name_without_a_directory_fsync_is_lost() {
     let disk = disk();
     let file = disk.open(&path("a"), Open::Create).unwrap();
     file.write_at(b"x", 0).unwrap();
@@ -60,7 +60,7 @@ async fn removed_name_comes_back_and_renamed_file_keeps_its_old_name() {
 }
 
 #[tokio::test]
-async fn sectors_have_fates_of_their_own() {
+async fn each_sector_is_kept_or_lost_independently() {
     let disk = disk();
     let file = synced(&disk, "a", &[b'o'; 5 * SECTOR]).await;
     file.write_at(&[b'n'; 5 * SECTOR], 0).unwrap();
@@ -93,7 +93,7 @@ async fn prefix_cuts_at_the_byte() {
 }
 
 #[tokio::test]
-async fn failed_barrier_leaves_data_that_only_looks_clean() {
+async fn failed_fsync_leaves_data_that_only_looks_clean() {
     let disk = disk();
     let file = synced(&disk, "a", b"old").await;
     file.write_at(b"new", 0).unwrap();
@@ -121,7 +121,7 @@ async fn restart_keeps_the_page_cache_and_kills_handles() {
 }
 
 #[tokio::test]
-async fn lying_barrier_makes_nothing_durable() {
+async fn lying_fsync_makes_nothing_durable() {
     let disk = disk();
     let file = synced(&disk, "a", b"old").await;
     disk.set_lying(true);
@@ -132,7 +132,7 @@ async fn lying_barrier_makes_nothing_durable() {
 }
 
 #[tokio::test]
-async fn write_during_a_barrier_is_not_covered_by_it() {
+async fn write_during_an_fsync_is_not_covered_by_it() {
     let disk = disk();
     let file = synced(&disk, "a", b"..").await;
     let (release, released) = tokio::sync::oneshot::channel::<()>();
@@ -164,7 +164,7 @@ async fn full_card_refuses_growth_but_not_overwriting() {
 }
 
 #[tokio::test]
-async fn power_loss_keeps_the_write_it_struck_within_reach_of_the_card() {
+async fn write_interrupted_by_a_power_loss_may_still_reach_the_card() {
     let disk = disk();
     let file = synced(&disk, "a", b"old").await;
     disk.fail(Fault::power_loss(1));

@@ -241,7 +241,7 @@ fn compare_previous(read: &ReadTxn, model: &Model, events: &[RevisionEvents], co
 }
 
 #[test]
-fn store_answers_what_the_model_answers() {
+fn store_responses_match_the_model() {
     for seed in 1..=6 {
         run_against_model(seed, 1_500);
     }

@@ -81,7 +81,7 @@ fn first_write_is_revision_2_and_deleting_nothing_makes_no_revision() {
 }
 
 #[test]
-fn put_answers_the_previous_key_value_only_when_asked() {
+fn put_returns_the_previous_key_value_only_when_requested() {
     let mut machine = Machine::new();
     machine.put("a", "1");
     let old = machine.get("a");
@@ -128,7 +128,7 @@ fn ignore_lease_keeps_the_lease_and_a_plain_put_detaches_the_key() {
 }
 
 #[test]
-fn put_looks_for_the_lease_before_the_key_and_a_txn_for_the_key_before_the_lease() {
+fn put_checks_the_lease_first_and_a_txn_checks_the_key_first() {
     let mut machine = Machine::new();
     let request = pb::PutRequest { lease: 9, ignore_value: true, ..put_request("a", "") };
 
@@ -159,7 +159,7 @@ fn delete_range_deletes_in_key_order_in_one_revision() {
 }
 
 #[test]
-fn range_forms_of_etcd() {
+fn range_supports_all_key_range_forms_of_etcd() {
     let mut machine = Machine::new();
     for key in ["a", "b", "c"] {
         machine.put(key, key);
@@ -241,7 +241,7 @@ fn range_sorts_by_every_target_both_ways() {
 /// As observed on a real etcd, only an explicit order sorts the whole range before the limit
 /// applies.
 #[test]
-fn sort_without_an_order_sorts_only_what_the_limit_let_through() {
+fn sort_without_an_order_sorts_only_the_keys_within_the_limit() {
     let mut machine = Machine::new();
     for (key, value) in [("s1", "8"), ("s2", "7"), ("s3", "6"), ("s4", "5"), ("s1", "0")] {
         machine.put(key, value);
@@ -295,7 +295,7 @@ fn unknown_enum_values_in_a_range_sort_nothing() {
 }
 
 #[test]
-fn compare_knows_every_target_and_result() {
+fn compare_supports_every_target_and_result() {
     let mut machine = Machine::new();
     machine.reply(grant(7));
     machine.put("a", "0");
@@ -394,7 +394,7 @@ fn txn_takes_one_branch_and_makes_one_revision() {
 }
 
 #[test]
-fn operations_see_earlier_ones_and_inner_headers_say_the_revision() {
+fn operations_see_earlier_ones_and_inner_headers_carry_the_revision() {
     let mut machine = Machine::new();
     machine.put("a", "1");
     let ops = vec![
@@ -437,7 +437,7 @@ fn nested_branches_are_chosen_on_the_state_before_the_transaction() {
 }
 
 #[test]
-fn txn_is_refused_as_a_whole_for_the_first_thing_wrong_on_its_path() {
+fn txn_is_rejected_as_a_whole_at_the_first_invalid_operation() {
     let mut machine = Machine::new();
     machine.put("a", "1");
     machine.put("a", "2");
@@ -510,7 +510,7 @@ fn transactions_that_break_the_duplicate_rule_still_have_an_outcome() {
 /// The overlap check misses a delete without an end. etcd has the same gap, and crashes on this
 /// transaction.
 #[test]
-fn put_that_keeps_what_an_earlier_delete_takes_is_refused_with_nothing_done() {
+fn put_that_needs_a_key_deleted_earlier_in_the_txn_is_rejected_without_changes() {
     let mut machine = Machine::new();
     machine.reply(grant(7));
     for key in ["a", "b", "c"] {
@@ -563,7 +563,7 @@ impl ResponseBudget for Small {
 }
 
 #[test]
-fn answer_that_has_no_room_is_given_up_before_it_is_made() {
+fn response_over_its_budget_is_abandoned_before_it_is_built() {
     let mut machine = Machine::new();
     for number in 0..50 {
         machine.put(&format!("k{number:02}"), &"v".repeat(1_000));
@@ -597,7 +597,7 @@ fn answer_that_has_no_room_is_given_up_before_it_is_made() {
 }
 
 #[test]
-fn long_list_is_the_same_whoever_reads_its_halves() {
+fn long_list_is_the_same_when_encoded_on_two_threads() {
     let mut machine = Machine::new();
     let value = "v".repeat(3_000);
     let puts: Vec<_> = (0..1_001).map(|number| put(&format!("k{number:04}"), &value)).collect();
@@ -621,7 +621,7 @@ fn long_list_is_the_same_whoever_reads_its_halves() {
 }
 
 #[test]
-fn list_that_gets_too_long_ends_early_and_goes_on_behind_its_last_key() {
+fn oversized_list_ends_early_and_continues_after_its_last_key() {
     const HALF_MAX: usize = 20_000;
     let mut machine = Machine::new();
     // The large values are in the front half of the whole, then in the back half of what is left.
@@ -716,7 +716,7 @@ fn lease_revoke_deletes_its_keys_in_one_revision_and_without_keys_makes_none() {
 }
 
 #[test]
-fn lease_checkpoint_is_kept_and_passes_over_leases_that_are_gone() {
+fn lease_checkpoint_is_stored_and_skips_revoked_leases() {
     let mut machine = Machine::new();
     machine.reply(grant(7));
     let checkpoints = [7, 8].map(|id| pb::LeaseCheckpoint { id, remaining_ttl: 11 }).to_vec();

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_was_compressed_comes_back() {
+    fn compressed_blocks_round_trip() {
         let mut random = Random::new(7);
         for round in 0..2_000 {
             let block = block(&mut random, 1 + round * 2);

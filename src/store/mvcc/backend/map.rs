@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn record_torn_while_being_written_counts_as_not_there() {
+    fn torn_last_record_is_ignored() {
         let whole = file();
         for cut in (2 * BLOCK_BYTES..whole.len()).step_by(7) {
             let map = Map::decode(&whole[..cut], ID).unwrap();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_zone_held_before_is_ignored() {
+    fn previous_contents_of_a_zone_are_ignored() {
         let mut bytes = file();
         bytes.extend(record(4, &[(1, 99)]).encode(ID));
         bytes.extend(record(8, &[(1, 99)]).encode(ID + 1));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_record_with_a_later_one_behind_it_is_not_taken_for_a_torn_tail() {
+    fn damaged_record_before_a_valid_one_is_not_mistaken_for_a_torn_tail() {
         let mut bytes = file();
         bytes[BLOCK_BYTES + 30] ^= 1;
         assert_eq!(Map::decode(&bytes, ID), Err(Unreadable));
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_of_the_map_has_room_for_as_much_again_and_half_a_zone_at_least() {
+    fn map_reserves_its_own_size_and_at_least_half_a_zone_for_records() {
         assert_eq!(
             [1, 32, 33, 64, 65, 640].map(|blocks| zones_for(blocks * BLOCK_BYTES)),
             [1, 1, 2, 2, 3, 20].map(Some)

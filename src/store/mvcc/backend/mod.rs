@@ -737,7 +737,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_what_a_checkpoint_brought_while_redb_and_memory_have_room() {
+    fn checkpoint_backlog_does_not_block_writes_while_the_buffers_have_space() {
         use futures_util::FutureExt as _;
         use redb::StorageBackend as _;
 

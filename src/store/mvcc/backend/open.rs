@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_root_on_the_card_is_never_written_over_first() {
+    fn newest_durable_root_is_never_overwritten_first() {
         let mut cuts = 0;
         for (lives, barrier) in
             (1..=3).flat_map(|lives| (1..=8).map(move |barrier| (lives, barrier)))

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn durable_epoch_is_read_from_its_new_place_and_the_old_one_is_free() {
+    fn durable_epoch_is_read_from_its_new_location_and_frees_the_old_one() {
         let mut overlay = Overlay::new(vec![place(1)], Epoch::new(7));
         overlay.write(0, block(3));
         overlay.seal();
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_does_not_come_back_when_the_file_grows_again() {
+    fn truncated_blocks_do_not_reappear_when_the_file_grows_again() {
         let mut overlay = Overlay::new([1, 2, 3].map(place).to_vec(), Epoch::new(0));
         overlay.write(2, block(9));
         overlay.seal();
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn only_blocks_that_were_written_and_not_cut_off_count_as_filled() {
+    fn only_written_and_untruncated_blocks_count_as_filled() {
         let mut overlay =
             Overlay::new(vec![place(1), BlockLocation::NONE, place(3)], Epoch::new(0));
         assert_eq!(overlay.filled_blocks(), 2);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn cutting_gives_back_the_memory_of_what_is_cut() {
+    fn truncation_frees_the_buffered_blocks() {
         let mut overlay = Overlay::new(Vec::new(), Epoch::new(0));
         overlay.set_len(4);
         overlay.write(3, block(1));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn barrier_with_nothing_to_cover_closes_no_epoch() {
+    fn fsync_without_writes_seals_no_epoch() {
         let mut overlay = Overlay::new(vec![place(1)], Epoch::new(0));
         assert!(!overlay.seal());
         overlay.set_len(5);

@@ -49,7 +49,7 @@ mod tests {
     use k3s_server_base::testkit::Random;
 
     #[test]
-    fn block_comes_back_and_takes_as_many_sectors_as_it_has_to_say() {
+    fn block_round_trips_and_its_stored_size_follows_its_content() {
         let (mut random, mut sizes) = (Random::new(7), Vec::new());
         for content_bytes in [0, 1, 300, 600, 2_000, 3_500, 3_800, BLOCK_BYTES] {
             let mut block = random.noise(content_bytes);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_bytes_are_rejected() {
         let mut block = vec![0; BLOCK_BYTES];
         assert!(!unpack(&[], &mut block));
         assert!(!unpack(&[0xff; SECTOR_BYTES], &mut block));

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn block_is_in_one_zone_and_the_next_epoch_in_other_blocks_of_the_card() {
+    fn block_never_spans_zones_and_epochs_share_no_card_block() {
         let mut space = FreeSpace::new([ROOTS], 8);
         assert_eq!([space.take(3), space.take(1)], [16, 19]);
         space.settle();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_start_it_goes_on_behind_the_last_place_in_use() {
+    fn allocation_resumes_after_the_last_used_sector() {
         let mut space = FreeSpace::new([ROOTS, 560..563, 24..30], 8);
         assert_eq!(space.take(1), 568);
     }

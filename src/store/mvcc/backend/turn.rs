@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_states_share_grows_with_what_waits_but_not_with_what_a_checkpoint_brings() {
+    fn turn_grows_with_the_backlog_except_in_the_range_of_a_checkpoint() {
         assert_eq!(
             [0, 2, 4, 13, 20, 1_000].map(|mib| shares(mib, false)),
             [(20, 80), (10, 240), (0, 400), (0, 400), (0, 1_520), (0, 2_560)]
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn log_has_most_of_the_card_while_there_is_time_and_memory() {
+    fn log_gets_most_of_the_card_while_the_state_is_slowed_and_has_buffer_space() {
         assert_eq!([0, 19, 20].map(|mib| shares(mib, true)), [(20, 32), (20, 32), (0, 1_520)]);
     }
 }

@@ -45,7 +45,7 @@ fn compaction_refuses_what_is_compacted_or_not_written_yet() {
 }
 
 #[test]
-fn key_recreated_after_a_compacted_tombstone_has_no_past() {
+fn key_recreated_after_a_compacted_tombstone_has_no_history() {
     let Fixture { store, .. } = history();
     compact(&store, 6).unwrap();
     put(&store, "b", "again");
@@ -120,7 +120,7 @@ fn size_in_use_returns_to_nothing_when_everything_is_deleted_and_compacted() {
 
 /// The file's length would be twice that at times, because redb extends it long before it is full.
 #[test]
-fn size_is_what_was_stored_with_little_more_and_shrinks_when_what_was_deleted_is_given_back() {
+fn total_size_tracks_the_stored_data_and_shrinks_after_defragmentation() {
     const VALUE: usize = 500_000;
     let Fixture { store, dir: _dir } = fixture();
     let mut random = Random::new(4);

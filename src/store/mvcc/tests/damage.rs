@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn file_of_a_newer_release_is_refused_and_not_called_damaged() {
+fn file_of_a_newer_release_is_rejected_but_not_reported_as_damaged() {
     let Fixture { store, dir } = history();
     store
         .write(|txn| {
@@ -20,7 +20,7 @@ fn file_of_a_newer_release_is_refused_and_not_called_damaged() {
 }
 
 #[test]
-fn file_that_is_no_state_file_gives_an_error() {
+fn file_that_is_not_a_state_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(path(&dir), vec![0x5a; 8192]).unwrap();
 

@@ -4,7 +4,7 @@ use super::*;
 
 /// The numbers were returned by a real etcd for the same requests.
 #[test]
-fn hash_kv_is_the_number_that_etcd_gives_once_it_is_compacted_there() {
+fn hash_kv_equals_that_of_an_etcd_compacted_at_the_same_revision() {
     let empty = fixture();
     let Fixture { store, .. } = history();
     let hash = |store: &Store| store.read().unwrap().hash_kv(None).unwrap().unwrap();
@@ -18,7 +18,7 @@ fn hash_kv_is_the_number_that_etcd_gives_once_it_is_compacted_there() {
 
 /// The stores have compacted in steps, at once, partly, and not at all.
 #[test]
-fn stores_hash_alike_whenever_and_in_whatever_steps_they_compacted() {
+fn hash_kv_does_not_depend_on_when_or_how_a_store_compacted() {
     let stores: [Fixture; 4] = std::array::from_fn(|_| fixture());
     let mut random = Random::new(3);
     for at in 2..=60 {

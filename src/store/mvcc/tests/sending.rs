@@ -120,7 +120,7 @@ fn units(store: &Store) -> Vec<Bytes> {
 }
 
 #[test]
-fn snapshot_is_sent_and_received_unit_by_unit_while_both_stores_go_on() {
+fn snapshot_is_transferred_unit_by_unit_while_both_stores_accept_writes() {
     let (source, target) = (big_history(), history());
     let whole = dump(&source.store);
     let units = units(&source.store);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn empty_store_is_at_revision_1_and_belongs_to_nobody() {
+fn empty_store_is_at_revision_1_and_has_no_cluster_id() {
     let read = fixture().store.read().unwrap();
 
     assert_eq!(read.revision(), revision(1));
@@ -39,7 +39,7 @@ fn put_counts_versions_and_a_deletion_ends_the_generation() {
 }
 
 #[test]
-fn reader_keeps_its_moment_while_the_writer_goes_on() {
+fn reader_keeps_its_view_while_the_writer_continues() {
     let Fixture { store, .. } = history();
     let before = store.read().unwrap();
 
@@ -104,7 +104,7 @@ fn lazy_writes_are_read_at_once_and_leave_the_same_state_as_others() {
 }
 
 #[test]
-fn a_failed_write_takes_no_lazy_one_with_it() {
+fn failed_write_does_not_roll_back_earlier_lazy_writes() {
     let Fixture { store, .. } = history();
     put_lazily(&store, "a", "kept");
     let failed: Result<(), _> = store.write(|_| Err(StoreError::Engine("on purpose".to_owned())));
@@ -193,7 +193,7 @@ fn leases_alarms_and_meta_survive_a_reopen() {
 }
 
 #[test]
-fn store_and_readers_may_go_to_any_thread() {
+fn store_and_readers_can_be_sent_between_threads() {
     const fn shared<T: Send + Sync>() {}
     shared::<Store>();
     shared::<ReadTxn>();

@@ -155,7 +155,7 @@ fn version_1_slot_headers_never_change() {
 }
 
 #[test]
-fn decoding_gives_back_what_was_encoded() {
+fn encoding_round_trips() {
     let (bytes, crc) = sealed(&samples());
     let (header, records) = decode_frame(&bytes).unwrap();
     assert_eq!(records, samples());
@@ -208,7 +208,7 @@ fn every_flipped_bit_of_a_frame_is_noticed() {
 }
 
 #[test]
-fn every_cut_frame_is_noticed() {
+fn every_truncated_frame_is_detected() {
     let (bytes, _) = sealed(&samples());
     let header = FrameHeader::decode(&bytes).unwrap();
     for len in 0..FRAME_HEADER_BYTES + header.payload_bytes {
@@ -218,7 +218,7 @@ fn every_cut_frame_is_noticed() {
 
 /// Invalid data with correct checksums, which a bug or an attacker could write, is rejected.
 #[test]
-fn nonsense_with_valid_checksums_is_refused_without_large_allocations() {
+fn invalid_data_with_valid_checksums_is_rejected_without_large_allocations() {
     let mut random = Random::new(11);
     for round in 0..20_000 {
         let mut bytes = vec![0; FRAME_HEADER_BYTES + random.index(200)];
@@ -261,7 +261,7 @@ fn record_counts_must_match() {
 }
 
 #[test]
-fn newer_versions_are_named() {
+fn error_for_a_newer_format_names_its_version() {
     let mut block = vec![0; BLOCK];
     SlotHeader::Segment(segment_header()).encode(&mut block);
     block[8] = 2;
