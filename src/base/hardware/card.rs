@@ -54,7 +54,7 @@ pub struct Card {
     pub name: Option<String>,
     /// The card identification (CID), which is unique.
     pub identity: Option<String>,
-    /// The capacity.
+    /// The capacity of the device in bytes.
     pub bytes: Option<u64>,
     /// The lower and upper bound of the used lifetime in percent, for the more worn of the device's
     /// two memory areas.

@@ -27,7 +27,7 @@ pub enum Weight {
 /// A prerequisite that is not met.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// The importance.
+    /// Whether the prerequisite is required or only advised.
     pub weight: Weight,
     /// The description of the problem.
     pub what: String,

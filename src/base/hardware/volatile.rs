@@ -29,6 +29,8 @@ fn is_in_memory(mount: &Mount) -> bool {
     matches!(mount.kind.as_str(), "tmpfs" | "ramfs") || mount.source.starts_with("/dev/zram")
 }
 
+/// Returns whether a mount is stored in memory, either itself or through an overlay.
+///
 /// The path of an overlay's upper directory is that of the mount namespace that created it, such as
 /// the initramfs or a container's host. An overlay reports the size of its upper file system, so
 /// the size confirms which file system that is.

@@ -295,7 +295,7 @@ impl MethodMetrics {
 
 impl MethodLabels {
     fn with_code(&self, code: u16) -> CodeLabels {
-        // The protocol says that an undefined code counts as Unknown.
+        // In gRPC, an undefined code counts as Unknown.
         let grpc_code = CODES.get(usize::from(code)).copied().unwrap_or("Unknown");
         CodeLabels {
             grpc_type: self.grpc_type,

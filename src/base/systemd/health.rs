@@ -129,11 +129,11 @@ mod tests {
             (Failed, Some(1), false, None, None, broken),
         ] {
             let seen = report(phase, exit);
-            let look = |steady, up| is_healthy(evaluate(Some(&seen), alive, steady, up));
-            assert_eq!(look(Duration::ZERO, false), at_once, "{phase:?} at once");
-            assert_eq!(look(STEADY, false), steady, "{phase:?} steady");
+            let result_at = |steady, up| is_healthy(evaluate(Some(&seen), alive, steady, up));
+            assert_eq!(result_at(Duration::ZERO, false), at_once, "{phase:?} at once");
+            assert_eq!(result_at(STEADY, false), steady, "{phase:?} steady");
             let expected = at_the_end;
-            assert_eq!(look(STEADY, true), expected, "{phase:?} when time is up");
+            assert_eq!(result_at(STEADY, true), expected, "{phase:?} when time is up");
         }
         assert_eq!(evaluate(None, false, STEADY, false), None);
         assert_eq!(is_healthy(evaluate(None, false, STEADY, true)), broken);

@@ -1,4 +1,4 @@
-//! A clock that advances only when a test tells it to.
+//! A clock whose time changes only when a test advances it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};

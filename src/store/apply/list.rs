@@ -115,7 +115,7 @@ fn encode(
         let fits = if keys_only {
             add(&StoredValue { key, value: &[], entry })?
         } else {
-            view.look(key, entry, add)??
+            view.with_value(key, entry, add)??
         };
         if !fits {
             return Ok(Encoded { pieces, keys });

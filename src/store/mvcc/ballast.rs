@@ -286,12 +286,13 @@ impl SpaceGuard {
                     }
                 }
             }
+            // Add jitter. Servers that started together would otherwise write their chunks at the
+            // same time, which delays a quorum and therefore clients.
+            let interval = self.env.entropy.about(CHECK_INTERVAL).min(CHECK_INTERVAL);
             tokio::select! {
                 // The channel closes with the store, which the next iteration detects.
                 _ = starved.changed() => {}
-                // Add jitter. Servers that started together would otherwise write their chunks at
-                // the same time, which delays a quorum and therefore clients.
-                () = self.env.clock.sleep(self.env.entropy.about(CHECK_INTERVAL).min(CHECK_INTERVAL)) => {}
+                () = self.env.clock.sleep(interval) => {}
             }
         }
     }

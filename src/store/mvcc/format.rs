@@ -76,7 +76,7 @@ impl Table {
 /// The position of one change in history: its revision and its index within the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RevisionPosition {
-    /// The revision.
+    /// The revision of the transaction that made the change.
     pub main: i64,
     /// The zero-based index of the change within its revision.
     pub sub: u32,

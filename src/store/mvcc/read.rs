@@ -77,14 +77,14 @@ impl ReadTxn {
     }
 
     /// Calls `show` with the stored value of `entry`, without copying it out of its page.
-    pub fn look<T>(
+    pub fn with_value<T>(
         &self,
         key: &[u8],
         entry: &KeyEntry,
         show: impl FnOnce(&StoredValue<'_>) -> T,
     ) -> Result<T, StoreError> {
         let show = |record: &RevRecord<'_>| show(&StoredValue { key, value: record.value, entry });
-        self.checked(|| self.keys().look(key, entry, show))
+        self.checked(|| self.keys().with_value(key, entry, show))
     }
 
     /// Returns the change in the range's key count between `since` and `until`. Returns `None` if

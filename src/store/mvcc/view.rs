@@ -233,11 +233,11 @@ where
     }
 
     pub(super) fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError> {
-        self.look(key, entry, |record| key_value(entry.at.main, record))
+        self.with_value(key, entry, |record| key_value(entry.at.main, record))
     }
 
     /// Calls `show` with the record of `entry`, without copying it out of its page.
-    pub(super) fn look<T>(
+    pub(super) fn with_value<T>(
         &self,
         key: &[u8],
         entry: &KeyEntry,

@@ -214,7 +214,7 @@ pub enum Defect {
         /// The kernel's error number.
         code: i32,
     },
-    /// The file is shorter than its header says.
+    /// The file is shorter than its header declares.
     #[error("file is {found} bytes, expected {expected}")]
     FileLength {
         /// The actual length of the file.

@@ -2,8 +2,8 @@
 //!
 //! `format` validates the bytes, and `recovery` decides what a missing or bad frame means.
 //!
-//! A read that fails or returns invalid data is retried past the page cache ([`read_with_retry`]), because
-//! only the cache may be corrupt. It counts as a defect only if the retry fails too.
+//! A read that fails or returns invalid data is retried past the page cache ([`read_with_retry`]),
+//! because only the cache may be corrupt. It counts as a defect only if the retry fails too.
 
 use std::io;
 use std::path::{Path, PathBuf};
