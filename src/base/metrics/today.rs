@@ -1,8 +1,8 @@
 //! Counts the bytes that this process has written to the card since midnight (UTC).
 //!
 //! Card wear is measured in bytes per day, but the process counts from its start. Periodic calls of
-//! [`Today::look`] therefore record the total at midnight. Bytes that were written before the first
-//! call count towards the day of that call.
+//! [`Today::look`] therefore record the total at midnight. Any bytes that were written before
+//! the first call count towards the day of that call.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
