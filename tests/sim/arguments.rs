@@ -1,4 +1,4 @@
-//! What can be asked for on the command line.
+//! The command line of the simulator.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -7,17 +7,17 @@ use std::time::Duration;
 use crate::jobs::{Life, What};
 
 pub(crate) const HELP: &str = "\
-usage: sim [NAME...]                        the quick part, or what has NAME in its name
-       sim --seeds A..B [--seconds N]       these seeds, B excluded
+usage: sim [NAME...]                        the quick suite, or its tests whose names contain NAME
+       sim --seeds A..B [--seconds N]       the seeds from A up to but excluding B
        sim --mutants [--seeds A..B]         every planted fault (feature `mutants`)
-       sim --replay SEED|NAME [--seconds N] one run, its trace on stderr
+       sim --replay SEED|NAME [--seconds N] one run, with its trace on stderr
 
-  --seconds N     simulated seconds of trouble per run
-  --case-dir DIR  the trace of every failing run is written there
-  --jobs N        runs at a time; as many as there are cores
-  --mutant NAME   with --replay: with this fault planted";
+  --seconds N     simulated seconds of fault injection per run
+  --case-dir DIR  write the trace of every failing run to DIR
+  --jobs N        number of parallel runs (default: the number of cores)
+  --mutant NAME   with --replay, activate this planted fault";
 
-/// What to do.
+/// The action that the command line selects.
 #[derive(Clone, Debug)]
 pub(crate) enum Task {
     Help,
@@ -25,11 +25,11 @@ pub(crate) enum Task {
     Tests(Vec<String>),
     Seeds(Range<u64>),
     Mutants,
-    /// One run in this process.
+    /// Executes a single run in this process.
     One(Life),
 }
 
-/// What the command line asks the simulator for.
+/// The parsed command line.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) task: Task,
@@ -41,7 +41,8 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Reads the arguments; those that `cargo test -- …` gives to every test binary are understood or passed over.
+    /// Parses the arguments. The options that `cargo test -- …` passes to every test binary are
+    /// accepted, and most of them are ignored.
     pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self, String> {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
         let mut request = Self {

@@ -1,4 +1,5 @@
-//! What is run: the quick part, ranges of seeds, and every planted fault until a run sees it.
+//! Batches of runs: the quick suite, a range of seeds, or every planted fault until a run detects
+//! it.
 
 use std::io::Write as _;
 use std::ops::Range;
@@ -10,14 +11,14 @@ use crate::arguments::Request;
 use crate::jobs::{self, DURATION, Ended, Life, What};
 use crate::{mutants, scenarios};
 
-/// The quick part: so many seeds, for so long each.
+/// The seeds of the quick suite. Each runs for [`QUICK`] of simulated time.
 const QUICK_SEEDS: Range<u64> = 0..24;
 const QUICK: Duration = Duration::from_secs(20);
 
-/// Seeds that are run twice, to see that they are the same run.
+/// The seeds that run twice, to check that the simulation is deterministic.
 const TWICE: Range<u64> = 1000..1003;
 
-/// Runs after which a planted fault counts as not seen.
+/// The seeds that are tried before a planted fault counts as undetected.
 const MUTANT_SEEDS: Range<u64> = 0..50;
 const MUTANT_SEEDS_FIRST: u64 = 8;
 const MUTANT: Duration = Duration::from_secs(60);
@@ -25,12 +26,13 @@ const MUTANT: Duration = Duration::from_secs(60);
 const SAME_SEED: &str = "the_same_seed_is_the_same_run";
 const SEEDS: &str = "seeds_find_nothing";
 
-/// Everything in the quick part.
+/// Returns the names of all tests in the quick suite.
 pub(crate) fn names() -> Vec<&'static str> {
     [SAME_SEED, SEEDS].into_iter().chain(scenarios::NAMES.iter().copied()).collect()
 }
 
-/// The quick part, or what of it has one of the filters in its name.
+/// Runs the tests of the quick suite whose names contain one of `filters`, or all of them if there
+/// is no filter.
 pub(crate) fn tests(request: &Request, filters: &[String]) -> ExitCode {
     let wanted =
         |name: &&str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
@@ -53,13 +55,14 @@ fn of_seeds(seeds: Range<u64>, duration: Option<Duration>) -> Vec<Life> {
     seeds.map(|seed| Life::new(What::Seed(seed), duration)).collect()
 }
 
-/// A range of seeds.
+/// Runs a range of seeds.
 pub(crate) fn seeds(request: &Request, seeds: Range<u64>) -> ExitCode {
     let lives = of_seeds(seeds, Some(request.duration.unwrap_or(DURATION)));
     if run_all(request, lives, false) == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs them, tells about every failure, and sums up. How many failed.
+/// Executes `runs`, prints every failure, and returns the number of failures. With `by_name`, each
+/// passed run is printed too; otherwise progress and a summary are printed.
 fn run_all(request: &Request, lives: Vec<Life>, by_name: bool) -> usize {
     if lives.is_empty() {
         return 0;
@@ -93,7 +96,7 @@ fn tell(request: &Request, ended: &Ended) {
         println!("  {}: {error}", dir.display());
         return;
     }
-    // The same run once more, now with its trace.
+    // Repeat the failed run to record its trace.
     let again = jobs::elsewhere(&ended.life, Some(&trace));
     println!("  trace: {} ({})", trace.display(), again.output.lines().next().unwrap_or_default());
 }
@@ -102,7 +105,7 @@ fn sum_up(ended: &[Ended], took: Duration, jobs: usize) {
     let sum = |name: &str| ended.iter().filter_map(|one| one.number(name)).sum::<u64>();
     let seconds = Duration::from_millis(sum("simulated")).as_secs_f64();
     println!(
-        "{} runs, {:.2} simulated hours in {:.0} s ({:.0} times as fast, {jobs} at a time)",
+        "{} runs, {:.2} simulated hours in {:.0} s ({:.0} times real time, {jobs} at a time)",
         ended.len(),
         seconds / 3600.0,
         took.as_secs_f64(),
@@ -131,7 +134,7 @@ fn run_twice(request: &Request) -> usize {
             || fingerprints[0].is_none()
             || fingerprints[0] != fingerprints[1]
         {
-            println!("{SAME_SEED} ... FAILED: seed {seed} ran as {fingerprints:?}");
+            println!("{SAME_SEED} ... FAILED: the fingerprints of seed {seed} are {fingerprints:?}");
             failed = 1;
         }
     }
@@ -141,7 +144,7 @@ fn run_twice(request: &Request) -> usize {
     failed
 }
 
-/// Plants every fault, and runs seeds until one sees it.
+/// Plants each fault in turn, and runs seeds and scenarios until one of them detects it.
 pub(crate) fn mutants(request: &Request) -> ExitCode {
     let names = mutants::names();
     if names.is_empty() {
@@ -152,7 +155,8 @@ pub(crate) fn mutants(request: &Request) -> ExitCode {
     let mut missed = Vec::new();
     for name in names {
         let duration = Some(request.duration.unwrap_or(MUTANT));
-        // Most faults are seen by any seed, the others by the scenario that was written for them.
+        // Any seed detects most faults. The other faults need the scenario that was written for
+        // them.
         let few = seeds.end.min(seeds.start.saturating_add(MUTANT_SEEDS_FIRST));
         let known =
             scenarios::NAMES.iter().map(|name| Life::new(What::Scenario((*name).to_owned()), None));
@@ -164,24 +168,24 @@ pub(crate) fn mutants(request: &Request) -> ExitCode {
         let ended = jobs::all(lives, request.jobs, |one| one.passed);
         match ended.iter().find(|one| !one.passed) {
             Some(one) => println!(
-                "{name}: seen by {} ({} runs, {:.0} s): {}",
+                "{name}: detected by {} ({} runs, {:.0} s): {}",
                 one.life.what,
                 ended.len(),
                 begin.elapsed().as_secs_f64(),
                 short(one.violation())
             ),
             None => {
-                println!("{name}: NOT SEEN in {} runs", ended.len());
+                println!("{name}: NOT DETECTED in {} runs", ended.len());
                 missed.push(name);
             }
         }
         std::io::stdout().flush().ok();
     }
     if missed.is_empty() {
-        println!("every planted fault was seen");
+        println!("every planted fault was detected");
         return ExitCode::SUCCESS;
     }
-    println!("not seen: {}", missed.join(", "));
+    println!("not detected: {}", missed.join(", "));
     ExitCode::FAILURE
 }
 

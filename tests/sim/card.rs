@@ -1,14 +1,15 @@
-//! A machine's SD card: the fault-injecting disk, with an observer that reads the log's frames as they pass.
+//! A simulated SD card: a fault-injecting disk with an observer that decodes the frames of the WAL.
 //!
-//! The observer decodes every frame that is written to a log file and counts it as durable when the
-//! fsync after it has returned. So "is this promise on the card?" is answered by the card, whatever
-//! the code above believes.
+//! The observer decodes every frame that is written to a log file, and counts it as durable when
+//! the following fsync has returned. The checks therefore learn what is durable from the card, and
+//! do not depend on the code under test.
 //!
 //! # Invariants
 //!
-//! - What a power cut leaves is the durable frames and some prefix of those written after them; anything else that is found is a
-//!   violation.
-//! - Handles of a crashed incarnation change nothing: the disk refuses them, and nothing they tried is counted.
+//! - A power cut leaves the durable frames and some prefix of the frames written after them. Any
+//!   other content is a violation.
+//! - The file handles of a crashed process change nothing. The disk rejects their operations, and
+//!   the observer ignores them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,28 +25,28 @@ use k3s_server::wal::{LogRecord, inspect};
 
 use crate::log_model::{Held, LogModel, rank};
 
-/// Called with the records of every frame that has become durable, and the log as it is after them. The card is locked
-/// meanwhile, so it must not be asked anything.
+/// A callback that receives the records of each frame that has become durable, and the resulting
+/// log. The card is locked during the call, so the callback must not access the card.
 pub(crate) type OnDurable = Arc<dyn Fn(&[LogRecord], &LogModel) + Send + Sync>;
 
-/// A simulated card. Clones share it.
+/// A simulated SD card. Clones refer to the same card.
 #[derive(Clone)]
 pub(crate) struct Card {
     disk: FaultDisk,
     log: Arc<Mutex<Log>>,
     speed: Arc<Mutex<Speed>>,
     on_durable: OnDurable,
-    /// Counts crashes.
+    /// The number of restarts of the disk. A restart invalidates all earlier mounts.
     life: Arc<Mutex<u64>>,
 }
 
 #[derive(Default)]
 struct Log {
     durable: LogModel,
-    /// The lowest entry in the last durable frame, and whether there was a vote in it.
+    /// The index of the first entry in the last durable frame.
     last_frame: Option<u64>,
     last_frame_votes: bool,
-    /// Written, in order; not covered by an fsync.
+    /// The frames that are written but not yet covered by an fsync, in order.
     written: Vec<Written>,
     count: u64,
 }
@@ -56,11 +57,11 @@ struct Written {
     records: Vec<LogRecord>,
 }
 
-/// How long fsyncs take.
+/// The model of the card's fsync latency.
 struct Speed {
     random: Random,
     typical: Duration,
-    /// Nothing returns before.
+    /// The time before which no fsync returns.
     stalled_until: tokio::time::Instant,
 }
 
@@ -69,7 +70,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Card {
-    /// An empty card.
+    /// Creates an empty card whose fsyncs take `typical` on average.
     pub(crate) fn new(
         dir: &Path,
         random: Random,
@@ -91,54 +92,56 @@ impl Card {
         card
     }
 
-    /// The disk beneath, for faults.
+    /// Returns the underlying disk, for injecting faults.
     pub(crate) fn disk(&self) -> &FaultDisk {
         &self.disk
     }
 
-    /// The power went at some write, and is not back.
+    /// Returns whether an injected power loss has occurred and the power has not yet been restored.
     pub(crate) fn has_no_power(&self) -> bool {
         self.disk.has_failed() && self.disk.exists(Path::new("/")).is_err()
     }
 
-    /// What is durable now.
+    /// Calls `inspect` with the part of the log that is currently durable.
     pub(crate) fn durable<T>(&self, look: impl FnOnce(&LogModel) -> T) -> T {
         look(&lock(&self.log).durable)
     }
 
-    /// fsyncs take this long on average from now on.
+    /// Sets the average duration of an fsync.
     pub(crate) fn set_typical(&self, typical: Duration) {
         lock(&self.speed).typical = typical;
     }
 
-    /// No fsync returns for this long.
+    /// Blocks all fsyncs for `duration`.
     pub(crate) fn stall(&self, duration: Duration) {
         let until = tokio::time::Instant::now() + duration;
         let mut speed = lock(&self.speed);
         speed.stalled_until = speed.stalled_until.max(until);
     }
 
-    /// The power goes and comes back, and nothing that no fsync has covered is there.
+    /// Cuts and restores the power. Every write that no fsync has covered is lost.
     pub(crate) fn power_cut_losing_everything(&self) {
         self.disk.power_cut(|_| Fate::LOST);
         lock(&self.speed).stalled_until = tokio::time::Instant::now();
         self.arm();
     }
 
-    /// The power goes and comes back. What no fsync has covered is lost, there, or half there.
+    /// Cuts and restores the power. Each write that no fsync has covered is lost, kept or torn at
+    /// random.
     pub(crate) fn power_cut(&self, random_fate: Random) {
         self.disk.power_cut(random(random_fate));
         lock(&self.speed).stalled_until = tokio::time::Instant::now();
         self.arm();
     }
 
-    /// The process dies; the kernel lives on.
+    /// Simulates the death of the process. The kernel keeps running, so unsynced writes survive.
     pub(crate) fn kill(&self) {
         self.disk.restart();
         self.arm();
     }
 
-    /// Finds out which of the frames under way are there after a crash. An error says what else was found.
+    /// Determines which of the unsynced frames have survived a crash. Returns an error if the log
+    /// is not the durable frames plus a prefix of the unsynced ones.
     pub(crate) fn settle(&self, wal: &Path, power_lost: bool) -> Result<(), String> {
         let found = read_log(&self.disk, wal)?;
         let mut log = lock(&self.log);
@@ -152,8 +155,8 @@ impl Card {
         }
         let Some(settled) = settled else {
             return Err(format!(
-                "the log after a crash is none of the {} that may be there: found vote {:?} and entries {:?} to {:?}, \
-                 durable were vote {:?} and entries to {:?}",
+                "the log after a crash matches none of the {} possible states: found vote {:?} \
+                 and entries {:?} to {:?}, but vote {:?} and entries up to {:?} were durable",
                 log.written.len() + 1,
                 found.vote,
                 found.purged,
@@ -162,7 +165,7 @@ impl Card {
                 log.durable.last(),
             ));
         };
-        // Without a power cut everything is found, and still no fsync has covered it.
+        // Without a power cut, all frames are readable, but they are not durable yet.
         if power_lost {
             log.durable = settled;
             log.written.clear();
@@ -170,7 +173,7 @@ impl Card {
         Ok(())
     }
 
-    /// One bit of the log flips. False if there is no log yet.
+    /// Flips a random bit of the log. Returns false if there is no log yet.
     pub(crate) fn rot(&self, wal: &Path, random: &mut Random) -> bool {
         let slots = self.disk.list(wal).unwrap_or_default();
         if slots.is_empty() {
@@ -187,8 +190,9 @@ impl Card {
         true
     }
 
-    /// After a bit has flipped: `Ok(false)` if the log is known to be damaged, `Ok(true)` if it can be used, which it can if
-    /// nothing is missing but what was in the last frame. An error says what was silently forgotten.
+    /// Checks the log after a bit flip. Returns `Ok(false)` if reading the log reports the damage,
+    /// and `Ok(true)` if the log is usable because at most its last frame is missing. Returns an
+    /// error if more than that was lost silently.
     pub(crate) fn settle_rotten(&self, wal: &Path) -> Result<bool, String> {
         let Ok(found) = read_log(&self.disk, wal) else { return Ok(false) };
         let mut log = lock(&self.log);
@@ -198,13 +202,14 @@ impl Card {
         let last_frame = log.last_frame.unwrap_or(u64::MAX);
         if missing.is_some_and(|missing| missing < last_frame) {
             return Err(format!(
-                "a damaged log was taken for torn: entry {missing:?} of {:?} is missing, the last frame began at {last_frame}",
+                "a damaged log was treated as a torn tail: entry {missing:?} of {:?} is \
+                 missing, but the last frame began at {last_frame}",
                 log.durable.last()
             ));
         }
         if found.vote.map(rank) < log.durable.vote.map(rank) && !log.last_frame_votes {
             return Err(format!(
-                "a damaged log forgot its vote {:?} for {:?}",
+                "a damaged log lost its vote {:?} and now has {:?}",
                 log.durable.vote, found.vote
             ));
         }
@@ -213,13 +218,14 @@ impl Card {
         Ok(true)
     }
 
-    /// The card is overwritten with an older image of itself.
+    /// Overwrites the card with an older image.
     pub(crate) fn put_back(&self, image: &FaultDisk) {
         self.disk.put_back(image);
         self.arm();
     }
 
-    /// Takes the log as it is found, after an image was put back or damage was done on purpose.
+    /// Resets the model to the log that is on the disk. Call this after restoring an image or after
+    /// deliberate damage.
     pub(crate) fn accept(&self, wal: &Path) -> Result<(), String> {
         let found = read_log(&self.disk, wal)?;
         let mut log = lock(&self.log);
@@ -228,24 +234,25 @@ impl Card {
         Ok(())
     }
 
-    /// A copy of the whole card as it would be found after pulling it out now.
+    /// Returns a copy of the card's durable contents, as if the card were pulled out now.
     pub(crate) fn image(&self) -> FaultDisk {
         let copy = self.disk.fork();
         copy.power_cut(|_| Fate::LOST);
         copy
     }
 
-    /// A snapshot that covers everything up to `last` is durable on this node, wherever its log ends.
+    /// Records that a snapshot up to `last` is durable on this node, regardless of where its log
+    /// ends.
     pub(crate) fn covered(&self, last: LogId) {
         lock(&self.log).durable.apply(&LogRecord::Purge(last));
     }
 
-    /// The card, for a process that starts now.
+    /// Mounts the card for a process that starts now.
     pub(crate) fn mount(&self) -> Mounted {
         Mounted { card: self.clone(), life: *lock(&self.life) }
     }
 
-    /// The disk has been restarted: its latency is to be set again, and it is no longer mounted.
+    /// Invalidates all mounts and installs the fsync latency again, after a restart of the disk.
     fn arm(&self) {
         *lock(&self.life) += 1;
         let speed = Arc::clone(&self.speed);
@@ -279,7 +286,8 @@ impl Card {
         else {
             return;
         };
-        // Frames are chained: an older one in another file is repeated in a newer one, or was never under way.
+        // Frames are chained, so an older frame in another file was either repeated in a newer
+        // frame or never in flight.
         let frames: Vec<Written> =
             log.written.extract_if(.., |frame| frame.number <= newest).collect();
         for frame in frames.iter().filter(|frame| mine(frame)) {
@@ -313,7 +321,8 @@ impl Speed {
 }
 
 fn agrees(expected: &LogModel, found: &LogModel) -> bool {
-    // What was purged may be remembered or not where nothing depends on it: the snapshot that covers it is in the state.
+    // The logs may disagree about purged entries, because the state holds the snapshot that covers
+    // them.
     let first = expected.purged.max(found.purged).map_or(0, |purged| purged.index.get() + 1);
     expected.vote == found.vote && expected.entries.range(first..).eq(found.entries.range(first..))
 }
@@ -336,8 +345,8 @@ fn read_log(disk: &FaultDisk, wal: &Path) -> Result<LogModel, String> {
     Ok(model)
 }
 
-/// The card as one run of the process sees it: when that has ended, nothing can be opened or
-/// changed any more, also not by a task that was not stopped.
+/// The card as mounted by one process. After that process has ended, nothing can be opened or
+/// changed through this mount, even by a task that is still running.
 #[derive(Clone)]
 pub(crate) struct Mounted {
     card: Card,
@@ -396,7 +405,7 @@ impl Disk for Mounted {
     }
 }
 
-/// An open file of the log.
+/// An open log file whose writes and fsyncs are reported to the observer.
 struct LogFile {
     card: Card,
     file: Arc<dyn DiskFile>,
@@ -417,7 +426,8 @@ impl DiskFile for LogFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let had_failed = self.card.disk.has_failed();
         let written = self.file.write_at(bytes, offset);
-        // A write during which the power goes may have reached the card; nothing works from then on.
+        // A write that is interrupted by a power loss may have reached the card. Every later
+        // operation fails.
         let power_went = || !had_failed && self.card.disk.has_failed() && self.file.len().is_err();
         if written.is_ok() || power_went() {
             self.card.wrote(&self.path, bytes);
@@ -437,8 +447,8 @@ impl DiskFile for LogFile {
         Box::pin(async move {
             let upto = lock(&self.card.log).count;
             let synced = self.file.sync().await;
-            // An fsync that was cut off by a crash says nothing about what is on the card; one that
-            // failed does.
+            // A failed fsync means that its frames are lost. An fsync that a crash has interrupted
+            // leaves their fate open.
             let cut_off = synced.is_err() && self.file.len().is_err();
             if !cut_off {
                 self.card.synced(&self.path, upto, synced.is_ok());

@@ -1,4 +1,5 @@
-//! Clients: they put, compare and swap, delete and read through any node, and write down what they were answered.
+//! Simulated clients, which put, compare-and-swap, delete and read through any node, and record the
+//! responses in the history.
 
 use std::time::Duration;
 
@@ -15,35 +16,36 @@ use crate::history::{Contents, History, Saw};
 use crate::machine::Live;
 use crate::world::{World, trace};
 
-/// A client's patience: etcd's request timeout is of this order.
+/// The timeout of a client request. etcd's request timeout is of the same order.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const KEYS: u64 = 8;
 
-/// One client.
+/// A client that sends random requests to random nodes.
 pub(crate) struct Client {
     pub(crate) number: u64,
     pub(crate) world: World,
     pub(crate) cluster: Cluster,
     pub(crate) history: History,
     pub(crate) random: Random,
-    /// It renews leases and does nothing urgent, like an idle cluster.
+    /// Whether the client only writes Kubernetes leases, as in an idle cluster.
     pub(crate) renews: bool,
-    /// Mean pause between two calls.
+    /// The mean interval between two requests.
     pub(crate) pause: Duration,
 }
 
-/// Even ones are ordinary; odd ones are leases of Kubernetes, whose writes may wait for company.
+/// Returns the key with this number. Odd numbers are Kubernetes leases, whose writes may linger to
+/// share an fsync.
 fn key(number: u64) -> Bytes {
     let kind = if number.is_multiple_of(2) { "pods" } else { "leases" };
     Bytes::from(format!("/registry/{kind}/k{number}"))
 }
 
 impl Client {
-    /// Calls until it is dropped.
+    /// Sends requests until the future is dropped.
     pub(crate) async fn run(mut self) {
         let mut calls = 0;
-        // What it saw last, to compare with.
+        // The result of the last read, which supplies the expected values for compare-and-swap.
         let mut known = Contents::new();
         loop {
             let pause = u64::try_from(self.pause.as_micros()).unwrap_or(0);
@@ -87,12 +89,13 @@ impl Client {
     }
 }
 
-/// Writes one value that no other client writes, and says when it was acknowledged.
+/// Writes the unique value `tag` to an ordinary key, records the call and returns its result.
 pub(crate) async fn write_once(live: &Live, history: &History, tag: Bytes) -> Result<Saw, String> {
     write_one(live, history, key(0), tag).await
 }
 
-/// The same for a lease, which may wait for company.
+/// Writes the unique value `tag` to a Kubernetes lease, records the call and returns its result.
+/// The write may linger.
 pub(crate) async fn renew_once(live: &Live, history: &History, tag: Bytes) -> Result<Saw, String> {
     write_one(live, history, key(1), tag).await
 }
@@ -108,7 +111,7 @@ async fn write_one(live: &Live, history: &History, key: Bytes, tag: Bytes) -> Re
     Ok(saw)
 }
 
-/// Reads everything once.
+/// Reads all keys, records the call and returns its result.
 pub(crate) async fn read_once(live: &Live, history: &History) -> Result<Saw, String> {
     let began = history.begin(None);
     let saw = tokio::select! {
@@ -137,9 +140,9 @@ async fn ask(live: &Live, command: Option<Command>, key: Bytes, expected: Option
                     Saw::Swapped { key, expected, revision }
                 }
                 Ok(Reply::Txn(_)) if swaps => Saw::Differed { key, expected, revision },
-                // Refused by the state machine: nothing was changed.
+                // The state machine rejected the command, so nothing was changed.
                 Err(_) => Saw::Refused,
-                Ok(other) => unreachable!("{other:?} in answer to what a client asked"),
+                Ok(other) => unreachable!("unexpected response to a client request: {other:?}"),
             }
         }
         Err(ProposeError::NoLeader | ProposeError::TooManyRequests) => Saw::Refused,
@@ -181,7 +184,8 @@ fn delete(key: &Bytes) -> Command {
     Command::DeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
 }
 
-/// Writes if the key has the expected value, or none if none is expected.
+/// Builds a transaction that writes `value` if the key has the `expected` value. `None` expects the
+/// key to be absent.
 fn swap(key: &Bytes, expected: Option<&Bytes>, value: &Bytes) -> Command {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let (target, union) = match expected {

@@ -1,4 +1,4 @@
-//! All machines of a run, and what an operator does with them: adding members, removing them,
+//! The machines of a run, and the operator's actions on them: adding members, removing members and
 //! waiting for a leader.
 
 use std::collections::BTreeMap;
@@ -17,13 +17,13 @@ use crate::oracle::Oracle;
 use crate::promises::Promises;
 use crate::world::{World, trace};
 
-/// How often a task that waits looks again.
+/// The interval at which a waiting task checks its condition.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// How long one change of members may take.
+/// The timeout of one membership change.
 const CHANGE: Duration = Duration::from_secs(5);
 
-/// The simulated machines. Clones share them.
+/// The set of simulated machines. Clones refer to the same set.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) around: Surroundings,
@@ -38,7 +38,7 @@ struct Machines {
 }
 
 impl Cluster {
-    /// Without machines yet.
+    /// Creates a cluster without machines.
     pub(crate) fn new(
         world: World,
         raft: k3s_server::raft::NodeOptions,
@@ -51,7 +51,8 @@ impl Cluster {
         Self { around, machines: Arc::default(), typical_sync }
     }
 
-    /// A new machine with an empty card, switched off. The first bootstraps the cluster.
+    /// Adds a machine that is switched off and has an empty card. The first machine bootstraps the
+    /// cluster.
     pub(crate) fn add_machine(&self) -> Machine {
         let mut machines = self.lock();
         machines.next_id += 1;
@@ -61,7 +62,7 @@ impl Cluster {
         machine
     }
 
-    /// The members, as the node that knows the newest tells a joiner.
+    /// Returns the membership that the most up-to-date node would send to a joining node.
     fn contacts(&self) -> Option<StoredMembership> {
         let newest = self.statuses().into_iter().max_by_key(|status| status.applied)?;
         if newest.members.is_empty() {
@@ -79,7 +80,7 @@ impl Cluster {
         Some(StoredMembership { log_id: None, membership: Some(membership) })
     }
 
-    /// Takes a machine away for ever.
+    /// Stops a machine and removes it from the simulation permanently.
     pub(crate) fn discard(&self, id: NodeId) {
         let machine = self.lock().by_id.remove(&id.get());
         if let Some(machine) = machine {
@@ -87,23 +88,26 @@ impl Cluster {
         }
     }
 
-    /// A machine does not count as one of the cluster any more. It may still be switched on.
+    /// Excludes a machine from the cluster's list without stopping it. The machine can still be
+    /// started.
     pub(crate) fn put_away(&self, machine: &Machine) -> Machine {
         self.lock().by_id.remove(&machine.id.get());
         machine.clone()
     }
 
-    /// Reverses [`Cluster::put_away`].
+    /// Adds a machine that [`Cluster::put_away`] has excluded to the list again.
     pub(crate) fn put_back(&self, machine: &Machine) {
         self.lock().by_id.insert(machine.id.get(), machine.clone());
     }
 
-    /// The leader's state, if its members are committed. Until then one that leaves may be needed.
+    /// Returns the leader's status if its membership is committed. Until then, a member that is
+    /// leaving may still be needed.
     pub(crate) fn settled(&self) -> Option<Status> {
         Some(self.leader()?.node.status()).filter(|status| status.settled)
     }
 
-    /// Takes a machine away that was removed, or never got in. True if it did.
+    /// Discards a machine that was removed from the membership or never joined. Returns whether the
+    /// machine was discarded.
     pub(crate) fn discard_unless_member(&self, id: NodeId) -> bool {
         let Some(status) = self.settled() else { return false };
         let member = status.member(id).is_some();
@@ -113,7 +117,7 @@ impl Cluster {
         !member
     }
 
-    /// All machines, by id.
+    /// Returns all machines, ordered by id.
     pub(crate) fn machines(&self) -> Vec<Machine> {
         self.lock().by_id.values().cloned().collect()
     }
@@ -126,18 +130,18 @@ impl Cluster {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Some node that runs.
+    /// Returns a random running node.
     pub(crate) fn any_live(&self, random: &mut Random) -> Option<Live> {
         let live: Vec<Live> = self.machines().iter().filter_map(Machine::live).collect();
         (!live.is_empty()).then(|| live[random.index(live.len())].clone())
     }
 
-    /// The state of every node that runs.
+    /// Returns the status of every running node.
     pub(crate) fn statuses(&self) -> Vec<Status> {
         self.machines().iter().filter_map(Machine::live).map(|live| live.node.status()).collect()
     }
 
-    /// A node that leads in the newest term that has a leader.
+    /// Returns the running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<Live> {
         let machines = self.machines();
         let leading = machines.iter().filter_map(Machine::live).filter_map(|live| {
@@ -147,7 +151,7 @@ impl Cluster {
         leading.max_by_key(|(term, _)| *term).map(|(_, live)| live)
     }
 
-    /// Waits until `look` finds something, for so long.
+    /// Polls `check` until it returns a value. Returns `None` after `timeout` or after a violation.
     pub(crate) async fn wait<T>(&self, most: Duration, look: impl Fn() -> Option<T>) -> Option<T> {
         let deadline = Instant::now() + most;
         loop {
@@ -161,8 +165,8 @@ impl Cluster {
         }
     }
 
-    /// Bootstraps the cluster on the first machine and makes so many members of it. False if a
-    /// violation came first.
+    /// Bootstraps the cluster on the first machine and grows it to `members` voters. Returns false
+    /// if a violation occurs first.
     pub(crate) async fn form(&self, members: usize) -> bool {
         self.add_machine().start();
         for _ in 1..members {
@@ -178,8 +182,8 @@ impl Cluster {
         true
     }
 
-    /// Makes a machine a voter: learner first, promoted when it has caught up. Repeated until done,
-    /// as an operator would.
+    /// Adds a machine as a learner and promotes it when it has caught up. Retries as an operator
+    /// would, and returns false after `timeout`.
     pub(crate) async fn admit(&self, machine: &Machine, most: Duration) -> bool {
         let deadline = Instant::now() + most;
         while Instant::now() < deadline && !self.around.world.is_violated() {
@@ -202,7 +206,7 @@ impl Cluster {
         false
     }
 
-    /// Removes a member.
+    /// Removes a member, with retries. Returns false after `timeout`.
     pub(crate) async fn remove(&self, id: NodeId, most: Duration) -> bool {
         let deadline = Instant::now() + most;
         while Instant::now() < deadline && !self.around.world.is_violated() {
@@ -224,7 +228,7 @@ impl Cluster {
         trace!(self.around.world, "{what} {id}: {done:?}");
     }
 
-    /// Shows the oracle the state of every node that runs.
+    /// Passes the state hash of every running node to the oracle.
     pub(crate) fn compare_states(&self) {
         for machine in self.machines() {
             let Some(live) = machine.live() else { continue };
@@ -236,7 +240,8 @@ impl Cluster {
         }
     }
 
-    /// What all members have applied, if it is the same, is all there is, and all run.
+    /// Returns the last applied entry if all machines are running and have applied the same
+    /// complete log.
     pub(crate) fn converged(&self) -> Option<LogId> {
         let machines = self.machines();
         let mut applied = machines.iter().map(|machine| {

@@ -1,13 +1,16 @@
-//! What clients saw, checked in linear time: every answer names a revision, so the order of everything is known.
+//! The history of client calls and its linearizability check. Every response contains a revision,
+//! so the order of all calls is known and the check takes linear time.
 //!
 //! # What is checked
 //!
-//! - An acknowledged write is in the history at its revision, and nowhere else.
-//! - Revisions respect real time: an answer's revision is above (for a write) or not below (for a read) every revision that was
+//! - An acknowledged write was applied at its revision, and at no other.
+//! - Revisions respect real time. The revision of a write is greater than every revision that was
+//!   acknowledged before the call began, and the revision of a read is not smaller.
+//! - A read or a transaction's comparison at revision R matches the result of replaying all events
+//!   up to R.
+//! - A write with an unknown outcome was applied at most once, and after everything that was
 //!   acknowledged before the call began.
-//! - A read at revision R is what replaying the history up to R gives; so is what a comparison in a transaction found.
-//! - A write of unknown outcome is in the history at most once, and after everything acknowledged before it was asked for.
-//! - A write that was refused is nowhere.
+//! - A refused write was never applied.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,19 +18,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use k3s_server::mvcc::RevisionEvents;
 
-/// What replaying gives: values by key.
+/// The values of all keys at some revision.
 pub(crate) type Contents = BTreeMap<Bytes, Bytes>;
 
-/// A call that began.
+/// A client call that has started.
 #[derive(Clone, Debug)]
 pub(crate) struct Began {
-    /// The highest revision that any client had been told.
+    /// The highest revision that any client had received when the call started.
     floor: i64,
-    /// The value it writes, which no other call ever writes; none for deletes and reads.
+    /// The unique value that the call writes, or `None` for deletes and reads.
     tag: Option<Bytes>,
 }
 
-/// What the answer said.
+/// The result of a client call.
 #[derive(Clone, Debug)]
 pub(crate) enum Saw {
     /// The value was written at this revision.
@@ -36,15 +39,15 @@ pub(crate) enum Saw {
     Deleted { key: Bytes, revision: i64 },
     /// At this revision the key had this value, or none; nothing was changed.
     Found { key: Bytes, value: Option<Bytes>, revision: i64 },
-    /// The value was written at this revision, because the key had this value before.
+    /// The comparison with `expected` succeeded, and the value was written at this revision.
     Swapped { key: Bytes, expected: Option<Bytes>, revision: i64 },
     /// The value was not written: at this revision the key did not have the expected one.
     Differed { key: Bytes, expected: Option<Bytes>, revision: i64 },
-    /// Everything, at this revision.
+    /// The contents of all keys at this revision.
     Read { contents: Contents, revision: i64 },
-    /// It was not done, and will not be.
+    /// The request was not applied, and never will be.
     Refused,
-    /// It may be done, now or later.
+    /// The request may have been applied, or may be applied later.
     Unknown,
 }
 
@@ -66,19 +69,19 @@ impl Saw {
     }
 }
 
-/// What the clients have asked and were told. Clones share it.
+/// The calls of all clients with their results. Clones refer to the same history.
 #[derive(Clone, Default)]
 pub(crate) struct History(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// Highest revision in any answer.
+    /// The highest revision in any response.
     told: i64,
     calls: Vec<(Began, Saw)>,
     counts: Counts,
 }
 
-/// How calls ended.
+/// The number of calls by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) writes: u64,
@@ -88,12 +91,12 @@ pub(crate) struct Counts {
 }
 
 impl History {
-    /// A call begins.
+    /// Records the start of a call that writes `tag`, if any.
     pub(crate) fn begin(&self, tag: Option<Bytes>) -> Began {
         Began { floor: self.lock().told, tag }
     }
 
-    /// It ended. An error says why that cannot be.
+    /// Records the result of a call. Returns an error if its revision violates real-time order.
     pub(crate) fn end(&self, began: Began, saw: Saw) -> Result<(), String> {
         let mut state = self.lock();
         match &saw {
@@ -112,7 +115,8 @@ impl History {
             let stale = if saw.changed() { revision <= floor } else { revision < floor };
             if stale {
                 return Err(format!(
-                    "real time: {saw:?} was answered to a call that began when {floor} was acknowledged"
+                    "real-time order: the result {saw:?} is stale, because revision {floor} was \
+                     acknowledged before the call began"
                 ));
             }
             state.told = state.told.max(revision);
@@ -125,7 +129,7 @@ impl History {
         self.lock().counts
     }
 
-    /// Holds everything that was seen against what the nodes applied.
+    /// Checks all recorded calls against the revisions that the nodes have applied.
     pub(crate) fn check(
         &self,
         revisions: &BTreeMap<i64, Arc<RevisionEvents>>,
@@ -135,7 +139,7 @@ impl History {
         for (began, saw) in &state.calls {
             check_place(began, saw, &places, revisions)?;
         }
-        // What a call saw in its own revision was there before it.
+        // A successful swap compared the state before its own revision.
         state.calls.sort_by_key(|(_, saw)| {
             if let Saw::Swapped { revision, .. } = saw {
                 (revision - 1, 1)
@@ -176,7 +180,7 @@ fn replay(contents: &mut Contents, events: &RevisionEvents) {
     }
 }
 
-/// Where every value was written.
+/// Returns the revision at which each value was written, or an error if a value was written twice.
 fn places(revisions: &BTreeMap<i64, Arc<RevisionEvents>>) -> Result<HashMap<Bytes, i64>, String> {
     let mut places = HashMap::new();
     for (revision, events) in revisions {
@@ -206,7 +210,7 @@ fn check_place(
     let place = began.tag.as_ref().and_then(|tag| places.get(tag)).copied();
     match saw {
         Saw::Wrote { revision, .. } | Saw::Swapped { revision, .. } if place != Some(*revision) => {
-            Err(format!("lost write: {:?} was answered {saw:?}, it stands at {place:?}", began.tag))
+            Err(format!("lost write: the write of {:?} returned {saw:?}, but was applied at {place:?}", began.tag))
         }
         Saw::Deleted { key, revision } => {
             let deleted = revisions.get(revision).is_some_and(|events| {
@@ -217,10 +221,10 @@ fn check_place(
             if deleted { Ok(()) } else { Err(format!("lost delete: {saw:?}")) }
         }
         Saw::Differed { .. } | Saw::Refused if place.is_some() => {
-            Err(format!("{:?} was answered {saw:?}, but was written at {place:?}", began.tag))
+            Err(format!("the write of {:?} returned {saw:?}, but was applied at {place:?}", began.tag))
         }
         Saw::Unknown if place.is_some_and(|place| place <= began.floor) => Err(format!(
-            "{:?} was written at {place:?}, before it was asked for at {}",
+            "{:?} was written at {place:?}, although the call began after revision {}",
             began.tag, began.floor
         )),
         Saw::Wrote { .. }
@@ -241,5 +245,5 @@ fn check_contents(saw: &Saw, contents: &Contents) -> Result<(), String> {
         Saw::Differed { key, expected, .. } => contents.get(key) == expected.as_ref(),
         Saw::Wrote { .. } | Saw::Deleted { .. } | Saw::Refused | Saw::Unknown => false,
     };
-    if wrong { Err(format!("{saw:?}, but replaying gives {contents:?}")) } else { Ok(()) }
+    if wrong { Err(format!("a call returned {saw:?}, but replaying the events gives {contents:?}")) } else { Ok(()) }
 }

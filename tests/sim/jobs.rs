@@ -1,4 +1,4 @@
-//! One run in a process of its own, and many of them at a time.
+//! Executes runs, each in its own child process and several in parallel.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -9,10 +9,10 @@ use crate::mutants;
 use crate::run::{self, Report, Watch};
 use crate::scenarios;
 
-/// Simulated seconds of trouble, unless told otherwise.
+/// The default simulated time during which faults are injected.
 pub(crate) const DURATION: Duration = Duration::from_secs(120);
 
-/// What is run.
+/// The subject of a run: a random seed or a named scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum What {
     Seed(u64),
@@ -34,13 +34,13 @@ impl std::fmt::Display for What {
     }
 }
 
-/// One run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Life {
     pub(crate) what: What,
     pub(crate) duration: Option<Duration>,
     pub(crate) mutant: Option<String>,
-    /// Its trace goes to stderr.
+    /// Whether the trace is printed to stderr.
     pub(crate) echo: bool,
 }
 
@@ -60,7 +60,7 @@ impl Life {
         arguments
     }
 
-    /// What to type to see it again.
+    /// Returns the shell command that replays this run.
     pub(crate) fn command(&self) -> String {
         let features = if self.mutant.is_some() { " --features mutants" } else { "" };
         let profile = if cfg!(debug_assertions) { "" } else { " --release" };
@@ -71,7 +71,7 @@ impl Life {
     }
 }
 
-/// How a run ended.
+/// The result of a run in a child process.
 #[derive(Clone, Debug)]
 pub(crate) struct Ended {
     pub(crate) life: Life,
@@ -80,25 +80,25 @@ pub(crate) struct Ended {
 }
 
 impl Ended {
-    /// The number behind a word of the run's line.
+    /// Returns the number that follows `name` in the run's summary line.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         let (_, rest) = self.output.split_once(&format!("{name} "))?;
         let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
         digits.parse().ok()
     }
 
-    /// The fingerprint of everything that happened.
+    /// Returns the hash of the run's trace.
     pub(crate) fn fingerprint(&self) -> Option<&str> {
         self.output.strip_prefix("fingerprint ")?.split(' ').next()
     }
 
-    /// What was violated.
+    /// Returns the violation that the run reported, or its whole output if it reported none.
     pub(crate) fn violation(&self) -> &str {
         self.output.split_once("violation: ").map_or(self.output.as_str(), |(_, what)| what).trim()
     }
 }
 
-/// Runs it in this process.
+/// Executes a run in this process, prints its summary, and writes its trace to `trace` if given.
 pub(crate) fn here(life: &Life, trace: Option<&Path>) -> ExitCode {
     if let Some(mutant) = &life.mutant
         && let Err(what) = mutants::plant(mutant)
@@ -112,7 +112,7 @@ pub(crate) fn here(life: &Life, trace: Option<&Path>) -> ExitCode {
         What::Scenario(name) => scenarios::run(name, watch),
     };
     let Some(report) = report else {
-        eprintln!("nothing is called {}", life.what);
+        eprintln!("there is no scenario named {}", life.what);
         return ExitCode::from(64);
     };
     if let (Some(path), Some(text)) = (trace, &report.trace)
@@ -138,7 +138,7 @@ fn line(report: &Report) -> String {
     )
 }
 
-/// Runs it in a process of its own.
+/// Executes a run in a child process.
 pub(crate) fn elsewhere(life: &Life, trace: Option<&Path>) -> Ended {
     let ended = |passed, output| Ended { life: life.clone(), passed, output };
     let exe: PathBuf = match std::env::current_exe() {
@@ -154,7 +154,7 @@ pub(crate) fn elsewhere(life: &Life, trace: Option<&Path>) -> Ended {
         Ok(output) => {
             let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
             if text.is_empty() {
-                text = format!("the process said nothing: {}", output.status);
+                text = format!("the child process printed nothing: {}", output.status);
             }
             ended(output.status.success(), text)
         }
@@ -162,7 +162,8 @@ pub(crate) fn elsewhere(life: &Life, trace: Option<&Path>) -> Ended {
     }
 }
 
-/// Runs them all, so many at a time, and shows each when it has ended. Stops early when `each` says so.
+/// Executes `runs` in up to `jobs` parallel processes, and calls `each` with every result. No
+/// further run starts after `each` has returned false.
 pub(crate) fn all(
     lives: Vec<Life>,
     jobs: usize,

@@ -1,4 +1,5 @@
-//! What a log directory must hold, as told by the bytes that reached the card, not by the code that wrote them.
+//! A model of the expected contents of a log directory. The model is built from the bytes that
+//! reached the card, independently of the code that wrote them.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,30 +9,31 @@ use k3s_server::wal::LogRecord;
 
 use crate::membership::Voters;
 
-/// One entry, as far as checks need it.
+/// A log entry, reduced to what the checks need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) id: LogId,
     pub(crate) payload_hash: u64,
 }
 
-/// The records of one log, replayed.
+/// The result of replaying the records of one log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogModel {
     pub(crate) vote: Option<Vote>,
     pub(crate) entries: BTreeMap<u64, Held>,
-    /// The last entry that a checkpoint covers and the log has forgotten.
+    /// The last entry that was purged from the log because a checkpoint covers it.
     pub(crate) purged: Option<LogId>,
-    /// Memberships by index; kept when the log forgets the entry.
+    /// The memberships by log index. They are kept when their entries are purged.
     pub(crate) memberships: BTreeMap<u64, Voters>,
 }
 
-/// How one promise to follow compares with another: openraft lets a later candidate of the same term win by its id.
+/// Returns the key by which votes are ordered. Within one term, openraft lets the candidate with
+/// the higher id win.
 pub(crate) fn rank(vote: Vote) -> (u64, NodeId) {
     (vote.term.get(), vote.node)
 }
 
-/// A number for a payload.
+/// Returns the hash of an entry's payload.
 pub(crate) fn hash_of(payload: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     payload.hash(&mut hasher);
@@ -75,7 +77,7 @@ impl LogModel {
         }
     }
 
-    /// Entries from an index on, and the last vote, turned out to be gone.
+    /// Drops the entries from `index` on and replaces the vote, after the last frame was lost.
     pub(crate) fn forget_from(&mut self, index: Option<u64>, vote: Option<Vote>) {
         if let Some(index) = index {
             self.truncate_from(index);
@@ -83,7 +85,7 @@ impl LogModel {
         self.vote = vote;
     }
 
-    /// The entry at an index, if it is known.
+    /// Returns the id of the entry at `index`, if it is known.
     pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
         match self.entries.get(&index) {
             Some(held) => Some(held.id),
@@ -91,13 +93,13 @@ impl LogModel {
         }
     }
 
-    /// Whether the log, or a checkpoint that replaces its beginning, holds this entry.
+    /// Returns whether the log contains this entry, or a checkpoint covers it.
     pub(crate) fn holds(&self, id: LogId) -> bool {
         self.purged.is_some_and(|purged| id.index <= purged.index)
             || self.entries.get(&id.index.get()).is_some_and(|held| held.id == id)
     }
 
-    /// The end of the log.
+    /// Returns the id of the last entry, which may have been purged.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.entries.values().next_back().map(|held| held.id).or(self.purged)
     }

@@ -1,17 +1,17 @@
-//! A board with a card, and the process on it: put together from the same parts as the real server.
+//! A simulated board with its card, and the server process on it. The process is assembled from the
+//! same components as the real server.
 //!
-//! # Shape
+//! # Design
 //!
-//! [`Machine`] outlives its processes. [`Machine::start`] begins an instance: it opens log and
-//! store, starts the node and lets it answer. [`Machine::power_cut`] and [`Machine::kill`] end it
-//! at once: the task that was starting is dropped wherever it waited, the card refuses the old
-//! handles, the network drops the old process's messages.
+//! A [`Machine`] outlives its processes. [`Machine::start`] starts a process, which opens the log
+//! and the store, starts the node and serves requests. [`Machine::power_cut`] and [`Machine::kill`]
+//! end the process immediately: its task is dropped at its current await point, the card rejects
+//! its handles, and the network drops its messages.
 //!
 //! # Invariants
 //!
-//! - A crashed incarnation has no effect: not on the card, not on the network, not on clients, not
-//!   in the checks.
-//! - A start fails only if a fault was injected for it; any other refusal is a violation.
+//! - A crashed process has no effect on the card, the network, the clients or the checks.
+//! - A start may fail only because of an injected fault. Any other failure is a violation.
 
 use std::path::{Path, PathBuf};
 use std::sync::Weak;
@@ -54,13 +54,13 @@ use crate::world::{SimClock, World, trace};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::new(0xc1);
 
-/// Where the node keeps everything.
+/// The data directory on every card.
 pub(crate) const DIR: &str = "/db";
 
-/// How often a process that ended by itself is started again, as systemd would.
+/// The delay before a process that has exited is restarted, as systemd would do.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
 
-/// What machines of one run share.
+/// The parts of the simulation that all machines of a run share.
 #[derive(Clone)]
 pub(crate) struct Surroundings {
     pub(crate) world: World,
@@ -69,7 +69,8 @@ pub(crate) struct Surroundings {
     pub(crate) raft: NodeOptions,
 }
 
-/// Small limits, so that a run of two minutes sees checkpoints, purges and snapshots.
+/// Returns Raft options with small limits, so that a run of two minutes includes checkpoints,
+/// purges and snapshots.
 pub(crate) fn raft_options() -> NodeOptions {
     NodeOptions {
         heartbeat: limits::HEARTBEAT,
@@ -83,7 +84,7 @@ pub(crate) fn raft_options() -> NodeOptions {
     }
 }
 
-/// One simulated server with its card. Clones share it.
+/// A simulated server with its card. Clones refer to the same machine.
 #[derive(Clone)]
 pub(crate) struct Machine {
     pub(crate) id: NodeId,
@@ -96,46 +97,48 @@ pub(crate) struct Machine {
 struct State {
     random: Random,
     incarnation: u64,
-    /// It bootstraps the cluster.
+    /// Whether this machine bootstraps the cluster.
     founder: bool,
-    /// Faults that are injected at the moment: it may end by itself, or fail to start.
+    /// The number of active injected faults. While there is one, the process may exit or fail to
+    /// start.
     excused: u32,
-    /// The instance that met a fault: it may end by itself whenever it notices.
+    /// The last incarnation that was hit by a fault. That incarnation may exit at any later time.
     struck: u64,
     life: Option<Life>,
-    /// It stays off.
+    /// Whether the machine stays off permanently.
     retired: bool,
-    /// Its card does not hold what it promised, and it said so: it is to be replaced.
+    /// Whether the node has detected that it lost acknowledged data, and must be replaced.
     out: bool,
     /// Whether the real server would have quarantined its data at this point.
     discarded: bool,
-    /// The instance whose start is known to the cluster.
+    /// The last incarnation whose start the cluster has committed.
     known: u64,
-    /// Who the members are, as a joiner is told.
+    /// The membership that a joining node has received.
     contacts: Option<StoredMembership>,
-    /// What answers hellos, while it runs.
+    /// The responder to startup checks, while the process runs.
     answerer: Weak<CheckResponder>,
 }
 
-/// One instance of the process.
+/// A running server process.
 struct Life {
     process: AbortHandle,
     parts: Option<(Node, Boards, Arc<dyn Transport>)>,
     down: watch::Sender<bool>,
 }
 
-/// A running node, as a client sees it.
+/// A client's handle to a running node.
 #[derive(Clone)]
 pub(crate) struct Live {
     pub(crate) node: Node,
-    /// It answers the reports of others; a scenario that wants them exchanged starts that.
+    /// The reports of the boards. Incoming reports are always handled, but a scenario must start
+    /// the sending side itself.
     pub(crate) boards: Boards,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) down: watch::Receiver<bool>,
 }
 
 impl Live {
-    /// Completes when the process is gone.
+    /// Waits until the process has ended.
     pub(crate) async fn gone(&self) {
         let mut down = self.down.clone();
         down.wait_for(|down| *down).await.ok();
@@ -147,7 +150,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Machine {
-    /// A board with an empty card.
+    /// Creates a machine that is switched off and has an empty card.
     pub(crate) fn new(around: &Surroundings, id: NodeId, founder: bool, typical: Duration) -> Self {
         let oracle = around.oracle.clone();
         let on_durable = Arc::new(move |records: &[_], log: &_| oracle.durable(id, records, log));
@@ -176,12 +179,12 @@ impl Machine {
         }
     }
 
-    /// Where the log is on every card.
+    /// Returns the path of the log directory, which is the same on every card.
     pub(crate) fn log_dir() -> PathBuf {
         Path::new(DIR).join("wal")
     }
 
-    /// Itself, as members know it.
+    /// Returns the membership record of this machine.
     pub(crate) fn member(&self) -> Member {
         Member {
             id: self.id,
@@ -193,7 +196,7 @@ impl Machine {
         }
     }
 
-    /// The node, if it runs and has started.
+    /// Returns a handle to the node, if the process is running and has finished starting.
     pub(crate) fn live(&self) -> Option<Live> {
         let state = lock(&self.state);
         let life = state.life.as_ref()?;
@@ -201,18 +204,18 @@ impl Machine {
         Some(Live { node, boards, transport, down: life.down.subscribe() })
     }
 
-    /// A fault is injected: until [`Machine::trust`] is called as often, instances may end by
-    /// themselves or not begin.
+    /// Announces an injected fault. Until the matching call of [`Machine::trust`], the process may
+    /// exit or fail to start without causing a violation.
     pub(crate) fn excuse(&self) {
         let mut state = lock(&self.state);
         state.excused += 1;
-        // The fault before this one, which is forgotten with the next: its effect may show later.
+        // Injecting the next fault clears the previous one, whose effect may only show later.
         if self.card.disk().has_failed() {
             state.struck = state.incarnation;
         }
     }
 
-    /// That fault is lifted.
+    /// Ends a fault that [`Machine::excuse`] has announced, and repairs the disk.
     pub(crate) fn trust(&self) {
         let mut state = lock(&self.state);
         state.excused -= 1;
@@ -223,8 +226,8 @@ impl Machine {
         self.card.disk().heal();
     }
 
-    /// Its card had no room. An instance that still waits for the others notices only when it takes
-    /// part.
+    /// Records that the card has been full. A process that is still in its startup check notices
+    /// the failure only when it joins Raft, so it may exit later.
     pub(crate) fn was_full(&self) {
         let mut state = lock(&self.state);
         if state.life.as_ref().is_some_and(|life| life.parts.is_none()) {
@@ -232,29 +235,29 @@ impl Machine {
         }
     }
 
-    /// A joiner is told who the members are.
+    /// Gives a joining node the cluster's membership, unless it already has one.
     pub(crate) fn tell(&self, contacts: StoredMembership) {
         lock(&self.state).contacts.get_or_insert(contacts);
     }
 
-    /// Which instance this is.
+    /// Returns the number of processes that this machine has started.
     pub(crate) fn incarnation(&self) -> u64 {
         lock(&self.state).incarnation
     }
 
-    /// Whether the cluster knows of this start.
+    /// Returns whether the process is running and the cluster has committed its start.
     pub(crate) fn is_known(&self) -> bool {
         let state = lock(&self.state);
         state.life.is_some() && state.known == state.incarnation
     }
 
-    /// Whether it has found that its card does not hold what it promised.
+    /// Returns whether the node has detected that it lost acknowledged data, and must be replaced.
     pub(crate) fn is_out(&self) -> bool {
         lock(&self.state).out
     }
 
-    /// While it is switched off, its card gets a vote for itself in a later term: what a candidate
-    /// leaves behind that was not elected.
+    /// Writes a vote for this node, `terms` terms ahead, to the card of the stopped machine. A
+    /// candidate that was not elected leaves such a vote behind.
     pub(crate) async fn stood_in_vain(&self, terms: u64) -> Result<(), String> {
         let entropy = Arc::new(SeededEntropy::new(1));
         let disk = Arc::new(self.card.mount());
@@ -271,7 +274,7 @@ impl Machine {
         writing.await.map_err(text)
     }
 
-    /// An older image of the card is put into the board.
+    /// Cuts the power and replaces the card's contents with an older image.
     pub(crate) fn roll_back(&self, image: &FaultDisk) {
         self.power_cut();
         trace!(self.around.world, "old image {}", self.id);
@@ -289,15 +292,15 @@ impl Machine {
         (state.retired, state.out, state.discarded) = (false, false, false);
     }
 
-    /// A bit flips in the log, and the process starts over. False if the damage was noticed and the
-    /// node cannot go on.
+    /// Kills the process and flips a bit in its log. Returns false if the damage is detected, so
+    /// that the node cannot start again.
     pub(crate) fn rot(&self, random: &mut Random) -> bool {
         let wal = Self::log_dir();
         self.kill();
         if !self.card.rot(&wal, random) {
             return true;
         }
-        trace!(self.around.world, "a bit flips {}", self.id);
+        trace!(self.around.world, "bit flip {}", self.id);
         self.around.oracle.rolled_back(self.id);
         match self.card.settle_rotten(&wal) {
             Ok(usable) => {
@@ -311,7 +314,7 @@ impl Machine {
         }
     }
 
-    /// It is never started again.
+    /// Kills the process and prevents all later starts.
     pub(crate) fn retire(&self) {
         self.kill();
         lock(&self.state).retired = true;
@@ -326,7 +329,7 @@ impl Machine {
         state.incarnation += 1;
         let who = Incarnation { node: self.id, number: state.incarnation };
         let seed = state.random.next_u64();
-        trace!(self.around.world, "start {} life {}", self.id, who.number);
+        trace!(self.around.world, "start {} incarnation {}", self.id, who.number);
         let wire = Arc::new(self.around.network.wire(who));
         let env = Env {
             disk: Arc::new(self.card.mount()),
@@ -344,7 +347,7 @@ impl Machine {
         state.life = Some(Life { process: process.abort_handle(), parts: None, down });
     }
 
-    /// The power goes. Unsynced writes are lost, or half there.
+    /// Cuts the power. Unsynced writes are lost, kept or torn at random.
     pub(crate) fn power_cut(&self) {
         if !self.end("power cut", false) && !self.card.has_no_power() {
             return;
@@ -354,7 +357,7 @@ impl Machine {
         self.settle(true);
     }
 
-    /// The power goes, and nothing that no fsync has covered is there afterwards.
+    /// Cuts the power. All unsynced writes are lost.
     pub(crate) fn power_cut_losing_everything(&self) {
         if self.end("hard power cut", false) {
             self.card.power_cut_losing_everything();
@@ -362,7 +365,7 @@ impl Machine {
         }
     }
 
-    /// The process is killed.
+    /// Kills the process. The host keeps running, so unsynced writes survive.
     pub(crate) fn kill(&self) {
         if self.end("kill", true) {
             self.card.kill();
@@ -379,7 +382,8 @@ impl Machine {
         }
     }
 
-    /// Takes the process away. False if there was none.
+    /// Aborts the process and disconnects it from the network. Returns false if no process was
+    /// running.
     fn end(&self, how: &str, host_stays: bool) -> bool {
         let life = lock(&self.state).life.take();
         let Some(life) = life else { return false };
@@ -390,7 +394,8 @@ impl Machine {
         true
     }
 
-    /// The process ended by itself; systemd starts it again.
+    /// Handles the exit of the process, and restarts it as systemd would. The exit is a violation
+    /// unless a fault explains it.
     async fn ended(&self, who: Incarnation, ended: &Result<(), String>) {
         {
             let state = lock(&self.state);
@@ -398,18 +403,18 @@ impl Machine {
                 return;
             }
             if state.excused == 0 && state.struck != who.number && !state.out {
-                let what = format!("node {} ended by itself: {ended:?}", self.id);
+                let what = format!("node {} exited without an injected fault: {ended:?}", self.id);
                 self.around.world.violation(|| what);
             }
         }
-        trace!(self.around.world, "ended {} {ended:?}", self.id);
+        trace!(self.around.world, "exited {} {ended:?}", self.id);
         if self.card.has_no_power() {
-            // Nothing starts again before the power is back.
-            self.end("out of power", false);
+            // The process cannot restart until the power is restored.
+            self.end("power lost", false);
             return;
         }
-        // Taken by a crash meanwhile, or by this; the abort that comes with it finds nothing left
-        // to do.
+        // Restart from a separate task, because `kill` aborts this one. If a crash ends the process
+        // first, `kill` does nothing.
         let machine = self.clone();
         tokio::spawn(async move {
             machine.kill();
@@ -461,7 +466,7 @@ impl Machine {
             led_to: ties.book.led_to(),
         };
         let node = Node::start(parts, &self.around.raft).await.map_err(text)?;
-        // The only node at this desk.
+        // This cannot fail, because each process has its own dispatcher and starts one node.
         drop(ties.desk.node.set(node.clone()));
         let boards = || Boards::new(node.watch_status(), Arc::clone(&env.clock), who.number);
         let parts = (node.clone(), ties.desk.boards.get_or_init(boards).clone(), ties.transport);
@@ -488,12 +493,12 @@ impl Machine {
             failure = &mut store_failed => Err(failure.to_string()),
             reason = failure.wait_for(Option::is_some) => match reason {
                 Ok(reason) => Err(format!("{:?}", *reason)),
-                Err(_closed) => Err("raft is gone".to_owned()),
+                Err(_closed) => Err("Raft has stopped".to_owned()),
             },
         }
     }
 
-    /// Who this card says it is, this start counted; a new card is told.
+    /// Loads the node's identity, or creates it on a new card, and increments its epoch.
     async fn identify(&self, env: &Env, founder: bool) -> Result<Identity, String> {
         let dir = Path::new(DIR);
         let identity = match Identity::load(env, dir).map_err(text)? {
@@ -512,7 +517,7 @@ impl Machine {
         identity.next_epoch(env, dir).await.map_err(text)
     }
 
-    /// Asks the others whether this still is the node they remember.
+    /// Runs the startup check, which compares this node's state with the records of its peers.
     async fn greet(
         &self,
         env: &Env,
@@ -541,7 +546,7 @@ impl Machine {
         let hello = StartupCheck::new(asked)?;
         let own = hello.own().clone();
         let verdict = hello.run().await;
-        trace!(self.around.world, "hello {}: {verdict:?}", self.id);
+        trace!(self.around.world, "startup check {}: {verdict:?}", self.id);
         match verdict {
             StartupDecision::Welcome | StartupDecision::Wait { .. } => Ok(Some(own)),
             verdict @ (StartupDecision::Amnesia { .. }
@@ -557,7 +562,8 @@ impl Machine {
         }
     }
 
-    /// A joiner knows the others from its credentials; here it waits for a member to name them.
+    /// Returns the membership that a joining node has received, and waits for it if necessary. The
+    /// real server reads it from its credentials.
     async fn contacts(&self, identity: Identity) -> Option<StoredMembership> {
         loop {
             let contacts = lock(&self.state).contacts.clone();
@@ -568,7 +574,7 @@ impl Machine {
         }
     }
 
-    /// Makes this start known, and writes down that this node is a member.
+    /// Waits until this node is a voter, commits its start, and stores that it is a member.
     async fn settle_in(self, who: Incarnation, env: Env, identity: Identity, node: Node) {
         let boot = Boot {
             node: self.id.get(),
@@ -592,7 +598,7 @@ impl Machine {
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
-        // A card that fails here fails the log as well, which says so.
+        // If the card fails here, the log fails too and reports the error.
         drop(identity.become_member(&env, Path::new(DIR)).await);
         if self.is_current(who) {
             lock(&self.state).known = who.number;
@@ -650,7 +656,7 @@ impl Machine {
     }
 }
 
-/// What binds a node to the others.
+/// The components that connect a node to its peers.
 struct Ties {
     book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
@@ -689,8 +695,8 @@ impl Ties {
     }
 }
 
-/// Answers hellos at once, and everything else when the node takes part, as the server's dispatch
-/// does.
+/// Routes requests as the real server does. Startup checks are served immediately, and all other
+/// requests once the node has started.
 struct Desk {
     hello: Arc<CheckResponder>,
     node: OnceLock<Node>,
@@ -756,7 +762,7 @@ pub(crate) const LOG: wal::WalOptions = wal::WalOptions {
     fill_pause: Duration::from_millis(50),
 };
 
-/// Shows what a node applies to the oracle.
+/// Passes the batches and snapshots that a node applies to the oracle.
 struct Applied {
     machine: Machine,
     who: Incarnation,

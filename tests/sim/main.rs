@@ -1,13 +1,16 @@
-//! A whole cluster in one process, from one seed: the real node on simulated cards, network and clocks.
+//! A deterministic simulation of a whole cluster in one process. The real node runs on simulated
+//! cards, links and clocks, and a seed determines everything that happens.
 //!
-//! `cargo test --test sim` runs a quick part, `make sim` 400 seeds, `make sim-mutants` proves that planted faults are seen.
-//! `cargo test --test sim -- --help` lists what else can be asked for. Every run is a process of its own, started by this one:
-//! see [`entropy`] for why, and [`jobs`].
+//! `cargo test --test sim` runs the quick suite, `make sim` runs 400 seeds, and `make sim-mutants`
+//! verifies that planted faults are detected. `cargo test --test sim -- --help` lists the other
+//! options. Each run is a child process ([`jobs`]), for the reason given in [`entropy`].
 //!
-//! Where to read on: [`machine`] puts a node together; [`card`] and [`network`] are its world; [`nemesis`] what goes wrong;
-//! [`oracle`] and [`history`] what must hold; [`run`] one run from its beginning to its verdict; [`scenarios`] the runs that
-//! have names.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program of its own, for people")]
+//! - [`machine`] assembles a node, which runs on a [`card`] and the [`network`].
+//! - [`nemesis`] injects the faults.
+//! - [`oracle`] and [`history`] check the invariants.
+//! - [`run`] executes one seed from the bootstrap to the final checks.
+//! - [`scenarios`] contains the named, scripted runs.
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this test is a command-line program")]
 
 mod arguments;
 mod campaign;

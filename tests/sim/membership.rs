@@ -1,4 +1,4 @@
-//! Who votes, read from an entry's bytes with code of its own.
+//! Decodes the voters from a membership entry, independently of the code under test.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +8,13 @@ use prost::Message;
 /// The first byte of a membership entry.
 const MEMBERSHIP: u8 = 0x80;
 
-/// The voters of one membership: one set, or two while it changes. A majority of each decides.
+/// The voters of a membership: one set, or two during a change. A quorum needs a majority of each
+/// set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Voters(Vec<BTreeSet<u64>>);
 
 impl Voters {
-    /// The membership in an entry, if that is what it is.
+    /// Decodes an entry's payload. Returns `None` if the entry is not a membership.
     pub(crate) fn of_payload(payload: &[u8]) -> Option<Self> {
         let (first, rest) = payload.split_first()?;
         if *first != MEMBERSHIP {
@@ -27,7 +28,7 @@ impl Voters {
         Self(sets.collect())
     }
 
-    /// Whether the nodes for which `has` is true are a majority of every set.
+    /// Returns whether the nodes for which `has` is true are a majority of every set.
     pub(crate) fn is_quorum(&self, has: impl Fn(u64) -> bool) -> bool {
         !self.0.is_empty()
             && self.0.iter().all(|set| {
@@ -36,7 +37,7 @@ impl Voters {
             })
     }
 
-    /// All of them.
+    /// Returns the ids of the voters in all sets.
     pub(crate) fn ids(&self) -> BTreeSet<u64> {
         self.0.iter().flatten().copied().collect()
     }

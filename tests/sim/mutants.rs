@@ -1,24 +1,24 @@
-//! The faults that can be planted, if this build can.
+//! Access to the planted faults, which exist only in a build with the feature `mutants`.
 
-/// Plants a fault by its name.
+/// Activates the planted fault with this name.
 #[cfg(feature = "mutants")]
 pub(crate) fn plant(name: &str) -> Result<(), String> {
     use k3s_server::mutants::{Mutant, plant};
     let mutant = Mutant::ALL.iter().find(|mutant| mutant.name() == name);
-    mutant.map(|mutant| plant(*mutant)).ok_or_else(|| format!("no fault is called {name}"))
+    mutant.map(|mutant| plant(*mutant)).ok_or_else(|| format!("there is no planted fault named {name}"))
 }
 
-/// Plants a fault by its name.
+/// Returns an error, because this build has no planted faults.
 #[cfg(not(feature = "mutants"))]
 pub(crate) fn plant(_name: &str) -> Result<(), String> {
     Err(MISSING.to_owned())
 }
 
-/// What to say where faults cannot be planted.
+/// The error message of a build without the feature `mutants`.
 pub(crate) const MISSING: &str =
-    "this build has no planted faults: `make sim-mutants` makes one that has";
+    "this build has no planted faults; run `make sim-mutants` to build with them";
 
-/// Their names; none if this build has none.
+/// Returns the names of the planted faults in this build, which may have none.
 pub(crate) fn names() -> Vec<&'static str> {
     let all = k3s_server::mutants::Mutant::ALL.iter().map(|mutant| mutant.name());
     if cfg!(feature = "mutants") { all.collect() } else { Vec::new() }

@@ -1,8 +1,8 @@
-//! What goes wrong in one run, and when: drawn from the seed, a different mixture for every run.
+//! Random fault injection. The seed determines which faults occur in a run, and when.
 //!
-//! Every run switches some kinds of trouble on and leaves others off, so that runs differ in kind
-//! and not only in order. What a quorum cannot survive by design (lasting damage to a quorum's
-//! cards) is never done.
+//! Each run enables a random subset of the fault kinds, so that runs differ in more than the order
+//! of their faults. Faults that the design cannot survive, such as lasting damage to the cards of a
+//! quorum, are never injected.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::network::Weather;
 use crate::partition::Shape;
 use crate::world::trace;
 
-/// Kinds of trouble.
+/// The kinds of faults and operations that the nemesis injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trouble {
     PowerCut,
@@ -61,7 +61,7 @@ impl Trouble {
     ];
 }
 
-/// What is done in one run.
+/// The cluster size, the load and the enabled faults of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) members: usize,
@@ -69,14 +69,14 @@ pub(crate) struct Plan {
     pub(crate) client_pause: Duration,
     pub(crate) typical_sync: Duration,
     pub(crate) troubles: Vec<Trouble>,
-    /// Mean time between two troubles.
+    /// The mean interval between two faults.
     pub(crate) every: Duration,
-    /// Clients only renew leases.
+    /// Whether the clients only write Kubernetes leases.
     pub(crate) renews: bool,
 }
 
 impl Plan {
-    /// A mixture.
+    /// Draws a random plan.
     pub(crate) fn draw(random: &mut Random) -> Self {
         let members = [3, 3, 3, 3, 5, 5, 1, 4][random.index(8)];
         let some = 40 + random.below(60);
@@ -97,11 +97,11 @@ impl Plan {
     }
 }
 
-/// How often each was done.
+/// The number of injected faults of each kind.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Done(pub(crate) std::collections::BTreeMap<Trouble, u64>);
 
-/// Brings the faults of a plan upon the cluster.
+/// Injects the faults of a plan into the cluster.
 pub(crate) struct Nemesis {
     pub(crate) plan: Plan,
     pub(crate) cluster: Cluster,
@@ -110,7 +110,7 @@ pub(crate) struct Nemesis {
 }
 
 impl Nemesis {
-    /// Makes trouble for so long.
+    /// Injects random faults for `duration`, or until a violation occurs.
     pub(crate) async fn run(&mut self, duration: Duration) {
         let end = tokio::time::Instant::now() + duration;
         let every = u64::try_from(self.plan.every.as_millis()).unwrap_or(1);
@@ -123,10 +123,10 @@ impl Nemesis {
         }
     }
 
-    /// Takes all trouble away and switches everything on.
+    /// Removes all faults and starts every machine.
     pub(crate) fn relent(&self) {
         let around = &self.cluster.around;
-        trace!(around.world, "all trouble ends");
+        trace!(around.world, "all faults end");
         around.network.heal();
         around.network.set_weather(Weather::default());
         for machine in self.cluster.machines() {
@@ -142,7 +142,7 @@ impl Nemesis {
         machines[self.random.index(machines.len())].clone()
     }
 
-    /// Switched on again some time later.
+    /// Restarts the machine after a random delay.
     fn back_later(&mut self, machine: &Machine) {
         let off = if self.random.percent(70) {
             self.random.below(2_000)
@@ -158,7 +158,7 @@ impl Nemesis {
 
     async fn make(&mut self, trouble: Trouble) {
         let machine = self.any();
-        trace!(self.cluster.around.world, "trouble {trouble:?} {}", machine.id);
+        trace!(self.cluster.around.world, "fault {trouble:?} {}", machine.id);
         match trouble {
             Trouble::PowerCut => {
                 machine.power_cut();
@@ -201,7 +201,7 @@ impl Nemesis {
         }
     }
 
-    /// The power goes at the next write but some, not at a moment that the clock chooses.
+    /// Cuts the power during one of the next twelve writes, instead of at a point in time.
     fn power_cut_at_write(&mut self, machine: &Machine) {
         let nth = 1 + self.random.below(12);
         machine.excuse();
@@ -216,7 +216,7 @@ impl Nemesis {
                 sleep(Duration::from_millis(1)).await;
             }
             machine.power_cut();
-            // It may have been off all the time; then this lifts the fault.
+            // If the machine was off all the time, the fault is still pending, and this removes it.
             machine.trust();
             sleep(off).await;
             machine.start();
@@ -272,7 +272,7 @@ impl Nemesis {
 
     fn fill(&mut self, machine: &Machine) {
         machine.excuse();
-        // Whatever there is, there is no room for more.
+        // The card is already above this capacity, so no file can grow.
         machine.card.disk().set_capacity(1);
         let lasts = Duration::from_millis(500 + self.random.below(8_000));
         let machine = machine.clone();
@@ -328,8 +328,8 @@ impl Nemesis {
         });
     }
 
-    /// Whether one card more may lose what is on it: the others are a quorum, and all of them are
-    /// well.
+    /// Returns whether `one` may lose its data, because the other machines are healthy and form a
+    /// quorum.
     fn may_lose(&self, one: &Machine) -> bool {
         let machines = self.cluster.machines();
         let others = machines.iter().filter(|machine| machine.id != one.id);
@@ -342,7 +342,8 @@ impl Nemesis {
             && self.cluster.leader().is_some_and(|leader| voters(&leader.node.status()))
     }
 
-    /// A bit of a log flips. The node notices, and is replaced; or the bit was not needed.
+    /// Flips a bit in a log. Either the node detects the damage and is replaced, or the bit was not
+    /// needed.
     async fn rot(&mut self, machine: &Machine) {
         if !self.may_lose(machine) {
             return;
@@ -353,7 +354,8 @@ impl Nemesis {
         machine.trust();
     }
 
-    /// An image of a card is put back some time later. The others remember more than it does.
+    /// Takes an image of a card and restores it some time later, when the peers remember a newer
+    /// state of the node.
     async fn roll_back(&mut self, machine: &Machine) {
         if !self.may_lose(machine) {
             return;
@@ -363,13 +365,14 @@ impl Nemesis {
         let lives: Vec<u64> = others.iter().map(Machine::incarnation).collect();
         let image = machine.card.image();
         if self.random.percent(50) {
-            // Of an earlier instance: its next start has a number that is known already.
+            // Make the image belong to an earlier process, so that its next epoch is one that the
+            // peers already know.
             machine.kill();
             machine.start();
             self.cluster.wait(Duration::from_secs(20), || machine.is_known().then_some(())).await;
         }
         sleep(Duration::from_millis(self.random.below(8_000))).await;
-        // A node that has started since remembers less: that would be a second fault.
+        // A peer that has restarted meanwhile remembers less, which would be a second fault.
         let same = lives == others.iter().map(Machine::incarnation).collect::<Vec<_>>();
         if !same || !self.may_lose(machine) {
             return;
@@ -380,7 +383,8 @@ impl Nemesis {
         machine.trust();
     }
 
-    /// Starts a machine whose card is not what it was, and replaces it if it says so itself.
+    /// Starts a machine whose card was altered, and replaces the machine if it detects the loss of
+    /// data.
     async fn back(&mut self, machine: &Machine, usable: bool) {
         if usable {
             machine.start();
@@ -392,9 +396,9 @@ impl Nemesis {
         }
     }
 
-    /// A member's card dies; a new board takes its place under a new id.
+    /// Replaces a member by a new machine with a new id, as after the failure of a card.
     async fn replace(&mut self, dead: NodeId) {
-        // The removal is committed before the card is thrown away: a dead card counts as a fault
+        // Commit the removal before discarding the card, because a dead card would count as a fault
         // until then.
         if !self.cluster.remove(dead, Duration::from_secs(15)).await {
             return;

@@ -1,16 +1,17 @@
-//! The network between nodes: carries the real messages, and cuts, delays and loses them.
+//! The simulated network, which carries the real peer messages and can block, delay and lose them.
 //!
-//! # Shape
+//! # Design
 //!
-//! [`Network`] knows who listens; [`Wire`] is the [`Transport`] of one incarnation of one node. A
-//! cut is one direction of one pair, so every shape of partition can be made of cuts. Every answer
-//! passes the oracle before it leaves.
+//! [`Network`] tracks the listening processes, and [`Wire`] is the [`Transport`] of one process. A
+//! cut blocks one direction between two nodes, so any partition can be built from cuts. The oracle
+//! checks every response before it is sent.
 //!
 //! # Invariants
 //!
-//! - Nothing that a crashed incarnation says arrives, and nothing arrives at it.
-//! - `Unreachable` is said only where the message was not delivered.
-//! - A stream delivers in order and at most once, or ends; like TCP, it survives a short cut.
+//! - A crashed process neither sends nor receives messages.
+//! - `Unreachable` is returned only if the message was not delivered.
+//! - A stream delivers its messages in order and at most once, or it ends. Like TCP, it survives a
+//!   short cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -34,26 +35,26 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::promises::Promises;
 use crate::world::{World, trace};
 
-/// How long TCP tries before a connection is given up.
+/// The time for which TCP retransmits before it closes a connection.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// How long it takes to find out that a host does not answer.
+/// The time that a probe takes to find that a host does not respond.
 const KNOCKING: Duration = Duration::from_millis(250);
 
-/// Largest message that passes a link which loses large packets.
+/// The size of the largest message that passes a link which loses large packets.
 const PACKET_BYTES: usize = 1_400;
 
-/// Messages of one stream that are under way at a time.
+/// The maximum number of messages in flight on one stream.
 const WINDOW: usize = 64;
 
-/// One instance of a process.
+/// The identity of one process: its node and the number of its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Incarnation {
     pub(crate) node: NodeId,
     pub(crate) number: u64,
 }
 
-/// Delays and losses that hold for all links.
+/// The delay and the packet loss of all links.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weather {
     pub(crate) delay_min: Duration,
@@ -71,13 +72,13 @@ impl Default for Weather {
     }
 }
 
-/// The links between the machines. Clones share them.
+/// The links between the machines. Clones refer to the same network.
 #[derive(Clone)]
 pub(crate) struct Network {
     world: World,
     promises: Promises,
     state: Arc<Mutex<State>>,
-    /// The last process of each node that ended while its host stayed.
+    /// For each node, the last incarnation that exited while its host kept running.
     ended: Arc<watch::Sender<BTreeMap<u64, u64>>>,
 }
 
@@ -85,15 +86,15 @@ struct State {
     random: Random,
     weather: Weather,
     cuts: BTreeSet<(u64, u64)>,
-    /// Directions that lose large packets.
+    /// The directions that lose large packets.
     narrow: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes behind a firewall: they call, and cannot be called.
+    /// The nodes behind a firewall, which can open connections but cannot accept them.
     closed: BTreeSet<NodeId>,
     listeners: BTreeMap<u64, (u64, Arc<dyn Answer>)>,
     alive: BTreeMap<u64, u64>,
-    /// Hosts that are off.
+    /// The hosts that are switched off.
     off: BTreeSet<u64>,
-    /// How often the connections between two nodes were reset; the smaller id comes first.
+    /// The number of connection resets for each pair of nodes. The smaller id comes first.
     resets: BTreeMap<(u64, u64), u64>,
     messages: u64,
 }
@@ -115,7 +116,7 @@ impl Network {
         Self { world, promises, state: Arc::new(Mutex::new(state)), ended: Arc::default() }
     }
 
-    /// The transport of a process that starts.
+    /// Registers a starting process and returns its transport.
     pub(crate) fn wire(&self, who: Incarnation) -> Wire {
         let mut state = self.lock();
         state.alive.insert(who.node.get(), who.number);
@@ -124,7 +125,7 @@ impl Network {
         Wire { network: self.clone(), who }
     }
 
-    /// From now on the process answers.
+    /// Routes the requests for this process to `answer` from now on.
     pub(crate) fn listen(&self, who: Incarnation, answer: Arc<dyn Answer>) {
         let mut state = self.lock();
         if state.alive.get(&who.node.get()) == Some(&who.number) {
@@ -132,8 +133,8 @@ impl Network {
         }
     }
 
-    /// The process is gone, from one moment to the next, and perhaps its host with it. A host that
-    /// stays refuses connections.
+    /// Disconnects a process that has ended abruptly. With `host_stays`, its host keeps running and
+    /// refuses connections; otherwise the host is off.
     pub(crate) fn gone(&self, node: NodeId, host_stays: bool) {
         let mut state = self.lock();
         let ended = state.alive.remove(&node.get());
@@ -149,7 +150,7 @@ impl Network {
         }
     }
 
-    /// All connections between two nodes break. Both are there, and may connect again.
+    /// Resets all connections between two nodes. The nodes can reconnect immediately.
     pub(crate) fn reset(&self, one: NodeId, other: NodeId) {
         *self.lock().resets.entry(pair(one, other)).or_default() += 1;
     }
@@ -162,17 +163,17 @@ impl Network {
         self.lock().weather = weather;
     }
 
-    /// Nothing goes from one to the other.
+    /// Blocks all messages from `from` to `to`.
     pub(crate) fn cut(&self, from: NodeId, to: NodeId) {
         self.lock().cuts.insert((from.get(), to.get()));
     }
 
-    /// Only small messages go from one to the other.
+    /// Drops the messages from `from` to `to` that are larger than one packet.
     pub(crate) fn lose_large(&self, from: NodeId, to: NodeId) {
         self.lock().narrow.insert((from, to));
     }
 
-    /// No request reaches this node. Answers to its own requests do.
+    /// Blocks all requests to this node. Responses to its own requests still arrive.
     pub(crate) fn close_port(&self, node: NodeId) {
         self.lock().closed.insert(node);
     }
@@ -185,7 +186,7 @@ impl Network {
         PACKET_BYTES < bytes && self.lock().narrow.contains(&(from, to))
     }
 
-    /// All links work again.
+    /// Removes all cuts, firewalls and size limits.
     pub(crate) fn heal(&self) {
         let mut state = self.lock();
         state.cuts.clear();
@@ -193,7 +194,7 @@ impl Network {
         state.closed.clear();
     }
 
-    /// Messages delivered so far.
+    /// Returns the number of messages delivered so far.
     pub(crate) fn messages(&self) -> u64 {
         self.lock().messages
     }
@@ -225,7 +226,7 @@ impl Network {
         percent != 0 && state.random.percent(percent)
     }
 
-    /// One message on its way. False if it does not arrive.
+    /// Waits for the transit time of one message. Returns false if the message is lost.
     async fn carry(&self, from: NodeId, to: NodeId) -> bool {
         let lost = self.is_cut(from, to) || self.loses();
         sleep(self.delay()).await;
@@ -248,7 +249,7 @@ impl Network {
     ) -> Result<Bytes, CallError> {
         let deadline = Instant::now() + timeout;
         if !self.is_alive(from) {
-            // A ghost: it must not even spin.
+            // Sleep, so that a leftover task of a crashed process cannot retry in a busy loop.
             sleep(timeout.max(Duration::from_secs(1))).await;
             return Err(CallError::Unreachable("this process has crashed".to_owned()));
         }
@@ -256,22 +257,22 @@ impl Network {
         self.promises.asks(from.node, method, &request);
         let Some((callee, answer)) = self.listener(to) else {
             sleep(self.delay()).await;
-            return Err(CallError::Unreachable(format!("nobody listens at node {to}")));
+            return Err(CallError::Unreachable(format!("node {to} is not listening")));
         };
         let exchange = self.clone().exchange(from, callee, answer, method, request);
-        // A task of its own: the callee goes on when the caller has lost patience.
+        // Use a separate task, because the callee continues after the caller has timed out.
         let exchange = tokio::spawn(exchange);
         match tokio::time::timeout_at(deadline, exchange).await {
             Ok(Ok(Some(answer))) => answer.map_err(CallError::Refused),
             Ok(Ok(None) | Err(_)) => {
                 sleep_until(deadline).await;
-                Err(CallError::Interrupted("no answer in time".to_owned()))
+                Err(CallError::Interrupted("the request timed out".to_owned()))
             }
-            Err(_elapsed) => Err(CallError::Interrupted("no answer in time".to_owned())),
+            Err(_elapsed) => Err(CallError::Interrupted("the request timed out".to_owned())),
         }
     }
 
-    /// `None` if no answer arrives.
+    /// Delivers a request and its response. Returns `None` if either is lost.
     async fn exchange(
         self,
         from: Incarnation,
@@ -311,7 +312,7 @@ impl Network {
         }
         let Some((callee, answer)) = self.listener(to) else {
             sleep(self.delay()).await;
-            return unreachable("nobody listens");
+            return unreachable("not listening");
         };
         trace!(self.world, "open {} -> {to} {method:?}", from.node);
         if self.is_closed(to)
@@ -319,7 +320,7 @@ impl Network {
             || !self.carry(to, from.node).await
         {
             sleep(PATIENCE).await;
-            return unreachable("no connection in time");
+            return unreachable("the connection attempt timed out");
         }
         if !self.is_alive(callee) {
             return unreachable("connection reset");
@@ -361,13 +362,14 @@ fn pair(one: NodeId, other: NodeId) -> (u64, u64) {
     (one.get().min(other.get()), one.get().max(other.get()))
 }
 
-/// One message of a stream, or its orderly end.
+/// A message of a stream, or the marker of its orderly end.
 enum Item {
     Message(Result<Bytes, CallError>),
     End,
 }
 
-/// Turns a channel into a stream that ends with an error unless it was ended in order.
+/// Converts a channel into a stream that ends with an error if the channel closes before
+/// [`Item::End`].
 fn ends_with_an_error(
     receiver: mpsc::Receiver<Item>,
 ) -> impl Stream<Item = Result<Bytes, CallError>> + Send {
@@ -381,7 +383,7 @@ fn ends_with_an_error(
     })
 }
 
-/// The caller's end of a stream: dropping it ends everything.
+/// The caller's end of a stream. Dropping it aborts both directions.
 struct Replies {
     inner: BoxStream<Result<Bytes, CallError>>,
     guards: Vec<AbortHandle>,
@@ -408,9 +410,9 @@ struct Link {
     network: Network,
     from: Incarnation,
     to: Incarnation,
-    /// The end that was called.
+    /// The node that accepted the connection.
     callee: NodeId,
-    /// [`Network::resets`] when it was made.
+    /// The value of [`Network::resets`] when the connection was opened.
     resets: u64,
 }
 
@@ -462,7 +464,8 @@ impl Link {
         }
     }
 
-    /// TCP repeats what was lost, for a while.
+    /// Retransmits a message as TCP does. Returns false if the connection breaks or times out
+    /// first.
     async fn gets_through(&self, bytes: usize) -> bool {
         let Self { network, from, to, callee, resets } = self;
         let patience = Instant::now() + PATIENCE;
@@ -486,7 +489,7 @@ impl Link {
     }
 }
 
-/// A task that ends when this is dropped.
+/// A guard that aborts a task when it is dropped.
 pub(crate) struct AbortOnDrop(pub(crate) AbortHandle);
 
 impl Drop for AbortOnDrop {
@@ -495,7 +498,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// What one process sees of the network.
+/// The transport of one process on the simulated network.
 #[derive(Clone)]
 pub(crate) struct Wire {
     network: Network,
@@ -522,7 +525,8 @@ impl Transport for Wire {
         Box::pin(self.network.clone().open(self.who, to.id, method, requests))
     }
 
-    /// A host that refuses can only be heard where the way to it is open.
+    /// Completes when the node's process has exited and its host refuses connections. The refusal
+    /// is only visible if neither direction of the link is cut.
     fn gone(&self, node: NodeId) -> BoxFuture<'static, ()> {
         let (network, who) = (self.network.clone(), self.who);
         Box::pin(async move {

@@ -1,5 +1,5 @@
-//! What an operator does with a stopped machine: a reset, or the restore of a backup. The product's
-//! own code decides what is written; only the backup's file format is left out.
+//! The operator's recovery commands: reset, restore and resolving a split brain. The production
+//! code decides what is written; only the file format of backups is left out.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use k3s_server::wal::{self, Beginning, Old, Wal};
 
 use crate::machine::{CLUSTER, DIR, LOG, Live, Machine, STORE, text};
 
-/// What a backup holds.
+/// The contents of a backup, kept in memory.
 #[derive(Clone)]
 pub(crate) struct Backup {
     facts: DatabaseFacts,
@@ -33,7 +33,7 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Of a node that runs.
+    /// Takes a backup of a running node.
     pub(crate) fn of(live: &Live) -> Result<Self, String> {
         let view = live.node.store().read().map_err(text)?;
         let (compacted, mut changes) = (view.compacted().get(), Vec::new());
@@ -86,7 +86,7 @@ fn env(machine: &Machine, disk: Arc<dyn Disk>) -> Env {
     Env { disk, clock: Arc::new(machine.clock.clone()), entropy: Arc::new(SeededEntropy::new(1)) }
 }
 
-/// Opens the card of a machine that is switched off.
+/// Opens the store and the log of a stopped machine, runs `act` on them, and closes them.
 async fn with_data<T>(
     machine: &Machine,
     act: impl AsyncFnOnce(&Store, &Wal) -> Result<T, String>,
@@ -105,7 +105,7 @@ async fn with_data<T>(
     done
 }
 
-/// `cluster-reset`
+/// Runs `cluster-reset` on a stopped machine.
 pub(crate) async fn reset(machine: &Machine) -> Result<(), String> {
     let member = machine.member();
     let alone = async |store: &Store, log: &Wal| {
@@ -121,7 +121,8 @@ pub(crate) async fn send(machines: &[Machine], order: Order) {
     }
 }
 
-/// Orders those of `others` that run to take the data `target` from `source`. Returns the orders.
+/// Orders the running machines among `others` to resync to the data `target` from `source`. Returns
+/// the orders.
 async fn order(others: &[Machine], target: u64, source: &Machine) -> Vec<Order> {
     let mut orders = Vec::new();
     for other in others {
@@ -139,13 +140,14 @@ pub(crate) async fn keep_side_of(
     machine: &Machine,
     others: &[Machine],
 ) -> Result<Vec<Order>, String> {
-    let reply = machine.answer(HelloRequest::default()).await.ok_or("the kept side is off")?;
+    let reply = machine.answer(HelloRequest::default()).await.ok_or("the machine whose data is kept is not running")?;
     Ok(order(others, sides::id(&reply), machine).await)
 }
 
-/// Makes the restore `id`. The restored node has a new id, so it is another `machine` than the
-/// `previous` one whose data it replaces. The command reaches those of `reached` that run. Returns
-/// the orders that were sent.
+/// Restores `backup` as the restore `id`, and returns the orders that were sent.
+///
+/// The restored node has a new id, so `machine` differs from the `previous` machine whose data it
+/// replaces. The command contacts the running machines among `reached`.
 pub(crate) async fn restore(
     (previous, machine): (Option<&Machine>, &Machine),
     backup: &Backup,

@@ -1,21 +1,23 @@
-//! Holds every node against what Raft promises, at every message, every fsync and every applied
-//! batch.
+//! Checks Raft's invariants at every message, every fsync and every applied batch.
 //!
-//! End-to-end checks alone do not see much: a vote that is not synced was missed by 1,550 runs that
-//! only looked for lost writes. So the oracle looks at each promise when it leaves a node.
+//! End-to-end checks alone detect little: 1,550 runs that only looked for lost writes all missed a
+//! vote that was not synced. The oracle therefore checks each acknowledgement and vote at the
+//! moment when a node sends it.
 //!
-//! # Invariants that it checks
+//! # Checked invariants
 //!
-//! - *Persist before reply*: an acknowledged entry and a granted vote are on the callee's card when
-//!   the answer leaves it; a candidate's vote for itself is on its own.
-//! - *Log matching*: one log id, one content, one predecessor, on all cards, for ever.
-//! - *Commitment*: what is said to be committed is on the cards of a majority of the voters, and is
-//!   never anything else later.
-//! - *Leader completeness*: a leader has everything that was committed.
-//! - *No gap*: what a log has forgotten is in the state on the same card.
-//! - *Monotonic*: the vote on a card, and the applied entry and the revision of a running node.
-//! - *Equal states*: every revision has the same events on all nodes, and equal applied entries
-//!   mean equal state hashes.
+//! - *Persist before reply*: an acknowledged entry or a granted vote is durable on the callee's
+//!   card when the response is sent. A candidate's vote for itself is durable before it requests
+//!   votes.
+//! - *Log matching*: a log id always has the same content and the same predecessor on all cards.
+//! - *Commitment*: an entry that is reported as committed is on the cards of a majority of the
+//!   voters, and is never replaced.
+//! - *Leader completeness*: a leader has every committed entry.
+//! - *No gap*: the state on a card covers all entries that were purged from its log.
+//! - *Monotonicity*: the vote on a card, and the applied entry and the revision of a running node,
+//!   never go backwards.
+//! - *Equal states*: every revision has the same events on all nodes, and nodes that have applied
+//!   the same entry have the same state hash.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +32,7 @@ use crate::log_model::{LogModel, hash_of, rank};
 use crate::membership::Voters;
 use crate::world::{World, trace};
 
-/// Checks what the machines do against the invariants. Clones share what was seen.
+/// The checker of Raft's invariants. Clones share their observations.
 #[derive(Clone)]
 pub(crate) struct Oracle {
     world: World,
@@ -47,11 +49,13 @@ struct Seen {
     memberships: BTreeMap<u64, Voters>,
     votes: BTreeMap<u64, Vote>,
     nodes: BTreeMap<u64, Running>,
-    /// The highest entry that each node acknowledged, and the same of cards that an older image has
-    /// replaced since: such an answer was true when it left, and may still be under way.
+    /// The highest entry that each node has acknowledged. When an older image replaces a card, the
+    /// value moves to `replaced`, because the acknowledgement was true when it was sent and may
+    /// still be in flight.
     acknowledged: BTreeMap<u64, LogId>,
     replaced: BTreeMap<u64, LogId>,
-    /// Nodes with an old image that is a cluster of its own: what it decides binds no other node.
+    /// The nodes that belong to a separate cluster, such as an old image of the first server. Their
+    /// decisions are not checked against those of the other nodes.
     apart: BTreeSet<u64>,
     revisions: BTreeMap<i64, Arc<RevisionEvents>>,
     hashes: BTreeMap<u64, (StateHash, NodeId)>,
@@ -66,16 +70,16 @@ struct Entry {
     previous: Option<LogId>,
 }
 
-/// What one incarnation has shown.
+/// The observations about one running process.
 #[derive(Default)]
 struct Running {
     applied: Option<LogId>,
     revision: Revision,
-    /// Whether it has led in this term already.
+    /// The last term in which this process was seen as the leader.
     led: Option<u64>,
 }
 
-/// How often each invariant was looked at: a check that never runs proves nothing.
+/// The number of checks of each kind, which shows that none of them is vacuous.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Checked {
     pub(crate) replies: u64,
@@ -93,27 +97,27 @@ impl Oracle {
         Self { world, seen: Arc::default() }
     }
 
-    /// A node lives on this card.
+    /// Registers the card of a node.
     pub(crate) fn add(&self, node: NodeId, card: Card) {
         self.lock().cards.insert(node.get(), card);
     }
 
-    /// How often things were checked.
+    /// Returns the number of checks so far.
     pub(crate) fn checked(&self) -> Checked {
         self.lock().checked
     }
 
-    /// All revisions that were applied anywhere.
+    /// Returns the events of every revision that any node has applied.
     pub(crate) fn revisions(&self) -> BTreeMap<i64, Arc<RevisionEvents>> {
         self.lock().revisions.clone()
     }
 
-    /// A node starts: what it applied before may be applied again.
+    /// Records the start of a process, which may apply earlier entries again.
     pub(crate) fn started(&self, node: NodeId) {
         self.lock().nodes.insert(node.get(), Running::default());
     }
 
-    /// Records became durable on a node's card.
+    /// Checks records that have just become durable on a node's card.
     pub(crate) fn durable(&self, node: NodeId, records: &[LogRecord], log: &LogModel) {
         let mut seen = self.lock();
         if seen.apart.contains(&node.get()) {
@@ -130,7 +134,7 @@ impl Oracle {
                     let before = seen.votes.insert(node.get(), *vote);
                     if let Some(before) = before.filter(|before| rank(*vote) < rank(*before)) {
                         self.world.violation(|| {
-                            format!("node {node} forgot its vote {before} for {vote}")
+                            format!("the vote of node {node} went back from {before} to {vote}")
                         });
                     }
                 }
@@ -139,7 +143,7 @@ impl Oracle {
         }
     }
 
-    /// An old image was put back: the node's card knows less than it did.
+    /// Records that a node's card has lost data, because of an old image or damage.
     pub(crate) fn rolled_back(&self, node: NodeId) {
         let mut seen = self.lock();
         seen.votes.remove(&node.get());
@@ -150,14 +154,14 @@ impl Oracle {
         }
     }
 
-    /// From now on a node is a cluster of its own, as an image from before the others joined. It
-    /// never comes back under its id.
+    /// Marks a node as a separate cluster, such as an image from before the other nodes joined. The
+    /// node must never return under its id.
     pub(crate) fn apart(&self, node: NodeId) {
         self.lock().apart.insert(node.get());
     }
 
-    /// An operator makes this node the whole cluster. What was decided before binds it no longer,
-    /// and every other node that there is so far is apart.
+    /// Starts a new history after a reset or a restore on `node`. Earlier decisions are forgotten,
+    /// and all other existing nodes count as a separate cluster.
     pub(crate) fn begins_anew(&self, node: NodeId) {
         let mut seen = self.lock();
         let Seen { cards, checked, .. } = std::mem::take(&mut *seen);
@@ -174,14 +178,16 @@ impl Oracle {
         Suspended(std::mem::replace(&mut *seen, Seen { cards, apart, checked, ..Seen::default() }))
     }
 
-    /// Continues with the history of the original cards. Nodes that were added since are apart.
+    /// Continues with the history of the original cards. Nodes that were added meanwhile count as a
+    /// separate cluster.
     pub(crate) fn resume(&self, Suspended(mut before): Suspended) {
         let mut seen = self.lock();
         before.apart.extend(seen.cards.keys().filter(|node| !before.cards.contains_key(node)));
         *seen = Seen { cards: seen.cards.clone(), checked: seen.checked, ..before };
     }
 
-    /// A node says that it keeps everything up to an entry, for a leader with this vote.
+    /// Checks a node's acknowledgement of the entries up to `upto`: both the entries and the vote
+    /// for `leader` must be durable.
     pub(crate) fn acknowledges(&self, node: NodeId, leader: Vote, upto: Option<LogId>) {
         let mut seen = self.lock();
         seen.checked.replies += 1;
@@ -189,7 +195,7 @@ impl Oracle {
         let held = card.durable(|log| upto.is_none_or(|upto| log.holds(upto)));
         let promised = card.durable(|log| log.vote);
         if let Some(upto) = upto {
-            // Answers to heartbeats and to entries overtake each other.
+            // Responses to heartbeats and to entries can arrive out of order.
             let last = seen.acknowledged.entry(node.get()).or_insert(upto);
             *last = upto.max(*last);
         }
@@ -197,27 +203,29 @@ impl Oracle {
         if !held {
             let last = self.card(node).durable(LogModel::last);
             self.world.violation(|| {
-                format!("persist before reply: node {node} acknowledges {upto:?}, its card ends at {last:?}")
+                format!("persist before reply: node {node} acknowledges {upto:?}, but its card ends \
+                     at {last:?}")
             });
         }
         if promised.is_none_or(|promised| rank(promised) < rank(leader)) {
             self.world.violation(|| {
                 format!(
-                    "persist before reply: node {node} follows {leader}, its card says {promised:?}"
+                    "persist before reply: node {node} follows {leader}, but its card has the \
+                     vote {promised:?}"
                 )
             });
         }
     }
 
-    /// A snapshot has replaced a node's state, durably: from now on it stands for its log's
-    /// beginning.
+    /// Records that a snapshot has durably replaced a node's state, and so covers its log up to
+    /// `last`.
     pub(crate) fn has_snapshot(&self, node: NodeId, last: LogId) {
         if let Some(card) = self.lock().cards.get(&node.get()) {
             card.covered(last);
         }
     }
 
-    /// A node grants its vote, or asks for others' after granting its own.
+    /// Checks that a vote is durable when a node grants it, or requests votes as a candidate.
     pub(crate) fn votes(&self, node: NodeId, vote: Vote) {
         let mut seen = self.lock();
         seen.checked.votes += 1;
@@ -226,28 +234,31 @@ impl Oracle {
         drop(seen);
         if durable.is_none_or(|durable| rank(durable) < rank(vote)) {
             self.world.violation(|| {
-                format!("persist before reply: node {node} votes {vote}, its card says {durable:?}")
+                format!("persist before reply: node {node} votes {vote}, but its card has the vote \
+                     {durable:?}")
             });
         }
     }
 
-    /// A node found its state up to this entry on its card.
+    /// Checks that the state which a starting node has opened covers all purged entries.
     pub(crate) fn opened(&self, node: NodeId, applied: Option<LogId>) {
         let purged = self.card(node).durable(|log| log.purged);
         self.lock().checked.opened += 1;
         if applied.map(|applied| applied.index) < purged.map(|purged| purged.index) {
             self.world.violation(|| {
-                format!("purged too early: the state of node {node} ends at {applied:?}, its log has forgotten all up to {purged:?}")
+                format!("purged too early: the state of node {node} ends at {applied:?}, but its \
+                     log is purged up to {purged:?}")
             });
         }
     }
 
-    /// A node runs with this log.
+    /// Registers the log of a running node.
     pub(crate) fn runs(&self, node: NodeId, log: Wal) {
         self.lock().logs.insert(node.get(), log);
     }
 
-    /// A leader tells others what is committed.
+    /// Checks an append request of a leader: leader completeness, and the entry that it reports as
+    /// committed.
     pub(crate) fn leads(&self, node: NodeId, vote: Vote, committed: Option<LogId>) {
         let mut seen = self.lock();
         if seen.apart.contains(&node.get()) {
@@ -258,7 +269,7 @@ impl Oracle {
         if first {
             seen.checked.leaders += 1;
             trace!(self.world, "leader {node} {vote}");
-            // What a later leader committed since is not this one's to know.
+            // This leader need not have the entries that a later leader has committed.
             if let Some(newest) =
                 newest.filter(|newest| (newest.term.get(), newest.leader) <= rank(vote))
                 && seen.logs.get(&node.get()).is_some_and(|log| !has_entry(log, newest))
@@ -275,7 +286,7 @@ impl Oracle {
         }
     }
 
-    /// A node applied a batch.
+    /// Checks a batch that a node has applied, for monotonicity, equal events and commitment.
     pub(crate) fn applied(&self, node: NodeId, batch: &AppliedBatch) {
         trace!(self.world, "applied {node} {} revision {}", batch.applied, batch.revision);
         let mut seen = self.lock();
@@ -316,7 +327,7 @@ impl Oracle {
         }
     }
 
-    /// A node's state after an entry.
+    /// Checks that a node's state hash after the entry `applied` equals that of the other nodes.
     pub(crate) fn state(&self, node: NodeId, applied: LogId, hash: StateHash) {
         let mut seen = self.lock();
         if seen.apart.contains(&node.get()) {
@@ -362,12 +373,13 @@ impl Seen {
         let known = self.entries.entry(id).or_insert(Entry { payload_hash, previous });
         if known.payload_hash != payload_hash {
             return Err(format!(
-                "log matching: two entries are called {id}, one of them on node {node}"
+                "log matching: two different entries have the id {id}, one of them on node {node}"
             ));
         }
         match (known.previous, previous) {
             (Some(known), Some(found)) if known != found => Err(format!(
-                "log matching: before {id} stands {known} on one node and {found} on node {node}"
+                "log matching: the entry before {id} is {known} on one node and {found} on node \
+                 {node}"
             )),
             (None, Some(_)) => {
                 known.previous = previous;
@@ -377,14 +389,15 @@ impl Seen {
         }
     }
 
-    /// `node` knows that an entry is committed.
+    /// Checks and records that `node` considers the entry `id` committed.
     fn commit(&mut self, node: NodeId, id: LogId) -> Result<(), String> {
         let index = id.index.get();
         if let Some(known) = self.committed.get(&index) {
             return if *known == id {
                 Ok(())
             } else {
-                Err(format!("commitment: node {node} takes {id} for committed, which was {known}"))
+                Err(format!("commitment: node {node} considers {id} committed, but {known} was \
+                     committed at that index"))
             };
         }
         self.checked.commits += 1;
@@ -394,7 +407,7 @@ impl Seen {
         Ok(())
     }
 
-    /// What stands before a committed entry is committed too.
+    /// Marks the predecessors of a committed entry as committed, and records their memberships.
     fn learn_before(&mut self, node: NodeId, id: LogId) {
         let mut newest = Some(id);
         while let Some(id) = newest {
@@ -414,7 +427,7 @@ impl Seen {
         self.memberships.extend(known);
     }
 
-    /// Whether a card held an entry, as its node said, when an older image replaced it.
+    /// Returns whether the node had acknowledged the entry before an older image replaced its card.
     fn held(&self, node: u64, id: LogId) -> bool {
         let last = self.replaced.get(&node);
         last.is_some_and(|last| {
@@ -441,32 +454,33 @@ impl Seen {
             known.extend(memberships_after(log, id));
         }
         let at = known.range(..=index).next_back().map(|(at, _)| *at).unwrap_or_default();
-        // A leader counts by the newest membership in its log, which may stand behind the entry.
+        // A leader uses the newest membership in its log, which may come after the entry.
         let decided =
             known.range(at..).any(|(_, voters)| voters.is_quorum(|id| holders.contains(&id)));
         if decided || known.is_empty() && holders.len() == 1 {
             return Ok(());
         }
         Err(format!(
-            "commitment: node {node} takes {id} for committed, which is on the cards of {holders:x?} of {:x?}",
+            "commitment: node {node} considers {id} committed, but only {holders:x?} of the \
+             voters {:x?} have stored it",
             known.range(..=index).next_back().map(|(_, voters)| voters.ids())
         ))
     }
 }
 
-/// Whether a node sees an entry in its own log, or has a checkpoint that covers it.
+/// Returns whether a running node has the entry in its log, or has a checkpoint that covers it.
 fn has_entry(log: &Wal, id: LogId) -> bool {
     let state = log.hard_state();
     if state.purged.is_some_and(|purged| id.index <= purged.index) {
         return true;
     }
     let found = log.entries(id.index..id.index.next(), u64::MAX);
-    // A log that fails is the card's business, not this check's.
+    // A read error is an injected card fault, and does not fail this check.
     found.map_or(true, |entries| entries.first().is_some_and(|entry| entry.id == id))
 }
 
-/// Memberships that stand in a node's log behind an entry, whether or not they are on its card
-/// already.
+/// Returns the memberships that follow the entry `id` in a node's log, including those that are not
+/// durable yet.
 fn memberships_after(log: &Wal, id: LogId) -> Vec<(u64, Voters)> {
     let start = id.index.next();
     let end = log.hard_state().last.map_or(start, |last| last.index.next().max(start));

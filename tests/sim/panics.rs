@@ -1,4 +1,4 @@
-//! A panic anywhere is a violation, whichever task it was in: tokio would swallow it.
+//! Reports a panic in any task as a violation, because tokio would otherwise swallow it.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -6,12 +6,12 @@ use crate::world::World;
 
 static WORLD: Mutex<Option<World>> = Mutex::new(None);
 
-/// From now on panics of this process are told to this world.
+/// Installs a panic hook that reports every panic of this process to `world`.
 pub(crate) fn report_to(world: &World) {
     *WORLD.lock().unwrap_or_else(PoisonError::into_inner) = Some(world.clone());
     std::panic::set_hook(Box::new(|info| {
         let what = format!("panic: {info}");
-        // Written by a thread of its own: the one that panics may hold the trace.
+        // Clone the world, so that `WORLD` is unlocked while the violation is recorded.
         let world = WORLD.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(world) = world {
             world.violation(|| what.replace('\n', " | "));

@@ -1,28 +1,28 @@
-//! Shapes of partitions, as sets of cut directions.
+//! Network partitions, expressed as sets of blocked directions.
 
 use std::collections::BTreeSet;
 
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
 
-/// See each.
+/// The topology of a network partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// Two halves that do not hear each other.
+    /// Two halves that cannot reach each other.
     Halves,
-    /// One node alone.
+    /// One node is isolated from all others.
     Alone,
-    /// One node hears others, and is not heard.
+    /// One node can receive but not send.
     Mute,
-    /// One node is heard, and hears no other.
+    /// One node can send but not receive.
     Deaf,
     /// Two halves, and one node that reaches both.
     Bridge,
     /// Every node reaches its two neighbours only.
     Ring,
-    /// The same, and the ends do not reach each other.
+    /// Like a ring, except that the first and the last node cannot reach each other.
     Chain,
-    /// Any direction may be cut.
+    /// Each direction is blocked at random.
     Anything,
 }
 
@@ -38,7 +38,7 @@ impl Shape {
         Self::Anything,
     ];
 
-    /// Which directions are cut, with the parts dealt out at random.
+    /// Returns the blocked directions, with the nodes assigned to their positions at random.
     pub(crate) fn cuts(self, ids: &[NodeId], random: &mut Random) -> BTreeSet<(NodeId, NodeId)> {
         let mut order = ids.to_vec();
         for at in (1..order.len()).rev() {
@@ -47,7 +47,8 @@ impl Shape {
         self.cuts_in_order(&order, random)
     }
 
-    /// The same with the parts dealt out in this order: the first node is the one that is alone, mute, deaf or the bridge.
+    /// Returns the blocked directions for nodes in this order. The first node is the one that is
+    /// alone, mute, deaf or the bridge.
     pub(crate) fn cuts_in_order(
         self,
         order: &[NodeId],

@@ -1,4 +1,5 @@
-//! Reads the messages between nodes with code of its own, and shows every promise in them to the oracle.
+//! Decodes peer messages independently of the code under test, and passes every vote,
+//! acknowledgement and commit index in them to the oracle.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,13 +12,13 @@ use prost::Message;
 
 use crate::oracle::Oracle;
 
-/// Checks that a node keeps what it has promised its peers.
+/// The observer of the messages between nodes.
 #[derive(Clone)]
 pub(crate) struct Promises {
     oracle: Oracle,
 }
 
-/// What is promised on one stream: its answers come in the order of its requests.
+/// The observer of one stream, whose responses arrive in the order of its requests.
 #[derive(Clone)]
 pub(crate) struct StreamPromises {
     promises: Promises,
@@ -48,7 +49,7 @@ impl Promises {
         Self { oracle }
     }
 
-    /// A question leaves a node.
+    /// Checks a request that `node` sends.
     pub(crate) fn asks(&self, node: NodeId, method: Method, request: &[u8]) {
         match method {
             Method::Append => {
@@ -73,7 +74,7 @@ impl Promises {
         }
     }
 
-    /// An answer leaves a node.
+    /// Checks a response that `node` sends.
     pub(crate) fn answers(&self, node: NodeId, method: Method, request: &[u8], reply: &[u8]) {
         match method {
             Method::Append => {
@@ -102,7 +103,7 @@ impl Promises {
         }
     }
 
-    /// A stream is opened to a node.
+    /// Returns the observer for a new stream to `callee`.
     pub(crate) fn stream(&self, callee: NodeId, method: StreamMethod) -> StreamPromises {
         StreamPromises { promises: self.clone(), callee, method, asked: Arc::default() }
     }
@@ -122,7 +123,7 @@ impl Promises {
 }
 
 impl StreamPromises {
-    /// The next message of the stream leaves the caller.
+    /// Checks the next message that the caller sends on the stream.
     pub(crate) fn asks(&self, caller: NodeId, message: &[u8]) {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         match self.method {
@@ -139,7 +140,8 @@ impl StreamPromises {
         }
     }
 
-    /// The next answer leaves the callee. One that only says how far it is, or that it is alive, answers nothing yet.
+    /// Checks the next response that the callee sends. Progress and keep-alive messages do not
+    /// complete a request.
     pub(crate) fn answers(&self, message: &[u8]) {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         match asked.front() {
@@ -153,7 +155,7 @@ impl StreamPromises {
             Some(Asked::Snapshot(leader, last)) => {
                 let reply = wire::SnapshotReply::decode(message).unwrap_or_default();
                 let Some(voted) = reply.vote.as_ref().map(vote) else { return };
-                // A newer vote in the answer says no.
+                // A response with a newer vote is a rejection.
                 if (voted.term, voted.node) == (leader.term, leader.node) {
                     self.promises.oracle.acknowledges(self.callee, *leader, *last);
                 }

@@ -1,5 +1,5 @@
-//! One run: a cluster is bootstrapped, clients and trouble for so many simulated seconds, then
-//! peace, then the verdict.
+//! The run of one seed: bootstrap a cluster, run clients while injecting faults, remove the faults,
+//! and check the recovery and the history.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::nemesis::{Done, Nemesis, Plan};
 use crate::oracle::Checked;
 use crate::world::{World, trace};
 
-/// After the last trouble there is a leader within this time, a write within the next, and all
-/// states are equal within the last.
+/// The time within which a leader must exist after the last fault. The two constants below limit
+/// the next phases: a write through every node, and the convergence of all states.
 const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const WRITE_WITHIN: Duration = Duration::from_secs(15);
 const EQUAL_WITHIN: Duration = Duration::from_secs(60);
 
-/// What one run was and did.
+/// The outcome and the statistics of one run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
     pub(crate) violation: Option<String>,
@@ -35,14 +35,14 @@ pub(crate) struct Report {
     pub(crate) trace: Option<String>,
 }
 
-/// What is wanted to be seen of a run.
+/// Whether the trace of a run is kept in memory, and whether it is printed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Watch {
     pub(crate) keep_trace: bool,
     pub(crate) echo: bool,
 }
 
-/// Runs `body` in a simulated world of its own on this thread.
+/// Runs `body` on this thread, in a new simulated world with a paused clock.
 pub(crate) fn simulate<F>(
     seed: u64,
     watch: Watch,
@@ -56,7 +56,7 @@ where
         .enable_time()
         .start_paused(true)
         .build()
-        .unwrap_or_else(|error| panic!("no runtime: {error}"));
+        .unwrap_or_else(|error| panic!("cannot create the tokio runtime: {error}"));
     runtime.block_on(async {
         let world = World::new(seed, watch.keep_trace, watch.echo);
         crate::panics::report_to(&world);
@@ -66,7 +66,7 @@ where
     })
 }
 
-/// The run of one seed.
+/// Runs one seed with faults for `duration` of simulated time.
 pub(crate) fn seed(seed: u64, duration: Duration, watch: Watch) -> Report {
     let (world, report) = simulate(seed, watch, |world| whole(world, duration));
     Report {
@@ -78,7 +78,7 @@ pub(crate) fn seed(seed: u64, duration: Duration, watch: Watch) -> Report {
     }
 }
 
-/// What every run tells of its world.
+/// Returns a report with the fields that seeds and scenarios have in common.
 pub(crate) fn report(world: &World) -> Report {
     let (fingerprint, lines) = world.fingerprint();
     Report {
@@ -141,7 +141,7 @@ fn start_clients(
     (0..plan.clients).map(|number| tokio::spawn(client(number).run())).collect()
 }
 
-/// Trouble is over: the cluster must come back by itself.
+/// Checks that the cluster recovers without intervention after the last fault.
 async fn recover(
     world: &World,
     cluster: &Cluster,
@@ -156,17 +156,17 @@ async fn recover(
     }
     if leader.is_none() {
         return Err(format!(
-            "no leader {LEADER_WITHIN:?} after the last trouble: {:?}",
+            "no leader {LEADER_WITHIN:?} after the last fault: {:?}",
             cluster.statuses()
         ));
     }
-    trace!(world, "a leader after {:.3} s", seconds(began));
+    trace!(world, "leader elected after {:.3} s", seconds(began));
     replace_those_that_are_out(cluster).await;
     write_through_everybody(world, cluster, history).await?;
-    trace!(world, "everybody writes after {:.3} s", seconds(began));
+    trace!(world, "all nodes accept writes after {:.3} s", seconds(began));
     clients.iter().for_each(JoinHandle::abort);
     let converged = || {
-        // A removal that has timed out during the trouble may come through only now.
+        // A removal that timed out during the faults may be committed only now.
         for id in cluster.ids() {
             cluster.discard_unless_member(id);
         }
@@ -175,16 +175,16 @@ async fn recover(
     let equal = cluster.wait(EQUAL_WITHIN, converged).await;
     if equal.is_none() && !world.is_violated() {
         return Err(format!(
-            "not equal {EQUAL_WITHIN:?} after the last trouble: {:?}",
+            "the states have not converged {EQUAL_WITHIN:?} after the last fault: {:?}",
             cluster.statuses()
         ));
     }
-    trace!(world, "equal after {:.3} s: {equal:?}", seconds(began));
+    trace!(world, "converged after {:.3} s: {equal:?}", seconds(began));
     cluster.compare_states();
     Ok(())
 }
 
-/// A node that found that its card does not hold what it promised stays off, and is removed.
+/// Removes the nodes that stay off because they have detected a loss of acknowledged data.
 async fn replace_those_that_are_out(cluster: &Cluster) {
     for machine in cluster.machines().into_iter().filter(|machine| machine.is_out()) {
         if cluster.remove(machine.id, EQUAL_WITHIN).await {
@@ -209,7 +209,8 @@ async fn write_through_everybody(
             }
             if deadline < tokio::time::Instant::now() {
                 return Err(format!(
-                    "no write through node {} {WRITE_WITHIN:?} after there was a leader: {:?}",
+                    "no write through node {} succeeded within {WRITE_WITHIN:?} after the \
+                     election: {:?}",
                     machine.id,
                     cluster.statuses()
                 ));

@@ -1,6 +1,7 @@
-//! Named runs: what has gone wrong somewhere once, and shapes that must not stop a quorum.
+//! Named scenarios: regression tests for known bugs, and partitions that must not stop a quorum.
 //!
-//! Each is a cluster brought into one particular situation, with the same checks at every step as the runs from seeds.
+//! Each scenario puts a cluster into one specific situation. The same invariants are checked at
+//! every step as in the random runs.
 
 mod address;
 mod card;
@@ -31,14 +32,14 @@ use first_start::{founding, joining};
 use owner::Back;
 use quorum::Place;
 
-/// A quorum that is connected has a leader within this time.
+/// The time within which a connected quorum must elect a leader.
 const ELECTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Most writes that a bootstrap, a join or a checkpoint is expected to need; a loop over them ends
-/// when no power cut strikes any more.
+/// An upper bound on the writes of a bootstrap, a join or a checkpoint. A loop that cuts the power
+/// at each write ends earlier, when the operation finishes before the cut.
 const WRITES_MAX: u64 = 400;
 
-/// Everything that is run by name.
+/// The names of all scenarios.
 pub(crate) const NAMES: &[&str] = &[
     "a_restarted_leader_is_elected_anew",
     "nothing_is_committed_without_a_majority",
@@ -113,7 +114,7 @@ pub(crate) const NAMES: &[&str] = &[
     "two_old_images_of_three_serve_nobody",
 ];
 
-/// Runs one by its name.
+/// Runs a scenario. Returns `None` if the name is unknown.
 pub(crate) fn run(name: &str, watch: Watch) -> Option<Report> {
     if !NAMES.contains(&name) {
         return None;
@@ -122,7 +123,7 @@ pub(crate) fn run(name: &str, watch: Watch) -> Option<Report> {
     Some(run::report(&world))
 }
 
-/// A cluster and what its clients saw.
+/// The cluster of a scenario and the history of its clients.
 struct Scene {
     world: World,
     cluster: Cluster,
@@ -189,7 +190,7 @@ async fn scenario(name: String, world: World) {
         "lonely_leader_of_3" => scene.shape(3, Shape::Alone, Place::First, true).await,
         "halves_of_5" => scene.shape(5, Shape::Halves, Place::First, true).await,
         "ring_of_3" => scene.shape(3, Shape::Ring, Place::First, true).await,
-        // No quorum is fully connected: all that is required is that it heals.
+        // No quorum is fully connected, so the cluster only has to recover after the partition.
         "ring_of_5_heals" => scene.shape(5, Shape::Ring, Place::First, false).await,
         "chain_of_5_heals" => scene.shape(5, Shape::Chain, Place::First, false).await,
         "image_of_the_first_card_serves_alone_until_it_meets_the_others" => {
@@ -210,7 +211,7 @@ async fn scenario(name: String, world: World) {
 impl Scene {
     async fn form(&self, members: usize) -> Result<Live, String> {
         if !self.cluster.form(members).await {
-            return Err("no cluster".to_owned());
+            return Err("the cluster did not form".to_owned());
         }
         let all_know = || {
             let statuses = self.cluster.statuses();
@@ -224,7 +225,7 @@ impl Scene {
         self.cluster
             .wait(Duration::from_secs(20), all_know)
             .await
-            .ok_or("not everybody knows".to_owned())
+            .ok_or("not all nodes have learned the full membership".to_owned())
     }
 
     fn machine(&self, id: NodeId) -> Machine {
@@ -234,20 +235,21 @@ impl Scene {
         }
     }
 
-    /// Writes once through a node. True if it was acknowledged.
+    /// Writes once through a node. Returns whether the write was acknowledged.
     async fn write(&mut self, live: &Live) -> Result<bool, String> {
         self.written += 1;
         let tag = Bytes::from(format!("s{}", self.written));
         Ok(matches!(write_once(live, &self.history, tag).await?, Saw::Wrote { .. }))
     }
 
-    /// Writes until one is acknowledged by any node, for so long.
+    /// Tries to write through each node in turn until a write is acknowledged, and returns the time
+    /// that this took. Fails after `timeout`.
     async fn write_within(&mut self, most: Duration) -> Result<Duration, String> {
         let begin = self.world.elapsed();
         let mut turn = 0;
         while self.world.elapsed() - begin < most {
             if self.world.is_violated() {
-                return Err("a violation came first".to_owned());
+                return Err("a violation occurred before a write succeeded".to_owned());
             }
             let live: Vec<Live> =
                 self.cluster.machines().iter().filter_map(Machine::live).collect();
@@ -259,16 +261,17 @@ impl Scene {
             }
             sleep(Duration::from_millis(50)).await;
         }
-        Err(format!("no write within {most:?}: {:?}", self.cluster.statuses()))
+        Err(format!("no write succeeded within {most:?}: {:?}", self.cluster.statuses()))
     }
 
-    /// Peace, and all states become equal; what clients saw holds.
+    /// Heals the network, starts all machines, waits for the states to converge, and checks the
+    /// history.
     async fn end(&mut self) -> Result<(), String> {
         self.cluster.around.network.heal();
         self.cluster.machines().iter().for_each(Machine::start);
         self.write_within(Duration::from_secs(25)).await?;
         let equal = self.cluster.wait(Duration::from_secs(60), || self.cluster.converged()).await;
-        equal.ok_or_else(|| format!("not equal: {:?}", self.cluster.statuses()))?;
+        equal.ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))?;
         self.cluster.compare_states();
         self.history.check(&self.cluster.around.oracle.revisions())
     }
@@ -276,7 +279,7 @@ impl Scene {
     async fn write_bulk(&mut self, live: &Live, entries: usize) -> Result<(), String> {
         for _ in 0..entries {
             self.written += 1;
-            // Nothing that could be compressed.
+            // Use incompressible data.
             let mut random = Random::new(self.written);
             let noise = std::iter::repeat_with(|| random.next_u64().to_le_bytes()).take(1 << 10);
             let mut tag = format!("bulk{}-", self.written).into_bytes();
@@ -286,7 +289,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Nothing goes between one node and all others.
+    /// Blocks both directions between one node and all others.
     fn cut_off(&self, id: NodeId) {
         for other in self.cluster.ids().into_iter().filter(|other| *other != id) {
             self.cluster.around.network.cut(id, other);

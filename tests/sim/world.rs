@@ -1,11 +1,11 @@
-//! What all parts of one run share: simulated time, randomness from the seed, the trace, and the
+//! The state that all parts of a run share: simulated time, seeded randomness, the trace and the
 //! first violation.
 //!
 //! # Invariants
 //!
-//! - Everything that happens is a line of the trace, and the hash of all lines is the run's fingerprint: two runs of one
-//!   seed with different fingerprints are a defect of the simulator.
-//! - The first violation ends the run; what follows from it is not reported.
+//! - Every event is a line of the trace, and the hash of all lines is the run's fingerprint. If two
+//!   runs of one seed have different fingerprints, the simulator has a bug.
+//! - The first violation ends the run, and its consequences are not reported.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,14 +15,14 @@ use k3s_server::env::{BoxFuture, Clock};
 use k3s_server::testkit::Random;
 use tokio::sync::watch;
 
-/// Clones share one world.
+/// The shared state of one run. Clones refer to the same world.
 #[derive(Clone)]
 pub(crate) struct World(Arc<Inner>);
 
 struct Inner {
     start: tokio::time::Instant,
     state: Mutex<State>,
-    /// Becomes true with the first violation.
+    /// A flag that becomes true at the first violation.
     violated: watch::Sender<bool>,
 }
 
@@ -33,7 +33,7 @@ struct State {
     ended: Duration,
 }
 
-/// The lines, hashed, and kept if a trace was asked for.
+/// The running hash of the trace, and its text if that was requested.
 struct Trace {
     hash: u64,
     lines: u64,
@@ -42,7 +42,7 @@ struct Trace {
 }
 
 impl World {
-    /// A world at its beginning. `keep` remembers the trace, `echo` prints it.
+    /// Creates a world at time zero. `keep` stores the trace in memory, and `echo` prints it.
     pub(crate) fn new(seed: u64, keep: bool, echo: bool) -> Self {
         let trace =
             Trace { hash: 0xcbf2_9ce4_8422_2325, lines: 0, kept: keep.then(String::new), echo };
@@ -58,23 +58,24 @@ impl World {
         }))
     }
 
-    /// Simulated time since the beginning.
+    /// Returns the simulated time since the start of the run.
     pub(crate) fn elapsed(&self) -> Duration {
         self.0.start.elapsed()
     }
 
-    /// The run is over; its clock is about to go.
+    /// Records the duration of the run, before the runtime and its clock are dropped.
     pub(crate) fn end(&self) {
         let elapsed = self.elapsed();
         self.lock().ended = elapsed;
     }
 
-    /// How long the run was.
+    /// Returns the duration that [`World::end`] has recorded.
     pub(crate) fn ended(&self) -> Duration {
         self.lock().ended
     }
 
-    /// A generator of its own for one part, so that parts do not disturb each other's chances.
+    /// Returns a separate generator for one component, so that components do not affect each
+    /// other's random numbers.
     pub(crate) fn random(&self) -> Random {
         Random::new(self.lock().random.next_u64())
     }
@@ -98,7 +99,7 @@ impl World {
         }
     }
 
-    /// A promise was broken. Only the first is kept.
+    /// Records the violation of an invariant. Only the first violation is kept.
     pub(crate) fn violation(&self, what: impl FnOnce() -> String) {
         if self.is_violated() {
             return;
@@ -111,30 +112,30 @@ impl World {
         self.0.violated.send_replace(true);
     }
 
-    /// Whether one was.
+    /// Returns whether a violation has occurred.
     pub(crate) fn is_violated(&self) -> bool {
         *self.0.violated.borrow()
     }
 
-    /// Completes when one was.
+    /// Waits until a violation has occurred.
     pub(crate) async fn violated(&self) {
         let mut violated = self.0.violated.subscribe();
         // The sender lives as long as this world.
         violated.wait_for(|violated| *violated).await.ok();
     }
 
-    /// The first violation.
+    /// Returns the description of the first violation, if any.
     pub(crate) fn first_violation(&self) -> Option<String> {
         self.lock().violation.clone()
     }
 
-    /// Fingerprint and number of lines.
+    /// Returns the hash of the trace and its number of lines.
     pub(crate) fn fingerprint(&self) -> (u64, u64) {
         let state = self.lock();
         (state.trace.hash, state.trace.lines)
     }
 
-    /// The trace, if it was kept.
+    /// Returns the text of the trace, if it was kept.
     pub(crate) fn kept_trace(&self) -> Option<String> {
         self.lock().trace.kept.clone()
     }
@@ -144,7 +145,7 @@ impl World {
     }
 }
 
-/// `trace!(world, "…")`: one line.
+/// Appends a formatted line to the trace of a world: `trace!(world, "…")`.
 macro_rules! trace {
     ($world:expr, $($text:tt)*) => {
         $world.trace(|line| {
@@ -155,8 +156,8 @@ macro_rules! trace {
 }
 pub(crate) use trace;
 
-/// One machine's clocks: monotonic time is tokio's, which stands still unless every task sleeps;
-/// the wall clock is what the scenario set it to.
+/// The clocks of one machine. Monotonic time is tokio's paused clock, which advances only when
+/// every task sleeps. The wall clock can be stepped by a scenario.
 #[derive(Clone)]
 pub(crate) struct SimClock {
     start: tokio::time::Instant,
@@ -164,7 +165,7 @@ pub(crate) struct SimClock {
 }
 
 impl SimClock {
-    /// A clock that is right.
+    /// Creates a clock whose wall time starts at a fixed date.
     pub(crate) fn new() -> Self {
         let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(1_795_000_000);
         Self { start: tokio::time::Instant::now(), wall_at_start: Arc::new(Mutex::new(wall)) }

@@ -1,7 +1,9 @@
-//! The election of the cluster address, on boards whose kernel, network unit and wire are models.
+//! Tests of the election of the cluster address, with models of the kernel, the network unit and
+//! the LAN.
 //!
-//! Each board runs the real [`Election`] at the pace that it asks for. The oracle is a client on
-//! the switch: it looks at the kernels that it can reach, not at what the elections believe.
+//! Each board runs the real [`Election`] at the interval that it requests. The checks take the view
+//! of a client on the switch: they inspect the kernels that the client can reach, and ignore the
+//! state of the elections.
 
 use std::mem;
 use std::net::Ipv4Addr;
@@ -24,31 +26,31 @@ const FOREIGN: Mac = Mac([0x80; 6]);
 const STEP: Duration = Duration::from_millis(25);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Two boards that the client reaches have the address for no longer, after the last change.
+/// The longest time after the last change for which two reachable boards may both have the address.
 const OVERLAP_MAX: Duration = Duration::from_secs(5);
 
-/// After the last change there is a holder within this time.
+/// The time after the last change within which the address must have a holder.
 const SETTLES: Duration = Duration::from_secs(12);
 
-/// What is wrong with one board.
+/// A fault of one board.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Power,
     Cable,
-    /// The daemon stands still.
+    /// The daemon hangs.
     Hang,
-    /// The daemon and its unit stand still; the kernel runs.
+    /// The daemon and its network unit hang, but the kernel keeps running.
     Freeze,
-    /// The daemon was told to stop.
+    /// The daemon is shutting down.
     Stop,
     K3sDown,
-    /// No reports get through; ARP and the client do.
+    /// Reports are blocked, but ARP and the client's traffic pass.
     Firewall,
-    /// Its link only sends.
+    /// The board can send but not receive.
     Deaf,
-    /// Its link only receives.
+    /// The board can receive but not send.
     Mute,
-    /// It is behind another switch, without the client and the router.
+    /// The board is on another switch, separated from the client and the router.
     Apart,
 }
 
@@ -63,9 +65,10 @@ struct Board {
     due: Instant,
     next_report: Instant,
     published: AddressReport,
-    /// Of each board: when it was heard last, and what it said.
+    /// The last report from each board, with the time of its arrival.
     reports: Vec<Option<(Instant, AddressReport)>>,
-    /// The last order to hold the address, while the kernel has it.
+    /// The time of the last request to hold the address, or `None` if the kernel does not have the
+    /// address.
     held: Option<Instant>,
     heard: ArpObservations,
 }
@@ -109,10 +112,10 @@ struct Lan {
     has_router: bool,
     /// Whether a foreign device has the address.
     is_taken: bool,
-    /// Of ARP packets, in a hundred.
+    /// The percentage of ARP packets that are lost.
     loss: u64,
     random: Random,
-    /// Since when two boards that the client reaches have the address.
+    /// The time since which two reachable boards have had the address.
     overlap: Option<Instant>,
     overlap_longest: Duration,
 }
@@ -141,7 +144,7 @@ impl Lan {
             *board = Board::new(board.mac, count, self.now);
         }
         if !board.runs() {
-            // Its unit has ended meanwhile.
+            // The board's network unit has exited meanwhile.
             board.heard = ArpObservations::default();
             board.election.see(self.now, Err("ended".to_owned()));
         }
@@ -149,7 +152,7 @@ impl Lan {
         self.overlap = None;
     }
 
-    /// Whether a frame gets from one board to another.
+    /// Returns whether a frame gets from one board to another.
     fn passes(&self, from: usize, to: usize) -> bool {
         let (sender, receiver) = (&self.boards[from], &self.boards[to]);
         from != to
@@ -175,7 +178,8 @@ impl Lan {
                     self.decide(at);
                 }
             }
-            // Reports take longer than ARP, so decisions cross.
+            // Reports take longer than ARP, so boards can decide without knowing each other's
+            // decisions.
             (0..self.boards.len()).for_each(|at| self.report(at));
             self.overlap = (1 < self.holders().len()).then(|| self.overlap.unwrap_or(self.now));
             let overlap = self.overlap.map_or(Duration::ZERO, |since| self.now + STEP - since);
@@ -236,7 +240,7 @@ impl Lan {
         }
     }
 
-    /// Each second, and at once after a change.
+    /// Sends a board's report once a second, and immediately after a change.
     fn report(&mut self, from: usize) {
         let (now, board) = (self.now, &mut self.boards[from]);
         let is_news = board.published != *board.election.report();
@@ -258,12 +262,12 @@ impl Lan {
         }
     }
 
-    /// The one holder, once there was time to find it.
+    /// Waits for the election to settle and returns the holder. Fails unless there is exactly one.
     fn settle(&mut self) -> Result<usize, String> {
         self.pass(SETTLES);
         match self.holders()[..] {
             [holder] => Ok(holder),
-            ref holders => Err(format!("holders {holders:?} with {:?}", self.faults())),
+            ref holders => Err(format!("expected one holder, found {holders:?} with the faults {:?}", self.faults())),
         }
     }
 
@@ -271,7 +275,7 @@ impl Lan {
         self.boards.iter().map(|board| board.fault).collect()
     }
 
-    /// Whether this board is the only holder at every moment of a while.
+    /// Returns whether this board remains the only holder throughout [`SETTLES`].
     fn stays_with(&mut self, holder: usize) -> bool {
         (0..SETTLES.as_millis() / STEP.as_millis()).all(|_| {
             self.pass(STEP);
@@ -280,7 +284,7 @@ impl Lan {
     }
 }
 
-/// One fault at a time, at all moments between two heartbeats.
+/// Injects one fault at a time, at eight points between two heartbeats.
 pub(super) fn single_faults(world: &World) -> Result<(), String> {
     for (count, moment) in [3, 5].into_iter().flat_map(|count| (0..8).map(move |at| (count, at))) {
         let mut lan = Lan::new(count, world.random());
@@ -291,7 +295,8 @@ pub(super) fn single_faults(world: &World) -> Result<(), String> {
             let stayed = lan.stays_with(holder);
             lan.set(other, None);
             if !(stayed && (fault == Apart || lan.stays_with(holder))) {
-                return Err(format!("{fault:?} of another one of {count} has moved it"));
+                return Err(format!("the address moved after {fault:?} on one of {count} boards that was not \
+                     the holder"));
             }
             let holder = lan.settle()?;
             lan.pass(SECOND / 8 * moment);
@@ -300,7 +305,8 @@ pub(super) fn single_faults(world: &World) -> Result<(), String> {
             lan.pass(Duration::from_secs_f64(seconds));
             let holders = lan.holders();
             if holders.len() != 1 || holders == [holder] || !lan.overlap_longest.is_zero() {
-                return Err(format!("{seconds} s after {fault:?} of {holder}: {holders:?}"));
+                return Err(format!("{seconds} s after {fault:?} on the holder {holder}, the holders are \
+                     {holders:?}"));
             }
             lan.set(holder, None);
         }
@@ -310,7 +316,8 @@ pub(super) fn single_faults(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// The holder keeps it while the majority goes, and then K3s; the last server takes it.
+/// Checks that the holder keeps the address when it loses the quorum and then its K3s, and that
+/// another server takes over when the holder loses power.
 fn without_a_quorum(lan: &mut Lan, has_router: bool) -> Result<(), String> {
     let (holder, count) = (lan.settle()?, lan.boards.len());
     let last = (holder + 1) % count;
@@ -320,7 +327,7 @@ fn without_a_quorum(lan: &mut Lan, has_router: bool) -> Result<(), String> {
     let stayed = lan.stays_with(holder);
     lan.set(holder, Some(K3sDown));
     if !(stayed && lan.stays_with(holder)) {
-        return Err(format!("it has left a living holder with {:?}", lan.faults()));
+        return Err(format!("the address left a running holder, with the faults {:?}", lan.faults()));
     }
     lan.has_router = true;
     lan.set(last, None);
@@ -337,13 +344,13 @@ fn with_a_foreign_device(lan: &mut Lan) -> Result<(), String> {
     lan.pass(SETTLES + SETTLES);
     let is_told = |board: &Board| board.published.conflict == Some(FOREIGN);
     if !lan.holders().is_empty() || !lan.boards.iter().any(is_told) {
-        return Err(format!("beside a foreign device: {:?}", lan.holders()));
+        return Err(format!("the conflict with a foreign device was not handled; the holders are {:?}", lan.holders()));
     }
     lan.is_taken = false;
     lan.settle().map(drop)
 }
 
-/// Faults on any number of boards, in any order, with lost packets.
+/// Injects random faults on any number of boards, with packet loss.
 pub(super) fn by_chance(world: &World) -> Result<(), String> {
     let mut random = world.random();
     for run in 0..60 {
@@ -367,18 +374,18 @@ pub(super) fn by_chance(world: &World) -> Result<(), String> {
 
 fn check(lan: &Lan) -> Result<(), String> {
     if OVERLAP_MAX < lan.overlap_longest {
-        return Err(format!("two holders for {:?}", lan.overlap_longest));
+        return Err(format!("the address had two holders for {:?}", lan.overlap_longest));
     }
     let count = |is: &dyn Fn(&Board) -> bool| lan.boards.iter().filter(|board| is(board)).count();
     let can_hold = count(&|board| board.fault.is_none() || board.is(&[K3sDown, Firewall]));
     let holders = lan.holders();
     if holders.len() != can_hold.min(1) {
-        return Err(format!("holders {holders:?}"));
+        return Err(format!("wrong number of holders: {holders:?}"));
     }
     let in_touch = count(&|board| board.fault.is_none() || board.is(&[K3sDown, Stop]));
     let one_is_ready = lan.boards.len() < 2 * in_touch && 0 < count(&|board| board.fault.is_none());
     if one_is_ready && holders.iter().any(|at| lan.boards[*at].fault.is_some()) {
-        return Err(format!("{holders:?} holds it, and another server is ready"));
+        return Err(format!("the faulty board {holders:?} holds the address, although another server is ready"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a node writes to its card, what its log forgets, and what it finds there.
+//! Scenarios about a node's card: the number of fsyncs, the purging of the log, and bit flips.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::history::Saw;
 use crate::machine::Machine;
 
 impl Scene {
-    /// Renewals through every node, while all make a checkpoint in the middle of it, and then with a follower dead.
+    /// Checks the latency and the number of fsyncs of lease renewals through every node. All nodes
+    /// make a checkpoint halfway through, and a follower is switched off at the end.
     pub(super) async fn renewals(&mut self) -> Result<(), String> {
         const LINGER: Duration = Duration::from_millis(250);
         let leader = self.form(3).await?.node.status().node;
@@ -43,7 +44,7 @@ impl Scene {
         let led: u64 = led.into_iter().map(needed).sum();
         let fewest = followed.into_iter().map(needed).min().unwrap_or_default();
         if fewest < 120 || fewest / 4 < led {
-            return Err(format!("{led} barriers for the leader, {fewest} for a follower"));
+            return Err(format!("unexpected number of fsyncs: {led} on the leader, {fewest} on a follower"));
         }
         let dead = machines.iter().find(|machine| machine.id != leader).ok_or("no follower")?;
         dead.power_cut();
@@ -51,31 +52,33 @@ impl Scene {
         for round in 0..20 {
             let (began, tag) = (Instant::now(), Bytes::from(format!("without-one-{round}")));
             renew_once(&live, &self.history, tag).await?;
-            // Until the leader has noticed, its own card waits for the dead one's word.
+            // Until the leader notices the failure, it delays its own fsync and waits for the dead
+            // follower's acknowledgement.
             if 3 * LINGER < began.elapsed() {
-                return Err(format!("renewal {round} took {:?} with one dead", began.elapsed()));
+                return Err(format!("renewal {round} took {:?} with one follower down", began.elapsed()));
             }
         }
         Ok(())
     }
 
-    /// A follower's power goes at the first, the second, ... write of a checkpoint after which its log has much to forget. The
-    /// oracle looks at what it finds when it starts.
+    /// Cuts a follower's power at successive writes of a checkpoint that allows a large purge. At
+    /// each restart, the oracle checks that the state covers the purged entries.
     pub(super) async fn purge(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
         let follower = self.cluster.machines().into_iter().find(|machine| machine.id != id);
-        let follower = follower.ok_or("nobody follows")?;
+        let follower = follower.ok_or("no follower")?;
         self.write_bulk(&leader, 64).await?;
-        // Each checkpoint has to hold what the one before lost, which takes another write or two: one by one this would never end.
+        // Each checkpoint also has to store what the previous one lost, which takes one or two more
+        // writes. With a step of one, the loop would never end.
         for nth in (1..WRITES_MAX).step_by(3) {
             let upto = leader.node.status().applied;
             let live = || follower.live().filter(|live| upto <= live.node.status().applied);
             let live = self.cluster.wait(Duration::from_secs(20), live).await;
-            let live = live.ok_or("the follower does not follow")?;
+            let live = live.ok_or("the follower did not catch up")?;
             follower.excuse();
             follower.card.disk().fail(Fault::power_loss(nth));
-            // What it wants to forget is written down with what comes next.
+            // The purge record is written together with the next entries.
             let writes = self.write_bulk(&leader, 4);
             let checkpoint = async {
                 tokio::select! {
@@ -90,7 +93,7 @@ impl Scene {
                 self.write_bulk(&leader, 1).await?;
                 sleep(Duration::from_secs(1)).await;
             }
-            // The power may also go with the write that records the purge.
+            // The power cut may also hit the write of the purge record.
             let struck = follower.card.disk().has_failed();
             follower.power_cut();
             follower.trust();
@@ -98,21 +101,22 @@ impl Scene {
             if !struck {
                 return match follower.card.durable(|log| log.purged) {
                     Some(_) if 4 < nth => self.end().await,
-                    purged => Err(format!("{nth} writes, purged {purged:?}: shows nothing")),
+                    purged => Err(format!("vacuous test: the checkpoint took {nth} writes and purged {purged:?}")),
                 };
             }
         }
-        Err("a checkpoint that never ends".to_owned())
+        Err("the checkpoint did not finish within the limit of writes".to_owned())
     }
 
-    /// Any bit of a log at rest: either nothing is missing but what was in the last frame, or the log is known to be damaged.
+    /// Flips random bits in the log of a stopped node. Either the damage is detected, or at most
+    /// the last frame is lost.
     pub(super) async fn rot(&mut self) -> Result<(), String> {
         const FLIPS: usize = 200;
         let leader = self.form(3).await?;
         self.write_bulk(&leader, 24).await?;
         let id = leader.node.status().node;
         let machines = self.cluster.machines();
-        let machine = machines.iter().find(|machine| machine.id != id).ok_or("nobody follows")?;
+        let machine = machines.iter().find(|machine| machine.id != id).ok_or("no follower")?;
         machine.kill();
         let wal = Machine::log_dir();
         let image = machine.card.image();
@@ -124,7 +128,7 @@ impl Scene {
             machine.card.accept(&wal)?;
         }
         if !(FLIPS / 4..FLIPS).contains(&damaged) {
-            return Err(format!("{damaged} of {FLIPS} flips mattered: the test shows nothing"));
+            return Err(format!("vacuous test: {damaged} of {FLIPS} bit flips damaged the log"));
         }
         machine.start();
         self.end().await

@@ -1,4 +1,4 @@
-//! A founding and a join, with a power cut at every write.
+//! A bootstrap and a join, with a power cut at every write.
 
 use std::time::Duration;
 
@@ -9,26 +9,27 @@ use crate::cluster::Cluster;
 use crate::machine::{Machine, raft_options};
 use crate::world::World;
 
-/// The power goes at the first, the second, … write of a first server; every time the next start
-/// finishes the job.
+/// Cuts the power at each write of a bootstrap in turn. The next start must always complete the
+/// bootstrap.
 pub(super) async fn founding(world: &World) -> Result<(), String> {
     for nth in 1..WRITES_MAX {
         let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
         let machine = cluster.add_machine();
         if !cut_at(&cluster, &machine, nth, Duration::from_secs(20)).await? {
-            return if nth < 10 { Err(format!("founding took only {nth} writes")) } else { Ok(()) };
+            return if nth < 10 { Err(format!("vacuous test: the bootstrap took only {nth} writes")) } else { Ok(()) };
         }
         machine.retire();
     }
-    Err("a founding that never ends".to_owned())
+    Err("the bootstrap did not finish within the limit of writes".to_owned())
 }
 
-/// The same for a second server that joins: its id is a member's, or is not, but never half.
+/// Cuts the power at each write of a joining server in turn. The server must always become a voter
+/// in the end.
 pub(super) async fn joining(world: &World) -> Result<(), String> {
     for nth in 1..WRITES_MAX {
         let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
         if !cluster.form(1).await {
-            return Err("no cluster".to_owned());
+            return Err("the cluster did not form".to_owned());
         }
         let joiner = cluster.add_machine();
         let admitted = {
@@ -38,19 +39,20 @@ pub(super) async fn joining(world: &World) -> Result<(), String> {
         let struck = cut_at(&cluster, &joiner, nth, Duration::from_secs(20)).await?;
         if !admitted.await.unwrap_or(false) {
             return Err(format!(
-                "power cut at write {nth}: not admitted, {:?}",
+                "power cut at write {nth}: the server was not admitted: {:?}",
                 cluster.statuses()
             ));
         }
         cluster.machines().iter().for_each(Machine::retire);
         if !struck {
-            return if nth < 10 { Err(format!("joining took only {nth} writes")) } else { Ok(()) };
+            return if nth < 10 { Err(format!("vacuous test: the join took only {nth} writes")) } else { Ok(()) };
         }
     }
-    Err("a join that never ends".to_owned())
+    Err("the join did not finish within the limit of writes".to_owned())
 }
 
-/// Starts a machine whose power goes at its `nth` write, and once more. False if it had no such write.
+/// Starts a machine, cuts its power at its `nth` write, and starts it again. Returns false if the
+/// first start needed fewer writes.
 async fn cut_at(
     cluster: &Cluster,
     machine: &Machine,
@@ -67,7 +69,7 @@ async fn cut_at(
             leads().is_some() && cluster.statuses().iter().all(|s| s.applied == s.last_index);
         (struck || done).then_some(struck)
     };
-    let struck = cluster.wait(most, settled).await.ok_or("neither done nor struck")?;
+    let struck = cluster.wait(most, settled).await.ok_or("the start neither finished nor reached the power cut")?;
     machine.power_cut();
     machine.trust();
     machine.start();

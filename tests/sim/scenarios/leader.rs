@@ -1,4 +1,4 @@
-//! What costs a leader its place, and what must not.
+//! Scenarios in which a leader must be replaced quickly, and scenarios in which it must stay.
 
 use std::time::Duration;
 
@@ -11,15 +11,16 @@ use super::Scene;
 use crate::client::renew_once;
 use crate::machine::Machine;
 
-/// A killed leader is replaced within this: far below the silence that ends a lease.
+/// The time within which a killed leader must be replaced. This is far shorter than the timeout of
+/// the leader's lease.
 const REPLACED_WITHIN: Duration = Duration::from_millis(300);
 
-/// A leader whose host is switched off is replaced within this, whenever it was heard last.
+/// The time within which a leader whose host is switched off must be replaced, regardless of the
+/// time of its last heartbeat.
 const SWITCHED_OFF_MAX: Duration = Duration::from_millis(2_700);
 
 impl Scene {
-    /// A card that pauses, a connection that is reset and a switch that restarts are no reason for an
-    /// election.
+    /// Checks that a stalled card, a connection reset and a restarting switch cause no election.
     pub(super) async fn leader_that_stays(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let (id, term) = (leader.node.status().node, leader.node.status().term);
@@ -28,7 +29,7 @@ impl Scene {
         for machine in self.cluster.machines() {
             machine.card.stall(Duration::from_secs(12));
             self.idle(Duration::from_secs(15)).await?;
-            self.leads_on(id, term, &format!("a pause of the card of node {}", machine.id))?;
+            self.leads_on(id, term, &format!("a stall of the card of node {}", machine.id))?;
         }
         let others: Vec<NodeId> = self.all_but(id);
         for _ in 0..10 {
@@ -39,24 +40,25 @@ impl Scene {
             others.iter().for_each(|other| self.cluster.around.network.reset(id, *other));
             self.idle(Duration::from_secs(1)).await?;
         }
-        self.leads_on(id, term, "connections that were reset")?;
+        self.leads_on(id, term, "connection resets")?;
         for round in 0..10 {
             self.cluster.ids().into_iter().for_each(|id| self.cut_off(id));
             sleep(Duration::from_secs(2)).await;
             self.cluster.around.network.heal();
             self.idle(Duration::from_millis(5_000 + 50 * round)).await?;
         }
-        self.leads_on(id, term, "a network that was gone for 2 s")?;
+        self.leads_on(id, term, "network outages of 2 s")?;
         self.end().await
     }
 
-    /// The process of a leader ends, its host stays: no follower waits for its silence. With five
-    /// members the others must agree in the same way.
+    /// Kills the leader's process while its host keeps running. The followers must elect a new
+    /// leader in one election, without waiting for a timeout.
     pub(super) async fn killed_leader(&mut self, members: usize) -> Result<(), String> {
         self.replaced_leaders(members, REPLACED_WITHIN, Machine::kill).await
     }
 
-    /// The host of a leader is switched off: nothing answers for it, so it takes longer.
+    /// Switches off the leader's host. The replacement takes longer than after a kill, because no
+    /// host refuses the connections.
     pub(super) async fn leader_switched_off(&mut self, members: usize) -> Result<(), String> {
         self.replaced_leaders(members, SWITCHED_OFF_MAX, Machine::power_cut).await
     }
@@ -70,17 +72,17 @@ impl Scene {
         self.form(members).await?;
         for round in 0..10 {
             self.idle(Duration::from_millis(3_000 + 50 * round)).await?;
-            let leader = self.cluster.leader().ok_or("nobody leads")?.node.status();
+            let leader = self.cluster.leader().ok_or("no leader")?.node.status();
             let machine = self.machine(leader.node);
             end(&machine);
             let next =
                 || self.cluster.leader().filter(|live| leader.term < live.node.status().term);
             let next = self.cluster.wait(within, next).await;
             let next =
-                next.ok_or_else(|| format!("nobody leads: {:?}", self.cluster.statuses()))?;
+                next.ok_or_else(|| format!("no new leader was elected in time: {:?}", self.cluster.statuses()))?;
             let term = next.node.status().term.get();
             if term != leader.term.get() + 1 {
-                return Err(format!("{} elections for one leader", term - leader.term.get()));
+                return Err(format!("replacing one leader took {} elections", term - leader.term.get()));
             }
             machine.start();
             self.write_within(Duration::from_secs(5)).await?;
@@ -92,7 +94,7 @@ impl Scene {
         self.cluster.ids().into_iter().filter(|other| *other != id).collect()
     }
 
-    /// Renewals through all nodes, as in an idle cluster.
+    /// Renews leases through all nodes, as an idle cluster does.
     async fn idle(&mut self, most: Duration) -> Result<(), String> {
         let begin = self.world.elapsed();
         while self.world.elapsed() - begin < most {
@@ -113,7 +115,7 @@ impl Scene {
         if same && leads {
             Ok(())
         } else {
-            Err(format!("another term after {after}: {statuses:?}"))
+            Err(format!("the leader or the term changed after {after}: {statuses:?}"))
         }
     }
 }

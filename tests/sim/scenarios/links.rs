@@ -1,4 +1,5 @@
-//! Links that let heartbeats through and writes not, and cards that only look like them.
+//! Scenarios with links that pass heartbeats but not writes, and with stalled cards that have
+//! similar symptoms.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::client::write_once;
 use crate::history::Saw;
 use crate::machine::Live;
 
-/// A leader that serves no quorum is replaced within this.
+/// The time within which a leader that cannot serve a quorum must be replaced.
 const RESIGNS_WITHIN: Duration = Duration::from_secs(10);
 
 impl Scene {
@@ -40,7 +41,8 @@ impl Scene {
         }
     }
 
-    /// The fault strikes each leader in turn, at another moment between two looks.
+    /// Injects the fault on five successive leaders, each at a different point between two link
+    /// checks.
     async fn broken_links(&mut self, members: usize, fault: LinkFault) -> Result<(), String> {
         self.form(members).await?;
         for round in 0..5 {
@@ -66,13 +68,13 @@ impl Scene {
             {}
             let (took, now) = (self.world.elapsed() - begin, follower.node.status());
             if RESIGNS_WITHIN <= took || now.term.get() != old.term.get() + 1 {
-                return Err(format!("after {took:?}: {:?}", self.cluster.statuses()));
+                return Err(format!("expected exactly one election in time; after {took:?} the nodes are {:?}", self.cluster.statuses()));
             }
             let named: Vec<Link> = leader.node.broken_links().iter().map(|one| one.link).collect();
             if others.iter().filter(|other| named.contains(&link(**other))).count()
                 < members / 2 + 1
             {
-                return Err(format!("the former leader names {named:?}"));
+                return Err(format!("the former leader reports too few broken links: {named:?}"));
             }
             sleep(Duration::from_secs(30)).await;
             if !self.write_large(&follower).await? || follower.node.status().term != now.term {
@@ -83,7 +85,8 @@ impl Scene {
         self.end().await
     }
 
-    /// An election would not help: the followers cannot reach each other either.
+    /// Checks that a leader behind a firewall stays if the followers cannot reach each other,
+    /// because an election would not help.
     async fn followers_that_cannot_elect(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let before = leader.node.status();
@@ -94,17 +97,18 @@ impl Scene {
         network.cut(others[1], others[0]);
         for _ in 0..60 {
             if !self.write_large(&leader).await? {
-                return Err(format!("the leader takes no write: {:?}", self.cluster.statuses()));
+                return Err(format!("the leader does not accept writes: {:?}", self.cluster.statuses()));
             }
             sleep(Duration::from_secs(1)).await;
         }
         if leader.node.status().term != before.term || leader.node.broken_links().len() != 2 {
-            return Err(format!("{:?} {:?}", leader.node.broken_links(), self.cluster.statuses()));
+            return Err(format!("expected the same term and two broken links: {:?} {:?}", leader.node.broken_links(), self.cluster.statuses()));
         }
         self.end().await
     }
 
-    /// Nothing is committed meanwhile, as with a broken link.
+    /// Checks that stalled cards are not mistaken for broken links, although nothing is committed
+    /// in either case.
     async fn cards_of_a_quorum_pause(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let before = leader.node.status();
@@ -114,13 +118,14 @@ impl Scene {
             let begin = self.world.elapsed();
             while self.world.elapsed() - begin < Duration::from_secs(20) {
                 self.write_large(&leader).await?;
-                // Streams that start over during a pause must not look lost either.
+                // A stream that reconnects during the stall must not count as a broken link either.
                 self.cluster.around.network.reset(before.node, others[0]);
                 sleep(Duration::from_millis(300)).await;
                 let named = leader.node.broken_links();
                 if !named.is_empty() || leader.node.status().term != before.term {
                     return Err(format!(
-                        "{pausing:?} pause: {named:?} {:?}",
+                        "a stall of {pausing:?} caused an election or the broken links \
+                         {named:?}: {:?}",
                         self.cluster.statuses()
                     ));
                 }
@@ -133,7 +138,7 @@ impl Scene {
         self.cluster.ids().into_iter().filter(|id| *id != leader).collect()
     }
 
-    /// Writes more than a packet holds. True if it was acknowledged.
+    /// Writes a value that is larger than a packet. Returns whether the write was acknowledged.
     async fn write_large(&mut self, live: &Live) -> Result<bool, String> {
         self.written += 1;
         let tag = Bytes::from(format!("{:-<3000}", format!("large-{}", self.written)));

@@ -1,19 +1,19 @@
-//! Situations in which openraft has gone wrong.
+//! Regression scenarios for bugs in openraft.
 //!
-//! # Bugs of openraft that were published, and what would see them
+//! # Published bugs and the scenarios that detect them
 //!
 //! | bug | scenario |
 //! |---|---|
-//! | a restarted leader leads on in its term (`enable_leader_restore`) and gives an entry's id away twice | `a_restarted_leader_is_elected_anew` |
-//! | #1796: with pre-vote, those of a lower term never learn of a higher one, and no node can be elected | `openraft_1796_…` |
-//! | #1802: the commit index rises without a quorum, when a voter that is ahead already gets further ahead | `openraft_1802_…` |
-//! | #1805: leadership is taken by a node that lacks entries, its own vote among them | `openraft_1805_…` |
-//! | #1808: a snapshot leaves a stale membership in force, and two majorities that do not meet | `openraft_1808_…` |
-//! | #1810: a follower that does not answer holds its leader up whenever members change | `openraft_1810_…` |
+//! | a restarted leader continues to lead in its term (`enable_leader_restore`) and assigns a log id twice | `a_restarted_leader_is_elected_anew` |
+//! | #1796: with pre-vote, nodes with a lower term never learn of a higher one, and no node can be elected | `openraft_1796_…` |
+//! | #1802: the commit index rises without a quorum, when a voter that is already ahead advances further | `openraft_1802_…` |
+//! | #1805: leadership is transferred to a node that lacks entries, including the one that makes it a voter | `openraft_1805_…` |
+//! | #1808: a snapshot leaves a stale membership in force, which allows two disjoint majorities | `openraft_1808_…` |
+//! | #1810: a follower that does not respond blocks its leader during every membership change | `openraft_1810_…` |
 //! | #1892: a snapshot is installed beneath a longer log of an earlier term, which cannot be replicated afterwards | `openraft_1892_…` |
-//! | #2080: a follower between two halves stays loyal to the old leader, and a connected majority elects no leader | `bridge_of_…`, `chain_of_…`, `mute_leader_of_…` |
-//! | #2091: a leader that is half removed has the longest log and may not stand; the others may not be elected | `openraft_2091_…` |
-//! | leadership is offered to a node that cannot take it, and no node takes writes | `leadership_offered_to_a_dead_node_comes_back` |
+//! | #2080: a follower between two halves keeps following the old leader, and a connected majority elects no leader | `bridge_of_…`, `chain_of_…`, `mute_leader_of_…` |
+//! | #2091: a leader that is half removed has the longest log and cannot become a candidate, and the other nodes cannot be elected | `openraft_2091_…` |
+//! | leadership is offered to a node that cannot take it, and no node accepts writes | `leadership_offered_to_a_dead_node_comes_back` |
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::client::write_once;
 use crate::history::Saw;
 
 impl Scene {
-    /// A leader's entry is committed by the others before its own card has it; then its power goes. With openraft's default it
-    /// leads on in the same term, and gives the entry's name to another one.
+    /// Cuts the leader's power after the followers have committed an entry that its own card lacks.
+    /// With openraft's default, the leader would continue in the same term and reuse the log id.
     pub(super) async fn restarted_leader(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
@@ -36,7 +36,7 @@ impl Scene {
         self.write(&leader).await?;
         machine.card.stall(Duration::from_secs(8));
         if !self.write(&leader).await? {
-            return Err("the others did not commit while the leader's card stalled".to_owned());
+            return Err("the followers did not commit while the leader's card stalled".to_owned());
         }
         machine.power_cut_losing_everything();
         machine.start();
@@ -44,7 +44,8 @@ impl Scene {
         self.end().await
     }
 
-    /// Of the two that are left, one has the log and the other the later term.
+    /// Checks that two remaining nodes elect a leader when one has the longer log and the other has
+    /// the later term.
     pub(super) async fn later_term_shorter_log(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         self.write(&leader).await?;
@@ -53,7 +54,7 @@ impl Scene {
         let behind = self.machine(behind);
         behind.kill();
         self.write_bulk(&leader, 4).await?;
-        // The other follower has them.
+        // Give the other follower time to store the entries.
         sleep(Duration::from_secs(2)).await;
         behind.stood_in_vain(5).await?;
         self.machine(id).kill();
@@ -63,8 +64,8 @@ impl Scene {
         self.end().await
     }
 
-    /// Two of five, the leader among them, run ahead together entry by entry; the other three reach
-    /// no other node.
+    /// Checks that nothing is committed when the leader and one follower of five nodes keep
+    /// appending entries while the other three are isolated.
     pub(super) async fn ahead_without_majority(&mut self) -> Result<(), String> {
         const WRITES: usize = 8;
         let leader = self.form(5).await?;
@@ -91,13 +92,14 @@ impl Scene {
         }
         let status = leader.node.status();
         if before < status.committed || status.last_index <= before {
-            return Err(format!("committed {before}, then {status:?}"));
+            return Err(format!("expected new entries but no commit after {before}, found {status:?}"));
         }
         self.end().await
     }
 
-    /// A leader that is cut off appends a change of members that is never committed; the others purge what it would need, so that it
-    /// comes back by a snapshot. What it believed of the members must end with that.
+    /// Checks that a snapshot replaces an uncommitted membership. An isolated leader appends a
+    /// membership change, and the other nodes purge their logs, so that it has to catch up from a
+    /// snapshot.
     pub(super) async fn stale_membership(&mut self) -> Result<(), String> {
         const WRITES: usize = 300;
         let leader = self.form(3).await?;
@@ -124,19 +126,20 @@ impl Scene {
         sleep(Duration::from_secs(60)).await;
         self.end().await?;
         let machine = self.machine(id);
-        let live = machine.live().ok_or("the old leader does not run")?;
+        let live = machine.live().ok_or("the old leader is not running")?;
         if live.node.stats().snapshots_received == 0 {
-            return Err("it came back without a snapshot: the test shows nothing".to_owned());
+            return Err("vacuous test: the old leader caught up without a snapshot".to_owned());
         }
         let members = live.node.status().members;
         if members.len() != 3 || believed != 4 {
-            return Err(format!("{believed} members believed, then {members:?}"));
+            return Err(format!("the old leader had {believed} members before the snapshot and {members:?} \
+                 after it"));
         }
         Ok(())
     }
 
-    /// Leadership is offered to a voter whose card has not taken the last entries, and to a
-    /// learner.
+    /// Transfers leadership to a learner, and to a voter whose card has not stored the last
+    /// entries.
     pub(super) async fn offer_to_the_slow(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
@@ -145,26 +148,26 @@ impl Scene {
         let phantom = Member { id: NodeId::new(99), learner: true, ..Member::default() };
         leader.node.add_learner(&phantom, by()).await.map_err(|error| error.to_string())?;
         if leader.node.transfer_leader(phantom.id, by()).await.is_ok() {
-            return Err("somebody without a vote leads".to_owned());
+            return Err("leadership was transferred to a learner".to_owned());
         }
         leader.node.remove_member(phantom.id, by()).await.map_err(|error| error.to_string())?;
         self.machine(slow).card.stall(Duration::from_secs(6));
         for _ in 0..4 {
             self.write_within(Duration::from_secs(5)).await?;
         }
-        // Whether it leads in the end is not the point.
+        // The transfer may succeed or fail; only the following write matters.
         let _answer = leader.node.transfer_leader(slow, by()).await;
         self.write_within(ELECTED_WITHIN).await?;
         self.end().await
     }
 
-    /// A follower takes every call and answers none, while members come and go.
+    /// Checks that membership changes do not delay writes while one follower never responds.
     pub(super) async fn hanging_follower(&mut self) -> Result<(), String> {
         const HELD_UP: Duration = Duration::from_millis(500);
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
         let hangs = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
-        // What it is asked arrives; nothing comes back.
+        // The follower receives requests, but its responses are lost.
         for other in self.cluster.ids().into_iter().filter(|other| *other != hangs) {
             self.cluster.around.network.cut(hangs, other);
         }
@@ -190,7 +193,7 @@ impl Scene {
                     Ok::<_, String>(longest)
                 };
                 let (changed, longest) = tokio::join!(change, writes);
-                changed.map_err(|error| format!("{phantom:?} {comes}: {error}"))?;
+                changed.map_err(|error| format!("the membership change for {phantom:?} (adding: {comes}) failed: {error}"))?;
                 let longest = longest?;
                 if HELD_UP < longest {
                     return Err(format!("a write waited {longest:?} while members changed"));
@@ -200,9 +203,11 @@ impl Scene {
         self.end().await
     }
 
-    /// A leader that is cut off has entries that no other node has, more than the others write
-    /// meanwhile. They are so far ahead that it gets a snapshot, and its power goes as soon as that
-    /// is in use. Then it has to lead and to send one to a newcomer.
+    /// Installs a snapshot on a node whose log is longer than the snapshot.
+    ///
+    /// An isolated leader appends more entries than the other nodes write meanwhile. It then
+    /// receives a snapshot, and loses power as soon as the snapshot is installed. Afterwards it
+    /// must be able to lead and to bring a new member up to date.
     pub(super) async fn snapshot_beneath_a_longer_log(&mut self) -> Result<(), String> {
         const ALONE: usize = 500;
         const WRITES: usize = 300;
@@ -217,10 +222,10 @@ impl Scene {
         let end = old.node.status().last_index;
         self.write_within(ELECTED_WITHIN).await?;
         let leads = || self.cluster.leader().filter(|live| live.node.status().node != id);
-        let new = self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("nobody was elected")?;
+        let new = self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("no new leader was elected")?;
         self.write_bulk(&new, WRITES).await?;
         new.node.checkpoint().await.map_err(|error| error.to_string())?;
-        // What the log forgets after that is written down with what comes next.
+        // The purge record is written together with the next entries.
         self.write_bulk(&new, 4).await?;
         let machine = self.machine(id);
         let before = old.node.store().read().map_err(|error| error.to_string())?.applied();
@@ -236,21 +241,22 @@ impl Scene {
         let most = Duration::from_secs(60);
         tokio::time::timeout(most, filled)
             .await
-            .map_err(|_elapsed| "no snapshot: shows nothing")?;
+            .map_err(|_elapsed| "vacuous test: the old leader received no snapshot")?;
         machine.power_cut_losing_everything();
         let snapshot = new.node.status().last_index;
         if end <= snapshot {
             return Err(format!(
-                "its log ended at {end}, the snapshot at {snapshot}: shows nothing"
+                "vacuous test: the old leader's log ended at {end}, and the snapshot at \
+                 {snapshot}"
             ));
         }
         machine.start();
         let caught_up = || machine.live().filter(|live| snapshot <= live.node.status().applied);
-        let live = self.cluster.wait(most, caught_up).await.ok_or("it does not come back")?;
-        // Refused until the leader has heard that it has everything.
+        let live = self.cluster.wait(most, caught_up).await.ok_or("the old leader did not catch up after its restart")?;
+        // The transfer is refused until the leader knows that the target has all entries.
         while live.node.status().role != Role::Leader {
             if most < self.world.elapsed() - healed {
-                return Err("it does not lead".to_owned());
+                return Err("the old leader did not become the leader again".to_owned());
             }
             let by = tokio::time::Instant::now() + Duration::from_secs(5);
             let _answer = live.node.transfer_leader(id, by.into_std()).await;
@@ -259,17 +265,18 @@ impl Scene {
         let newcomer = self.cluster.add_machine();
         newcomer.start();
         if !self.cluster.admit(&newcomer, most).await {
-            return Err("it leads, and fills nobody".to_owned());
+            return Err("the leader did not bring the new member up to date".to_owned());
         }
         self.end().await
     }
 
-    /// The leader of two is removed, and cut off at every moment of it.
+    /// Removes the leader of a cluster of two, and isolates it at various points during the
+    /// removal.
     pub(super) async fn half_removed_leader(&mut self) -> Result<(), String> {
         self.form(2).await?;
         for after in [0, 1, 2, 4, 6, 8, 10, 15, 20, 30, 50, 100, 500] {
             let leader = self.cluster.wait(ELECTED_WITHIN, || self.cluster.leader()).await;
-            let leader = leader.ok_or("nobody leads")?;
+            let leader = leader.ok_or("no leader")?;
             let id = leader.node.status().node;
             let by = tokio::time::Instant::now() + Duration::from_secs(3);
             let removal = leader.node.remove_member(id, by.into_std());
@@ -288,21 +295,21 @@ impl Scene {
                 let machine = self.cluster.add_machine();
                 machine.start();
                 if !self.cluster.admit(&machine, Duration::from_secs(60)).await {
-                    return Err("nobody takes its place".to_owned());
+                    return Err("the replacement of the removed node was not admitted".to_owned());
                 }
             }
         }
         self.end().await
     }
 
-    /// Leadership is offered to a node that is switched off: writes go on, if not at once.
+    /// Checks that writes resume after a leadership transfer to a node that is down.
     pub(super) async fn offer_to_the_dead(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
         let dead = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
         self.machine(dead).kill();
         let by = tokio::time::Instant::now() + Duration::from_secs(3);
-        // What it answers is not the point.
+        // The result of the transfer does not matter.
         let _answer = leader.node.transfer_leader(dead, by.into_std()).await;
         let took = self.write_within(Duration::from_secs(20)).await?;
         crate::world::trace!(self.world, "writes again after {took:?}");

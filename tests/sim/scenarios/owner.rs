@@ -1,4 +1,5 @@
-//! What owners do with their cards: an old image comes back, and looks healthy by itself.
+//! Scenarios in which the operator restores an old image of a card, which looks healthy in
+//! isolation.
 
 use std::time::Duration;
 
@@ -11,24 +12,24 @@ use crate::client::write_once;
 use crate::history::{History, Saw};
 use crate::machine::Machine;
 
-/// An old image is recognised within this time after it met the others.
+/// The time within which an old image must be detected once it can reach its peers.
 const FOUND_OUT_WITHIN: Duration = Duration::from_secs(60);
 
-/// When the image of the first card comes back.
+/// The point at which the old image of the first server starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Back {
-    /// After a power cut, before the others.
+    /// After a power cut, before the other servers.
     First,
-    /// After a power cut, when the others have a leader again.
+    /// After a power cut, when the other servers have elected a leader.
     Last,
-    /// The others never stopped.
+    /// While the other servers keep running.
     Running,
 }
 
 impl Scene {
-    /// The first card's image was made before the others joined, so in it the first server is the
-    /// whole cluster. Alone it serves. What the others acknowledged must be there when it has met
-    /// them.
+    /// Restores an image of the first server from before the others joined. In that image the
+    /// server is a cluster of one, so it serves on its own. All writes that the real cluster has
+    /// acknowledged must survive when the two meet.
     pub(super) async fn founders_image(&mut self, back: Back) -> Result<(), String> {
         const WRITES: usize = 20;
         let founder = self.form(1).await?;
@@ -52,36 +53,36 @@ impl Scene {
         others.iter().for_each(Machine::start);
         if back == Back::Last {
             let leads = || self.cluster.leader();
-            self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("the others elect nobody")?;
+            self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("the other servers elected no leader")?;
         }
         machine.start();
         let out = || machine.is_out().then_some(());
         let found_out = self.cluster.wait(FOUND_OUT_WITHIN, out).await;
-        found_out.ok_or_else(|| format!("an old image goes on: {:?}", self.cluster.statuses()))?;
+        found_out.ok_or_else(|| format!("the old image was not detected: {:?}", self.cluster.statuses()))?;
         machine.trust();
         if !self.cluster.remove(machine.id, FOUND_OUT_WITHIN).await {
-            return Err("the old image stays a member".to_owned());
+            return Err("the node with the old image could not be removed".to_owned());
         }
         self.cluster.discard(machine.id);
         self.grow(1).await?;
         self.end().await
     }
 
-    /// Two of three cards come back as they were some writes ago. No quorum is known to have
-    /// everything, so no node serves.
+    /// Restores old images on two of three cards. No quorum is known to have all entries, so no
+    /// leader may be elected.
     pub(super) async fn two_old_images(&mut self) -> Result<(), String> {
         self.form(3).await?;
         self.write_within(ELECTED_WITHIN).await?;
         let machines = self.cluster.machines();
         let (old, newest) = machines.split_at(2);
         let images: Vec<_> = old.iter().map(|machine| machine.card.image()).collect();
-        // Each has started once more since: the number of its starts tells the image apart, also
-        // when no peer remembers anything else.
+        // Restart both nodes after taking the images. The epoch then identifies an image as old,
+        // even if no peer remembers anything else.
         for machine in old {
             machine.kill();
             machine.start();
             let known = || machine.is_known().then_some(());
-            self.cluster.wait(ELECTED_WITHIN, known).await.ok_or("it does not come back")?;
+            self.cluster.wait(ELECTED_WITHIN, known).await.ok_or("the node did not rejoin after its restart")?;
         }
         for _ in 0..8 {
             self.write_within(ELECTED_WITHIN).await?;
@@ -94,18 +95,18 @@ impl Scene {
         machines.iter().for_each(Machine::start);
         sleep(FOUND_OUT_WITHIN).await;
         match self.cluster.leader() {
-            Some(leader) => Err(format!("{:?} leads", leader.node.status())),
+            Some(leader) => Err(format!("a leader was elected despite two old images: {:?}", leader.node.status())),
             None => Ok(()),
         }
     }
 
-    /// So many servers join.
+    /// Adds `servers` new voters to the cluster.
     pub(super) async fn grow(&self, servers: usize) -> Result<(), String> {
         for _ in 0..servers {
             let joins = self.cluster.add_machine();
             joins.start();
             if !self.cluster.admit(&joins, Duration::from_secs(60)).await {
-                return Err(format!("{} is not let in", joins.id));
+                return Err(format!("node {} was not admitted", joins.id));
             }
         }
         Ok(())
@@ -115,17 +116,18 @@ impl Scene {
         self.cluster.machines().into_iter().filter(|machine| machine.id != one.id).collect()
     }
 
-    /// It takes writes, which no other node has: only the owner can know that others exist.
+    /// Checks that the old image accepts writes while it is alone. It has no way to know that other
+    /// servers exist.
     async fn serves_alone(&self, machine: &Machine) -> Result<(), String> {
         machine.start();
         let leads = || machine.live().filter(|live| live.node.status().role == Role::Leader);
         let live = self.cluster.wait(ELECTED_WITHIN, leads).await;
-        let live = live.ok_or("an image of a cluster of one does not serve: shows nothing")?;
+        let live = live.ok_or("vacuous test: the image of a cluster of one did not become the leader")?;
         let apart = History::default();
         for number in 0..5 {
             let tag = Bytes::from(format!("apart{number}"));
             if !matches!(write_once(&live, &apart, tag).await?, Saw::Wrote { .. }) {
-                return Err("it takes no writes: shows nothing".to_owned());
+                return Err("vacuous test: the image of a cluster of one accepts no writes".to_owned());
             }
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! A connected majority goes on, and a minority commits and answers nothing.
+//! Scenarios in which a connected majority keeps serving, and a minority neither commits writes nor
+//! serves reads.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::client::read_once;
 use crate::history::Saw;
 use crate::partition::Shape;
 
-/// Where in the shape the leader stands.
+/// The position of the leader in the order of nodes that defines a partition.
 #[derive(Clone, Copy)]
 pub(super) enum Place {
     First,
@@ -21,7 +22,8 @@ pub(super) enum Place {
 }
 
 impl Scene {
-    /// A leader with a minority takes nothing for committed, also not a change of members; what it took in is replaced.
+    /// Checks that a leader with a minority commits neither a write nor a membership change. Its
+    /// uncommitted entries are replaced later.
     pub(super) async fn no_majority(&mut self) -> Result<(), String> {
         let leader = self.form(5).await?;
         let id = leader.node.status().node;
@@ -45,16 +47,16 @@ impl Scene {
         self.end().await
     }
 
-    /// A leader commits with one follower and forgets it with its card; only that follower still
-    /// has it, and cannot be reached for a while. The other two are a quorum, and must not elect a
-    /// leader before it is back.
+    /// Checks that no leader is elected without a committed entry. The leader commits with one
+    /// follower and then loses the entry with its card. While that follower is unreachable, the
+    /// other two nodes are a quorum, but must not elect a leader.
     pub(super) async fn forgetful_leader(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         self.write(&leader).await?;
         let id = leader.node.status().node;
         let mut others = self.cluster.ids().into_iter().filter(|other| *other != id);
         let (Some(keeps), Some(lacks)) = (others.next(), others.next()) else {
-            return Err("not three".to_owned());
+            return Err("the cluster has fewer than three nodes".to_owned());
         };
         let network = &self.cluster.around.network;
         let cut = |one: NodeId, other: NodeId| {
@@ -66,7 +68,7 @@ impl Scene {
         let image = machine.card.image();
         for _ in 0..4 {
             if !self.write(&leader).await? {
-                return Err("two of three do not write".to_owned());
+                return Err("two of three nodes did not commit a write".to_owned());
             }
         }
         machine.excuse();
@@ -83,12 +85,12 @@ impl Scene {
         }
         sleep(Duration::from_secs(20)).await;
         if let Some(leader) = self.cluster.leader() {
-            return Err(format!("{:?} leads", leader.node.status()));
+            return Err(format!("a leader was elected without the committed entries: {:?}", leader.node.status()));
         }
         self.end().await
     }
 
-    /// A leader does not know yet that the others have another one.
+    /// Checks that an isolated leader serves no read while it is unaware of its successor.
     pub(super) async fn reads_cut_off(&mut self) -> Result<(), String> {
         let old = self.form(3).await?;
         self.write(&old).await?;
@@ -98,20 +100,21 @@ impl Scene {
             self.cluster.around.network.cut(other, id);
         }
         let elected = || self.cluster.leader().filter(|live| live.node.status().node != id);
-        let new = self.cluster.wait(ELECTED_WITHIN, elected).await.ok_or("nobody was elected")?;
+        let new = self.cluster.wait(ELECTED_WITHIN, elected).await.ok_or("no new leader was elected")?;
         if !self.write(&new).await? {
-            return Err("the new leader does not write".to_owned());
+            return Err("the new leader does not accept writes".to_owned());
         }
         if old.node.status().role != Role::Leader {
-            return Err("the old leader knows: the test shows nothing".to_owned());
+            return Err("vacuous test: the old leader has already stepped down".to_owned());
         }
         if let saw @ Saw::Read { .. } = read_once(&old, &self.history).await? {
-            return Err(format!("a leader that nobody follows answered a read: {saw:?}"));
+            return Err(format!("an isolated leader served a read: {saw:?}"));
         }
         self.end().await
     }
 
-    /// A partition of this shape, and a connected majority in it.
+    /// Partitions the cluster and checks that it recovers afterwards. With `elects`, writes must
+    /// also succeed during the partition.
     pub(super) async fn shape(
         &mut self,
         members: usize,
@@ -134,7 +137,7 @@ impl Scene {
         if elects {
             let took = self.write_within(ELECTED_WITHIN).await?;
             crate::world::trace!(self.world, "{shape:?} of {members} writes after {took:?}");
-            // It stays so: two leaders must not take turns deposing each other.
+            // Writes must keep succeeding, so two leaders must not depose each other in turn.
             for _ in 0..20 {
                 sleep(Duration::from_secs(1)).await;
                 self.write_within(ELECTED_WITHIN).await?;

@@ -1,4 +1,4 @@
-//! Restores, resets, and the boards that they leave behind.
+//! Scenarios with restores and resets, and with the boards that still have the earlier data.
 //!
 //! # Invariants that are checked after every step
 //!
@@ -23,13 +23,13 @@ use crate::operator::{self, Backup};
 /// The prefix of the names of these scenarios.
 pub(super) const PREFIX: &str = "a_restore_is_final_";
 
-/// The time within which a board that is switched on has met the others.
+/// The time within which a starting board has contacted its peers.
 const MET_WITHIN: Duration = Duration::from_secs(45);
 
 /// The time between two boards in a staggered boot.
 const BOOT_GAP: Duration = Duration::from_secs(25);
 
-/// One thing that happens to the cluster.
+/// One event or operator action in a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Backup,
@@ -64,7 +64,7 @@ enum Step {
     ResolveSplit,
     /// Every clock jumps by up to a year, forwards or backwards.
     WrongClocks,
-    /// Clients stop writing for good.
+    /// Clients stop writing permanently.
     Idle,
 }
 
@@ -127,7 +127,7 @@ fn by_chance(seed: u64) -> Vec<Step> {
     [vec![Step::Backup], steps, vec![Step::OthersReturn]].concat()
 }
 
-/// What the operator has and knows.
+/// The operator's backups and spare boards, and the expected state of the cluster.
 #[derive(Default)]
 struct Shelf {
     /// The backups, each with the keys that it holds.
@@ -161,7 +161,7 @@ impl Scene {
         }
         let resynced = shelf.boards.iter().filter(|board| board.has_discarded_data()).count();
         match expected.filter(|expected| *expected != resynced) {
-            Some(expected) => Err(format!("{resynced} boards resync, expected {expected}")),
+            Some(expected) => Err(format!("{resynced} boards resynced, expected {expected}")),
             None => Ok(()),
         }
     }
@@ -185,13 +185,13 @@ impl Scene {
                 shelf.backups.push((Backup::of(&self.leader().await?)?, shelf.keys.clone()))
             }
             Step::Grow => self.grow(1).await?,
-            // Two cannot remove one that is off.
+            // A cluster of two has no quorum to remove a server that is off.
             Step::Remove if machines.len() < 3 => {}
             Step::Remove => {
                 let last = &machines[machines.len() - 1];
                 last.power_cut();
                 if !self.cluster.remove(last.id, ELECTED_WITHIN).await {
-                    return Err("it is not removed".to_owned());
+                    return Err("the server could not be removed".to_owned());
                 }
                 shelf.boards.push(self.cluster.put_away(last));
             }
@@ -268,7 +268,8 @@ impl Scene {
     }
 
     /// Restores the oldest backup on a board outside of the cluster, over the data of `previous`.
-    /// The operator does not mean the cluster's servers, so no order to them counts.
+    /// The restore is not meant for the cluster's servers, so orders to them are not recorded as
+    /// legitimate.
     async fn restore_on_spare(
         &self,
         previous: Option<&Machine>,
@@ -282,8 +283,8 @@ impl Scene {
         Ok(spare)
     }
 
-    /// The copies run in the original boards, as in a rehearsal with swapped cards. The servers
-    /// that have new ids at its end continue as boards of their own.
+    /// Rehearses a reset or a restore on copies of the cards in the original boards. Servers that
+    /// have new ids afterwards are kept as boards outside of the cluster.
     async fn rehearse(&mut self, reset: bool, shelf: &mut Shelf) -> Result<(), String> {
         let originals = self.cluster.machines();
         originals.iter().chain(&shelf.boards).for_each(Machine::power_cut);
@@ -358,7 +359,7 @@ impl Scene {
         if let Some(out) = machines.iter().find(|machine| machine.is_out()) {
             return Err(format!("node {} has left the cluster", out.id));
         }
-        equal.ok_or_else(|| format!("not equal: {:?}", self.cluster.statuses()))?;
+        equal.ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))?;
         self.cluster.compare_states();
         let view = self.leader().await?.node.store().read().map_err(text)?;
         for key in (1..=self.written).map(|number| Bytes::from(format!("/kept/{number}"))) {

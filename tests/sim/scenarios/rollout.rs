@@ -1,5 +1,6 @@
-//! Rollouts among power cuts, dead boards and partitions. The servers' code is the real one; root's
-//! unit, K3s and the cordons are a model, which judges every order at the moment when it is given.
+//! Rollouts during power cuts, board failures and partitions. The servers run the production code.
+//! Root's unit, K3s and the cordons are a model, which checks each job at the moment when it is
+//! ordered.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +23,7 @@ use crate::machine::Machine;
 use crate::partition::Shape;
 use crate::world::{World, trace};
 
-/// Begins the names of these scenarios. The number that follows is their seed.
+/// The prefix of the names of these scenarios. The seed and the number of servers follow it.
 pub(super) const PREFIX: &str = "a_rollout_takes_no_second_server_down_";
 
 const TICK: Duration = Duration::from_millis(200);
@@ -30,18 +31,18 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const TROUBLE: Duration = Duration::from_secs(400);
 const OVER_WITHIN: Duration = Duration::from_secs(400);
 
-/// A fault is known after this time: a server is silent for three seconds before it is missed, and
-/// the report that says so may be as old.
+/// The time within which the rollout must know of a fault. A server counts as missing after three
+/// seconds without a report, and the report of that may be as old again.
 const NOTICED_WITHIN: Duration = Duration::from_secs(8);
 
 struct Board {
     machine: Machine,
     name: String,
-    /// When the power comes back.
+    /// The time at which the power returns.
     off_until: Option<Instant>,
-    /// Since when it or its K3s is down, and when K3s is ready.
+    /// The time at which the board or its K3s went down, and the time at which K3s will be ready.
     down: Option<(Instant, Instant)>,
-    /// What root does, and until when at least.
+    /// The job that root's unit is running, and the earliest time at which it ends.
     job: Option<(JobOrder, Instant)>,
     last: Option<JobState>,
 }
@@ -52,10 +53,10 @@ struct Model {
     boards: Vec<Board>,
     cut_since: Option<Instant>,
     cordoned: BTreeSet<String>,
-    /// The boards that have done all of their step in this rollout.
+    /// The boards that have completed their step in this rollout.
     finished: BTreeSet<String>,
     jobs_fail: bool,
-    /// No fault is left that could keep a leader from handing over.
+    /// Whether all faults that could prevent a leadership transfer have ended.
     is_calm: bool,
 }
 
@@ -68,7 +69,7 @@ impl Shared {
     }
 }
 
-/// Root's unit on one board.
+/// The model of root's unit on the board with this index.
 struct Root(Shared, usize);
 
 impl Mailbox for Root {
@@ -98,13 +99,13 @@ impl Model {
         Instant::now() + Duration::from_secs(least + self.random.below(most - least))
     }
 
-    /// Why this board must not go down now.
+    /// Returns the reason why this board must not go down now, if there is one.
     fn objection(&self, at: usize) -> Option<String> {
         let is_known = |since: Instant| NOTICED_WITHIN < since.elapsed();
         let others = self.boards.iter().enumerate().filter(|(other, _)| *other != at);
         for (_, other) in others {
             if other.job.as_ref().is_some_and(|(order, _)| !order.task.runs_on_any_server()) {
-                return Some(format!("{} has its turn", other.name));
+                return Some(format!("{} is running its step", other.name));
             }
             if other.down.is_some_and(|(since, _)| is_known(since)) {
                 return Some(format!("{} is down", other.name));
@@ -115,7 +116,7 @@ impl Model {
             .live()
             .is_some_and(|live| live.node.status().role == Role::Leader);
         if leads && self.is_calm && 1 < self.boards.len() {
-            return Some("it leads".to_owned());
+            return Some("it is the leader".to_owned());
         }
         self.cut_since.is_some_and(is_known).then(|| "a link is cut".to_owned())
     }
@@ -125,12 +126,12 @@ impl Model {
         trace!(self.world, "{name} {task}");
         let is_repeated = self.boards[at].last.as_ref().is_some_and(|last| last.id == order.id);
         let objection = match task {
-            _ if is_repeated || self.boards[at].job.is_some() => Some("it has done so".to_owned()),
+            _ if is_repeated || self.boards[at].job.is_some() => Some("it has already run this job or is running another".to_owned()),
             JobTask::Act(_) | JobTask::Reboot => self.objection(at),
             JobTask::Drain(_) | JobTask::Uncordon(_) => None,
         };
         if let Some(why) = objection {
-            self.world.violation(|| format!("{name} {task}, although {why}"));
+            self.world.violation(|| format!("{name} was ordered to run the job `{task}`, although {why}"));
         }
         if let JobTask::Drain(node) = task {
             self.cordoned.insert(node.to_string());
@@ -163,7 +164,7 @@ impl Model {
         let Some((order, _)) = board.job.take_if(|(_, ends)| is_up && *ends <= now) else { return };
         let outcome = match &order.task {
             _ if self.jobs_fail && self.random.percent(5) => {
-                JobOutcome::Failed("by chance".to_owned())
+                JobOutcome::Failed("injected failure".to_owned())
             }
             JobTask::Act(_) if self.random.percent(50) => JobOutcome::NeedsReboot,
             JobTask::Act(_) | JobTask::Reboot => {
@@ -177,14 +178,14 @@ impl Model {
             }
         };
         if order.task == JobTask::Reboot {
-            // Only its K3s was late.
+            // The reboot itself has happened even if the job fails, because only K3s was late.
             self.finished.insert(board.name.clone());
         }
         board.last = Some(JobState { id: order.id, doing: String::new(), outcome: Some(outcome) });
     }
 }
 
-/// What the daemon of a board runs beside the node, in every life of the machine.
+/// Runs the rollout tasks of a board's daemon, and restarts them with every new process.
 async fn daemon(model: Shared, at: usize) {
     let machine = model.lock().boards[at].machine.clone();
     loop {
@@ -247,10 +248,10 @@ impl Scene {
         self.among_trouble(&model).await?;
         self.in_peace(&model).await?;
         tasks.abort_all();
-        // Not `end`: its check wants each value written once, and a resume repeats one.
+        // `end` cannot be used here: it requires unique values, and a resume writes a value again.
         let equal = self.cluster.wait(OVER_WITHIN, || self.cluster.converged()).await;
         self.cluster.compare_states();
-        equal.map(drop).ok_or_else(|| format!("not equal: {:?}", self.cluster.statuses()))
+        equal.map(drop).ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))
     }
 
     async fn among_trouble(&self, model: &Shared) -> Result<(), String> {
@@ -271,7 +272,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Ends a partition, or begins some trouble. Returns when the next one is due.
+    /// Heals the current partition, or injects a new fault. Returns the time of the next call.
     fn strike(&self, model: &mut Model) -> Instant {
         let (network, count) = (&self.cluster.around.network, model.boards.len());
         if model.cut_since.take().is_some() {
@@ -297,7 +298,7 @@ impl Scene {
         model.in_seconds(20, 70)
     }
 
-    /// The rollout that is left and a whole new one come to their ends.
+    /// Checks that, without faults, the current rollout and then a complete new one finish.
     async fn in_peace(&self, model: &Shared) -> Result<(), String> {
         self.cluster.around.network.heal();
         (model.lock().cut_since, model.lock().jobs_fail) = (None, false);
@@ -316,11 +317,12 @@ impl Scene {
             }
             sleep(Duration::from_secs(1)).await;
         }
-        Err(format!("not over: {:?}", self.steer(model, None, false).await?))
+        Err(format!("the rollout did not finish: {:?}", self.steer(model, None, false).await?))
     }
 
-    /// An operator at the leader: holds the record against the model, and then begins the next
-    /// rollout or steers this one. Returns the record as it was.
+    /// Acts as the operator on the leader: checks the rollout's record against the model, and then
+    /// begins the next rollout or applies `request` to the current one. Returns the record as it
+    /// was before.
     async fn steer(
         &self,
         model: &Shared,
@@ -370,7 +372,7 @@ impl Model {
     fn check(&mut self, rollout: &Rollout) -> Result<(), String> {
         let named = rollout.cordoned.as_ref().map(ToString::to_string);
         if let Some(node) = self.cordoned.iter().find(|node| named.as_ref() != Some(node)) {
-            return Err(format!("{node} is cordoned, and forgotten by {rollout:?}"));
+            return Err(format!("{node} is cordoned, but the record does not name it: {rollout:?}"));
         }
         if rollout.is_over() {
             self.finished.clear();
@@ -378,7 +380,7 @@ impl Model {
         }
         match rollout.steps[..rollout.done].iter().find(|step| !self.finished.contains(&step.board))
         {
-            Some(step) => Err(format!("the turn has passed over {}: {rollout:?}", step.board)),
+            Some(step) => Err(format!("the rollout has skipped {}: {rollout:?}", step.board)),
             None => Ok(()),
         }
     }
