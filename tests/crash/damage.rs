@@ -1,5 +1,5 @@
-//! Bits rot, sectors read as something else, files vanish: never a wrong record, and never an acknowledged one
-//! dropped without a word.
+//! Tests with flipped bits, corrupted sectors and missing files. The log must never return a wrong
+//! record, and must never drop an acknowledged one without reporting an error.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,8 @@ use crate::model::{Model, entry};
 use crate::power::script;
 use crate::run::{DIR, IDENTITY, Run, block_on, disk, options, read};
 
-/// A log that was closed in an orderly way.
+/// Runs the first `steps` appends of the script, closes the log cleanly, and returns its disk and
+/// its model.
 fn closed(steps: usize) -> (FaultDisk, Model) {
     block_on(async {
         let disk = disk();
@@ -24,11 +25,12 @@ fn closed(steps: usize) -> (FaultDisk, Model) {
     })
 }
 
-/// Opens a damaged copy: either it says so, or nothing is missing.
+/// Opens a damaged log, and returns whether the damage was detected. If it was not, the log must
+/// still match the model.
 async fn check(damaged: &FaultDisk, model: &Model, what: &str) -> bool {
     match Run::open(damaged, 2).await {
         Ok(run) => {
-            assert_eq!(run.model(), model, "{what}: neither noticed nor harmless");
+            assert_eq!(run.model(), model, "{what}: the damage changed the log but was not detected");
             run.crash().await;
             false
         }
@@ -41,12 +43,13 @@ fn slots(disk: &FaultDisk) -> Vec<PathBuf> {
     disk.files().into_iter().filter(|path| path.starts_with(DIR)).collect()
 }
 
-/// Where a block holds something but padding.
+/// Returns the offsets that are worth damaging: every used byte of each block, and a sample of its
+/// padding.
 fn used(content: &[u8]) -> Vec<u64> {
     let mut offsets = Vec::new();
     for (block, bytes) in content.chunks(4096).enumerate() {
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 2);
-        // All of what is used, and a little of what is not.
+        // Sample the padding once per sector.
         let sparse = (used..4096).step_by(512);
         offsets.extend((0..used.min(4096)).chain(sparse).map(|at| (block * 4096 + at) as u64));
     }
@@ -61,7 +64,7 @@ fn every_flipped_bit_is_noticed_or_harmless() {
         for path in slots(&disk) {
             let content = disk.content(&path).unwrap();
             for offset in used(&content) {
-                // Inside large payloads one bit of every byte is as good as all of them.
+                // Inside a large payload, flipping one bit of each byte is sufficient.
                 let bits = if offset % 4096 < 300 { 0..8 } else { 3..4 };
                 for bit in bits {
                     let damaged = disk.fork();
@@ -76,7 +79,7 @@ fn every_flipped_bit_is_noticed_or_harmless() {
             }
         }
     });
-    assert!(10_000 < noticed, "{noticed} noticed, {harmless} harmless");
+    assert!(10_000 < noticed, "{detected} noticed, {harmless} harmless");
 }
 
 #[test]
@@ -100,7 +103,7 @@ fn every_sector_that_reads_as_something_else_is_noticed_or_harmless() {
             }
         }
     });
-    assert!(50 < noticed, "only {noticed} were noticed");
+    assert!(50 < noticed, "only {noticed} damaged sectors were detected");
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn missing_slot_is_noticed() {
         let error = block_on(Run::open(&damaged, 2)).err().unwrap().to_string();
         assert!(error.contains(&format!("segment {} is missing", segment.number)), "{error}");
     }
-    // A copy under another name is no second segment.
+    // A copy of a slot under another name must not count as a second segment.
     let copy = disk.content(&newest.path).unwrap();
     let env: &dyn k3s_server::env::Disk = &disk;
     let file =
@@ -168,7 +171,7 @@ fn log_of_another_node_or_cluster_is_refused() {
     }
 }
 
-/// The card holds what was written; only the page cache does not.
+/// The data on the card is intact; only its copy in the page cache is corrupted.
 #[test]
 fn bad_page_in_the_cache_is_read_again_from_the_card() {
     let (disk, model) = closed(script().len());
@@ -185,7 +188,7 @@ fn bad_page_in_the_cache_is_read_again_from_the_card() {
             }
         }
     });
-    assert!(1_000 < flips, "only {flips}");
+    assert!(1_000 < flips, "only {flips} bits were flipped");
 }
 
 #[test]
@@ -205,7 +208,7 @@ fn bad_page_under_a_running_log_is_read_again_from_the_card() {
     });
 }
 
-/// Every block in turn, alone and with the one after it.
+/// Makes each block unreadable in turn, alone and together with the following block.
 #[test]
 fn block_that_cannot_be_read_is_noticed_or_harmless() {
     let (disk, model) = closed(script().len());
@@ -223,8 +226,8 @@ fn block_that_cannot_be_read_is_noticed_or_harmless() {
             }
         }
     });
-    assert!(20 < noticed, "only {noticed} were noticed");
-    // A slot that is not there at all could hold anything.
+    assert!(20 < noticed, "only {noticed} unreadable blocks were detected");
+    // A slot that is completely unreadable is always an error, because it could contain anything.
     for path in slots(&disk) {
         let damaged = disk.fork();
         damaged.break_blocks(&path, 0..u64::MAX);
@@ -245,7 +248,7 @@ fn rot_under_a_running_log_is_an_error_not_an_entry() {
         }
         let before = read(&run.wal);
         assert_eq!(before, *run.model());
-        // The first entry has left the small cache long ago.
+        // The first entry is no longer in the log's small cache.
         disk.flip(&Path::new(DIR).join("slot-00.wal"), 2 * 4096 + 200, 4);
         let all = LogIndex::new(0)..LogIndex::new(100);
         let error = run.wal.entries(all, u64::MAX).unwrap_err();
@@ -278,7 +281,7 @@ fn inspection_shows_what_the_log_holds_and_changes_nothing() {
     });
 }
 
-/// All that a scrub finds, and how much it read.
+/// Runs a complete scrub, and returns the number of bytes read and the errors.
 fn scrub(wal: &Wal) -> (u64, Vec<String>) {
     let (mut bytes, mut found) = (0, Vec::new());
     let mut scrub = wal.scrub();
@@ -300,20 +303,20 @@ async fn filled(disk: &FaultDisk, seed: u64, to: u64) -> Run {
     run
 }
 
-/// These entries have not been read since they were written.
+/// The damaged entries have not been read since they were written, so only the scrub can find them.
 #[test]
 fn scrub_finds_rot_in_a_closed_segment_of_a_running_log_and_names_it() {
     block_on(async {
         let disk = disk();
         filled(&disk, 1, 20).await.crash().await;
-        // A start in the middle, so that there are repeated frames; and a torn one.
+        // Crash and restart halfway, so that the log contains repeated frames and a torn one.
         disk.restart();
         let run = filled(&disk, 2, 50).await;
         let (bytes, found) = scrub(&run.wal);
         assert!(2 * 60_000 < bytes && found.is_empty(), "{bytes} bytes, {found:?}");
 
         disk.flip_cached(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
-        assert_eq!(scrub(&run.wal).1, Vec::<String>::new(), "the card is what is asked about");
+        assert_eq!(scrub(&run.wal).1, Vec::<String>::new(), "the scrub must read the card, not the page cache");
         for (slot, block, what) in [(0, 5, "payload checksum"), (1, 14, "payload checksum")] {
             let path = Path::new(DIR).join(format!("slot-{slot:02}.wal"));
             disk.flip(&path, block * 4096 + 200, 1);
@@ -323,7 +326,7 @@ fn scrub_finds_rot_in_a_closed_segment_of_a_running_log_and_names_it() {
             assert!(found[0].contains(&place), "{found:?}");
             disk.flip(&path, block * 4096 + 200, 1);
         }
-        // The closed segment's header, its last frame, and a block that cannot be read.
+        // Damage the header of a closed segment, and then make a block unreadable.
         disk.flip(&Path::new(DIR).join("slot-00.wal"), 30, 1);
         assert_eq!(scrub(&run.wal).1.len(), 1);
         disk.flip(&Path::new(DIR).join("slot-00.wal"), 30, 1);

@@ -1,4 +1,5 @@
-//! Every operation fails, once or for good. The process stops, and is started again, with or without a power cut.
+//! Tests in which each disk operation fails in turn, once or permanently. The process then stops
+//! and restarts, with or without a power cut.
 
 use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, SECTOR, random};
 use k3s_server::testkit::{FaultDisk, Random};
@@ -8,7 +9,8 @@ use crate::model::{Model, entry};
 use crate::power::script;
 use crate::run::{Crashed, Run, block_on, check_usable, disk, read};
 
-/// Runs the script with a fault set; `None` when it did not strike any more.
+/// Runs the script with an injected fault. Returns `None` if the script ends before the fault
+/// occurs.
 fn run_with(fault: Fault) -> Option<(k3s_server::testkit::FaultDisk, Crashed)> {
     let disk = disk();
     disk.fail(fault);
@@ -33,16 +35,17 @@ fn every_failing_operation_is_survived() {
                 let fault = Fault { nth, only: |_| true, failure, for_good };
                 let Some((disk, crashed)) = run_with(fault) else { break };
                 runs += 1;
-                let what = format!("{failure:?} at operation {nth}, for good: {for_good}");
+                let what = format!("{failure:?} at operation {nth}, permanent: {for_good}");
                 block_on(async {
                     let cut = disk.fork();
                     disk.restart();
                     let found = crashed.check(&disk, 2, &format!("{what}, restarted")).await;
-                    // What the restarted log has shown must outlive a power cut, although the kernel had failed to
-                    // write it and had not said so again.
+                    // Whatever the log returned after the restart must survive a power cut, even
+                    // though the kernel failed to write it and does not report that failure again.
                     disk.power_cut(|_| Fate::LOST);
                     let after = crashed.check(&disk, 3, &format!("{what}, restarted, cut")).await;
-                    assert_eq!(after, found, "{what}: shown after the restart, gone after the cut");
+                    assert_eq!(after, found, "{what}: data that was visible after the restart was lost in the power \
+                         cut");
                     cut.power_cut(random(Random::new(nth)));
                     crashed.check(&cut, 2, &format!("{what}, cut")).await;
                     check_usable(&cut, 4, &what).await;
@@ -67,7 +70,7 @@ fn failed_barrier_is_final() {
         run.append(vec![entry(1, 2, "b")]);
         assert!(!run.flush().await);
 
-        // The disk works again, the log does not.
+        // The disk works again, but the log must remain failed.
         run.append(vec![entry(1, 3, "c")]);
         assert!(!run.flush().await);
         let error = run.wal.close().await.unwrap_err().to_string();
@@ -78,7 +81,8 @@ fn failed_barrier_is_final() {
     });
 }
 
-/// The power goes at every operation of the next start, and the card has only what was written last.
+/// Cuts the power at each operation of the next start. Only the most recently written sectors reach
+/// the card.
 async fn cut_while_it_opens(disk: &FaultDisk, crashed: &Crashed, steps: usize) {
     for operation in 1.. {
         let cut = disk.fork();
@@ -99,8 +103,8 @@ async fn cut_while_it_opens(disk: &FaultDisk, crashed: &Crashed, steps: usize) {
     }
 }
 
-/// The first frame of a segment and its header are one write; if its fsync fails, neither is on the
-/// card, though the restarted process sees both.
+/// The header of a segment and its first frame are one write. If the fsync fails, neither is on the
+/// card, although the restarted process sees both.
 #[test]
 fn failed_barrier_at_a_segment_switch_is_survived() {
     let mut switches = 0;
@@ -122,12 +126,12 @@ fn failed_barrier_at_a_segment_switch_is_survived() {
             let restarted = Run::open(&disk, 2).await.unwrap();
             let found = restarted.model().clone();
             let survived = crashed.check_model(&found, "restarted");
-            assert_eq!(survived, steps + 1, "the page cache shows the frame");
+            assert_eq!(survived, steps + 1, "the frame must be visible in the page cache");
             restarted.crash().await;
             disk.power_cut(|_| Fate::LOST);
             let run = Run::open(&disk, 3).await.unwrap();
             assert_eq!(*run.model(), found);
-            assert_eq!(run.recovery.stood_in, 1, "step {steps}: the copy was not needed");
+            assert_eq!(run.recovery.stood_in, 1, "step {steps}: recovery did not use the repeated copy of the frame");
             run.close().await;
 
             let whole = Run::open(&crate::run::disk(), 1).await;
@@ -150,9 +154,9 @@ fn full_card_stops_filling_ahead_but_not_the_log() {
         disk.set_capacity(1);
         run.follow(&script()[3..20]).await;
         assert!(run.wal.failed().is_none(), "overwriting needs no space");
-        assert!(run.wal.is_starved(), "nobody was told that the card is full");
+        assert!(run.wal.is_starved(), "the log did not report that the card is full");
 
-        // Without purging, the slots run out; then the log stops and says why.
+        // Without purging, the log runs out of slots, and then fails with an error.
         for index in run.model().next_index().. {
             run.append(vec![entry(2, index, "x")]);
             if !run.flush().await {
@@ -183,15 +187,16 @@ fn truncation_and_purge_cause_no_barrier_of_their_own() {
             tokio::task::yield_now().await;
         }
         assert_eq!(run.wal.stats().barriers, before);
-        assert_eq!(read(&run.wal), *run.model(), "reads must reflect them at once");
+        assert_eq!(read(&run.wal), *run.model(), "reads must reflect the records immediately");
         assert!(run.flush().await);
         assert_eq!(run.wal.stats().barriers, before + 1);
         run.close().await;
     });
 }
 
-/// The process died between filling a slot and making its name durable. The next one found a perfectly good slot, used
-/// it, and lost a segment of acknowledged entries with the name at the power cut after that.
+/// Regression test: a process died after filling a slot but before syncing its directory entry. The
+/// next process used the slot, and a later power cut removed the file with a whole segment of
+/// acknowledged entries.
 #[test]
 fn slot_whose_name_an_earlier_process_left_undurable_is_safe_to_use() {
     block_on(async {
@@ -204,7 +209,7 @@ fn slot_whose_name_an_earlier_process_left_undurable_is_safe_to_use() {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(disk.has_failed(), "no slot was filled ahead");
+        assert!(disk.has_failed(), "no slot was filled in advance");
         run.crash().await;
 
         disk.restart();

@@ -1,11 +1,12 @@
-//! Long random histories: any records, any crash, many times over, compared with the model.
+//! Long random histories of appends, faults and crashes, which are compared with the model after
+//! every restart.
 
 use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, changes, random};
 use k3s_server::testkit::{FaultDisk, Random};
 
 use crate::run::{Crashed, PAYLOAD_MAX, Run, block_on, disk};
 
-/// Appends for a while, in batches of random sizes. Stops at a failure.
+/// Appends random records in batches of random sizes, and stops at the first failure.
 async fn work(disk: &FaultDisk, run: &mut Run, random: &mut Random) {
     for _ in 0..random.below(40) {
         for _ in 0..=random.below(4) {
@@ -24,7 +25,7 @@ async fn work(disk: &FaultDisk, run: &mut Run, random: &mut Random) {
     }
 }
 
-/// How this run of the process ends.
+/// Crashes the process, with or without a power cut.
 async fn end(disk: &FaultDisk, run: Run, random: &mut Random) -> Crashed {
     let crashed = run.crash().await;
     match random.below(4) {
@@ -54,10 +55,10 @@ async fn history(seed: u64) -> u64 {
     let mut segments = 0;
     let mut before: Option<Crashed> = None;
     for life in 0..12 {
-        let what = format!("seed {seed}, life {life}");
+        let what = format!("seed {seed}, start {life}");
         let mut run = match Run::open(&disk, chance.next_u64()).await {
             Ok(run) => run,
-            Err(error) => panic!("{what}: does not open: {error}"),
+            Err(error) => panic!("{what}: cannot open the log: {error}"),
         };
         if let Some(before) = &before {
             before.check_model(run.model(), &what);
@@ -84,8 +85,9 @@ async fn history(seed: u64) -> u64 {
     segments
 }
 
-/// Seeds that found something: a repetition replayed without what it repeats (115, 11407), a slot whose name was not
-/// durable (378). They stay as long as the generator does.
+/// Seeds that have found bugs: a repeated frame was replayed without its original (115, 11407), and
+/// the directory entry of a slot was not durable (378). They are only meaningful while the random
+/// generator stays the same.
 const TRACK_RECORD: [u64; 3] = [115, 378, 11407];
 
 #[test]

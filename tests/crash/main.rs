@@ -1,9 +1,10 @@
-//! Cuts the power everywhere, lets every operation fail, flips every bit, and checks what the log remembers.
+//! Crash and corruption tests of the WAL, with a power cut or an error at every disk operation, and
+//! with flipped bits.
 //!
-//! Every run follows a list of appends and a model of what the log holds after each of them. After any fault, what is
-//! recovered must be the model after some number of appends: at least those that were acknowledged, at most those
-//! that were made, none by halves. Opening must succeed after every crash; only damage to what was durable may be
-//! reported instead of repaired.
+//! Each test runs a list of appends, and keeps a model of the log after each of them. After a
+//! fault, the recovered log must equal the model after some number of complete appends: at least
+//! the acknowledged ones, and at most those that were submitted. The log must open after every
+//! crash. Only damage to durable data may result in an error.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 mod damage;

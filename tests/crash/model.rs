@@ -1,4 +1,4 @@
-//! What a log holds, written down a second time and as simply as possible.
+//! A reference model of the log's contents, kept as simple as possible.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ impl Model {
         self.state.last.map_or(1, |last| last.index.get() + 1)
     }
 
-    /// Records for one append, such as Raft might make; all in one frame.
+    /// Returns random records for one append, such as Raft might produce. They fit into one frame.
     pub(crate) fn random_append(&self, random: &mut Random, payload_max: u64) -> Vec<LogRecord> {
         let mut after = self.clone();
         let mut records = Vec::new();

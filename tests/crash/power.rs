@@ -1,4 +1,5 @@
-//! The power goes at every operation, and every subset and tear of what was under way reaches the card.
+//! Tests that cut the power at every disk operation, with the unsynced writes lost, kept or torn in
+//! many combinations.
 
 use k3s_server::testkit::disk::{Fate, Fault, Rest, SECTOR, changes, prefix, random};
 use k3s_server::testkit::{FaultDisk, Random};
@@ -9,7 +10,8 @@ use crate::run::{Crashed, Run, block_on, check_usable, disk};
 
 const RESTS: [Rest; 4] = [Rest::Old, Rest::Zeros, Rest::Ones, Rest::Garbage(42)];
 
-/// Every kind of record, frames of one block and of many, three generations of the slots.
+/// Returns a list of appends that covers every kind of record, frames of one and of many blocks,
+/// and three generations of the slots.
 pub(crate) fn script() -> Vec<Vec<LogRecord>> {
     let mut random = Random::new(1);
     let noise = random.noise(3 * 4096);
@@ -30,7 +32,8 @@ pub(crate) fn script() -> Vec<Vec<LogRecord>> {
     script
 }
 
-/// Follows the script until the power goes at an operation.
+/// Runs the script with a power loss at the given disk operation. The returned flag is false if the
+/// script ended before that operation.
 fn run_until(operation: u64) -> (FaultDisk, Crashed, bool) {
     let disk = disk();
     disk.fail(Fault::power_loss(operation));
@@ -75,7 +78,7 @@ fn power_cut_at_every_operation_loses_nothing_acknowledged() {
             }
         });
         if !struck {
-            assert_eq!(crashed.acknowledged, script().len(), "the script does not run to its end");
+            assert_eq!(crashed.acknowledged, script().len(), "the script did not run to its end");
             assert!(100 < operation, "only {operation} operations: the script is too short");
             return;
         }
@@ -83,8 +86,8 @@ fn power_cut_at_every_operation_loses_nothing_acknowledged() {
     }
 }
 
-/// The last frame cut at every byte, on zeros and on what an earlier generation of the slot left
-/// there.
+/// Tears the last frame at every byte, both in a zeroed slot and over the data of an earlier
+/// generation.
 #[test]
 fn last_frame_cut_at_every_byte_is_dropped_whole() {
     for (steps, name) in
@@ -151,7 +154,7 @@ fn large_frame_survives_only_with_all_its_sectors() {
     });
 }
 
-/// The second power cut comes while the first is being recovered from.
+/// A second power cut interrupts the recovery from the first one.
 #[test]
 fn power_cut_during_recovery_loses_nothing_acknowledged() {
     let mut second_cuts = 0;
@@ -183,7 +186,7 @@ fn power_cut_during_recovery_loses_nothing_acknowledged() {
                 block_on(async {
                     let found = crashed.check(&second, 3, &what).await;
                     if let Some(recovered) = recovered {
-                        assert_eq!(found, recovered, "{what}: what was recovered was not durable");
+                        assert_eq!(found, recovered, "{what}: the recovered data was not durable");
                     }
                     check_usable(&second, 4, &what).await;
                 });

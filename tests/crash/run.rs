@@ -1,4 +1,4 @@
-//! Runs a log on a faulty disk beside its model.
+//! A harness that runs a log on a fault-injecting disk, and keeps its model up to date.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::model::Model;
 
 pub(crate) const DIR: &str = "/data/wal";
 
-/// Largest payload that fits a slot of these tests.
+/// The size of the largest payload that fits into a slot in these tests.
 pub(crate) const PAYLOAD_MAX: u64 = 48 * 1024;
 
 pub(crate) const IDENTITY: LogIdentity =
@@ -41,18 +41,18 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-/// A running log, what was appended to it, and how much of that was acknowledged.
+/// A running log, with the history of its appends and the number of acknowledged ones.
 pub(crate) struct Run {
     pub(crate) wal: Wal,
     pub(crate) recovery: Recovery,
     writer: tokio::task::JoinHandle<()>,
-    /// The model before any append, after the first, and so on.
+    /// The model after each append. The first element is the model before any append.
     pub(crate) history: Vec<Model>,
     acknowledged: Arc<AtomicUsize>,
     order: Arc<Mutex<Vec<usize>>>,
 }
 
-/// What is known about a log that crashed.
+/// The history of a log that has crashed, and the number of its acknowledged appends.
 pub(crate) struct Crashed {
     pub(crate) history: Vec<Model>,
     pub(crate) acknowledged: usize,
@@ -93,7 +93,7 @@ impl Run {
         self.wal.append(records, Urgency::Urgent, done).unwrap();
         self.history.push(model);
         if self.wal.failed().is_none() {
-            assert_eq!(self.wal.hard_state(), self.model().state, "state is not visible at once");
+            assert_eq!(self.wal.hard_state(), self.model().state, "the appended state is not visible immediately");
         }
     }
 
@@ -101,7 +101,7 @@ impl Run {
         self.wal.flush().await.is_ok()
     }
 
-    /// Appends everything, each with its own fsync; stops at the first failure.
+    /// Runs each append of the script with its own fsync, and stops at the first failure.
     pub(crate) async fn follow(&mut self, script: &[Vec<LogRecord>]) {
         for records in script {
             self.append(records.clone());
@@ -116,19 +116,19 @@ impl Run {
         self.writer.await.unwrap();
     }
 
-    /// The process is gone.
+    /// Aborts the writer as a crash would, and checks that all callbacks were called in order.
     pub(crate) async fn crash(self) -> Crashed {
         self.writer.abort();
         self.writer.await.ok();
         let order = self.order.lock().unwrap();
-        assert!(order.is_sorted(), "called back out of order: {order:?}");
-        assert_eq!(order.len(), self.history.len() - 1, "not everybody was called back");
+        assert!(order.is_sorted(), "the callbacks ran out of order: {order:?}");
+        assert_eq!(order.len(), self.history.len() - 1, "not every callback was called");
         let acknowledged = self.acknowledged.load(Ordering::Relaxed);
         Crashed { history: self.history, acknowledged }
     }
 }
 
-/// Everything a log holds, read back in small portions.
+/// Reads the whole log in small batches, and returns it as a model.
 pub(crate) fn read(wal: &Wal) -> Model {
     let mut model = Model { state: wal.hard_state(), ..Model::default() };
     let mut next = LogIndex::new(0);
@@ -147,11 +147,12 @@ fn insert(model: &mut Model, entries: Vec<LogEntry>) {
 }
 
 impl Crashed {
-    /// Opens what is left and checks that it is the model after some append that may be the last.
+    /// Opens the log on `disk`, checks that it matches an allowed state of the history, and returns
+    /// its contents.
     pub(crate) async fn check(&self, disk: &FaultDisk, seed: u64, what: &str) -> Model {
         let run = match Run::open(disk, seed).await {
             Ok(run) => run,
-            Err(error) => panic!("{what}: does not open: {error}"),
+            Err(error) => panic!("{what}: cannot open the log: {error}"),
         };
         let found = run.model().clone();
         self.check_model(&found, what);
@@ -159,7 +160,8 @@ impl Crashed {
         found
     }
 
-    /// Returns how many appends survived, at the least.
+    /// Asserts that `found` contains all acknowledged appends and matches the history. Returns the
+    /// smallest matching number of appends.
     pub(crate) fn check_model(&self, found: &Model, what: &str) -> usize {
         let possible = &self.history[self.acknowledged..];
         match possible.iter().position(|model| model == found) {
@@ -179,7 +181,7 @@ impl Crashed {
     }
 }
 
-/// The log can be used: takes an entry, and has it after an orderly stop.
+/// Checks that the log accepts an entry, and still has it after a clean shutdown.
 pub(crate) async fn check_usable(disk: &FaultDisk, seed: u64, what: &str) {
     let mut run = Run::open(disk, seed).await.unwrap();
     let records = vec![crate::model::entry(9, run.model().next_index(), "after the crash")];
@@ -188,7 +190,7 @@ pub(crate) async fn check_usable(disk: &FaultDisk, seed: u64, what: &str) {
     let expected = run.model().clone();
     run.close().await;
     let run = Run::open(disk, seed + 1).await.unwrap();
-    assert!(run.recovery.clean, "{what}: an orderly stop was not noticed");
+    assert!(run.recovery.clean, "{what}: the clean shutdown was not recognized");
     assert_eq!(*run.model(), expected, "{what}");
     run.close().await;
 }

@@ -1,5 +1,5 @@
-//! A damaged log whose loss the state covers starts over; whatever is cut off meanwhile, nothing
-//! acknowledged is missing.
+//! Tests of salvaging a damaged log and starting a new one, when the state covers the lost entries.
+//! No acknowledged entry may be lost, even if a power cut interrupts the procedure.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,8 @@ fn env(disk: &FaultDisk) -> Env {
     testkit::env(disk, &ManualClock::new(), 77)
 }
 
-/// One voter's log: entries of one term after the other, no truncations. Two segments and a part of the third.
+/// Writes and closes the log of a single voter, with successive terms and no truncations. 45
+/// entries fill two segments and part of a third.
 fn closed(entries: u64) -> (FaultDisk, Model) {
     block_on(async {
         let disk = disk();
@@ -51,7 +52,7 @@ fn read(disk: &FaultDisk, covered: LogId) -> Salvage {
     salvage(disk, Path::new(DIR), Some(IDENTITY), covered).unwrap()
 }
 
-/// What the model holds after an index.
+/// Returns the model's entries after `index`.
 fn after(model: &Model, index: u64) -> Vec<k3s_server::wal::LogEntry> {
     model.entries.range(index + 1..).map(|(_, entry)| entry.clone()).collect()
 }
@@ -69,7 +70,7 @@ async fn begin(disk: &FaultDisk, beginning: &Beginning, old: Old<'_>) -> Result<
     start_over(&env(disk), Path::new(DIR), IDENTITY, &options(), beginning, old).await
 }
 
-/// The log after it started over.
+/// Returns the expected model after the log has started over.
 fn expected(model: &Model, beginning: &Beginning, covered: LogId) -> Model {
     let mut expected = model.clone();
     expected.entries.retain(|index, _| covered.index.get() < *index);
@@ -125,10 +126,11 @@ fn what_is_said_to_be_whole_is_whole_and_the_rest_is_a_prefix() {
             }
         }
     });
-    assert!(200 < whole && 200 < with_loss, "{whole} whole, {with_loss} with loss");
+    assert!(200 < whole && 200 < with_loss, "{whole} salvages were complete, {with_loss} reported a loss");
 }
 
-/// With everything covered, damage anywhere costs nothing, but for what may have come after the end.
+/// If the state covers all entries, damage loses nothing, unless it could hide entries after the
+/// known end.
 #[test]
 fn damage_to_what_the_state_covers_costs_nothing() {
     let (disk, model) = closed(45);
@@ -153,7 +155,8 @@ fn damage_to_what_the_state_covers_costs_nothing() {
             check_usable(&damaged, 4, &what).await;
         }
     });
-    // The header of the newest segment, and a closing frame that cannot be read.
+    // Starting over is refused only for damage to the newest segment's header, or an unreadable
+    // closing frame.
     assert!(refused < 12 && 100 < healed, "{healed} healed, {refused} refused");
 }
 
@@ -178,7 +181,7 @@ fn entries_after_the_covered_one_are_kept() {
     }
 }
 
-/// What is left of a log that was cut off, or lost its newest slot, is whole as far as it goes.
+/// A log that was truncated or has lost its newest slot looks intact up to its new end.
 #[test]
 fn log_without_its_end_is_not_taken_for_whole() {
     let (disk, model) = closed(45);
@@ -196,10 +199,10 @@ fn log_without_its_end_is_not_taken_for_whole() {
     k3s_server::env::Disk::remove(&lost, &newest.path).unwrap();
     lost.flip(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
     let state = id(5, 44);
-    assert!(read(&lost, state).lost.is_some(), "the log ends before the state");
+    assert!(read(&lost, state).lost.is_some(), "a log that ends before the state must be reported as incomplete");
 }
 
-/// The vote is what a forgotten one could contradict.
+/// The new vote must be above all earlier terms, so that it cannot contradict a vote that was lost.
 #[test]
 fn term_is_above_every_term_that_can_be_read_behind_the_damage() {
     let (disk, model) = closed(45);
@@ -208,7 +211,7 @@ fn term_is_above_every_term_that_can_be_read_behind_the_damage() {
     assert_eq!(Some(found.term), model.state.vote.map(|vote| vote.term));
 }
 
-/// Opens, and starts over where the old log is found, as a start does.
+/// Opens the log as a server's start does, and starts over if the damaged log is still there.
 async fn start(disk: &FaultDisk, beginning: &Beginning, what: &str) -> Run {
     match Run::open(disk, 5).await {
         Ok(run) => run,
@@ -253,17 +256,18 @@ fn power_cut_at_every_operation_of_starting_over_loses_nothing() {
                 run.crash().await;
                 cut.power_cut(|_| Fate::LOST);
                 let run = start(&cut, &beginning, &what).await;
-                assert_eq!(*run.model(), expected, "{what}: gone after another cut");
+                assert_eq!(*run.model(), expected, "{what}: the data was lost in a second power cut");
                 run.close().await;
                 check_usable(&cut, 7, &what).await;
             });
             cuts += 1;
         }
     }
-    assert!(100 < cuts && 20 < begun && begun < cuts, "{cuts} cuts, {begun} after the moment");
+    assert!(100 < cuts && 20 < begun && begun < cuts, "{cuts} power cuts, of which {begun} came after the switch to the new log");
 }
 
-/// For a node whose log is replaced by a snapshot: nothing is damaged, and the log is behind or ahead.
+/// This is the case of a node that installs a snapshot. Its log is undamaged, and ends before or
+/// after the snapshot.
 #[test]
 fn healthy_log_is_replaced_whole_or_not_at_all() {
     let (whole, model) = closed(30);
@@ -315,7 +319,7 @@ fn old_log_is_kept_aside_as_it_was() {
     assert_eq!(kept.map(|path| disk.content(&path)).collect::<Vec<_>>(), before);
 }
 
-/// More than one frame can hold, and more than a slot of the usual size.
+/// The kept entries exceed both the size of a frame and the usual size of a slot.
 #[test]
 fn many_entries_are_kept_in_one_larger_slot() {
     let mut noise = Random::new(3);

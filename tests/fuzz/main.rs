@@ -1,16 +1,20 @@
-//! Feeds damaged and made-up input to everything that reads bytes from outside: no panic, no hang, no wild memory.
+//! Fuzz tests for all code that parses external input. No input may cause a panic, a hang or an
+//! excessive allocation.
 //!
-//! A plain mutation loop over a seed corpus, without coverage feedback, so that it runs on the stable compiler within
-//! `cargo test`; `fuzz/` runs the same targets under cargo-fuzz for as long as one likes.
+//! The fuzzer is a plain mutation loop over a seed corpus. It has no coverage feedback, so that it
+//! runs in `cargo test` on the stable compiler. `fuzz/` runs the same targets under cargo-fuzz for
+//! longer campaigns.
 //!
-//! - Seed and number of inputs are fixed: a green run stays green until code or corpus change.
-//! - `FUZZ_SEED=n` tries other inputs, `FUZZ_SECONDS=n` tries for so long per target, whatever their number.
-//! - An input that fails is written to `target/fuzz/<target>/`, and belongs into `fuzz/corpus/<target>/` once fixed:
-//!   every file there is tried unchanged first.
-//! - `UPDATE_CORPUS=1` writes the seeds that are made by code into the corpus.
+//! - The seed and the number of inputs are fixed, so the result changes only with the code or the
+//!   corpus.
+//! - `FUZZ_SEED=n` selects other inputs. `FUZZ_SECONDS=n` runs each target for that time instead of
+//!   a fixed number of inputs.
+//! - A failing input is written to `target/fuzz/<target>/`. After fixing the bug, move it to
+//!   `fuzz/corpus/<target>/`, whose files are always tried unchanged first.
+//! - `UPDATE_CORPUS=1` writes the generated seeds into the corpus.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
-#![allow(clippy::let_underscore_must_use, reason = "writing to a string, dropping what is gone")]
+#![allow(clippy::let_underscore_must_use, reason = "targets ignore results on purpose, and only look for panics")]
 
 mod mutate;
 mod targets;
@@ -26,12 +30,14 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use targets::Target;
 
 const SEED: u64 = 20_260_101;
-/// Longest time one input may take, with room for a busy machine.
+/// The time limit for one input, with a margin for a busy machine.
 const INPUT_MAX: Duration = Duration::from_secs(10);
-/// Address space of this process, stacks and allocator arenas included. A length field that is believed asks for more.
+/// The limit on the address space of this process, including stacks and allocator arenas. A parser
+/// that trusts a corrupted length field exceeds it.
 const ADDRESS_SPACE_MAX: u64 = 8 << 30;
 
-/// One test per target, so that they share the cores and a failure names its target.
+/// Generates one test per target, so that the targets run in parallel and a failure names its
+/// target.
 macro_rules! targets {
     ($($name:ident),* $(,)?) => {
         $(
@@ -76,11 +82,11 @@ fn limit_memory() {
     setrlimit(Resource::RLIMIT_AS, ADDRESS_SPACE_MAX.min(hard), hard).unwrap();
 }
 
-/// A loop that finds nothing proves something only if it would find something.
+/// Checks that the mutation loop is able to find a bug at all.
 #[test]
 fn a_planted_bug_is_found() {
     fn buggy(input: &[u8]) {
-        // Needs a length field that disagrees with the length, behind an intact magic.
+        // The bug needs an intact magic number, followed by a length field that exceeds the input.
         if let [b'M', b'G', length, rest @ ..] = input {
             assert!(usize::from(*length) <= rest.len() + 64, "read past the end");
         }
@@ -94,7 +100,8 @@ fn a_planted_bug_is_found() {
     assert!(failure.input.starts_with(b"MG"));
 }
 
-/// The list of messages is written by hand; the protocol says whether it is complete.
+/// Compares the fuzz target's list of messages with the protocol's descriptors, so that no new
+/// request is missed.
 #[test]
 fn every_request_of_the_protocol_is_decoded() {
     use prost::Message;
@@ -107,14 +114,14 @@ fn every_request_of_the_protocol_is_decoded() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// How long to try.
+/// The budget of one target: a number of inputs, or a duration.
 #[derive(Clone, Copy, Debug)]
 enum Effort {
     Inputs(usize),
     Time(Duration),
 }
 
-/// An input and what happened.
+/// A failing input, with a description of the failure.
 #[derive(Debug)]
 struct Failure {
     input: Vec<u8>,
@@ -166,7 +173,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The files of `fuzz/corpus/<target>` and what the target makes up by itself.
+/// Returns the target's generated seeds and the files in `fuzz/corpus/<target>`.
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
     let dir = root().join("fuzz/corpus").join(target.name);
     let made = (target.seeds)();
@@ -182,7 +189,7 @@ fn corpus(target: &Target) -> Vec<Vec<u8>> {
     made.into_iter().chain(files.iter().map(|file| fs::read(file).unwrap())).collect()
 }
 
-/// Writes a failing input where it can be found, and says where.
+/// Saves a failing input below `target/fuzz`, and returns a failure message that names the file.
 fn keep(target: &Target, failure: &Failure) -> String {
     let dir = root().join("target/fuzz").join(target.name);
     fs::create_dir_all(&dir).unwrap();

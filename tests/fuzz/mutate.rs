@@ -1,10 +1,11 @@
-//! Makes new inputs from old ones: bits, lengths, pieces, words of the format, and whole protobuf fields.
+//! Derives new inputs from a corpus by mutating bits, numbers, byte ranges, dictionary words and
+//! protobuf fields.
 
 use k3s_server::testkit::Random;
 
-/// Larger inputs only make the loop slower.
+/// The maximum size of an input. Larger inputs would only slow the loop down.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// Numbers at the edges of what formats store.
+/// The boundary values of common integer encodings.
 const EDGES: [u64; 12] = [
     0,
     1,
@@ -20,7 +21,7 @@ const EDGES: [u64; 12] = [
     u64::MAX,
 ];
 
-/// Makes inputs, one after the other, from a corpus.
+/// A generator of mutated inputs from a corpus.
 pub struct Mutator<'a> {
     random: Random,
     corpus: &'a [Vec<u8>],
@@ -32,10 +33,11 @@ impl<'a> Mutator<'a> {
         Self { random, corpus, dictionary }
     }
 
-    /// The next input: one of the corpus with a few changes.
+    /// Returns a random input of the corpus with up to eight mutations.
     pub fn input(&mut self) -> Vec<u8> {
         let mut input = self.random.pick(self.corpus).clone();
-        // Mostly one change, so that the rest stays valid and the change is reached.
+        // Prefer few mutations, so that the rest stays valid and the parser reaches the mutated
+        // part.
         let mut changes = 1;
         while self.random.one_in(2) && changes < 8 {
             changes += 1;
@@ -68,7 +70,7 @@ impl<'a> Mutator<'a> {
     fn piece(&mut self, input: &[u8]) -> std::ops::Range<usize> {
         let from = self.position(input);
         let left = input.len() - from;
-        // Short pieces are more telling than long ones.
+        // Short ranges find more bugs than long ones.
         let longest = if self.random.one_in(4) { left } else { left.min(16) };
         from..from + self.random.index(longest + 1)
     }
@@ -87,7 +89,8 @@ impl<'a> Mutator<'a> {
         }
     }
 
-    /// Overwrites 1, 2, 4 or 8 bytes by a number from the edges, or moves the number there by a little.
+    /// Overwrites 1, 2, 4 or 8 bytes with a boundary value, or changes the number there by a small
+    /// amount.
     fn set_number(&mut self, input: &mut [u8]) {
         let width = *self.random.pick(&[1_usize, 2, 4, 8]);
         if input.len() < width {
@@ -132,7 +135,7 @@ impl<'a> Mutator<'a> {
             input.insert(at, byte);
         } else {
             let word = *self.random.pick(self.dictionary);
-            // Over what is there, or between.
+            // Either insert the word, or overwrite the existing bytes.
             let end = if self.random.one_in(2) { at } else { (at + word.len()).min(input.len()) };
             input.splice(at..end, word.iter().copied());
         }
@@ -143,7 +146,7 @@ impl<'a> Mutator<'a> {
         input.truncate(at);
     }
 
-    /// The beginning of this, the end of another.
+    /// Replaces the end of the input by the end of another input from the corpus.
     fn cross(&mut self, input: &mut Vec<u8>) {
         let other = self.random.pick(self.corpus).clone();
         let (from, at) = (self.position(&other), self.position(input));
@@ -151,7 +154,7 @@ impl<'a> Mutator<'a> {
         input.extend_from_slice(&other[from..]);
     }
 
-    /// Takes what follows a short header as a protobuf message, and changes one of its fields.
+    /// Parses the bytes after a short header as a protobuf message, and mutates one of its fields.
     fn change_field(&mut self, input: &mut Vec<u8>) {
         let header = self.random.index(5).min(input.len());
         if let Some(changed) = self.change_message(&input[header..], 0) {
@@ -172,7 +175,7 @@ impl<'a> Mutator<'a> {
                 let other = self.random.index(fields.len());
                 fields.swap(at, other);
             }
-            // Another field's number, with this one's content.
+            // Keep the content, but change the field number.
             3 => fields[at].number = 1 + self.random.next_u64() % 13,
             _ => self.change_content(&mut fields[at], depth),
         }
@@ -197,7 +200,7 @@ impl<'a> Mutator<'a> {
                 match inner {
                     Some(inner) => *bytes = inner,
                     None if self.random.one_in(4) => bytes.clear(),
-                    // A message inside itself, for readers that recurse.
+                    // Nest the message inside itself, to test recursive parsers.
                     None if self.random.one_in(8) => {
                         let own =
                             Field { number: field.number, content: Content::Bytes(bytes.clone()) };
@@ -210,7 +213,7 @@ impl<'a> Mutator<'a> {
     }
 }
 
-/// One field of a protobuf message. Only the two kinds that etcd's messages use.
+/// A field of a protobuf message, in one of the two wire types that etcd's messages use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Field {
     number: u64,
@@ -241,7 +244,7 @@ impl Field {
     }
 }
 
-/// The fields of a message; `None` if it is not one.
+/// Parses a protobuf message into its fields. Returns `None` if the bytes are not a valid message.
 fn fields(mut message: &[u8]) -> Option<Vec<Field>> {
     let mut fields = Vec::new();
     while !message.is_empty() {

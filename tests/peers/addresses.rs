@@ -57,12 +57,12 @@ async fn incarnations_of_a_node_are_distinguished() {
     one.peers.call(&second.member(), Method::Vote, Bytes::new(), SOON).await.unwrap();
     assert!(one.peers.runs(&first.member(), first_run).await);
     assert!(one.peers.runs(&second.member(), second_run).await);
-    assert!(!one.peers.runs(&second.member(), first_run).await, "the other one answers there");
-    assert!(one.peers.runs(&first.member(), second_run).await, "where it was found before");
+    assert!(!one.peers.runs(&second.member(), first_run).await, "another incarnation responds at that address");
+    assert!(one.peers.runs(&first.member(), second_run).await, "the address of the earlier call is tried too");
 
     let mut named = first.member();
     named.peer_urls = vec![format!("https://localhost:{}", first.address.port())];
-    assert!(one.peers.runs(&named, first_run).await, "a name is looked up");
+    assert!(one.peers.runs(&named, first_run).await, "host names are resolved");
     let place = first.member();
     drop(first.kill().await);
     assert!(!one.peers.runs(&place, first_run).await);

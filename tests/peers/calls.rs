@@ -141,10 +141,10 @@ async fn node_is_gone_only_when_its_process_has_ended() {
         tokio::task::yield_now().await;
     }
     one.peers.call(&two.member(), Method::Append, Bytes::new(), SOON).await.unwrap();
-    assert!(!gone.is_finished(), "it has a connection and answers");
+    assert!(!gone.is_finished(), "the node is still connected and responds");
 
     one.kill().await;
-    tokio::time::timeout(SOON, gone).await.expect("its host refuses connections").unwrap();
+    tokio::time::timeout(SOON, gone).await.expect("the node counts as gone once its host refuses connections").unwrap();
 }
 
 #[tokio::test]

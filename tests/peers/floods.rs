@@ -20,7 +20,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::node::{Cluster, Node, SOON};
 
-/// Both ends of every connection are in this process.
+/// The number of file descriptors that the test needs. Both ends of every connection are in this
+/// process.
 const DESCRIPTORS: u64 = 6_000;
 
 fn room() -> bool {
@@ -38,7 +39,7 @@ async fn assert_peers_connect(cluster: &Cluster, known: &Node, to: &Node, newcom
     let other = cluster.node(newcomer).await;
     let reply = other.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
     reply.expect("a call from a new node");
-    println!("a known and a new node were answered after {:?}", started.elapsed());
+    println!("the calls of a known and a new node succeeded after {:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +57,7 @@ async fn five_thousand_idle_connections_keep_no_node_out() {
     }
     // The oldest idle connections were closed to make space.
     let mut byte = [0];
-    let first = tokio::time::timeout(SOON, idle[0].read(&mut byte)).await.expect("it was closed");
+    let first = tokio::time::timeout(SOON, idle[0].read(&mut byte)).await.expect("the oldest connection is closed");
     assert!(matches!(first, Ok(0) | Err(_)));
 }
 
@@ -93,7 +94,7 @@ async fn a_flood_of_handshakes_keeps_no_node_out() {
     stop.store(true, Relaxed);
     let handshakes: u64 = floods.join_all().await.into_iter().sum();
     println!("{handshakes} refused handshakes");
-    assert!(100 < handshakes, "that was no flood: {handshakes}");
+    assert!(100 < handshakes, "vacuous test: only {handshakes} handshakes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,7 +126,7 @@ async fn idle_joiners_keep_neither_peers_nor_joiners_out() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    println!("three new ones were let in after {:?}, beside 16 that stay", started.elapsed());
+    println!("three new joiners were accepted after {:?}, despite 16 idle ones", started.elapsed());
 
     drop((staying, later));
     let started = Instant::now();

@@ -54,7 +54,7 @@ impl Join for Show {
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
-        let caller = request.extensions().get::<Caller>().expect("tonic puts it there");
+        let caller = request.extensions().get::<Caller>().expect("tonic adds the caller to the extensions");
         assert_eq!(caller.identity, None);
         let binding = caller.binding.expect("the join listener provides a binding");
         let authority_pem = binding.bytes().to_vec().into();
@@ -192,7 +192,7 @@ async fn join_connection_does_not_reconnect() {
     for _ in 0..3 {
         client.begin(BeginRequest::default()).await.unwrap_err();
     }
-    assert!(count.try_recv().is_err(), "it connected again");
+    assert!(count.try_recv().is_err(), "the client reconnected");
     serving.abort();
 }
 
@@ -215,7 +215,7 @@ async fn peer_service_accepts_only_peer_certificates() {
         }
     }
     let right = config(Some(&ours.paths(CertificateRole::Peer)), vec![b"h2".to_vec()]);
-    assert!(!is_refused(&node, right).await, "the test's own way of connecting is wrong");
+    assert!(!is_refused(&node, right).await, "a valid peer certificate was refused, so the test is broken");
     assert!(node.echo.visitors.lock().unwrap().is_empty());
 }
 

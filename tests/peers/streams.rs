@@ -70,7 +70,7 @@ async fn a_stream_that_is_refused_sends_nothing(open: Open) {
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let removed = "it was lost".to_owned();
     *two.status.lock().unwrap() = k3s_server::peers::PeerStatus::Removed(removed.clone());
-    let requests = stream::once(async { panic!("a message was asked for") });
+    let requests = stream::once(async { panic!("the refused stream was polled for a message") });
     let opened = open(&one.peers, &two.member(), StreamMethod::Append, Box::pin(requests)).await;
     assert_eq!(opened.err(), Some(CallError::Refused(Refused::Removed(removed))));
 }
@@ -154,7 +154,7 @@ async fn a_snapshot_of_64_mib_is_never_in_memory_as_a_whole() {
     let (watched, far) = (Arc::clone(&made), taken.clone());
     let requests = requests.map(move |chunk| {
         most = most.max(watched.load(Relaxed) - *far.borrow());
-        assert!(most <= 12 << 20, "{most} bytes were made and not taken");
+        assert!(most <= 12 << 20, "{most} bytes were produced but not yet consumed");
         chunk
     });
     let mut replies =
@@ -182,7 +182,7 @@ async fn unread_stream_applies_backpressure_without_blocking_calls() {
         before = made.load(Relaxed);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    assert!((1 << 20..=24 << 20).contains(&before), "{before} bytes were made");
+    assert!((1 << 20..=24 << 20).contains(&before), "{before} bytes were produced");
 
     for _ in 0..20 {
         let reply = one.peers.call(&two.member(), Method::PreVote, "x".into(), SOON).await;

@@ -1,9 +1,9 @@
-//! What a checkpoint writes, beside redb alone.
+//! Compares the bytes and fsyncs of a checkpoint with those of redb on a plain file.
 
 use super::*;
 
-/// Checkpoints of an idle cluster: a few hundred small overwrites each. (bytes, fsyncs) per
-/// checkpoint.
+/// Runs the checkpoints of an idle cluster, with a few dozen small overwrites each. Returns the
+/// average number of bytes and fsyncs per checkpoint.
 fn idle_checkpoints(
     disk: &FaultDisk,
     database: &Database,
@@ -35,7 +35,7 @@ fn idle_checkpoints(
     )
 }
 
-/// `STATE_CRASH_MIB=100` measures a database of that size.
+/// Set `STATE_CRASH_MIB` to measure a database of another size.
 #[test]
 fn map_adds_little_to_what_a_checkpoint_writes() {
     let megabytes = number_from_environment("STATE_CRASH_MIB", 16);
@@ -44,7 +44,7 @@ fn map_adds_little_to_what_a_checkpoint_writes() {
     let (plain_bytes, plain_barriers) = idle_checkpoints(&plain_disk, &plain, || (), megabytes);
 
     let disk = card::new();
-    // Without the fsyncs that let the log have its turn; these have their own test.
+    // Disable the extra fsyncs that give the log access to the card. Another test covers them.
     let options = BackendOptions {
         held_bytes_max: usize::MAX,
         burst_bytes: usize::MAX,
@@ -61,9 +61,9 @@ fn map_adds_little_to_what_a_checkpoint_writes() {
 
     let stats = backend.stats();
     eprintln!(
-        "{megabytes} MiB: plain file {plain_bytes} B and {plain_barriers} barriers a checkpoint, \
-         backend {bytes} B and {barriers} barriers; in all {stats:?}"
+        "{megabytes} MiB, per checkpoint: plain file {plain_bytes} B and {plain_barriers} \
+         fsyncs, backend {bytes} B and {barriers} fsyncs; totals: {stats:?}"
     );
-    assert!(bytes <= plain_bytes + 64 * 1024, "{bytes} against {plain_bytes}");
-    assert!(barriers <= plain_barriers + 3, "{barriers} against {plain_barriers}");
+    assert!(bytes <= plain_bytes + 64 * 1024, "{bytes} bytes, but {plain_bytes} with a plain file");
+    assert!(barriers <= plain_barriers + 3, "{barriers} fsyncs, but {plain_barriers} with a plain file");
 }

@@ -1,4 +1,4 @@
-//! The card of these tests: a [`FaultDisk`] whose fsyncs take a few polls, and no time.
+//! The simulated SD card of these tests: a [`FaultDisk`] whose fsyncs take a few polls but no time.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,13 +15,14 @@ pub fn new() -> FaultDisk {
     FaultDisk::with_dir(Path::new("db"))
 }
 
-/// The polls let redb's operations and the drain's interleave.
+/// Returns an environment in which each fsync takes three polls, so that the operations of redb and
+/// of the drain interleave.
 pub fn env(disk: &FaultDisk, seed: u64) -> Env {
     disk.set_sync_delay(Some(Arc::new(|_| polls(3))));
     Env { clock: Arc::new(NoTime), entropy: Arc::new(SeededEntropy::new(seed)), ..disk.env() }
 }
 
-/// No fsync returns until the result is dropped.
+/// Blocks all fsyncs until the returned value is dropped.
 pub fn stall(disk: &FaultDisk) -> watch::Sender<()> {
     let (stall, over) = watch::channel(());
     disk.set_sync_delay(Some(Arc::new(move |_| {
@@ -34,13 +35,13 @@ pub fn stall(disk: &FaultDisk) -> watch::Sender<()> {
     stall
 }
 
-/// Lets the card fail after so many more operations, once or for good.
+/// Makes the card fail after `operations` more operations, once or permanently.
 pub fn fail_after(disk: &FaultDisk, operations: u64, failure: FailureMode, for_good: bool) {
     let only = |operation| !matches!(operation, DiskOperation::Look | DiskOperation::CreateDir);
     disk.fail(Fault { nth: operations + 1, only, failure, for_good });
 }
 
-/// Of what was not synced, any sectors are there, torn or garbled.
+/// Cuts the power. Each unsynced sector is kept, lost, torn or garbled at random.
 pub fn power_cut(disk: &FaultDisk, seed: u64) {
     disk.power_cut(random(Random::new(seed)));
 }
@@ -49,7 +50,7 @@ pub fn flip(disk: &FaultDisk, bit: usize) {
     disk.flip(Path::new(PATH), bit as u64 / 8, bit as u8 % 8);
 }
 
-/// Every sleep is over at once.
+/// A clock whose sleeps complete immediately.
 struct NoTime;
 
 impl Clock for NoTime {

@@ -1,10 +1,12 @@
-//! Flipped bits and lost blocks: the right data or an error, never wrong data.
+//! Tests with flipped bits and lost blocks. A read must return the correct data or an error, and
+//! never wrong data.
 
 use std::ops::Range;
 
 use super::*;
 
-/// Opens and reads all that redb could read. What is wrong, if it is noticed.
+/// Opens the backend and reads all bytes that redb could read. Returns the error text if damage is
+/// detected.
 fn raw_read(disk: &FaultDisk) -> Result<Vec<u8>, String> {
     let (backend, _drain) =
         Backend::open(&card::env(disk, 2), Path::new(PATH), BackendOptions::default())
@@ -16,7 +18,7 @@ fn raw_read(disk: &FaultDisk) -> Result<Vec<u8>, String> {
 
 const SECTOR: usize = 512;
 
-/// A block in the file: its bytes there, and its number in what redb sees.
+/// A stored block: its byte range in the file, and its block number as redb sees it.
 struct Stored {
     bytes: Range<usize>,
     block: u32,
@@ -26,7 +28,7 @@ fn len(disk: &FaultDisk) -> usize {
     disk.content(Path::new(PATH)).unwrap().len()
 }
 
-/// Which blocks are where, found by damaging one sector after the other.
+/// Locates all stored blocks, by damaging each sector in turn and scrubbing.
 fn blocks(disk: &FaultDisk) -> Vec<Stored> {
     let (backend, _drain) =
         Backend::open(&card::env(disk, 2), Path::new(PATH), BackendOptions::default()).unwrap();
@@ -62,7 +64,7 @@ fn blocks(disk: &FaultDisk) -> Vec<Stored> {
     found
 }
 
-/// Where each 4 KiB of the file begin that have nothing of a block in them.
+/// Returns the offsets of the 4 KiB pages of the file that contain no part of a data block.
 fn others(disk: &FaultDisk) -> Vec<usize> {
     let blocks = blocks(disk);
     let is_free =
@@ -92,7 +94,7 @@ fn every_flipped_bit_of_a_data_block_is_found_when_the_block_is_read() {
     assert!(matches!(*backend.failure().borrow(), Some(BackendFailure::Damaged(_))));
 }
 
-/// The root, the map, and what is unused.
+/// Flips bits in the root, in the map and in unused space.
 #[test]
 fn no_flipped_bit_outside_the_data_costs_anything() {
     let disk = card::new();
@@ -103,8 +105,8 @@ fn no_flipped_bit_outside_the_data_costs_anything() {
     for at in others(&disk) {
         for (byte, value) in (at..).zip(&bytes[at..at + 4096]) {
             let is_zero = *value == 0;
-            // Padding and free places take the most part; a few bits of them will do. Every bit of a part that is decoded has its
-            // turn in the unit tests of the map.
+            // Most of these bytes are padding or free space, so a sample is sufficient. The unit
+            // tests of the map flip every bit of the decoded parts.
             if !byte.is_multiple_of(if is_zero { 3_989 } else { 7 }) {
                 continue;
             }
@@ -128,7 +130,7 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
     let lose = |disk: &FaultDisk, at: usize| {
         disk.edit(Path::new(PATH), |bytes| bytes[at..at + 4096].fill(0x5a));
     };
-    // Each block on its own: one copy of the root, or a part of one copy of the map.
+    // Damage one block at a time, which is one copy of the root or a part of one copy of the map.
     for part in &parts {
         let disk = master.fork();
         lose(&disk, *part);
@@ -142,7 +144,7 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
             assert_eq!((found.len(), &found[&99]), (contents.len() + 1, &vec![1]));
         }
     }
-    // Both copies of the root, or of the map: an error that says so.
+    // Losing both copies of the root or of the map must result in an error that reports the damage.
     let mut said = std::collections::BTreeSet::new();
     for first in &parts {
         for second in &parts {

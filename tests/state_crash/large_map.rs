@@ -1,4 +1,5 @@
-//! The map of a large database is megabytes, and is written again now and then while clients wait.
+//! Tests of rewriting the block map. In a large database the map takes megabytes, and it is
+//! rewritten occasionally while clients are waiting for the log.
 
 use std::path::Path;
 use std::task::{Context, Waker};
@@ -11,7 +12,7 @@ use k3s_server::testkit::{FaultDisk, Random};
 
 use crate::card;
 
-/// 400 MB of database, 800 KB of map.
+/// The number of blocks in a database of 400 MB, whose map takes 800 KB.
 const BLOCKS: u64 = 100_000;
 const BLOCK: u64 = 4096;
 
@@ -19,14 +20,14 @@ fn block_of(epoch: u64) -> Vec<u8> {
     epoch.to_le_bytes().repeat(BLOCK as usize / 8)
 }
 
-/// Writes the number of each epoch to the last block. Whenever the drain has written something and
-/// waits for the card, `look` is told the epoch, and how much that was.
+/// Writes the number of each epoch to the last block. Each time that the drain has written data and
+/// waits for the card, `on_write` is called with the epoch and the number of bytes.
 fn write_epochs(disk: &FaultDisk, count: u64, mut look: impl FnMut(u64, u64)) -> Backend {
     let (backend, drain) =
         Backend::open(&card::env(disk, 1), Path::new(PATH), BackendOptions::default()).unwrap();
     let mut drain = Box::pin(drain.run());
     backend.set_len(BLOCKS * BLOCK).unwrap();
-    // A file without the header of redb counts as empty.
+    // A file without redb's header counts as empty.
     backend.write(0, b"redb\x1A\x0A\xA9\x0D\x0A").unwrap();
     for epoch in 0..count {
         backend.write((BLOCKS - 1) * BLOCK, &block_of(epoch)).unwrap();
@@ -47,7 +48,7 @@ fn it_costs_the_card_little_more_than_the_records_between() {
     const EPOCHS: u64 = 1_000;
     let written = write_epochs(&card::new(), EPOCHS, |_, _| ()).stats().map_bytes;
     let records = EPOCHS * 2 * BLOCK;
-    assert!((records + BLOCKS * 16..=2 * records).contains(&written), "{written} for {records}");
+    assert!((records + BLOCKS * 16..=2 * records).contains(&written), "{written} bytes of map were written for {records} bytes of records");
 }
 
 #[test]
@@ -67,7 +68,7 @@ fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
             Backend::open(&card::env(&cut, 2), Path::new(PATH), BackendOptions::default()).unwrap();
         let mut block = block_of(0);
         found.read((BLOCKS - 1) * BLOCK, &mut block).unwrap();
-        assert!(block == block_of(epoch - 1), "turn {turns}");
+        assert!(block == block_of(epoch - 1), "wrong data after a power cut in burst {turns}");
     });
-    assert!(BLOCKS * 16 / turn <= turns, "the map was written in {turns} turns");
+    assert!(BLOCKS * 16 / turn <= turns, "the map was written in only {turns} bursts");
 }

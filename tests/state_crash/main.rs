@@ -1,7 +1,6 @@
-//! What the state file holds after power cuts, flipped bits, failing and stalling cards.
+//! Tests of the state file under power cuts, flipped bits, I/O errors and stalls.
 //!
-//! `STATE_CRASH_ROUNDS` and `STATE_CRASH_SEED` choose how many power-cut runs, and from which seed
-//! on.
+//! `STATE_CRASH_ROUNDS` sets the number of power-cut runs, and `STATE_CRASH_SEED` their first seed.
 #![allow(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
@@ -144,11 +143,13 @@ fn commit(
     Ok(())
 }
 
-/// What a client was promised, and what else may be found.
+/// The set of states that the database may have after a crash.
 struct Promises {
-    /// States of durable commits, finished or tried; the first is what was found at the start.
+    /// The states of all durable commits that were finished or attempted. The first is the initial
+    /// state.
     candidates: Vec<Contents>,
-    /// Candidates before this one must not come back.
+    /// The index of the newest candidate that is known to be durable. Earlier candidates must not
+    /// reappear.
     floor: usize,
     waiting: Vec<(Epoch, usize)>,
     current: Contents,
@@ -159,8 +160,8 @@ impl Promises {
         Self { candidates: vec![found.clone()], floor: 0, waiting: Vec::new(), current: found }
     }
 
-    /// What a start finds may be in the page cache only. Until it says that it is on the card, it
-    /// may be gone again.
+    /// Continues from the state that a start has found. That state may be in the page cache only,
+    /// so it can still be lost until `epoch` is durable.
     fn go_on_from(&mut self, found: Contents, epoch: Epoch) {
         self.candidates.push(found.clone());
         self.waiting = vec![(epoch, self.candidates.len() - 1)];
@@ -221,7 +222,8 @@ fn changes(chance: &mut Random, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)>
     changes
 }
 
-/// Random transactions until the power fails or `transactions` are done. True if it closed in time.
+/// Runs random transactions until the power fails or `transactions` are done. Returns whether the
+/// database was closed before the power failed.
 fn live(
     mut node: Node,
     chance: &mut Random,
@@ -274,7 +276,7 @@ fn live(
     closed
 }
 
-/// One database through a few runs, each ended by a power cut or a clean stop.
+/// Opens one database four times. Each run ends with a power cut, a kill or a clean shutdown.
 fn power_cut_run(seed: u64) -> Seen {
     let mut chance = Random::new(seed);
     let disk = card::new();
@@ -282,7 +284,7 @@ fn power_cut_run(seed: u64) -> Seen {
     let mut marker = 0;
     let mut seen = Seen::default();
     for _ in 0..4 {
-        // A later run may be cut while it recovers from the one before.
+        // An early cut interrupts the recovery from the previous run.
         let cut = match chance.below(4) {
             0 => 1 + chance.below(30),
             1 => 1 + chance.below(150),
@@ -301,7 +303,7 @@ fn power_cut_run(seed: u64) -> Seen {
             seen.moved += backend.stats().blocks_moved;
         }
         if chance.below(3) == 0 {
-            // The process was killed; what the kernel had not written yet is still to be lost.
+            // Kill only the process. The unsynced data can still be lost in a later power cut.
             disk.restart();
         } else {
             card::power_cut(&disk, chance.next_u64());
@@ -317,17 +319,17 @@ fn check_at_rest(env: &Env, promises: &Promises, seed: u64) {
         .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let found = read_all(&node.database).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     promises.assert_allows(&found, seed);
-    assert!(node.database.check_integrity().unwrap(), "seed {seed}: integrity");
+    assert!(node.database.check_integrity().unwrap(), "seed {seed}: the integrity check failed");
     assert!(node.poll(10_000).is_none());
     let damaged = node.backend.scrub(0, u32::MAX).unwrap().damaged;
     assert!(damaged.is_empty(), "seed {seed}: {damaged:?}");
     node.close().unwrap();
 }
 
-/// That the runs reach the interesting cases at all.
+/// Counters which show that the runs reach the interesting cases.
 #[derive(Default)]
 struct Seen {
-    /// Blocks moved to make room.
+    /// The number of blocks that were moved to free space.
     moved: u64,
     closed: u32,
 }
@@ -353,7 +355,7 @@ fn after_any_power_cut_the_state_is_one_that_was_promised() {
     assert!(rounds < 500 || (seen.moved > 0 && seen.closed > 0));
 }
 
-/// A cleanly closed database with a few pages in each tree, and what it holds.
+/// Creates and cleanly closes a database with a few pages in each tree, and returns its contents.
 fn small_database(disk: &FaultDisk) -> Contents {
     let mut node = Node::open(&card::env(disk, 1), BackendOptions::default()).unwrap();
     let mut contents = Contents::new();
@@ -381,7 +383,7 @@ fn small_database(disk: &FaultDisk) -> Contents {
     contents
 }
 
-/// Opens, reads everything and closes. What is wrong, if it is noticed.
+/// Opens the database, reads all of it and closes it. Returns the error text if damage is detected.
 fn open_and_read(disk: &FaultDisk) -> Result<Contents, String> {
     let node = Node::open(&card::env(disk, 2), BackendOptions::default())?;
     let found = read_all(&node.database).map_err(|error| error.to_string())?;
@@ -389,8 +391,8 @@ fn open_and_read(disk: &FaultDisk) -> Result<Contents, String> {
     Ok(found)
 }
 
-/// The workload of the failure tests. Stops at the first error; the promises tell what may be found
-/// then.
+/// Runs the workload of the failure tests until the first error. `allowed_states` then describes
+/// what the database may contain.
 fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), String> {
     let mut node = Node::open(&card::env(disk, 3), BackendOptions::default())?;
     let mut chance = Random::new(5);
@@ -420,7 +422,7 @@ fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), Str
             assert_eq!(reported.to_string(), failure.to_string());
             let refused = commit(&node.database, Commit::None, &changes)
                 .and_then(|()| commit(&node.database, Commit::OnePhase, &changes));
-            assert!(refused.is_err(), "the backend went on after: {failure}");
+            assert!(refused.is_err(), "the backend accepted a commit after the failure: {failure}");
             return Err(failure.to_string());
         }
     }
@@ -444,8 +446,8 @@ fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
                     let struck = disk.failed();
                     let failed = struck.is_some();
                     disk.heal();
-                    // A write that was refused for lack of room is tried again, and so is a read,
-                    // whatever the reason.
+                    // The backend retries a write that failed for lack of space, and a read that
+                    // failed for any reason.
                     let again = kind == disk::FailureMode::Enospc
                         || matches!(
                             struck,
@@ -478,7 +480,7 @@ fn full_card_is_told_from_other_failures() {
     let last = node.backend.epoch();
     card::fail_after(&disk, 0, disk::FailureMode::Enospc, true);
 
-    assert!(node.poll(1_000).is_none(), "a full card is no failure");
+    assert!(node.poll(1_000).is_none(), "a full card must not fail the backend");
     assert!(!node.is_durable(last));
     assert!(node.backend.failure().borrow().is_none());
     disk.heal();
@@ -551,7 +553,7 @@ fn removed_database_leaves_nothing() {
     assert!(disk.list(Path::new("db")).unwrap().is_empty());
 }
 
-/// What redb does on its own: an fsync is an fsync.
+/// A redb backend on a plain file, as the baseline without write-behind.
 #[derive(Debug)]
 struct Plain(Arc<dyn DiskFile>);
 

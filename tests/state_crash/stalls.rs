@@ -1,4 +1,4 @@
-//! A card that stalls, and a drain that runs beside readers and writers.
+//! Tests with a stalled card, and with a drain that runs concurrently with readers and writers.
 
 use super::*;
 
@@ -63,8 +63,8 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
     assert_eq!(backend.stats().held_bytes, 0);
 }
 
-/// A write that asks first waits for bytes to reach the card, not for whole epochs, and not for a
-/// card that is broken.
+/// A writer that awaits `eased` continues once enough bytes have reached the card. It does not wait
+/// for whole epochs, or for a card that has failed.
 #[test]
 fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     const BLOCKS: u64 = 64;
@@ -96,16 +96,16 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     }
 
     let stats = backend.stats();
-    assert_eq!(stats.held_bytes as u64, BLOCKS * 4096, "no epoch is through yet: {stats:?}");
+    assert_eq!(stats.held_bytes as u64, BLOCKS * 4096, "no epoch should be complete yet: {stats:?}");
     assert!(stats.data_bytes >= 96 << 10, "{stats:?}");
     card::fail_after(&disk, 0, disk::FailureMode::Eio, true);
     let mut eased = pin!(backend.eased());
     while drain.as_mut().poll(&mut context).is_pending() {}
-    assert!(eased.as_mut().poll(&mut context).is_ready(), "waiting is no use any more");
+    assert!(eased.as_mut().poll(&mut context).is_ready(), "a failure must end the wait");
 }
 
-/// A card takes as long for a block out of order as for fifteen in a row, and the log waits behind
-/// them.
+/// One random write takes an SD card as long as fifteen sequential ones, and the log would have to
+/// wait for them.
 #[test]
 fn blocks_from_everywhere_are_written_in_a_row() {
     let writes = |stride: u64| {
@@ -186,7 +186,7 @@ fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
             assert_eq!(backend.stats().held_bytes, 0);
         }
     };
-    // Its place is used again only after some zones.
+    // The block's position in the file is reused only after several zones have been written.
     (0..100).for_each(&write);
     *before_read.lock().unwrap() = Some(Box::new(move || (100..=255).for_each(write)));
 
@@ -219,7 +219,7 @@ fn blocks_rewritten_and_drained_while_they_are_read_are_read_whole() {
     };
     let mut bytes = vec![0; 4096];
     let mut reads = 0;
-    // Most reads are answered from memory; go on until enough were not.
+    // Most reads are served from memory, so continue until enough have come from the file.
     while backend.stats().blocks_read < 3_000 {
         reads += 1;
         backend.read(4096 * (1 + reads % (BLOCKS - 1)), &mut bytes).unwrap();

@@ -1,4 +1,4 @@
-//! bbolt files of real etcds, which conversion and restore read.
+//! Fuzzes the reader of etcd's bbolt files, which import and restore use.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![file(0, 0), file(3, 10), file(200, 40), file(2, 9_000)]
 }
 
-/// Walks every bucket of the file. A refusal is as good as an answer.
+/// Reads every bucket of the file. Errors are acceptable.
 pub fn run(input: &[u8]) {
     drop(walk(input));
 }
@@ -31,13 +31,13 @@ pub fn run(input: &[u8]) {
 fn walk(input: &[u8]) -> Result<(), BoltReadError> {
     let path = Path::new("db");
     let disk = FaultDisk::with_files(&[(PathBuf::from(path), input.to_vec())].into());
-    let file = disk.open(path, Open::Read).expect("a file that is there");
+    let file = disk.open(path, Open::Read).expect("the file was just created");
     let reader = Reader::open(file)?;
     for name in reader.bucket_names()? {
         let Some(bucket) = reader.bucket(&String::from_utf8_lossy(&name))? else { continue };
         let (mut cursor, mut last) = (bucket.cursor(), Bytes::new());
         while let Some((key, _)) = cursor.next()? {
-            assert!(last.is_empty() || last < key, "keys out of order were let through");
+            assert!(last.is_empty() || last < key, "the reader returned keys out of order");
             last = key;
         }
     }

@@ -1,4 +1,4 @@
-//! Configuration files.
+//! Fuzzes the parser of configuration files.
 
 use k3s_server::config::{self, ConfigPaths, ConfigSources, Host, Problems, SourceFile};
 
@@ -79,7 +79,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Every input is either a configuration or a list of problems that can be shown.
+/// Checks that the input yields either a configuration or a printable list of problems.
 pub fn run(input: &[u8]) {
     let alone = config::parse_text("fuzz.yaml", input).map(drop);
     show(alone.as_ref().err());
@@ -98,11 +98,11 @@ pub fn run(input: &[u8]) {
     match &resolved {
         Ok(loaded) => {
             assert!(!loaded.problems.has_errors());
-            assert!(alone.is_ok(), "a file that is wrong by itself made a configuration");
+            assert!(alone.is_ok(), "a file that does not parse resulted in a configuration");
             show(Some(&loaded.problems));
         }
         Err(problems) => {
-            assert!(problems.has_errors(), "refused without saying why");
+            assert!(problems.has_errors(), "the file was rejected without an error");
             show(Some(problems));
         }
     }

@@ -1,4 +1,4 @@
-//! The replicated record of critical flags.
+//! Fuzzes the decoder of the replicated record of critical flags.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -23,15 +23,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
         all.set(flag, value, since, "pi-1");
     }
     let mut unknown = all.encode();
-    // One more entry, with a number that no release has given away.
+    // Append an entry with a flag number that no release has assigned.
     unknown[1] += 1;
     unknown.extend([250, 3, 0, 0, 0, 1, 2, 3]);
     vec![ClusterFlags::default().encode(), all.encode(), unknown]
 }
 
-/// A value has one encoding: what is read is what would be written.
+/// Checks that the encoding is canonical: a decoded record encodes to the same bytes.
 pub fn run(input: &[u8]) {
     if let Ok(flags) = ClusterFlags::decode(input) {
-        assert_eq!(flags.encode(), input, "a record changes when it is written again");
+        assert_eq!(flags.encode(), input, "the record changed when it was encoded again");
     }
 }

@@ -1,4 +1,4 @@
-//! `node.json`, which says who a node is.
+//! Fuzzes the parser of `node.json`, which stores the identity of a node.
 
 use std::path::{Path, PathBuf};
 
@@ -40,7 +40,7 @@ const WRITTEN: Identity = Identity {
     phase: MembershipPhase::Joining { replaces: Some(NodeId::new(0xdead)) },
 };
 
-/// As release 0.1.0 wrote it.
+/// The file as release 0.1.0 wrote it.
 const FORMAT_1: &[u8] =
     b"{\n  \"format\": 1,\n  \"cluster\": \"feed\",\n  \"node\": \"beef\",\n  \"check\": 3091785842\n}\n";
 
@@ -54,17 +54,18 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![disk.contents()[&path()].clone(), FORMAT_1.to_vec()]
 }
 
-/// Whatever is accepted has ids that were written together.
+/// Checks that an accepted identity survives being stored and loaded, and that an error names the
+/// file.
 pub fn run(input: &[u8]) {
     let disk = FaultDisk::with_files(&[(path(), input.to_vec())].into());
     match Identity::load(&env(&disk), Path::new("db")) {
         Ok(found) => {
-            let found = found.expect("the file is there");
+            let found = found.expect("the file was just created");
             let again = FaultDisk::with_dir(Path::new("db"));
             wait(found.store(&env(&again), Path::new("db"))).unwrap();
             let loaded = Identity::load(&env(&again), Path::new("db")).unwrap();
             assert_eq!(loaded, Some(found));
         }
-        Err(error) => assert!(error.to_string().contains(FILE), "no file in {error}"),
+        Err(error) => assert!(error.to_string().contains(FILE), "the error does not name the file: {error}"),
     }
 }

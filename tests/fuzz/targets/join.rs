@@ -1,5 +1,4 @@
-//! What a stranger sends to the door, and what a joiner gets back: the key exchange, and the
-//! message in the end.
+//! Fuzzes both sides of the join protocol's key exchange and of its final confirmation.
 
 use k3s_server::env::Entropy;
 use k3s_server::join::pake::{self, ExchangeContext, Joiner};
@@ -18,7 +17,7 @@ fn context() -> ExchangeContext {
     ExchangeContext { authority, cluster: ClusterId::new(7), exporter: [5; 32] }
 }
 
-/// Three pieces: the joiner's message, the server's, and a confirmation.
+/// Returns a seed of three parts: the joiner's message, the server's response, and a confirmation.
 pub fn seeds() -> Vec<Vec<u8>> {
     let password = Token::parse("correct-horse-battery").unwrap().password;
     let entropy = SeededEntropy::new(ENTROPY_SEED);
@@ -32,8 +31,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![seed]
 }
 
-/// A caller that does not know the password never gets a confirmation accepted, whatever is sent in
-/// whatever order.
+/// Checks that neither side accepts a confirmation from a peer that does not know the password.
 pub fn run(input: &[u8]) {
     let mut input = Input(input);
     let mut piece = || {
@@ -43,13 +41,13 @@ pub fn run(input: &[u8]) {
     let (theirs, reply, confirmation) = (piece(), piece(), piece());
     let password = Token::parse("a-password-nobody-has").unwrap().password;
     let entropy = SeededEntropy::new(ENTROPY_SEED);
-    // Randomness that the input cannot know.
+    // Advance the generator, so that its output differs from that in the seed input.
     entropy.next_u64();
     if let Ok((session, _)) = pake::answer(&entropy, &password, &context(), &theirs) {
-        assert!(session.confirm(&confirmation).is_err(), "let in without the password");
+        assert!(session.confirm(&confirmation).is_err(), "the server accepted a joiner without the password");
     }
     let (joiner, _) = Joiner::begin(&entropy, &password, context());
     if let Ok((expecting, _)) = joiner.finish(&reply) {
-        assert!(expecting.confirm(&confirmation).is_err(), "believed without the password");
+        assert!(expecting.confirm(&confirmation).is_err(), "the joiner accepted a server without the password");
     }
 }

@@ -1,5 +1,5 @@
-//! The world of a target: a disk in memory, a wall clock that stands still, and random numbers that
-//! repeat themselves.
+//! The environment of the fuzz targets: an in-memory disk, a fixed wall clock and deterministic
+//! random numbers.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,14 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 use k3s_server::env::{BoxFuture, Clock, Entropy, Env};
 use k3s_server::testkit::FaultDisk;
 
-/// Files by name.
+/// The contents of files by path.
 pub type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 pub fn env(disk: &FaultDisk) -> Env {
     Env { clock: Arc::new(FixedWall), entropy: Arc::new(Counter(AtomicU64::new(1))), ..disk.env() }
 }
 
-/// Inside the validity of a certificate that is made now.
+/// The fixed wall time, which lies within the validity of a newly issued certificate.
 const WALL: Duration = Duration::from_secs(1_800_000_000);
 
 struct FixedWall;
@@ -36,7 +36,7 @@ impl Clock for FixedWall {
     }
 }
 
-/// Numbers need to differ here, not to be secret.
+/// A predictable source of entropy. The targets only need numbers that differ from each other.
 struct Counter(AtomicU64);
 
 impl Entropy for Counter {

@@ -1,9 +1,9 @@
-//! What is fuzzed: everything that reads bytes which another program wrote. Shared with `fuzz/` by
-//! `#[path]`.
+//! The fuzz targets, which cover all code that parses bytes from another program. `fuzz/` includes
+//! this module with `#[path]`.
 //!
-//! A target takes any bytes and returns; it panics only when a promise of the code under test is broken. Where a
-//! checksum would turn away every mutation at the door, the first byte of the input says whether the target puts
-//! checksums right before it hands the bytes on: then what is behind the door is tried too.
+//! A target accepts any bytes, and panics only if the code under test breaks one of its guarantees.
+//! Where a checksum would reject every mutation, the first byte of the input selects whether the
+//! target recomputes the checksums first, so that the code behind the checksum is tested too.
 
 mod bolt;
 mod config;
@@ -18,21 +18,21 @@ mod token;
 mod wal;
 mod wal_tools;
 
-/// One entry point.
+/// A fuzz target.
 pub struct Target {
-    /// Also the name of its directory in `fuzz/corpus`.
+    /// The name of the target, and of its directory in `fuzz/corpus`.
     pub name: &'static str,
-    /// How many inputs `cargo test` tries: a second's worth at most.
+    /// The number of inputs that `cargo test` tries, chosen to take at most about a second.
     pub inputs: usize,
-    /// Valid inputs, made by code so that they follow the format.
+    /// A function that generates valid inputs, so that they always match the current format.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Words of the format.
+    /// Byte strings of the format, which the mutator inserts.
     pub dictionary: &'static [&'static [u8]],
-    /// Tries one input.
+    /// The function that tests one input.
     pub run: fn(&[u8]),
 }
 
-/// All of them.
+/// All fuzz targets.
 pub const ALL: &[Target] = &[
     Target {
         name: "bolt",
@@ -127,7 +127,8 @@ pub const ALL: &[Target] = &[
     },
 ];
 
-/// Reads numbers and pieces off an input; what is not there is zero or empty.
+/// A cursor that reads numbers and byte strings from an input. Past the end, it returns zeros and
+/// empty slices.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -139,7 +140,7 @@ impl<'a> Input<'a> {
         usize::from(self.byte()) | usize::from(self.byte()) << 8
     }
 
-    /// So many bytes, or as many as there are.
+    /// Takes `length` bytes, or all remaining bytes if there are fewer.
     fn piece(&mut self, length: usize) -> &'a [u8] {
         let (piece, rest) = self.0.split_at(length.min(self.0.len()));
         self.0 = rest;
@@ -151,8 +152,8 @@ impl<'a> Input<'a> {
     }
 }
 
-/// The other way round, for seeds.
+/// Appends a byte string with a 16-bit length prefix, in the form that [`Input`] reads.
 fn put_piece(out: &mut Vec<u8>, piece: &[u8]) {
-    out.extend(u16::try_from(piece.len()).expect("a short piece").to_le_bytes());
+    out.extend(u16::try_from(piece.len()).expect("the length fits into 16 bits").to_le_bytes());
     out.extend_from_slice(piece);
 }

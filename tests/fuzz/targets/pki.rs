@@ -1,4 +1,5 @@
-//! The directory of keys and certificates: any file in it damaged, swapped or cut.
+//! Fuzzes the loading of the directory of keys and certificates, with damaged, swapped or truncated
+//! files.
 
 use std::path::{Path, PathBuf};
 
@@ -35,7 +36,7 @@ const FILES: [&str; 8] = [
 const OWNER: CertificateOwner =
     CertificateOwner { cluster: ClusterId::new(0xc1), node: NodeId::new(0xab) };
 
-/// Keys are new in every run: the authors would rather not have private keys in the repository.
+/// Generates the seeds with new keys in every run, so that the repository contains no private keys.
 pub fn seeds() -> Vec<Vec<u8>> {
     let made = |owner: CertificateOwner| {
         let disk = FaultDisk::new();
@@ -44,12 +45,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let own = made(OWNER);
     let other = made(CertificateOwner { node: NodeId::new(0xcd), ..OWNER });
-    // Only the CA: the others are made.
+    // With only the CA's certificate, the other files have to be generated.
     let authority: Files =
         own.iter().filter(|(path, _)| path.starts_with("tls/ca.crt")).map(clone).collect();
     let without_signer: Files =
         own.iter().filter(|(path, _)| !path.ends_with("ca.key")).map(clone).collect();
-    // As they are, and without armour: X.509 itself is read then.
+    // Use each seed twice. The second mode also passes the files directly to the X.509 parser.
     let mut seeds: Vec<_> =
         [own, other, authority, without_signer].iter().map(|files| archive(files, 0)).collect();
     seeds.extend(seeds.clone().into_iter().map(|mut seed| {
@@ -74,7 +75,8 @@ fn archive(files: &Files, mode: u8) -> Vec<u8> {
     out
 }
 
-/// Either the certificates can be used, or the error names a file and nothing that was there is gone.
+/// Checks that either the certificates are usable, or the error names a file and no existing file
+/// or key is lost.
 pub fn run(input: &[u8]) {
     let mut input = Input(input);
     let bare = input.byte() & 1 == 1;
@@ -84,7 +86,8 @@ pub fn run(input: &[u8]) {
         let length = input.u16();
         let bytes = input.piece(length).to_vec();
         if bare {
-            // Nothing here may panic either: it is what a stranger's handshake brings.
+            // An unauthenticated peer can send such bytes in a handshake, so parsing them must not
+            // panic.
             drop(CertificateIdentity::of(&CertificateDer::from(bytes.clone())));
             drop(CertificateIdentity::of(&CertificateDer::from(decoded(&bytes))));
         }
@@ -94,15 +97,15 @@ pub fn run(input: &[u8]) {
     match wait(Pki::establish(&env(&disk), Path::new(DIR), OWNER, &Names::loopback())) {
         Ok((pki, _)) => {
             for port in [Port::Clients, Port::Peers] {
-                pki.accept(port).expect("certificates that were established");
+                pki.accept(port).expect("established certificates are usable");
             }
         }
         Err(error) => {
-            assert!(error.to_string().contains("tls/"), "no file in: {error}");
+            assert!(error.to_string().contains("tls/"), "the error does not name a file: {error}");
             assert!(!error.remedy().is_empty());
             let after = disk.contents();
             for path in before.keys().filter(|path| path.extension().is_none_or(|e| e != "tmp")) {
-                assert!(after.contains_key(path), "{} is gone after: {error}", path.display());
+                assert!(after.contains_key(path), "{} was deleted after the error: {error}", path.display());
             }
             let keys = |files: &Files| -> Files {
                 let is_key = |path: &PathBuf| path.extension().is_some_and(|e| e == "key");
@@ -115,7 +118,7 @@ pub fn run(input: &[u8]) {
     }
 }
 
-/// What is between the armour's lines, or nothing.
+/// Returns the DER bytes of a PEM certificate, or an empty vector if the PEM is invalid.
 fn decoded(pem: &[u8]) -> Vec<u8> {
     use rustls::pki_types::pem::PemObject;
     CertificateDer::from_pem_slice(pem).map(|der| der.to_vec()).unwrap_or_default()

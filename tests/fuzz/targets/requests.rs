@@ -1,6 +1,8 @@
-//! What clients send: every request message, its checks, its way into the log and through the state machine.
+//! Fuzzes the path of client requests: decoding, validation, the encoding in the log, and the state
+//! machine.
 //!
-//! An input of the target `requests` is a session: several requests, applied one after the other to a small store.
+//! An input of the target `requests` is a session of several requests, which are applied in order
+//! to a small store.
 
 use std::path::Path;
 
@@ -19,7 +21,7 @@ use prost::Message;
 use super::memory::env;
 use super::{Input, put_piece};
 
-/// More requests than this are not looked at.
+/// The maximum number of requests in a session. The rest of the input is ignored.
 const SESSION_MAX: usize = 24;
 
 // --- log commands -----------------------------------------------------------------------------------------------
@@ -28,19 +30,19 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
     commands().iter().map(|command| command.encode().bytes().to_vec()).collect()
 }
 
-/// What decodes must encode to something that decodes to the same.
+/// Checks that a decoded command survives being encoded and decoded again.
 pub fn run_command(input: &[u8]) {
     let encoded = Encoded::from_log(Bytes::copy_from_slice(input));
-    // Neither may depend on the rest being well.
+    // These accessors must not panic on an invalid command.
     let (_, _) = (encoded.class(), encoded.message());
     if let Ok(command) = encoded.decode() {
         assert!(!command.kind().is_empty());
         let again = command.encode().decode();
-        assert_eq!(again.as_ref(), Ok(&command), "a command changes when it is written again");
+        assert_eq!(again.as_ref(), Ok(&command), "the command changed when it was encoded again");
     }
 }
 
-/// One of each command, with every field in use.
+/// Returns one command of each kind, with every field in use.
 fn commands() -> Vec<Command> {
     use pb::request_op::Request;
     let put = pb::PutRequest {
@@ -99,7 +101,7 @@ fn commands() -> Vec<Command> {
 
 // --- sessions ---------------------------------------------------------------------------------------------------
 
-/// A request that was understood.
+/// A decoded client request.
 enum Request {
     Write(Command),
     Range(pb::RangeRequest),
@@ -108,7 +110,7 @@ enum Request {
 
 type Decode = fn(&[u8]) -> Option<Request>;
 
-/// Decodes as a message that is of no further interest here: it must only not panic.
+/// Decodes a message only to check that decoding does not panic.
 fn only<M: Message + Default>(bytes: &[u8]) -> Option<Request> {
     drop(M::decode(bytes));
     None
@@ -126,7 +128,8 @@ fn watch(bytes: &[u8]) -> Option<Request> {
     }
 }
 
-/// Every request a client, a node or a joiner can send, and what our own nodes write. The first eight are those of [`commands`].
+/// The decoders of all messages that a client, a node or a joiner can send. The first eight are in
+/// the order of [`commands`].
 const DECODERS: &[(&str, Decode)] = &[
     ("LeaseGrantRequest", |bytes| write(bytes, Command::LeaseGrant)),
     ("PutRequest", |bytes| write(bytes, Command::Put)),
@@ -204,7 +207,7 @@ const DECODERS: &[(&str, Decode)] = &[
     ("BackupsRequest", only::<node::BackupsRequest>),
 ];
 
-/// The messages that are decoded.
+/// Returns the names of the messages that this target decodes.
 pub fn messages() -> impl Iterator<Item = &'static str> {
     DECODERS.iter().map(|(name, _)| *name)
 }
@@ -255,7 +258,7 @@ pub fn session_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A transaction in a transaction in a transaction.
+/// Returns an encoded transaction that is nested `depth` levels deep.
 fn nested(depth: usize) -> Vec<u8> {
     let mut txn = pb::TxnRequest::default();
     for _ in 0..depth {
@@ -265,7 +268,7 @@ fn nested(depth: usize) -> Vec<u8> {
     txn.encode_to_vec()
 }
 
-/// Every request has a definite outcome, twice the same, and the store stays readable and whole.
+/// Applies a session twice, and checks that the resulting states are equal and readable.
 pub fn run_session(input: &[u8]) {
     let requests = decode(input);
     for request in &requests {
@@ -273,7 +276,7 @@ pub fn run_session(input: &[u8]) {
     }
     let first = wait(async { apply_all(&requests) });
     let second = wait(async { apply_all(&requests) });
-    assert_eq!(first, second, "the same requests made another state");
+    assert_eq!(first, second, "the same requests resulted in different states");
 }
 
 fn decode(input: &[u8]) -> Vec<Request> {
@@ -289,8 +292,8 @@ fn decode(input: &[u8]) -> Vec<Request> {
     requests
 }
 
-/// What the services do before anything is proposed. Refusals are fine, and change nothing below: the state machine
-/// must cope with everything that decodes.
+/// Runs the validation that precedes a proposal. The result is ignored, because the state machine
+/// must handle every request that decodes.
 fn check(request: &Request) {
     let _ = match request {
         Request::Write(Command::Put(put)) => validate::put(put).and(validate::size(put, 512)),
@@ -309,7 +312,8 @@ fn check(request: &Request) {
     };
 }
 
-/// Applies through the bytes of the log, as a node does.
+/// Applies the requests to a new store and returns its hash. Each command is encoded and decoded
+/// first, as on its way through the log.
 fn apply_all(requests: &[Request]) -> StateHash {
     let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Task };
     let disk = FaultDisk::with_dir(Path::new("db"));
@@ -318,15 +322,15 @@ fn apply_all(requests: &[Request]) -> StateHash {
     for request in requests {
         match request {
             Request::Write(command) => {
-                let command = command.encode().decode().expect("our own bytes");
+                let command = command.encode().decode().expect("an encoded command decodes");
                 let id = LogId { term: Term::new(1), leader: NodeId::new(1), index };
                 let before = store.read().unwrap().revision();
                 let applied = store.write(|txn| apply::apply(txn, id, &command)).unwrap();
                 let view = store.read().unwrap();
                 assert_eq!(applied.outcome.revision, view.revision());
-                assert!(before <= view.revision(), "the revision went back");
+                assert!(before <= view.revision(), "the revision decreased");
                 let grew = before < view.revision();
-                assert_eq!(applied.events.is_some(), grew, "a revision without events");
+                assert_eq!(applied.events.is_some(), grew, "events must occur exactly when the revision increases");
                 assert_eq!(view.applied(), Some(id));
                 index = index.next();
             }
@@ -353,7 +357,7 @@ fn apply_all(requests: &[Request]) -> StateHash {
     whole(&store)
 }
 
-/// Reads everything there is.
+/// Reads the whole store, checks its consistency and returns its hash.
 fn whole(store: &Store) -> StateHash {
     let view = store.read().unwrap();
     let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));

@@ -1,6 +1,8 @@
-//! The stream that carries a whole state from one node to another, and every record of the store in it.
+//! Fuzzes the snapshot stream, which carries the whole state to another node, and the store's
+//! records in it.
 //!
-//! An input is a stream as it is, or records that the target makes a stream of, with every checksum right.
+//! An input is either a raw stream, or a list of records from which the target builds a stream with
+//! valid checksums.
 
 use std::path::Path;
 
@@ -71,7 +73,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     whole.chain(taken_apart).collect()
 }
 
-/// The records of a stream, as an input of the other kind.
+/// Converts a stream into an input that lists its records.
 fn records_of(stream: &[u8]) -> Vec<u8> {
     let mut out = vec![RECORDS];
     let mut rest = &stream[12..];
@@ -89,7 +91,7 @@ fn records_of(stream: &[u8]) -> Vec<u8> {
             let (value, _) = (records.u16(), records.u16());
             out.push(tag);
             put_piece(&mut out, records.piece(key));
-            // What a record says of itself is made again.
+            // Omit the record's header, which `stream_of` computes again.
             put_piece(&mut out, &records.piece(value)[RECORD_HEADER_BYTES..]);
         }
         rest = &rest[end..];
@@ -97,7 +99,7 @@ fn records_of(stream: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A stream of these records in which everything that can be checked by itself is right.
+/// Builds a stream from the records in the input, with valid lengths and checksums.
 fn stream_of(mut input: Input<'_>) -> Vec<u8> {
     let (mut raw, mut count, mut sum) = (Vec::new(), 0_u64, Sha256::new());
     while !input.is_empty() {
@@ -145,8 +147,8 @@ fn put_chunk(out: &mut Vec<u8>, kind: u8, raw: usize, packed: &[u8]) {
     out.extend_from_slice(packed);
 }
 
-/// Either a store that holds what was sent, or an error and no store. Nonsense between records may show up when it is
-/// read, as an error.
+/// Checks that loading the stream yields either a usable store, or an error and no file. Records
+/// that contradict each other may cause errors in later reads.
 pub fn run(input: &[u8]) {
     let mut input = Input(input);
     let stream = match input.byte() & 1 {
@@ -160,8 +162,8 @@ pub fn run(input: &[u8]) {
         match loaded {
             Ok(store) => {
                 let mut again = Vec::new();
-                // What one node took, another one takes.
-                store.dump(&mut again).expect("records that were checked when they came");
+                // A store that was loaded must be able to send a snapshot itself.
+                store.dump(&mut again).expect("the records were validated when they were loaded");
                 drop(use_it(&store));
             }
             Err(error) => {
@@ -172,7 +174,8 @@ pub fn run(input: &[u8]) {
     });
 }
 
-/// Reads and writes in every way there is. Errors are fine where records contradict each other.
+/// Runs every kind of read and write. Errors are acceptable, because records may contradict each
+/// other.
 fn use_it(store: &Store) -> Result<(), StoreError> {
     let view = store.read()?;
     let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));

@@ -1,4 +1,4 @@
-//! Tokens, as people paste them.
+//! Fuzzes the parser of join tokens.
 
 use k3s_server::token::Token;
 
@@ -29,7 +29,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// Whatever the mutations make of the seeds, no part of their secrets is shown.
+/// Checks that neither the debug output nor an error message reveals a part of the seeds' secrets.
 pub fn run(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let said = match Token::parse(text) {

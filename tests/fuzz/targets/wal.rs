@@ -1,6 +1,7 @@
-//! The log: one frame, one slot header, and a whole directory of slots after any damage.
+//! Fuzzes the WAL: a single frame, a slot header, and a whole directory of damaged slots.
 //!
-//! An input of the target `wal` is a directory: blocks of slots that are not all zeros, and where they stand.
+//! An input of the target `wal` describes a directory, as a list of its non-zero blocks with their
+//! positions.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,9 +24,9 @@ pub const DICTIONARY: &[&[u8]] =
 
 const DIR: &str = "wal";
 const SLOTS: u8 = 4;
-/// Small, so that an input fills a few segments.
+/// The size of a slot, which is small so that one input can fill several segments.
 const SLOT_BYTES: usize = 24 * BLOCK;
-/// In place of a block number: what follows is not a block but the slot's length.
+/// A block number that marks the following value as the slot's length in blocks.
 const LENGTH: usize = 0xffff;
 const RIGHT_CHECKSUMS: u8 = 1;
 
@@ -47,7 +48,7 @@ fn options() -> WalOptions {
 
 // --- a directory as an input ------------------------------------------------------------------------------------
 
-/// Packs the slots of a directory.
+/// Encodes the slots of a directory as an input.
 pub fn archive(files: &Files, mode: u8) -> Vec<u8> {
     let mut out = vec![mode];
     for number in 0..SLOTS {
@@ -67,7 +68,7 @@ pub fn archive(files: &Files, mode: u8) -> Vec<u8> {
     out
 }
 
-/// The directory that an input stands for; slots no longer than `blocks_max`.
+/// Decodes an input into the files of a directory. Each slot is limited to `blocks_max` blocks.
 pub fn unpack(input: &[u8], blocks_max: usize) -> Files {
     let mut input = Input(input);
     let mode = input.byte();
@@ -92,7 +93,7 @@ pub fn unpack(input: &[u8], blocks_max: usize) -> Files {
     files
 }
 
-/// Puts the checksums of a slot right, and the chain from frame to frame.
+/// Recomputes the checksums of a slot, including the chain from frame to frame.
 fn right_checksums(file: &mut [u8]) {
     const SLOT_CRC_AT: usize = 176;
     const CHAIN_AT: usize = 72;
@@ -143,7 +144,7 @@ fn vote(term: u64) -> LogRecord {
     LogRecord::Vote(Vote { term: Term::new(term), node: NodeId::new(0x11), committed: true })
 }
 
-/// The files of a log to which these batches were appended, each with an fsync of its own.
+/// Appends each batch to a new log with its own fsync, and returns the log's files.
 fn written(batches: Vec<Vec<LogRecord>>, close: bool) -> Files {
     let disk = FaultDisk::new();
     wait(async {
@@ -190,8 +191,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
 // --- the whole log ----------------------------------------------------------------------------------------------
 
-/// Looking never changes anything. Damage is refused and left alone. What opens shows what was seen before, and opens
-/// to the same again. A log whose checksums were put right over nonsense may also answer with an error later.
+/// Checks that inspection changes nothing, and that a log which fails to open is left unchanged. A
+/// log that opens must match the inspection, and must have the same contents when it is opened
+/// again. If the checksums were recomputed over invalid data, reading the entries may still fail.
 pub fn run(input: &[u8]) {
     let believable = input.first().is_none_or(|mode| mode & RIGHT_CHECKSUMS == 0);
     let before = unpack(input, SLOT_BYTES / BLOCK);
@@ -199,22 +201,22 @@ pub fn run(input: &[u8]) {
     let report = inspect::verify(&disk, Path::new(DIR));
     let seen = inspect::entries(&disk, Path::new(DIR))
         .and_then(|dump| dump.collect::<Result<Vec<_>, _>>());
-    assert!(disk.contents() == before, "looking changed the log");
+    assert!(disk.contents() == before, "inspection changed the log");
     match wait(opened(&disk)) {
         Err(error) => {
-            assert!(disk.contents() == before, "a log that was refused was changed: {error}");
+            assert!(disk.contents() == before, "the log was changed although opening it failed: {error}");
             assert!(!error.to_string().is_empty());
         }
         Ok(first) => {
-            let report = report.expect("what opens can be looked at");
-            assert!(report.damage.is_none(), "opened in spite of {:?}", report.damage);
+            let report = report.expect("a log that opens can be verified");
+            assert!(report.damage.is_none(), "the log opened despite {:?}", report.damage);
             assert_eq!(report.state.last, first.state.last);
-            let second = wait(opened(&disk)).expect("what opened once opens again");
+            let second = wait(opened(&disk)).expect("a log that opened once opens again");
             assert_eq!(first.state, second.state);
             if believable || first.entries.is_ok() {
-                let entries = first.entries.expect("entries of a log that opened");
-                assert_eq!(seen.expect("what opens can be dumped"), entries);
-                assert_eq!(second.entries.expect("entries of a log that opened"), entries);
+                let entries = first.entries.expect("the entries of an opened log are readable");
+                assert_eq!(seen.expect("a log that opens can be dumped"), entries);
+                assert_eq!(second.entries.expect("the entries of an opened log are readable"), entries);
             }
         }
     }
@@ -260,7 +262,7 @@ pub fn run_frame(input: &[u8]) {
     let mode = bytes.remove(0);
     bytes.extend_from_slice(input.0);
     if mode & RIGHT_CHECKSUMS != 0 {
-        // As a slot of a header and a frame, both from the input.
+        // Build a slot that uses the input both as its header and as its first frame.
         let mut file = [bytes.clone(), vec![0; 2 * BLOCK]].concat();
         let mut frame = bytes.clone();
         frame.resize(frame.len().next_multiple_of(BLOCK).max(BLOCK), 0);
@@ -275,7 +277,7 @@ pub fn run_frame(input: &[u8]) {
     }
     drop(SlotHeader::decode(&bytes));
     decode(&bytes);
-    // Records without any frame around them.
+    // Also decode the bytes as records without a frame.
     for expected in [0, 1, 7, u32::MAX] {
         format::records(&bytes, expected).take_while(Result::is_ok).for_each(drop);
     }

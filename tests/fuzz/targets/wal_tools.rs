@@ -1,4 +1,4 @@
-//! `wal verify` and `wal dump` on the directory of a stopped node whose log is damaged.
+//! Fuzzes `wal verify` and `wal dump` with the damaged log of a stopped node.
 
 use std::fs;
 use std::path::Path;
@@ -22,10 +22,11 @@ use k3s_server::{data_dir, mvcc};
 use super::memory::Files;
 use super::wal::{archive, unpack};
 
-/// Room for the frames of a node's short life.
+/// The number of blocks in a slot, which is enough for all frames of the seed log.
 const SLOT_BLOCKS: usize = 64;
 
-/// The log of a real node, plain and with checksums put right after a mutation.
+/// Returns the log of a real node as two seeds: one plain, and one whose checksums are recomputed
+/// after mutation.
 pub fn seeds() -> Vec<Vec<u8>> {
     static LOG: OnceLock<Files> = OnceLock::new();
     let log = LOG.get_or_init(|| wait(life()));
@@ -85,7 +86,7 @@ async fn life() -> Files {
     files.map(|path| (name(&path), fs::read(&path).unwrap())).collect()
 }
 
-/// Both say something, and neither changes anything.
+/// Checks that both commands produce output or an error, and that neither changes the directory.
 pub fn run(input: &[u8]) {
     let files = unpack(input, SLOT_BLOCKS);
     let dir = tempfile::tempdir().unwrap();
@@ -96,7 +97,7 @@ pub fn run(input: &[u8]) {
     for json in [false, true] {
         let mut out = Vec::new();
         let verified = data_dir::verify(dir.path(), json, &mut out);
-        assert!(verified.is_err() || !out.is_empty(), "verify said nothing");
+        assert!(verified.is_err() || !out.is_empty(), "verify printed nothing");
         let mut out = Vec::new();
         let dumped = data_dir::dump(dir.path(), json, &mut out);
         if let Err(error) = &dumped {
@@ -109,7 +110,7 @@ pub fn run(input: &[u8]) {
         }
     }
     for (path, bytes) in &files {
-        assert!(fs::read(dir.path().join(path)).unwrap() == *bytes, "looking changed the log");
+        assert!(fs::read(dir.path().join(path)).unwrap() == *bytes, "inspection changed the log");
     }
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "looking left something behind");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "inspection left a file behind");
 }
