@@ -27,14 +27,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A rate that is low enough for writes never to share a batch.
 const ISOLATED_WRITES_S: f64 = 5.0;
 
-/// The duration and location of a run.
+/// The durations and the data location of a benchmark run.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The number of rounds per case.
     pub rounds: usize,
-    /// Length of one run of most workloads.
+    /// The duration of one round of most workloads, in seconds.
     pub seconds: f64,
-    /// Length of the idle trace.
+    /// The duration of the idle workload, in seconds.
     pub idle_seconds: f64,
     /// A directory on a real card, instead of emulated ones.
     pub directory: Option<PathBuf>,
@@ -54,7 +54,7 @@ pub struct Case {
     pub points: BTreeMap<String, Vec<(f64, f64)>>,
 }
 
-/// Runs one group; calls `done` after every case.
+/// Runs all cases of a group, and passes the result of each to `done`.
 pub async fn run_group(
     group: &Group,
     subjects: &[Subject],
@@ -178,7 +178,7 @@ fn does(subject: &Subject, group: &Group, work: Work) -> bool {
 fn report_failure(case: &str, subject: &str, recorder: &Recorder) {
     let tally = recorder.tally();
     if let Some(output) = &tally.first_failure {
-        eprintln!("{case} {subject}: {} calls failed, the first: {output}", tally.failed);
+        eprintln!("{case} {subject}: {} calls failed, the first with: {output}", tally.failed);
     }
 }
 
@@ -377,7 +377,7 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
         last = Some(recorder);
     }
     let after = cluster.sample().await?;
-    let recorder = last.ok_or("no servers")?;
+    let recorder = last.ok_or("the cluster has no servers")?;
     let mut measures = between(&before, &after, &recorder);
     measures.insert("others_gap_ms".into(), others);
     measures.insert("own_gap_ms".into(), own);
@@ -390,7 +390,7 @@ async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Resul
     let mut clusters = Vec::new();
     for subject in subjects.iter().filter(|subject| does(subject, group, Work::Idle)) {
         let mut cluster = start(group, subject, settings, 0, clusters.len()).await?;
-        // As many objects as a small cluster has.
+        // Write as many objects as a small cluster has.
         let connections = cluster.connections(3, CALL_TIMEOUT).await?;
         puts::fill(&connections, 1_500, 1_500).await;
         drop(connections);

@@ -38,9 +38,9 @@ pub struct Cluster {
 /// The resource usage of one server.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Process {
-    /// Processor seconds used since the cluster began.
+    /// The CPU seconds used since the start of the cluster.
     pub cpu_s: f64,
-    /// The resident memory.
+    /// The resident memory in MiB.
     pub rss_mib: f64,
 }
 
@@ -50,14 +50,14 @@ impl Process {
         let dir = Path::new("/proc").join(pid.to_string());
         let stat = fs::read_to_string(dir.join("stat"))?;
         let fields: Vec<&str> =
-            stat.rsplit_once(')').ok_or("no name in stat")?.1.split_whitespace().collect();
+            stat.rsplit_once(')').ok_or("cannot parse /proc/PID/stat")?.1.split_whitespace().collect();
         let ticks = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
         let status = fs::read_to_string(dir.join("status"))?;
         let rss = status
             .lines()
             .find_map(|line| line.strip_prefix("VmRSS:"))
             .and_then(|rest| rest.split_whitespace().next())
-            .ok_or("the server ended")?;
+            .ok_or("the server has exited")?;
         Ok(Self {
             cpu_s: ticks as f64 / sys::ticks_per_second(),
             rss_mib: rss.parse::<f64>()? / 1024.0,
@@ -146,7 +146,7 @@ impl Cluster {
         while self.applied(index).await.unwrap_or(0) < there {
             if begin.elapsed() > START_LIMIT {
                 return Err(
-                    format!("server {} lacks entries\n{}", index + 1, self.tail(index)).into()
+                    format!("server {} did not catch up in time\n{}", index + 1, self.tail(index)).into()
                 );
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -232,7 +232,7 @@ impl Cluster {
                 && let Some(status) = process.try_wait()?
             {
                 return Err(
-                    format!("{} ended: {status}\n{}", self.subject.name, self.tail(index)).into()
+                    format!("{} exited: {status}\n{}", self.subject.name, self.tail(index)).into()
                 );
             }
             if self.files.ca.exists() && self.files.certificate.exists() {
@@ -242,7 +242,7 @@ impl Cluster {
                     Err(error) if begin.elapsed() > START_LIMIT => {
                         let log = self.tail(index);
                         return Err(format!(
-                            "{} does not serve: {error}\n{log}",
+                            "{} does not accept writes: {error}\n{log}",
                             self.subject.name
                         )
                         .into());

@@ -22,15 +22,15 @@ const ENVELOPE_BYTES: usize = 60;
 /// A timeout that is longer than any stall of a card.
 const SILENCE: Duration = Duration::from_secs(15);
 
-/// A file of zeros on the card.
+/// A preallocated file on a card, for measuring the card's physical limit.
 pub struct Limit {
     file: File,
 }
 
-/// The measured limit.
+/// The throughput and the latency of the raw card.
 #[derive(Clone, Copy, Debug)]
 pub struct Found {
-    /// Writes per second.
+    /// The number of writes per second.
     pub writes_s: f64,
     /// The median latency of a batch.
     pub p50_ms: f64,
@@ -39,7 +39,7 @@ pub struct Found {
 }
 
 impl Limit {
-    /// Fills the file.
+    /// Creates the file in `dir`, fills it with zeros and syncs it.
     pub fn prepare(dir: &Path) -> Result<Self, Box<dyn Error>> {
         let file = File::options().write(true).create(true).truncate(true).open(dir.join("raw"))?;
         let zeros = vec![0; 1 << 20];
@@ -136,7 +136,7 @@ pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
             }
             latencies.saturating_record(asked.elapsed().as_micros() as u64);
         }
-        // The socket of a card that pauses may be full.
+        // Repeat the stop message, because the socket of a stalled card may be full.
         while !followers.iter().all(|(_, follower)| follower.is_finished()) {
             send(0)?;
             std::thread::sleep(Duration::from_millis(10));

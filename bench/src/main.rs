@@ -1,5 +1,5 @@
-//! `bench-sd`: measures k3s-server against etcd on SD cards, emulated or real.
-//! `docs/performance.md` says how to use it.
+//! `bench-sd` compares k3s-server with etcd on emulated or real SD cards. `bench/README.md`
+//! describes its options and its method.
 
 mod bench;
 mod bulk;
@@ -44,7 +44,7 @@ bench-sd shared [ours=PROGRAM] [cards=CARD,CARD] [only=WORD,WORD] [rounds=N] [se
 bench-sd bulk [ours=PROGRAM] [other=PROGRAM] [cards=CARD,CARD] [rounds=N] [seconds=N] [megabytes=N]
 bench-sd on-cards CARD K3S-SERVER COMMAND...
 bench-sd list
-bench-sd table [results=DIRECTORY]    writes table and plots again from results.json";
+bench-sd table [results=DIRECTORY]    regenerates the table and the plots from results.json";
 
 const OPTIONS: &[&str] = &[
     "only", "quick", "rounds", "seconds", "idle", "dir", "results", "etcd", "kine", "ours", "other",
@@ -93,7 +93,7 @@ fn options(arguments: &[String], known: &[&str]) -> Result<BTreeMap<String, Stri
     for argument in arguments {
         let (key, value) = argument.split_once('=').ok_or(USAGE)?;
         if !known.contains(&key) {
-            return Err(format!("{key}: no such option\n{USAGE}"));
+            return Err(format!("{key}: unknown option\n{USAGE}"));
         }
         if !value.is_empty() {
             options.insert(key.to_owned(), value.to_owned());
@@ -124,7 +124,7 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     };
     let groups = plan::only(groups, &words);
     if groups.is_empty() {
-        return Err("no case has such a name; `bench-sd list` has them all".into());
+        return Err("no case matches only=; `bench-sd list` prints all names".into());
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let etcd = match options.get("etcd") {
@@ -184,7 +184,7 @@ fn results_directory(options: &BTreeMap<String, String>) -> PathBuf {
 fn table_again(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let results = results_directory(&options(arguments, OPTIONS)?);
     let text = fs::read_to_string(results.join("table.md"))?;
-    let (heading, _) = text.split_once("\n## ").ok_or("table.md has no heading to keep")?;
+    let (heading, _) = text.split_once("\n## ").ok_or("cannot find the heading in table.md")?;
     report::present(&results, heading, &earlier(&results))
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::cluster::Sample;
 use crate::load::{Recorder, histogram, is_write};
 
-/// Numbers by name.
+/// The results of one round, by the name of the measure.
 pub type Measures = BTreeMap<String, f64>;
 
 /// Computes the results between two samples. Costs are per write and averaged over the servers; CPU
@@ -75,7 +75,7 @@ pub fn clients(recorder: &Recorder, seconds: f64) -> Measures {
     measures
 }
 
-/// Returns the median.
+/// Returns the median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     match values.len() {

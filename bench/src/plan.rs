@@ -13,35 +13,37 @@ pub enum Who {
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Closed loop of so many clients with values of so many bytes.
+    /// A closed loop of `clients` clients that write values of `size` bytes.
     Put { clients: usize, size: usize },
-    /// Closed loop of so many clients that update objects of 1 KiB as an API server does.
+    /// A closed loop of `clients` clients that update objects of 1 KiB as an API server does.
     Update { clients: usize },
     /// Five writes a second, to measure the cost of an isolated write.
     Isolated,
     /// 32 clients that read and write.
     Mixed,
-    /// 16 pods at a time come and go.
+    /// The creation and deletion of pods, 16 at a time.
     Churn,
-    /// So many watchers, eight writers.
+    /// This many watchers of one prefix, and eight writers.
     Watch { watchers: usize },
-    /// 50 writes a second to all servers while a card pauses.
+    /// 50 writes a second through all servers while cards stall.
     Stall { who: Who, seconds: u64 },
     /// 50 writes a second while the leader is killed.
     LeaderKill,
     /// 50 writes a second while each server in turn is stopped gracefully and restarted.
     Roll,
-    /// An idle Kubernetes cluster. On clusters of its own, all at the same time.
+    /// An idle Kubernetes cluster. All subjects run at the same time, on new clusters.
     Idle,
-    /// Memory when idle, with 100 MB of data, with 10,000 watchers. On clusters of its own.
+    /// The memory usage when idle, with 100 MB of data, and with 10,000 watchers. Needs a new
+    /// cluster.
     Memory,
     /// The effect on clients of checkpoints, compactions, backups and resyncs. Needs a new cluster.
     Upkeep,
-    /// Start with 256 MB of data, after a clean stop and after a kill. On clusters of its own.
+    /// The startup time with 256 MB of data, after a clean shutdown and after a kill. Needs a new
+    /// cluster.
     Restart,
-    /// 16 clients update objects until all servers lose their power. On clusters of its own.
+    /// 16 clients that update objects until all servers lose power. Needs a new cluster.
     PowerCut,
-    /// 500 reads that no cache answers while the leader's card pauses. On clusters of its own.
+    /// 500 uncached reads while the leader's card stalls. Needs a new cluster.
     ColdStall,
 }
 

@@ -26,7 +26,7 @@ struct Series {
     is_line: bool,
 }
 
-/// Points in two dimensions.
+/// A plot of named series of points.
 pub struct Plot {
     title: String,
     across: String,
@@ -156,7 +156,7 @@ fn draw(svg: &mut String, points: &[(f64, f64)], colour: &str, is_line: bool) {
             r#"<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>"#
         );
     }
-    // One path for all dots: a thousand circles make a large file.
+    // Use one path for all dots, because thousands of circles would make the file large.
     let mut path = String::new();
     for (x, y) in points {
         let _ = write!(path, "M{x:.1} {y:.1}h0");

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::rig::Medium;
 use crate::sys;
 
-/// Reads per second, and fsyncs per second.
+/// The number of reads per second, and also of fsyncs per second.
 const RATE: u32 = 30;
 
 const BLOCK_BYTES: u64 = 4096;

@@ -1,4 +1,4 @@
-//! Cuts the power of all servers under load, and counts the acknowledged writes that are gone afterwards.
+//! Cuts the power of all servers under load, and counts the acknowledged writes that are lost.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -97,7 +97,7 @@ mod tests {
         let at = |seconds| begin + Duration::from_secs(seconds);
         let receipts = [(3, at(1)), (8, at(2)), (12, at(3)), (15, at(5))];
         for (found, lost) in [(0, 3), (3, 2), (12, 0), (20, 0)] {
-            assert_eq!(newer_than(found, &receipts, at(4)), lost, "revision {found} is found");
+            assert_eq!(newer_than(found, &receipts, at(4)), lost, "with revision {found} in the store");
         }
     }
 }

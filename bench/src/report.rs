@@ -10,7 +10,7 @@ use crate::bench::Case;
 use crate::plot::{Plot, Scale};
 use crate::targets::{self, ratio, value};
 
-/// Columns of the table: heading, measure, digits after the point.
+/// The columns of the table: heading, measure, and decimal places.
 const COLUMNS: &[(&str, &str, usize)] = &[
     ("writes/s", "writes_s", 0),
     ("p50 ms", "p50_ms", 2),
@@ -28,7 +28,7 @@ const COLUMNS: &[(&str, &str, usize)] = &[
     ("RSS MiB", "rss_mib", 0),
 ];
 
-/// Measures that only some cases have, named beneath their rows.
+/// The measures that only some cases have. They are listed below the rows of their case.
 const MORE: &[&str] = &[
     "gb_per_day",
     "nand_gb_per_day",
@@ -62,7 +62,7 @@ const MORE: &[&str] = &[
     "rss_10k_watchers_added_mib",
 ];
 
-/// Writes everything to `dir`: results of this run, beside those of earlier runs of other cases.
+/// Writes the results of all cases to `dir`, as JSON, as a table and as plots.
 pub fn write(
     dir: &Path,
     heading: &str,

@@ -84,7 +84,7 @@ impl Medium {
     pub fn stall(&self, length: Duration) -> Result<(), Box<dyn Error>> {
         match self {
             Self::Emulated(card) => card.ask(&format!("stall {}", length.as_millis())).map(drop),
-            Self::Directory { .. } => Err("a real card stalls when it wants to".into()),
+            Self::Directory { .. } => Err("cannot inject a stall into a real card".into()),
         }
     }
 
@@ -110,7 +110,7 @@ impl Medium {
         change: impl FnOnce(&mut Queue) -> Result<(), Box<dyn Error>>,
     ) -> Result<(), Box<dyn Error>> {
         let Self::Emulated(Emulated { queue: Some(queue), .. }) = self else {
-            return Err("the queue of a real card is its owner's".into());
+            return Err("the benchmark does not change the queue settings of a real card".into());
         };
         queue.unplug();
         change(queue)?;
@@ -139,7 +139,7 @@ impl Medium {
             command.env("K3S_CONFIG_FILE", config).env("CARD_NOTES", &notes);
             command.env("CARD_QUEUE_DEPTH", queue.depth().to_string());
             if !command.status()?.success() || notes.exists() != (verb == "apply") {
-                return Err(format!("{command:?} has not done it").into());
+                return Err(format!("{command:?} failed or had no effect").into());
             }
             Ok(())
         })
@@ -153,7 +153,7 @@ impl Medium {
     /// Restores the power and remounts. Half of the unflushed writes survive, and one more is torn.
     pub fn restore_power(&self) -> Result<(), Box<dyn Error>> {
         let card = self.switchable()?;
-        let device = &card.queue.as_ref().ok_or("the card has no device")?.device();
+        let device = &card.queue.as_ref().ok_or("the emulated card has no loop device")?.device();
         // Unmount while the card is still off, so that the page cache is lost.
         run("umount", &[text(&card.mount_point())])?;
         card.ask("restore 0.5 prefix 1")?;
@@ -163,7 +163,7 @@ impl Medium {
     fn switchable(&self) -> Result<&Emulated, &'static str> {
         match self {
             Self::Emulated(card) => Ok(card),
-            Self::Directory { .. } => Err("the power of a real card cannot be cut from here"),
+            Self::Directory { .. } => Err("cannot cut the power of a real card"),
         }
     }
 
@@ -203,7 +203,7 @@ impl Emulated {
         let mut card = Self { dir, image, queue: None, process };
         let file = card.dir.join("fuse").join(card::IMAGE);
         if !sys::wait_while(Duration::from_secs(20), || !file.exists()) {
-            return Err(format!("the card {name} did not come up (FUSE needs root)").into());
+            return Err(format!("the emulated card {name} did not start (FUSE needs root)").into());
         }
         card.format_and_mount(&file)?;
         Ok(card)
@@ -266,7 +266,7 @@ pub fn scratch() -> PathBuf {
 fn device_counters(device: &str) -> Result<Counters, Box<dyn Error>> {
     let class = fs::canonicalize(Path::new("/sys/class/block").join(device))?;
     let whole = if class.join("partition").exists() {
-        class.parent().ok_or("a partition without a device")?.to_owned()
+        class.parent().ok_or("cannot find the device of the partition")?.to_owned()
     } else {
         class.clone()
     };

@@ -12,7 +12,7 @@ use crate::sys;
 /// The period to which the quota applies.
 const PERIOD_US: u64 = 20_000;
 
-/// A group with one process.
+/// A cgroup that limits the CPU time of one process.
 pub struct Share {
     group: PathBuf,
 }

@@ -33,7 +33,7 @@ enum Row {
     /// All settings, for a program without the realtime class.
     WithoutClass,
     WithoutLazytime,
-    /// All settings, on a card that never pauses for garbage collection.
+    /// All settings, on a card that never stalls for garbage collection.
     WithoutCardPauses,
     /// All settings, except that this queue setting has the given value.
     Without(&'static str, &'static str),
@@ -52,7 +52,7 @@ const ROWS: [(&str, Row); 10] = [
     ("with-nr_requests-512", Row::Without("nr_requests", "512")),
 ];
 
-/// Prints the table.
+/// Runs the selected cases and prints their table.
 pub fn measure(options: &BTreeMap<String, String>) -> Result<(), Box<dyn Error>> {
     let option = |key: &str, usual| options.get(key).map_or(usual, String::as_str);
     let ours = fs::canonicalize(option("ours", "target/debug/k3s-server"))?;
@@ -120,7 +120,7 @@ fn round(
         };
         let waits = timed(|| other.is_finished(), write)?;
         rig::set_realtime(std::process::id(), false)?;
-        Ok::<_, Box<dyn Error>>((waits, other.join().map_err(|_| "the neighbour failed")??))
+        Ok::<_, Box<dyn Error>>((waits, other.join().map_err(|_| "the thread of the neighbour panicked")??))
     })?;
     let [p50, p90, p99] = [50, 90, 99].map(|percent| percentile_ms(&waits, percent));
     Ok([p50, p90, p99, longest.as_secs_f64() * 1e3, speed])

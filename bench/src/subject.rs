@@ -14,7 +14,7 @@ pub struct Subject {
     pub name: String,
     pub kind: Kind,
     pub program: PathBuf,
-    /// Lines for k3s-server's configuration.
+    /// Additional lines for k3s-server's configuration file.
     pub settings: Vec<String>,
     /// The environment variables that its systemd unit sets.
     pub environment: Vec<(String, String)>,
@@ -43,7 +43,7 @@ pub enum Kind {
     Ours,
 }
 
-/// Files a client needs.
+/// The TLS files that a client needs.
 #[derive(Clone, Debug)]
 pub struct ClientFiles {
     pub ca: PathBuf,
@@ -89,7 +89,7 @@ impl Subject {
         let program = program.unwrap_or_else(|| root.join("target/dist/k3s-server"));
         if !program.is_file() {
             return Err(
-                format!("{} is not there; `make bench-sd` builds it", program.display()).into()
+                format!("{} does not exist; `make bench-sd` builds it", program.display()).into()
             );
         }
         let unit = fs::read_to_string(root.join("systemd/k3s-server.service"))?;

@@ -1,5 +1,6 @@
-//! The few system calls the standard library does not offer. The only `unsafe` of this package.
-#![allow(unsafe_code, reason = "each is a system call, see the comments")]
+//! Wrappers for the system calls that the standard library lacks. This is the only `unsafe` code in
+//! the package.
+#![allow(unsafe_code, reason = "each unsafe block is a system call with a safety comment")]
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -17,13 +18,14 @@ pub fn sleep_until(due: Instant) {
     }
 }
 
-/// Lets this thread's sleeps end within a microsecond of their time.
+/// Reduces this thread's timer slack, so that its sleeps end on time.
 pub fn exact_sleeps() {
     // SAFETY: the call takes only integers.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1, 0, 0, 0) };
 }
 
-/// Tells the kernel that this process serves a block device: it must not wait for its own write-back when memory is short.
+/// Marks this process as serving a block device, so that the kernel does not make it wait for its
+/// own write-back when memory is short.
 pub fn serves_a_block_device() {
     const PR_SET_IO_FLUSHER: i32 = 57;
     // SAFETY: the call takes only integers.
@@ -90,8 +92,8 @@ pub fn begin_reads(file: &std::fs::File, (at, length): (u64, u32), count: usize)
     struct Page([u8; 4096]);
     let page = &mut Box::leak(Box::new(Page([0; 4096]))).0[..length as usize];
     let mut context: libc::c_ulong = 0;
-    // SAFETY: all zeros are a request to read; the kernel copies it, and writes only to `context`
-    // and to `page`, which is never freed or looked at.
+    // SAFETY: a zeroed `iocb` is a valid read request. The kernel copies it, and writes only to
+    // `context` and to `page`, which is never freed or read.
     let have_begun = unsafe {
         let mut request: libc::iocb = std::mem::zeroed();
         request.aio_fildes = file.as_raw_fd() as u32;
@@ -106,13 +108,13 @@ pub fn begin_reads(file: &std::fs::File, (at, length): (u64, u32), count: usize)
     if have_begun { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Sends a signal to a process this one started.
+/// Sends a signal to a child process.
 pub fn signal(pid: u32, signal: i32) {
     // SAFETY: the call takes only integers.
     unsafe { libc::kill(pid as i32, signal) };
 }
 
-/// Signal numbers.
+/// The signals with which servers are stopped.
 pub use libc::{SIGKILL, SIGTERM};
 
 /// Waits while `condition` holds, for at most `limit`. Returns whether it stopped holding.

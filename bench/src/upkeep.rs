@@ -52,7 +52,7 @@ pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     note(&mut measures, "quiet", &write(cluster, CHECKPOINTS).await?);
     note(&mut measures, "checkpoint", &write(cluster, CHECKPOINTS).await?);
 
-    // As much history as a small cluster makes in five minutes, but all at once.
+    // Write as much history as a small cluster produces in five minutes.
     cluster.slow(false)?;
     puts::fill(&connections, 3_000, 2_048).await;
     cluster.wait_until_quiet().await?;

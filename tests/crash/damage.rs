@@ -79,7 +79,7 @@ fn every_flipped_bit_is_noticed_or_harmless() {
             }
         }
     });
-    assert!(10_000 < noticed, "{detected} noticed, {harmless} harmless");
+    assert!(10_000 < noticed, "{noticed} detected, {harmless} harmless");
 }
 
 #[test]

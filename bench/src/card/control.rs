@@ -71,7 +71,7 @@ fn obey(card: &Card, words: &[&str]) -> Result<serde_json::Value, String> {
                 .map_err(|error| error.to_string())?;
             return Ok(json!({ "kept": kept, "dropped": dropped }));
         }
-        _ => return Err("no such command".to_owned()),
+        _ => return Err("unknown card command".to_owned()),
     }
     Ok(json!({}))
 }

@@ -23,7 +23,7 @@ use fuser::{
 use super::state::State;
 use crate::sys;
 
-/// Name of the one file.
+/// The name of the only file in the FUSE file system.
 pub const IMAGE: &str = "disk.img";
 
 /// The offset and length of a read that gets no reply before [`Card::unplug`]. No file system reads

@@ -87,8 +87,8 @@ pub struct StallStat {
 pub struct Latency {
     pub p: Profile,
     pub rng: Rng,
-    open: Vec<u64>,    // units, most recent last
-    streams: Vec<u64>, // write end offsets, most recent last
+    open: Vec<u64>,    // The open erase units, with the most recently used last.
+    streams: Vec<u64>, // The end offsets of sequential streams, with the most recent last.
     last_read_end: u64,
     next_mib: Vec<f64>,
     next_s: Vec<f64>,
@@ -150,7 +150,7 @@ impl Latency {
             self.n_in_unit += 1;
             us += self.p.in_unit_us;
         } else if seq.is_some() {
-            self.n_seq += 1; // stream crossing into the next unit
+            self.n_seq += 1; // A sequential stream crosses into the next unit.
         } else {
             self.n_switch += 1;
             us += self.p.switch_us;

@@ -47,7 +47,7 @@ impl Queue {
     /// Creates a device on the card's file, with the settings that Raspberry Pi OS has for a card.
     pub fn attach(file: &Path, control: &Path) -> Result<Self, Box<dyn Error>> {
         let number = NUMBERS.into_iter().find(|number| sys::add_loop_device(*number).is_ok());
-        let number = number.ok_or("no loop device can be made")?;
+        let number = number.ok_or("cannot create a loop device for the emulated card")?;
         let queue = Self { number, control: control.to_owned(), plugs: None, is_deep: false };
         // With direct I/O, one request of the file system is one command of the card.
         run("losetup", &["--direct-io=on", &queue.device(), text(file)])?;
@@ -83,7 +83,7 @@ impl Queue {
     }
 
     pub fn set(&self, name: &str, value: &str) -> Result<(), Box<dyn Error>> {
-        assert!(self.plugs.is_none(), "{name} would wait for the plugs");
+        assert!(self.plugs.is_none(), "changing {name} would block while the plugs are inserted");
         let file = format!("/sys/block/loop{}/queue/{name}", self.number);
         Ok(fs::write(&file, value).map_err(|error| format!("{file}: {error}"))?)
     }
@@ -102,7 +102,7 @@ impl Queue {
         self.plugs = Some(holder.spawn()?);
         let are_in = || ask(&self.control, "plugs").is_ok_and(|n| n.trim() == PLUGS.to_string());
         if !sys::wait_while(Duration::from_secs(60), || !are_in()) {
-            return Err(format!("{}: its queue cannot be shortened", self.device()).into());
+            return Err(format!("{}: cannot limit the queue depth, because the plugs did not reach the card", self.device()).into());
         }
         Ok(())
     }

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::latency::{Latency, Profile, Rng};
 use super::wear::Wear;
 
-/// Bytes of unflushed writes remembered for a power cut; older ones count as durable.
+/// The maximum size of the unflushed writes that a power cut can undo. Older writes count as
+/// durable.
 const PENDING_BYTES_MAX: u64 = 64 << 20;
 
 /// A write that no flush has made durable.
@@ -26,23 +27,23 @@ struct Pending {
 /// The card's counters, as totals since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Write commands.
+    /// The number of write commands.
     pub writes: u64,
-    /// Bytes written.
+    /// The number of bytes written.
     pub bytes: u64,
-    /// Flush commands.
+    /// The number of flush commands.
     pub flushes: u64,
-    /// Read commands.
+    /// The number of read commands.
     pub reads: u64,
-    /// Bytes programmed in flash by the wear model.
+    /// The bytes programmed in flash, as estimated by the wear model.
     pub nand_bytes: u64,
-    /// Blocks erased by the wear model.
+    /// The number of erased blocks, as estimated by the wear model.
     pub erases: u64,
-    /// Microseconds the card was busy.
+    /// The time for which the card was busy, in microseconds.
     pub busy_us: u64,
-    /// Stalls, the model's own and injected ones.
+    /// The number of stalls, both modelled and injected.
     pub stalls: u64,
-    /// Length of all stalls.
+    /// The total duration of all stalls, in milliseconds.
     pub stalled_ms: u64,
 }
 
@@ -57,12 +58,12 @@ pub enum Tear {
     Garbage,
 }
 
-/// One card.
+/// The state of one emulated card.
 pub struct State {
-    /// Service times.
+    /// The model of the card's service times.
     pub latency: Latency,
     wear: Wear,
-    /// Size of the image.
+    /// The size of the image in bytes.
     pub size: u64,
     counters: Counters,
     /// Whether requests take time at all.
@@ -71,7 +72,7 @@ pub struct State {
     pub tidies: bool,
     busy_until: Instant,
     started: Instant,
-    /// Power is off: every request fails.
+    /// Whether the power is off, so that every request fails.
     pub cut: bool,
     /// Whether flushes are acknowledged without being done.
     pub lies: bool,
@@ -122,7 +123,8 @@ impl State {
         }
     }
 
-    /// The card is one serial device: a request begins when the one before it is done.
+    /// Queues a request that takes `us` microseconds, and returns when it will be complete. The
+    /// card serves one request at a time.
     fn charge(&mut self, now: Instant, us: f64) -> Instant {
         if !self.slow {
             return now;
@@ -179,7 +181,8 @@ impl State {
         Ok(())
     }
 
-    /// A card with a cache programs when it flushes; one without programs the whole pages each command touches.
+    /// Passes a write to the wear model. A card with a cache programs pages at the next flush, and
+    /// a card without one programs every page that the command touches.
     fn program(&mut self, offset: u64, length: u64) {
         let page = self.latency.p.page_kib * 1024;
         let pages = offset / page..=(offset + length - 1) / page;

@@ -5,14 +5,16 @@
 
 use super::latency::Profile;
 
-/// Wear estimate. Two kinds:
-///  page   - page mapped, log structured, greedy GC with a bounded spare pool
-///  hybrid - block mapped units with a small number of page-appended log units,
-///           merged (copying every still valid page) when filled or evicted
+/// The wear estimate of one card, for one of two flash translation layers:
+///
+/// - `page`: page-mapped and log-structured, with greedy garbage collection and a bounded pool of
+///   spare units.
+/// - `hybrid`: block-mapped, with a few log units to which pages are appended. A log unit is merged
+///   when it is full or evicted, which copies every page that is still valid.
 pub struct Wear {
     hybrid: bool,
     page: u64,
-    ppu: u32, // pages per unit
+    ppu: u32, // The number of pages per unit.
     npages: u64,
     pub host_pages: u64,
     pub copy_pages: u64,
@@ -20,15 +22,15 @@ pub struct Wear {
     pub erases: u64,
     meta_every: u64,
     meta_ctr: u64,
-    // page mapped
-    map: Vec<u32>,   // logical page -> physical page (u32::MAX = none)
-    rmap: Vec<u32>,  // physical page -> logical page
-    valid: Vec<u16>, // per unit
-    free: Vec<u32>,  // free units
+    // The state of the page-mapped model.
+    map: Vec<u32>,   // The physical page of each logical page, or `u32::MAX`.
+    rmap: Vec<u32>,  // The logical page of each physical page.
+    valid: Vec<u16>, // The number of valid pages in each unit.
+    free: Vec<u32>,  // The erased units.
     cur: u32,
     cur_n: u32,
     closed: Vec<bool>,
-    // hybrid
+    // The state of the hybrid model.
     logs: Vec<LogUnit>,
     max_logs: usize,
     pub merges: u64,
@@ -112,7 +114,7 @@ impl Wear {
     fn program(&mut self, l: u32) {
         if self.cur_n == self.ppu {
             self.closed[self.cur as usize] = true;
-            self.cur = self.free.pop().unwrap_or_else(|| panic!("ftl out of units"));
+            self.cur = self.free.pop().unwrap_or_else(|| panic!("the wear model has no free erase unit"));
             self.cur_n = 0;
         }
         let old = self.map[l as usize];
@@ -154,14 +156,14 @@ impl Wear {
         let l = self.logs.swap_remove(i);
         let distinct = l.seen.iter().filter(|b| **b).count() as u32;
         if l.sequential && l.used == self.ppu {
-            // switch merge, nothing to copy
+            // A switch merge copies nothing.
         } else if l.sequential {
-            self.copy_pages += (self.ppu - distinct) as u64; // partial merge
+            self.copy_pages += (self.ppu - distinct) as u64; // A partial merge.
         } else {
-            self.copy_pages += self.ppu as u64; // full merge
+            self.copy_pages += self.ppu as u64; // A full merge.
             self.consumed += self.ppu as u64;
         }
-        // pages consumed are erased sooner or later, a whole erase unit at a time
+        // Consumed pages are erased eventually, one whole erase unit at a time.
         self.consumed += self.ppu as u64;
         while self.consumed >= self.unit_ppu as u64 {
             self.consumed -= self.unit_ppu as u64;
@@ -195,7 +197,7 @@ impl Wear {
             }
         };
         let l = self.logs.remove(pos);
-        self.logs.push(l); // most recently used last
+        self.logs.push(l); // Keep the most recently used unit last.
         let l = self.logs.last_mut().unwrap();
         if l.used as usize != idx {
             l.sequential = false

@@ -67,7 +67,7 @@ fn cases(card: &str, is_first: bool, only: &[&str]) -> Vec<(String, Scenario)> {
 pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), Box<dyn Error>> {
     let program =
         |path: &String| fs::canonicalize(path).map_err(|error| format!("{path}: {error}"));
-    let k3s = options.get("k3s").ok_or("which K3s? make bench-k3s K3S=/path/to/k3s")?;
+    let k3s = options.get("k3s").ok_or("the path of K3s is missing; run make bench-k3s K3S=/path/to/k3s")?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let ours = Subject::ours(&root, options.get("ours").map(program).transpose()?)?;
     let programs = Programs { k3s: program(k3s)?, ours };
@@ -85,7 +85,7 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
         cards.iter().map(|card| (*card, cases(card, *card == cards[0], &only))).collect();
     if plan.iter().all(|(_, cases)| cases.is_empty()) {
         let names = SCENARIOS.map(Scenario::name).join(", ");
-        return Err(format!("no case has such a name; there are CARD/ and {names}").into());
+        return Err(format!("no case matches only=; a case is named CARD/ followed by one of {names}").into());
     }
     cards.iter().try_for_each(|card| crate::card::profile_named(card).map(drop))?;
     let columns = columns(words("columns"))?;

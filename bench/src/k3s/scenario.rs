@@ -12,7 +12,7 @@ use super::servers::{Datastore, Servers, address, sleep_until};
 use crate::measures::{Measures, median};
 use crate::neighbour::{Neighbour, make_home};
 
-/// Writes a second, through all servers in turn.
+/// The number of writes per second, which go through all servers in turn.
 const RATE: u32 = 30;
 
 /// The number of objects in a series.
@@ -162,7 +162,7 @@ fn beside(
         let any_works = |_| all.iter().any(|one| !one.is_finished());
         let writes = steady(servers, &any_works, &[], Duration::ZERO)?;
         let speeds =
-            all.into_iter().map(|one| Ok(one.join().map_err(|_| "a neighbour failed")??));
+            all.into_iter().map(|one| Ok(one.join().map_err(|_| "the thread of a neighbour panicked")??));
         Ok((writes, median(speeds.collect::<Result<_, Box<dyn Error>>>()?)))
     })
 }
@@ -187,7 +187,7 @@ fn steady(
             let address = address(number as usize % servers.cards.len() + 1);
             writes.push(scope.spawn(move || api.create(&address)));
         }
-        writes.into_iter().map(|write| write.join().map_err(|_| "a client failed".into())).collect()
+        writes.into_iter().map(|write| write.join().map_err(|_| "the thread of a client panicked".into())).collect()
     })
 }
 

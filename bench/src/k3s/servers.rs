@@ -101,7 +101,7 @@ impl Host {
         let pid = host.holder.0.id();
         let name = || fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         if !sys::wait_while(Duration::from_secs(20), || name() != "sleep\n") {
-            return Err("unshare has made no namespaces".into());
+            return Err("unshare did not create the namespaces of a server in time".into());
         }
         let cable = format!("v{pid}");
         let plug = format!(
@@ -199,14 +199,14 @@ pub fn address(number: usize) -> String {
     format!("10.77.0.{number}")
 }
 
-/// Makes the switch, in the network namespace of this process.
+/// Creates the bridge that connects the servers, in the network namespace of this process.
 pub fn make_switch() -> Result<(), Box<dyn Error>> {
     let lines = "ip link set lo up; ip link add br0 type bridge
         ip address add 10.77.0.254/24 dev br0; ip link set br0 up";
     run("sh", &["-ec", lines]).map(drop)
 }
 
-/// Sleeps, unless Ctrl-C was pressed.
+/// Sleeps until `due`. Returns an error if Ctrl-C was pressed.
 pub fn sleep_until(due: Instant) -> Result<(), Box<dyn Error>> {
     while !INTERRUPTED.load(Ordering::Relaxed) {
         if due <= Instant::now() {
@@ -289,7 +289,7 @@ impl Servers {
             if let Some(store) = &mut server.store
                 && store.0.try_wait()?.is_some()
             {
-                return Err(format!("k3s-server has ended:{}", server.host.last_words()).into());
+                return Err(format!("k3s-server has exited:{}", server.host.last_words()).into());
             }
             match server.ended_at {
                 None if server.k3s.0.try_wait()?.is_some() => {
@@ -344,7 +344,7 @@ impl Servers {
             usage.card_bytes += card.counters()?.bytes as f64 / count;
         }
         for process in self.servers.iter().flat_map(|one| one.store.iter().chain([&one.k3s])) {
-            // A K3s that has just ended uses nothing.
+            // A K3s that has just exited counts as using nothing.
             let used = crate::cluster::Process::of(process.0.id()).unwrap_or_default();
             usage.cpu_s += used.cpu_s / count;
             usage.rss_mib += used.rss_mib / count;

@@ -73,7 +73,7 @@ async fn write(
             *revision = response.header().map_or(0, |header| header.revision());
             recorder.succeeded("txn", begin.elapsed(), bytes);
         }
-        Ok(_) => recorder.failed(&"another revision than the one just written"),
+        Ok(_) => recorder.failed(&"the update was refused because the key has an unexpected revision"),
         Err(error) => recorder.failed(&error),
     }
 }

@@ -102,7 +102,8 @@ pub async fn idle(connections: &[Client], length: Duration) -> Recorder {
     recorder
 }
 
-/// Updates one object every `seconds`; the first time after the fraction `phase` of that.
+/// Updates one object every `seconds`. The first update comes after the fraction `phase` of that
+/// interval.
 async fn renew(client: Client, recorder: Recorder, mut object: Object, seconds: f64, phase: f64) {
     let mut client = client.kv_client();
     let mut random = Random::new(object.key.len() as u64 + (phase * 1e3) as u64);
@@ -211,7 +212,7 @@ async fn follow(mut client: Client, recorder: Recorder, prefix: String) {
     while recorder.should_continue() {
         let next = tokio::time::timeout(Duration::from_millis(500), stream.message()).await;
         if matches!(next, Ok(Err(_) | Ok(None))) {
-            recorder.failed(&"a watch ended");
+            recorder.failed(&"a watch ended unexpectedly");
             return;
         }
     }

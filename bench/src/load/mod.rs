@@ -16,15 +16,15 @@ use hdrhistogram::Histogram;
 /// The results that the clients have recorded.
 #[derive(Debug)]
 pub struct Tally {
-    /// Latencies in microseconds, by operation.
+    /// The latencies in microseconds, by operation.
     pub latencies: BTreeMap<String, Histogram<u64>>,
-    /// Calls that failed.
+    /// The number of failed calls.
     pub failed: u64,
     /// The message of the first failure.
     pub first_failure: Option<String>,
-    /// Bytes of keys and values written.
+    /// The total size of the keys and values written.
     pub logical_bytes: u64,
-    /// Longest time between two successful writes.
+    /// The longest time between two successful writes.
     pub longest_gap: Duration,
     /// The longest gap for each kind of write, and the time of its last success.
     pub gaps: BTreeMap<String, (Duration, Instant)>,

@@ -17,7 +17,8 @@ pub fn key(number: u64) -> String {
     format!("{PREFIX}{number:012}")
 }
 
-/// `clients` clients write values of `size` bytes one after the other for `length`.
+/// Runs `clients` clients for `length`. Each writes values of `size` bytes, and starts a write as
+/// soon as its previous one has finished.
 pub async fn closed_loop(
     connections: &[Client],
     clients: usize,
@@ -77,7 +78,8 @@ pub async fn write_steadily(
         if due > begin + length || !recorder.should_continue() {
             break;
         }
-        // Tokio's sleeps end up to a millisecond late, which is half of what a lone write takes.
+        // Tokio's sleeps end up to a millisecond late, which is half of what an isolated write
+        // takes.
         tokio::time::sleep_until((due - Duration::from_millis(2)).into()).await;
         tokio::task::block_in_place(|| sys::sleep_until(due));
         let index = number as usize % connections.len();

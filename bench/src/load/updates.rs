@@ -61,7 +61,8 @@ pub async fn revisions(client: &Client, clients: usize) -> Result<Vec<[i64; OBJE
     Ok(all)
 }
 
-/// One client for each of `revisions` updates objects of `size` bytes one after the other for `length`.
+/// Runs one client per element of `revisions` for `length`. Each updates its objects in turn with
+/// values of `size` bytes.
 pub async fn closed_loop(
     connections: &[Client],
     revisions: Vec<[i64; OBJECTS]>,

@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use super::{Random, Recorder};
 
 const PREFIX: &str = "/watched/";
-/// Watchers that share a stream, as those of an API server do.
+/// The number of watchers that share a stream, as those of an API server do.
 const PER_STREAM: usize = 50;
 
-/// Open watches.
+/// A set of open watch streams.
 pub struct Watchers {
     streams: Vec<WatchStream>,
 }
@@ -31,10 +31,10 @@ impl Watchers {
             for _ in 1..watches {
                 stream.watch(PREFIX, options()).await?;
             }
-            // All are created before anything is written.
+            // Wait until all watches exist before anything is written.
             let mut created = 0;
             while created < watches {
-                let message = stream.message().await?.ok_or("the stream ended")?;
+                let message = stream.message().await?.ok_or("the watch stream ended before all watches were created")?;
                 created += usize::from(message.created());
             }
             streams.push(stream);
