@@ -13,7 +13,7 @@ use crate::limit::{self, Limit};
 use crate::load::watchers::Watchers;
 use crate::load::{Recorder, burst, kubernetes, puts, updates};
 use crate::measures::{Measures, between};
-use crate::plan::{Group, Who, Work};
+use crate::plan::{Group, StalledCard, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
 use crate::{cold_stall, power_cut, sys, upkeep};
@@ -65,7 +65,8 @@ pub async fn run_group(
         group.works.iter().partition(|work| work.wants_fresh_cluster());
     if !shared.is_empty() {
         let mut clusters = Vec::new();
-        let takes_part = |subject: &&Subject| shared.iter().any(|work| does(subject, group, *work));
+        let takes_part =
+            |subject: &&Subject| shared.iter().any(|work| runs_workload(subject, group, *work));
         for subject in compared(subjects).filter(takes_part) {
             clusters.push(start(group, subject, settings, 0, clusters.len()).await?);
         }
@@ -146,13 +147,13 @@ async fn rounds(
     );
     let count = if long { settings.rounds.min(1) } else { settings.rounds };
     for round in 0..count {
-        if let Some(found) = physical(limits, work, settings)? {
+        if let Some(found) = measure_limit(limits, work, settings)? {
             case.rounds.entry("limit".into()).or_default().push(found);
         }
         // Rotate the order, so that no subject is always first.
         let mut order: Vec<usize> = (0..clusters.len()).collect();
         order.rotate_left(round % clusters.len());
-        order.retain(|index| does(&clusters[*index].subject, group, work));
+        order.retain(|index| runs_workload(&clusters[*index].subject, group, work));
         for index in order {
             let cluster = &mut clusters[index];
             let (measures, recorder) = run(work, cluster, settings)
@@ -170,7 +171,7 @@ async fn rounds(
 }
 
 /// Returns whether a subject runs a workload. kine is a single server, and accepts only updates.
-fn does(subject: &Subject, group: &Group, work: Work) -> bool {
+fn runs_workload(subject: &Subject, group: &Group, work: Work) -> bool {
     let updates = matches!(work, Work::Update { .. } | Work::PowerCut);
     subject.kind != Kind::Kine || (group.servers == 1 && updates)
 }
@@ -190,7 +191,7 @@ fn length(work: Work, settings: &Settings) -> Duration {
 }
 
 /// Returns the interval between the writes of a single client, or zero for a closed loop.
-fn rhythm(work: Work) -> Option<Duration> {
+fn interval(work: Work) -> Option<Duration> {
     match work {
         Work::Put { clients: 1, .. } => Some(Duration::ZERO),
         Work::Isolated => Some(Duration::from_secs_f64(1.0 / ISOLATED_WRITES_S)),
@@ -198,7 +199,7 @@ fn rhythm(work: Work) -> Option<Duration> {
     }
 }
 
-fn physical(
+fn measure_limit(
     limits: &[Limit],
     work: Work,
     settings: &Settings,
@@ -209,7 +210,7 @@ fn physical(
         _ => return Ok(None),
     };
     let length = length(work, settings) / 2;
-    let found = limits[0].measure(clients, size, rhythm(work).unwrap_or_default(), length)?;
+    let found = limits[0].measure(clients, size, interval(work).unwrap_or_default(), length)?;
     let measures = [
         ("writes_s", found.writes_s),
         ("p50_ms", found.p50_ms),
@@ -218,7 +219,7 @@ fn physical(
         ("bytes_per_write", (clients * (size + 60)).next_multiple_of(4096) as f64 / clients as f64),
     ];
     let mut measures: Measures = measures.map(|(name, value)| (name.to_owned(), value)).into();
-    if 1 < limits.len() && rhythm(work) == Some(Duration::ZERO) {
+    if 1 < limits.len() && interval(work) == Some(Duration::ZERO) {
         let majority = limit::majority(limits, length)?;
         measures.insert("majority_ms".into(), majority.as_secs_f64() * 1e3);
     }
@@ -231,7 +232,7 @@ async fn run(
     cluster: &mut Cluster,
     settings: &Settings,
 ) -> Result<(Measures, Recorder), Failure> {
-    let (length, rhythm) = (length(work, settings), rhythm(work));
+    let (length, interval) = (length(work, settings), interval(work));
     match work {
         Work::Stall { who, seconds } => return stall(cluster, who, seconds).await,
         Work::LeaderKill => return leader_kill(cluster).await,
@@ -257,8 +258,8 @@ async fn run(
     let end = Instant::now();
     let after = cluster.sample().await?;
     let mut measures = between(&before, &after, &recorder);
-    if let Some(rhythm) = rhythm {
-        let call = puts::bare_call(&connections[0], rhythm, length / 4).await?;
+    if let Some(interval) = interval {
+        let call = puts::bare_call(&connections[0], interval, length / 4).await?;
         measures.insert("call_ms".into(), call.as_secs_f64() * 1e3);
     }
     // Do not count the time that reading the counters takes.
@@ -294,18 +295,22 @@ async fn watch(
 }
 
 /// Writes 50 times a second through all servers, and stalls cards after 5 s.
-async fn stall(cluster: &Cluster, who: Who, seconds: u64) -> Result<(Measures, Recorder), Failure> {
+async fn stall(
+    cluster: &Cluster,
+    who: StalledCard,
+    seconds: u64,
+) -> Result<(Measures, Recorder), Failure> {
     let connections = cluster.connections(cluster.len(), CALL_TIMEOUT).await?;
     let before = cluster.sample().await?;
     let stalled: Vec<usize> = match who {
-        Who::Leader => vec![before.leader],
-        Who::Follower => vec![(before.leader + 1) % cluster.len()],
-        Who::All => (0..cluster.len()).collect(),
+        StalledCard::Leader => vec![before.leader],
+        StalledCard::Follower => vec![(before.leader + 1) % cluster.len()],
+        StalledCard::All => (0..cluster.len()).collect(),
     };
     // If a second card stalled by itself, no server could acknowledge a write. The case `all`
     // covers that.
     for medium in &cluster.media {
-        medium.tidy(false)?;
+        medium.set_garbage_collection(false)?;
     }
     let writing = puts::open_loop(&connections, 50.0, Duration::from_secs(seconds + 12));
     let stalling = async {
@@ -318,7 +323,7 @@ async fn stall(cluster: &Cluster, who: Who, seconds: u64) -> Result<(Measures, R
     let (recorder, result) = tokio::join!(writing, stalling);
     result?;
     for medium in &cluster.media {
-        medium.tidy(true)?;
+        medium.set_garbage_collection(true)?;
     }
     let after = cluster.sample().await?;
     let mut measures = between(&before, &after, &recorder);
@@ -388,7 +393,7 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
 /// exact.
 async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Result<Case, Failure> {
     let mut clusters = Vec::new();
-    for subject in subjects.iter().filter(|subject| does(subject, group, Work::Idle)) {
+    for subject in subjects.iter().filter(|subject| runs_workload(subject, group, Work::Idle)) {
         let mut cluster = start(group, subject, settings, 0, clusters.len()).await?;
         // Write as many objects as a small cluster has.
         let connections = cluster.connections(3, CALL_TIMEOUT).await?;
@@ -434,7 +439,7 @@ async fn alone(
     let mut case = Case { name: group.case(work), ..Case::default() };
     // The state in which a power cut catches a server is random, so it is repeated.
     let rounds = if work == Work::PowerCut { settings.rounds } else { 1 };
-    let subjects = compared(subjects).filter(|subject| does(subject, group, work));
+    let subjects = compared(subjects).filter(|subject| runs_workload(subject, group, work));
     for subject in subjects.collect::<Vec<_>>().repeat(rounds) {
         let later = usize::from(work == Work::Upkeep);
         let mut cluster = start(group, subject, settings, later, 0).await?;

@@ -49,8 +49,12 @@ impl Process {
     pub fn of(pid: u32) -> Result<Self, Box<dyn Error>> {
         let dir = Path::new("/proc").join(pid.to_string());
         let stat = fs::read_to_string(dir.join("stat"))?;
-        let fields: Vec<&str> =
-            stat.rsplit_once(')').ok_or("cannot parse /proc/PID/stat")?.1.split_whitespace().collect();
+        let fields: Vec<&str> = stat
+            .rsplit_once(')')
+            .ok_or("cannot parse /proc/PID/stat")?
+            .1
+            .split_whitespace()
+            .collect();
         let ticks = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
         let status = fs::read_to_string(dir.join("status"))?;
         let rss = status
@@ -145,9 +149,12 @@ impl Cluster {
         let begin = Instant::now();
         while self.applied(index).await.unwrap_or(0) < there {
             if begin.elapsed() > START_LIMIT {
-                return Err(
-                    format!("server {} did not catch up in time\n{}", index + 1, self.tail(index)).into()
-                );
+                return Err(format!(
+                    "server {} did not catch up in time\n{}",
+                    index + 1,
+                    self.tail(index)
+                )
+                .into());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -231,9 +238,12 @@ impl Cluster {
             if let Some(process) = &mut self.processes[index]
                 && let Some(status) = process.try_wait()?
             {
-                return Err(
-                    format!("{} exited: {status}\n{}", self.subject.name, self.tail(index)).into()
-                );
+                return Err(format!(
+                    "{} exited: {status}\n{}",
+                    self.subject.name,
+                    self.tail(index)
+                )
+                .into());
             }
             if self.files.ca.exists() && self.files.certificate.exists() {
                 let one = self.try_put(index).await;

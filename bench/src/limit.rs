@@ -20,7 +20,7 @@ const FILE_BYTES: u64 = 64 << 20;
 const ENVELOPE_BYTES: usize = 60;
 
 /// A timeout that is longer than any stall of a card.
-const SILENCE: Duration = Duration::from_secs(15);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A preallocated file on a card, for measuring the card's physical limit.
 pub struct Limit {
@@ -29,7 +29,7 @@ pub struct Limit {
 
 /// The throughput and the latency of the raw card.
 #[derive(Clone, Copy, Debug)]
-pub struct Found {
+pub struct CardLimit {
     /// The number of writes per second.
     pub writes_s: f64,
     /// The median latency of a batch.
@@ -50,8 +50,8 @@ impl Limit {
         Ok(Self { file })
     }
 
-    /// Writes batches of `writes` values of `size` bytes for `length`, one every `rhythm`, or in a
-    /// closed loop if that is zero.
+    /// Writes batches of `writes` values of `size` bytes for `length`, one every `interval`, or in
+    /// a closed loop if that is zero.
     ///
     /// An idle CPU takes time to wake up, so an isolated write must be compared with an isolated
     /// write.
@@ -59,9 +59,9 @@ impl Limit {
         &self,
         writes: usize,
         size: usize,
-        rhythm: Duration,
+        interval: Duration,
         length: Duration,
-    ) -> Result<Found, Box<dyn Error>> {
+    ) -> Result<CardLimit, Box<dyn Error>> {
         sys::exact_sleeps();
         let block = vec![0xa5; (writes * (size + ENVELOPE_BYTES)).next_multiple_of(4096)];
         let mut latencies = histogram();
@@ -71,15 +71,15 @@ impl Limit {
             if offset + block.len() as u64 > FILE_BYTES {
                 offset = 0;
             }
-            sys::sleep_until(begin + rhythm * latencies.len() as u32);
-            let asked = Instant::now();
+            sys::sleep_until(begin + interval * latencies.len() as u32);
+            let sent_at = Instant::now();
             self.file.write_all_at(&block, offset)?;
             self.file.sync_data()?;
-            latencies.saturating_record(asked.elapsed().as_micros() as u64);
+            latencies.saturating_record(sent_at.elapsed().as_micros() as u64);
             offset += block.len() as u64;
         }
         let ms = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
-        Ok(Found {
+        Ok(CardLimit {
             writes_s: latencies.len() as f64 * writes as f64 / begin.elapsed().as_secs_f64(),
             p50_ms: ms(0.5),
             p99_ms: ms(0.99),
@@ -112,7 +112,7 @@ impl Limit {
 pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
     let bind = || {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
-        socket.set_read_timeout(Some(SILENCE)).map(|()| socket)
+        socket.set_read_timeout(Some(RECEIVE_TIMEOUT)).map(|()| socket)
     };
     let leader = bind()?;
     std::thread::scope(|scope| {
@@ -126,15 +126,15 @@ pub fn majority(cards: &[Limit], length: Duration) -> io::Result<Duration> {
             let send = |to| leader.send_to(&number.to_le_bytes(), to).map(drop);
             followers.iter().map(|(to, _)| to).try_for_each(send)
         };
-        let (begin, mut latencies, mut answer) = (Instant::now(), histogram(), [0; 8]);
+        let (begin, mut latencies, mut reply) = (Instant::now(), histogram(), [0; 8]);
         while begin.elapsed() < length {
-            let (asked, number, mut have) = (Instant::now(), latencies.len() + 1, 0);
+            let (sent_at, number, mut have) = (Instant::now(), latencies.len() + 1, 0);
             send(number)?;
             while have <= cards.len() / 2 {
-                leader.recv(&mut answer)?;
-                have += usize::from(u64::from_le_bytes(answer) == number);
+                leader.recv(&mut reply)?;
+                have += usize::from(u64::from_le_bytes(reply) == number);
             }
-            latencies.saturating_record(asked.elapsed().as_micros() as u64);
+            latencies.saturating_record(sent_at.elapsed().as_micros() as u64);
         }
         // Repeat the stop message, because the socket of a stalled card may be full.
         while !followers.iter().all(|(_, follower)| follower.is_finished()) {

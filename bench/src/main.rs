@@ -60,7 +60,7 @@ fn main() -> ExitCode {
             list();
             Ok(())
         }
-        Some((first, rest)) if first == "table" => table_again(rest),
+        Some((first, rest)) if first == "table" => regenerate_table(rest),
         Some((first, rest)) if first == "k3s" => with_k3s(rest),
         Some((first, rest)) if first == "shared" => options(rest, shared_card::OPTIONS)
             .map_err(Into::into)
@@ -142,7 +142,7 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let named: Vec<&Subject> = [&etcd, &ours].into_iter().chain(&kine).collect();
     let heading = heading(&named, &settings, arguments);
     println!("{heading}");
-    let mut cases = earlier(&results);
+    let mut cases = load_earlier_cases(&results);
     let everything = async {
         for group in &groups {
             bench::run_group(group, &subjects, &settings, |mut case| {
@@ -181,15 +181,15 @@ fn results_directory(options: &BTreeMap<String, String>) -> PathBuf {
 }
 
 /// Regenerates the table and the plots from the stored results, keeping the heading.
-fn table_again(arguments: &[String]) -> Result<(), Box<dyn Error>> {
+fn regenerate_table(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let results = results_directory(&options(arguments, OPTIONS)?);
     let text = fs::read_to_string(results.join("table.md"))?;
     let (heading, _) = text.split_once("\n## ").ok_or("cannot find the heading in table.md")?;
-    report::present(&results, heading, &earlier(&results))
+    report::present(&results, heading, &load_earlier_cases(&results))
 }
 
 /// Loads the cases of earlier runs, so that a run can repeat only some of them.
-fn earlier(results: &Path) -> BTreeMap<String, Case> {
+fn load_earlier_cases(results: &Path) -> BTreeMap<String, Case> {
     let text = fs::read_to_string(results.join("results.json")).unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
 }

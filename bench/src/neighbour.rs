@@ -140,7 +140,9 @@ fn read(home: &Path, end: Instant) -> io::Result<u64> {
     thread::scope(|scope| {
         let all: Vec<_> = (0..READERS).map(|at| scope.spawn(move || reader(at * PART))).collect();
         all.into_iter()
-            .map(|one| one.join().map_err(|_| io::Error::other("the thread of a reader panicked"))?)
+            .map(|one| {
+                one.join().map_err(|_| io::Error::other("the thread of a reader panicked"))?
+            })
             .sum()
     })
 }

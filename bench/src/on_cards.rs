@@ -16,7 +16,7 @@ pub fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let mut cards = Vec::new();
     for seed in 1..=3 {
         let mut card = Medium::emulated(&format!("card-{seed}"), profile, CARD_BYTES, seed)?;
-        card.flush_only_a_cache(profile)?;
+        card.match_write_cache_to_profile(profile)?;
         card.board_settings("apply", &fs::canonicalize(ours)?)?;
         cards.push(card);
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The server whose card stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum StalledCard {
     Leader,
     Follower,
     All,
@@ -26,7 +26,7 @@ pub enum Work {
     /// This many watchers of one prefix, and eight writers.
     Watch { watchers: usize },
     /// 50 writes a second through all servers while cards stall.
-    Stall { who: Who, seconds: u64 },
+    Stall { who: StalledCard, seconds: u64 },
     /// 50 writes a second while the leader is killed.
     LeaderKill,
     /// 50 writes a second while each server in turn is stopped gracefully and restarted.
@@ -117,7 +117,7 @@ pub fn everything() -> Vec<Group> {
     main.extend(puts(256).chain(puts(2048)));
     main.extend([Work::Mixed, Work::Churn]);
     main.extend([1_000, 10_000].map(|watchers| Work::Watch { watchers }));
-    for who in [Who::Leader, Who::Follower, Who::All] {
+    for who in [StalledCard::Leader, StalledCard::Follower, StalledCard::All] {
         main.extend([1, 3, 7, 12].map(|seconds| Work::Stall { who, seconds }));
     }
     main.extend([

@@ -29,16 +29,16 @@ struct Series {
 /// A plot of named series of points.
 pub struct Plot {
     title: String,
-    across: String,
-    up: String,
+    x_label: String,
+    y_label: String,
     scale: Scale,
     series: Vec<Series>,
 }
 
 impl Plot {
-    pub fn new(title: &str, across: &str, up: &str, scale: Scale) -> Self {
-        let (title, across, up) = (title.to_owned(), across.to_owned(), up.to_owned());
-        Self { title, across, up, scale, series: Vec::new() }
+    pub fn new(title: &str, x_label: &str, y_label: &str, scale: Scale) -> Self {
+        let (title, x_label, y_label) = (title.to_owned(), x_label.to_owned(), y_label.to_owned());
+        Self { title, x_label, y_label, scale, series: Vec::new() }
     }
 
     pub fn dots(&mut self, name: &str, points: &[(f64, f64)]) {
@@ -85,8 +85,8 @@ impl Plot {
         for tick in self.ticks(right) {
             label(&mut svg, x(tick), HEIGHT - BOTTOM + 18.0, "middle", &format!("{tick}"));
         }
-        label(&mut svg, WIDTH / 2.0, HEIGHT - 10.0, "middle", &self.across);
-        label(&mut svg, LEFT - 6.0, TOP - 10.0, "end", &self.up);
+        label(&mut svg, WIDTH / 2.0, HEIGHT - 10.0, "middle", &self.x_label);
+        label(&mut svg, LEFT - 6.0, TOP - 10.0, "end", &self.y_label);
         for (index, series) in self.series.iter().enumerate() {
             let colour = COLOURS[index % COLOURS.len()];
             let at: Vec<_> = series.points.iter().map(|p| (x(p.0), y(p.1))).collect();

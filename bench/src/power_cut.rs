@@ -70,7 +70,10 @@ pub fn total(cuts: &[Measures]) -> Measures {
 /// Counts the acknowledged revisions after `found`. A process outlives its card for a moment, and
 /// responses from that time do not count.
 fn newer_than(found: i64, receipts: &[(i64, Instant)], cut: Instant) -> usize {
-    receipts.iter().filter(|(revision, heard)| found < *revision && *heard < cut).count()
+    receipts
+        .iter()
+        .filter(|(revision, received_at)| found < *revision && *received_at < cut)
+        .count()
 }
 
 async fn update_until_failure(mut client: KvClient, number: usize) -> Receipts {
@@ -92,12 +95,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_is_what_was_heard_before_the_cut_and_is_newer_than_what_is_found() {
+    fn lost_writes_are_acknowledged_before_the_cut_and_missing_after_it() {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
         let receipts = [(3, at(1)), (8, at(2)), (12, at(3)), (15, at(5))];
         for (found, lost) in [(0, 3), (3, 2), (12, 0), (20, 0)] {
-            assert_eq!(newer_than(found, &receipts, at(4)), lost, "with revision {found} in the store");
+            assert_eq!(
+                newer_than(found, &receipts, at(4)),
+                lost,
+                "with revision {found} in the store"
+            );
         }
     }
 }

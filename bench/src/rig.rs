@@ -48,7 +48,7 @@ impl Medium {
     pub fn shared(name: &str, profile: &str, seed: u64) -> Result<Self, Box<dyn Error>> {
         let plain = profile.trim_end_matches("-deep");
         let mut card = Self::emulated(name, plain, 2 << 30, seed)?;
-        card.flush_only_a_cache(plain)?;
+        card.match_write_cache_to_profile(plain)?;
         if plain != profile {
             card.change_queue(Queue::deepen)?;
         }
@@ -75,7 +75,7 @@ impl Medium {
     /// Returns the counters. A real card has only those of its driver.
     pub fn counters(&self) -> Result<Counters, Box<dyn Error>> {
         match self {
-            Self::Emulated(card) => Ok(serde_json::from_str(&card.ask("counters")?)?),
+            Self::Emulated(card) => Ok(serde_json::from_str(&card.send_command("counters")?)?),
             Self::Directory { device, .. } => device_counters(device),
         }
     }
@@ -83,7 +83,9 @@ impl Medium {
     /// Makes the card busy for this long from now on.
     pub fn stall(&self, length: Duration) -> Result<(), Box<dyn Error>> {
         match self {
-            Self::Emulated(card) => card.ask(&format!("stall {}", length.as_millis())).map(drop),
+            Self::Emulated(card) => {
+                card.send_command(&format!("stall {}", length.as_millis())).map(drop)
+            }
             Self::Directory { .. } => Err("cannot inject a stall into a real card".into()),
         }
     }
@@ -91,15 +93,19 @@ impl Medium {
     /// Turns the card's latency on, or off for a preparation.
     pub fn slow(&self, slow: bool) -> Result<(), Box<dyn Error>> {
         match self {
-            Self::Emulated(card) => card.ask(if slow { "slow on" } else { "slow off" }).map(drop),
+            Self::Emulated(card) => {
+                card.send_command(if slow { "slow on" } else { "slow off" }).map(drop)
+            }
             Self::Directory { .. } => Ok(()),
         }
     }
 
     /// Sets whether the card stalls by itself for garbage collection.
-    pub fn tidy(&self, tidy: bool) -> Result<(), Box<dyn Error>> {
+    pub fn set_garbage_collection(&self, is_on: bool) -> Result<(), Box<dyn Error>> {
         match self {
-            Self::Emulated(card) => card.ask(if tidy { "tidy on" } else { "tidy off" }).map(drop),
+            Self::Emulated(card) => {
+                card.send_command(if is_on { "tidy on" } else { "tidy off" }).map(drop)
+            }
             Self::Directory { .. } => Ok(()),
         }
     }
@@ -120,7 +126,7 @@ impl Medium {
     /// Stops sending flushes to a card without a cache, as the kernel's driver does. Beside a
     /// neighbour, each flush would also wait in the queue. Flushes are then not counted, and the
     /// power must not be cut.
-    pub fn flush_only_a_cache(&mut self, profile: &str) -> Result<(), Box<dyn Error>> {
+    pub fn match_write_cache_to_profile(&mut self, profile: &str) -> Result<(), Box<dyn Error>> {
         let how = if card::profile_named(profile)?.cache { "write back" } else { "write through" };
         self.change_queue(|queue| queue.set("write_cache", how))
     }
@@ -147,7 +153,7 @@ impl Medium {
 
     /// Cuts the power, so that every request fails.
     pub fn cut_power(&self) -> Result<(), Box<dyn Error>> {
-        self.switchable()?.ask("cut").map(drop)
+        self.switchable()?.send_command("cut").map(drop)
     }
 
     /// Restores the power and remounts. Half of the unflushed writes survive, and one more is torn.
@@ -156,7 +162,7 @@ impl Medium {
         let device = &card.queue.as_ref().ok_or("the emulated card has no loop device")?.device();
         // Unmount while the card is still off, so that the page cache is lost.
         run("umount", &[text(&card.mount_point())])?;
-        card.ask("restore 0.5 prefix 1")?;
+        card.send_command("restore 0.5 prefix 1")?;
         run("mount", &["-o", MOUNT_OPTIONS, device, text(&card.mount_point())]).map(drop)
     }
 
@@ -222,15 +228,15 @@ impl Emulated {
         self.dir.join("mounted")
     }
 
-    fn ask(&self, command: &str) -> Result<String, Box<dyn Error>> {
-        Ok(card::ask(&self.dir.join("control"), command)?)
+    fn send_command(&self, command: &str) -> Result<String, Box<dyn Error>> {
+        Ok(card::send_command(&self.dir.join("control"), command)?)
     }
 }
 
 impl Drop for Emulated {
     fn drop(&mut self) {
         // A step fails here only if its resource was never created or is already gone.
-        drop(self.ask("slow off"));
+        drop(self.send_command("slow off"));
         drop(run("umount", &[text(&self.mount_point())]));
         self.queue = None;
         let fuse = self.dir.join("fuse");

@@ -92,7 +92,7 @@ fn card(profile: &str, seed: u64, row: Row, ours: &Path) -> Result<Medium, Box<d
         Row::WithoutLazytime => {
             run("mount", &["-o", "remount,nolazytime", text(&card.path())]).map(drop)?;
         }
-        Row::WithoutCardPauses => card.tidy(false)?,
+        Row::WithoutCardPauses => card.set_garbage_collection(false)?,
         Row::Stock | Row::All | Row::WithoutClass => {}
     }
     Ok(card)
@@ -120,7 +120,10 @@ fn round(
         };
         let waits = timed(|| other.is_finished(), write)?;
         rig::set_realtime(std::process::id(), false)?;
-        Ok::<_, Box<dyn Error>>((waits, other.join().map_err(|_| "the thread of the neighbour panicked")??))
+        Ok::<_, Box<dyn Error>>((
+            waits,
+            other.join().map_err(|_| "the thread of the neighbour panicked")??,
+        ))
     })?;
     let [p50, p90, p99] = [50, 90, 99].map(|percent| percentile_ms(&waits, percent));
     Ok([p50, p90, p99, longest.as_secs_f64() * 1e3, speed])

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_etcd_gets_the_flag_that_it_knows() {
+    fn corruption_check_flag_matches_the_etcd_version() {
         let flag = |version: &str| corrupt_check(version).split('=').next().unwrap().to_owned();
         assert_eq!(flag("etcd Version: 3.5.30"), "--experimental-initial-corrupt-check");
         assert_eq!(flag("etcd Version: 3.6.0"), "--feature-gates");

@@ -27,15 +27,19 @@ fn closed(steps: usize) -> (FaultDisk, Model) {
 
 /// Opens a damaged log, and returns whether the damage was detected. If it was not, the log must
 /// still match the model.
-async fn check(damaged: &FaultDisk, model: &Model, what: &str) -> bool {
+async fn check(damaged: &FaultDisk, model: &Model, label: &str) -> bool {
     match Run::open(damaged, 2).await {
         Ok(run) => {
-            assert_eq!(run.model(), model, "{what}: the damage changed the log but was not detected");
+            assert_eq!(
+                run.model(),
+                model,
+                "{label}: the damage changed the log but was not detected"
+            );
             run.crash().await;
             false
         }
         Err(WalOpenError::Corrupt(_)) => true,
-        Err(other) => panic!("{what}: {other}"),
+        Err(other) => panic!("{label}: {other}"),
     }
 }
 
@@ -57,9 +61,9 @@ fn used(content: &[u8]) -> Vec<u64> {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed_or_harmless() {
+fn every_flipped_bit_is_detected_or_harmless() {
     let (disk, model) = closed(16);
-    let (mut noticed, mut harmless) = (0, 0);
+    let (mut detected, mut harmless) = (0, 0);
     block_on(async {
         for path in slots(&disk) {
             let content = disk.content(&path).unwrap();
@@ -69,9 +73,9 @@ fn every_flipped_bit_is_noticed_or_harmless() {
                 for bit in bits {
                     let damaged = disk.fork();
                     damaged.flip(&path, offset, bit);
-                    let what = format!("bit {bit} of byte {offset} of {}", path.display());
-                    if check(&damaged, &model, &what).await {
-                        noticed += 1;
+                    let label = format!("bit {bit} of byte {offset} of {}", path.display());
+                    if check(&damaged, &model, &label).await {
+                        detected += 1;
                     } else {
                         harmless += 1;
                     }
@@ -79,13 +83,13 @@ fn every_flipped_bit_is_noticed_or_harmless() {
             }
         }
     });
-    assert!(10_000 < noticed, "{noticed} detected, {harmless} harmless");
+    assert!(10_000 < detected, "{detected} detected, {harmless} harmless");
 }
 
 #[test]
-fn every_sector_that_reads_as_something_else_is_noticed_or_harmless() {
+fn every_corrupted_sector_is_detected_or_harmless() {
     let (disk, model) = closed(script().len());
-    let mut noticed = 0;
+    let mut detected = 0;
     block_on(async {
         for path in slots(&disk) {
             let content = disk.content(&path).unwrap();
@@ -97,13 +101,13 @@ fn every_sector_that_reads_as_something_else_is_noticed_or_harmless() {
                 for other in others {
                     let damaged = disk.fork();
                     damaged.overwrite(&path, (sector * 512) as u64, other);
-                    let what = format!("sector {sector} of {}", path.display());
-                    noticed += usize::from(check(&damaged, &model, &what).await);
+                    let label = format!("sector {sector} of {}", path.display());
+                    detected += usize::from(check(&damaged, &model, &label).await);
                 }
             }
         }
     });
-    assert!(50 < noticed, "only {noticed} damaged sectors were detected");
+    assert!(50 < detected, "only {detected} damaged sectors were detected");
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn damage_names_file_segment_and_offset() {
 }
 
 #[test]
-fn missing_slot_is_noticed() {
+fn missing_slot_is_detected() {
     let (disk, _) = closed(script().len());
     let report = inspect::verify(&disk, Path::new(DIR)).unwrap();
     assert!(1 < report.segments.len(), "{report:?}");
@@ -149,7 +153,7 @@ fn missing_slot_is_noticed() {
 }
 
 #[test]
-fn cut_off_file_is_noticed() {
+fn truncated_file_is_detected() {
     let (disk, _) = closed(6);
     let path = Path::new(DIR).join("slot-00.wal");
     let env: &dyn k3s_server::env::Disk = &disk;
@@ -182,8 +186,8 @@ fn bad_page_in_the_cache_is_read_again_from_the_card() {
             for offset in used(&content).into_iter().filter(|offset| offset % 4096 < 200) {
                 let damaged = disk.fork();
                 damaged.flip_cached(&path, offset, 5);
-                let what = format!("byte {offset} of {}", path.display());
-                assert!(!check(&damaged, &model, &what).await, "{what} was not read again");
+                let label = format!("byte {offset} of {}", path.display());
+                assert!(!check(&damaged, &model, &label).await, "{label} was not read again");
                 flips += 1;
             }
         }
@@ -210,9 +214,9 @@ fn bad_page_under_a_running_log_is_read_again_from_the_card() {
 
 /// Makes each block unreadable in turn, alone and together with the following block.
 #[test]
-fn block_that_cannot_be_read_is_noticed_or_harmless() {
+fn unreadable_block_is_detected_or_harmless() {
     let (disk, model) = closed(script().len());
-    let mut noticed = 0;
+    let mut detected = 0;
     block_on(async {
         for path in slots(&disk) {
             let blocks = disk.content(&path).unwrap().len() as u64 / 4096;
@@ -220,13 +224,13 @@ fn block_that_cannot_be_read_is_noticed_or_harmless() {
                 for end in [block + 1, block + 2] {
                     let damaged = disk.fork();
                     damaged.break_blocks(&path, block..end);
-                    let what = format!("blocks {block}..{end} of {}", path.display());
-                    noticed += usize::from(check(&damaged, &model, &what).await);
+                    let label = format!("blocks {block}..{end} of {}", path.display());
+                    detected += usize::from(check(&damaged, &model, &label).await);
                 }
             }
         }
     });
-    assert!(20 < noticed, "only {noticed} unreadable blocks were detected");
+    assert!(20 < detected, "only {detected} unreadable blocks were detected");
     // A slot that is completely unreadable is always an error, because it could contain anything.
     for path in slots(&disk) {
         let damaged = disk.fork();
@@ -238,7 +242,7 @@ fn block_that_cannot_be_read_is_noticed_or_harmless() {
 }
 
 #[test]
-fn rot_under_a_running_log_is_an_error_not_an_entry() {
+fn bit_flip_in_a_running_log_is_a_read_error() {
     block_on(async {
         let disk = disk();
         let mut run = Run::open(&disk, 1).await.unwrap();
@@ -305,7 +309,7 @@ async fn filled(disk: &FaultDisk, seed: u64, to: u64) -> Run {
 
 /// The damaged entries have not been read since they were written, so only the scrub can find them.
 #[test]
-fn scrub_finds_rot_in_a_closed_segment_of_a_running_log_and_names_it() {
+fn scrub_reports_damage_in_a_closed_segment_of_a_running_log() {
     block_on(async {
         let disk = disk();
         filled(&disk, 1, 20).await.crash().await;
@@ -316,13 +320,17 @@ fn scrub_finds_rot_in_a_closed_segment_of_a_running_log_and_names_it() {
         assert!(2 * 60_000 < bytes && found.is_empty(), "{bytes} bytes, {found:?}");
 
         disk.flip_cached(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
-        assert_eq!(scrub(&run.wal).1, Vec::<String>::new(), "the scrub must read the card, not the page cache");
-        for (slot, block, what) in [(0, 5, "payload checksum"), (1, 14, "payload checksum")] {
+        assert_eq!(
+            scrub(&run.wal).1,
+            Vec::<String>::new(),
+            "the scrub must read the card, not the page cache"
+        );
+        for (slot, block, defect) in [(0, 5, "payload checksum"), (1, 14, "payload checksum")] {
             let path = Path::new(DIR).join(format!("slot-{slot:02}.wal"));
             disk.flip(&path, block * 4096 + 200, 1);
             let (_, found) = scrub(&run.wal);
             assert_eq!(found.len(), 1, "{found:?}");
-            let place = format!("slot-{slot:02}.wal is damaged at byte {}: {what}", block * 4096);
+            let place = format!("slot-{slot:02}.wal is damaged at byte {}: {defect}", block * 4096);
             assert!(found[0].contains(&place), "{found:?}");
             disk.flip(&path, block * 4096 + 200, 1);
         }
@@ -338,7 +346,7 @@ fn scrub_finds_rot_in_a_closed_segment_of_a_running_log_and_names_it() {
 }
 
 #[test]
-fn segment_that_is_recycled_during_a_scrub_is_no_damage() {
+fn segment_recycled_during_a_scrub_is_not_reported_as_damaged() {
     block_on(async {
         let disk = disk();
         let mut run = filled(&disk, 1, 50).await;

@@ -27,7 +27,7 @@ fn run_with(fault: Fault) -> Option<(k3s_server::testkit::FaultDisk, Crashed)> {
 }
 
 #[test]
-fn every_failing_operation_is_survived() {
+fn log_recovers_from_a_failure_of_any_operation() {
     let mut runs = 0;
     for failure in [FailureMode::Eio, FailureMode::Enospc, FailureMode::ShortWrite] {
         for for_good in [false, true] {
@@ -35,20 +35,23 @@ fn every_failing_operation_is_survived() {
                 let fault = Fault { nth, only: |_| true, failure, for_good };
                 let Some((disk, crashed)) = run_with(fault) else { break };
                 runs += 1;
-                let what = format!("{failure:?} at operation {nth}, permanent: {for_good}");
+                let label = format!("{failure:?} at operation {nth}, permanent: {for_good}");
                 block_on(async {
                     let cut = disk.fork();
                     disk.restart();
-                    let found = crashed.check(&disk, 2, &format!("{what}, restarted")).await;
+                    let found = crashed.check(&disk, 2, &format!("{label}, restarted")).await;
                     // Whatever the log returned after the restart must survive a power cut, even
                     // though the kernel failed to write it and does not report that failure again.
                     disk.power_cut(|_| Fate::LOST);
-                    let after = crashed.check(&disk, 3, &format!("{what}, restarted, cut")).await;
-                    assert_eq!(after, found, "{what}: data that was visible after the restart was lost in the power \
-                         cut");
+                    let after = crashed.check(&disk, 3, &format!("{label}, restarted, cut")).await;
+                    assert_eq!(
+                        after, found,
+                        "{label}: data that was visible after the restart was lost in the power \
+                         cut"
+                    );
                     cut.power_cut(random(Random::new(nth)));
-                    crashed.check(&cut, 2, &format!("{what}, cut")).await;
-                    check_usable(&cut, 4, &what).await;
+                    crashed.check(&cut, 2, &format!("{label}, cut")).await;
+                    check_usable(&cut, 4, &label).await;
                 });
             }
         }
@@ -57,7 +60,7 @@ fn every_failing_operation_is_survived() {
 }
 
 #[test]
-fn failed_barrier_is_final() {
+fn failed_fsync_fails_the_log_permanently() {
     block_on(async {
         let disk = disk();
         let mut run = Run::open(&disk, 1).await.unwrap();
@@ -93,9 +96,9 @@ async fn cut_while_it_opens(disk: &FaultDisk, crashed: &Crashed, steps: usize) {
         for missing in 0..=cut.unsynced_bytes() / SECTOR {
             let torn = cut.fork();
             torn.power_cut(|piece| if piece.ordinal < missing { Fate::LOST } else { Fate::KEPT });
-            let what =
+            let label =
                 format!("step {steps}, cut at {operation} of the start, {missing} sectors missing");
-            crashed.check(&torn, 3, &what).await;
+            crashed.check(&torn, 3, &label).await;
         }
         if !cut.has_failed() {
             return;
@@ -106,7 +109,7 @@ async fn cut_while_it_opens(disk: &FaultDisk, crashed: &Crashed, steps: usize) {
 /// The header of a segment and its first frame are one write. If the fsync fails, neither is on the
 /// card, although the restarted process sees both.
 #[test]
-fn failed_barrier_at_a_segment_switch_is_survived() {
+fn failed_fsync_at_a_segment_switch_loses_nothing() {
     let mut switches = 0;
     for steps in 5..script().len() {
         block_on(async {
@@ -131,7 +134,10 @@ fn failed_barrier_at_a_segment_switch_is_survived() {
             disk.power_cut(|_| Fate::LOST);
             let run = Run::open(&disk, 3).await.unwrap();
             assert_eq!(*run.model(), found);
-            assert_eq!(run.recovery.stood_in, 1, "step {steps}: recovery did not use the repeated copy of the frame");
+            assert_eq!(
+                run.recovery.stood_in, 1,
+                "step {steps}: recovery did not use the repeated copy of the frame"
+            );
             run.close().await;
 
             let whole = Run::open(&crate::run::disk(), 1).await;
@@ -145,7 +151,7 @@ fn failed_barrier_at_a_segment_switch_is_survived() {
 }
 
 #[test]
-fn full_card_stops_filling_ahead_but_not_the_log() {
+fn full_card_stops_preallocation_but_not_appends() {
     block_on(async {
         let disk = disk();
         let mut run = Run::open(&disk, 1).await.unwrap();
@@ -173,7 +179,7 @@ fn full_card_stops_filling_ahead_but_not_the_log() {
 }
 
 #[test]
-fn truncation_and_purge_cause_no_barrier_of_their_own() {
+fn truncation_and_purge_need_no_separate_fsync() {
     block_on(async {
         let disk = disk();
         let mut run = Run::open(&disk, 1).await.unwrap();
@@ -198,7 +204,7 @@ fn truncation_and_purge_cause_no_barrier_of_their_own() {
 /// next process used the slot, and a later power cut removed the file with a whole segment of
 /// acknowledged entries.
 #[test]
-fn slot_whose_name_an_earlier_process_left_undurable_is_safe_to_use() {
+fn slot_with_an_unsynced_directory_entry_is_safe_to_use() {
     block_on(async {
         let disk = disk();
         let run = Run::open(&disk, 1).await.unwrap();

@@ -54,14 +54,14 @@ async fn history(seed: u64) -> u64 {
     let disk = disk();
     let mut segments = 0;
     let mut before: Option<Crashed> = None;
-    for life in 0..12 {
-        let what = format!("seed {seed}, start {life}");
+    for start in 0..12 {
+        let label = format!("seed {seed}, start {start}");
         let mut run = match Run::open(&disk, chance.next_u64()).await {
             Ok(run) => run,
-            Err(error) => panic!("{what}: cannot open the log: {error}"),
+            Err(error) => panic!("{label}: cannot open the log: {error}"),
         };
         if let Some(before) = &before {
-            before.check_model(run.model(), &what);
+            before.check_model(run.model(), &label);
         }
         let recovered = run.model().clone();
         if let Some(fault) = fault(&mut chance) {
@@ -88,14 +88,14 @@ async fn history(seed: u64) -> u64 {
 /// Seeds that have found bugs: a repeated frame was replayed without its original (115, 11407), and
 /// the directory entry of a slot was not durable (378). They are only meaningful while the random
 /// generator stays the same.
-const TRACK_RECORD: [u64; 3] = [115, 378, 11407];
+const REGRESSION_SEEDS: [u64; 3] = [115, 378, 11407];
 
 #[test]
 fn random_histories_agree_with_the_model() {
     let seeds = std::env::var("CRASH_SEEDS").map_or(150, |seeds| seeds.parse().unwrap());
     let first = std::env::var("CRASH_SEED").map_or(0, |seed| seed.parse().unwrap());
     let mut segments = 0;
-    for seed in (first..first + seeds).chain(TRACK_RECORD) {
+    for seed in (first..first + seeds).chain(REGRESSION_SEEDS) {
         segments += block_on(history(seed));
     }
     assert!(seeds * 5 < segments, "only {segments} segments in {seeds} histories");

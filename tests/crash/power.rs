@@ -46,38 +46,38 @@ fn run_until(operation: u64) -> (FaultDisk, Crashed, bool) {
             Err(_) => Crashed { history: vec![Model::default()], acknowledged: 0 },
         }
     });
-    let struck = disk.has_failed();
-    (disk, crashed, struck)
+    let lost_power = disk.has_failed();
+    (disk, crashed, lost_power)
 }
 
 #[test]
 fn power_cut_at_every_operation_loses_nothing_acknowledged() {
     let mut operation = 1;
     loop {
-        let (disk, crashed, struck) = run_until(operation);
+        let (disk, crashed, lost_power) = run_until(operation);
         let unsynced = disk.unsynced_bytes();
         block_on(async {
             let mut cuts: Vec<usize> = (0..=unsynced.min(20 * SECTOR)).step_by(SECTOR).collect();
             cuts.extend([1, 33, 200, 4097, unsynced.saturating_sub(1), unsynced]);
             for rest in RESTS {
                 for &cut in &cuts {
-                    let what = format!(
+                    let label = format!(
                         "power cut at {operation}, {cut} of {unsynced} bytes, then {rest:?}"
                     );
                     let torn = disk.fork();
                     torn.power_cut(prefix(cut, |_| rest));
-                    crashed.check(&torn, 2, &what).await;
+                    crashed.check(&torn, 2, &label).await;
                 }
             }
             for seed in 0..8 {
-                let what = format!("power cut at {operation}, random seed {seed}");
+                let label = format!("power cut at {operation}, random seed {seed}");
                 let torn = disk.fork();
                 torn.power_cut(random(Random::new(seed)));
-                crashed.check(&torn, 2, &what).await;
-                check_usable(&torn, 3, &what).await;
+                crashed.check(&torn, 2, &label).await;
+                check_usable(&torn, 3, &label).await;
             }
         });
-        if !struck {
+        if !lost_power {
             assert_eq!(crashed.acknowledged, script().len(), "the script did not run to its end");
             assert!(100 < operation, "only {operation} operations: the script is too short");
             return;
@@ -140,14 +140,14 @@ fn large_frame_survives_only_with_all_its_sectors() {
                 torn.power_cut(|piece| {
                     if piece.ordinal == missing { Fate { kept: 0, rest } } else { Fate::KEPT }
                 });
-                let what = format!("sector {missing} of {sectors} is {rest:?}");
-                let found = crashed.check(&torn, 2, &what).await;
+                let label = format!("sector {missing} of {sectors} is {rest:?}");
+                let found = crashed.check(&torn, 2, &label).await;
                 // The last sectors are padding.
                 let whole = found.entries.len() == 2;
                 let padding = missing * SECTOR >= 64 + 29 + 5 * 4096;
                 assert!(
                     whole == padding || rest == Rest::Zeros && missing + 8 > sectors,
-                    "{what}: {whole}"
+                    "{label}: {whole}"
                 );
             }
         }
@@ -159,8 +159,8 @@ fn large_frame_survives_only_with_all_its_sectors() {
 fn power_cut_during_recovery_loses_nothing_acknowledged() {
     let mut second_cuts = 0;
     for operation in (1..).step_by(3) {
-        let (disk, crashed, struck) = run_until(operation);
-        if !struck {
+        let (disk, crashed, lost_power) = run_until(operation);
+        if !lost_power {
             break;
         }
         for seed in 0..3 {
@@ -179,19 +179,19 @@ fn power_cut_during_recovery_loses_nothing_acknowledged() {
                         Err(_) => None,
                     }
                 });
-                let struck = second.has_failed();
+                let lost_power = second.has_failed();
                 second.power_cut(random(Random::new(seed + 100)));
-                let what =
+                let label =
                     format!("power cut at {operation}, seed {seed}, then at {again} of recovery");
                 block_on(async {
-                    let found = crashed.check(&second, 3, &what).await;
+                    let found = crashed.check(&second, 3, &label).await;
                     if let Some(recovered) = recovered {
-                        assert_eq!(found, recovered, "{what}: the recovered data was not durable");
+                        assert_eq!(found, recovered, "{label}: the recovered data was not durable");
                     }
-                    check_usable(&second, 4, &what).await;
+                    check_usable(&second, 4, &label).await;
                 });
                 second_cuts += 1;
-                if !struck {
+                if !lost_power {
                     break;
                 }
             }

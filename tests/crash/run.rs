@@ -93,7 +93,11 @@ impl Run {
         self.wal.append(records, Urgency::Urgent, done).unwrap();
         self.history.push(model);
         if self.wal.failed().is_none() {
-            assert_eq!(self.wal.hard_state(), self.model().state, "the appended state is not visible immediately");
+            assert_eq!(
+                self.wal.hard_state(),
+                self.model().state,
+                "the appended state is not visible immediately"
+            );
         }
     }
 
@@ -149,25 +153,26 @@ fn insert(model: &mut Model, entries: Vec<LogEntry>) {
 impl Crashed {
     /// Opens the log on `disk`, checks that it matches an allowed state of the history, and returns
     /// its contents.
-    pub(crate) async fn check(&self, disk: &FaultDisk, seed: u64, what: &str) -> Model {
+    pub(crate) async fn check(&self, disk: &FaultDisk, seed: u64, label: &str) -> Model {
         let run = match Run::open(disk, seed).await {
             Ok(run) => run,
-            Err(error) => panic!("{what}: cannot open the log: {error}"),
+            Err(error) => panic!("{label}: cannot open the log: {error}"),
         };
         let found = run.model().clone();
-        self.check_model(&found, what);
+        self.check_model(&found, label);
         run.crash().await;
         found
     }
 
     /// Asserts that `found` contains all acknowledged appends and matches the history. Returns the
     /// smallest matching number of appends.
-    pub(crate) fn check_model(&self, found: &Model, what: &str) -> usize {
+    pub(crate) fn check_model(&self, found: &Model, label: &str) -> usize {
         let possible = &self.history[self.acknowledged..];
         match possible.iter().position(|model| model == found) {
             Some(position) => self.acknowledged + position,
             None => panic!(
-                "{what}: {} of {} appends were acknowledged, found {:?} with entries {:?}, expected one of {:?}",
+                "{label}: {} of {} appends were acknowledged, found {:?} with entries {:?}, \
+                 expected one of {:?}",
                 self.acknowledged,
                 self.history.len() - 1,
                 found.state,
@@ -182,15 +187,15 @@ impl Crashed {
 }
 
 /// Checks that the log accepts an entry, and still has it after a clean shutdown.
-pub(crate) async fn check_usable(disk: &FaultDisk, seed: u64, what: &str) {
+pub(crate) async fn check_usable(disk: &FaultDisk, seed: u64, label: &str) {
     let mut run = Run::open(disk, seed).await.unwrap();
     let records = vec![crate::model::entry(9, run.model().next_index(), "after the crash")];
     run.append(records);
-    assert!(run.flush().await, "{what}: cannot write after recovery");
+    assert!(run.flush().await, "{label}: cannot write after recovery");
     let expected = run.model().clone();
     run.close().await;
     let run = Run::open(disk, seed + 1).await.unwrap();
-    assert!(run.recovery.clean, "{what}: the clean shutdown was not recognized");
-    assert_eq!(*run.model(), expected, "{what}");
+    assert!(run.recovery.clean, "{label}: the clean shutdown was not recognized");
+    assert_eq!(*run.model(), expected, "{label}");
     run.close().await;
 }

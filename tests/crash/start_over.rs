@@ -101,11 +101,11 @@ fn damages(disk: &FaultDisk) -> Vec<(String, FaultDisk)> {
 }
 
 #[test]
-fn what_is_said_to_be_whole_is_whole_and_the_rest_is_a_prefix() {
+fn salvage_returns_all_entries_or_a_prefix_and_reports_the_loss() {
     let (disk, model) = closed(45);
     let (mut whole, mut with_loss) = (0, 0);
     block_on(async {
-        for (what, damaged) in damages(&disk) {
+        for (label, damaged) in damages(&disk) {
             if Run::open(&damaged.fork(), 2).await.is_ok() {
                 continue;
             }
@@ -113,31 +113,34 @@ fn what_is_said_to_be_whole_is_whole_and_the_rest_is_a_prefix() {
                 let covered = covered(&model, index);
                 let found = read(&damaged, covered);
                 let wanted = after(&model, index);
-                let what = format!("{what}, covered {index}: {:?}", found.damage);
+                let label = format!("{label}, covered {index}: {:?}", found.damage);
                 if let Some(lost) = found.lost {
                     with_loss += 1;
-                    assert!(wanted.starts_with(&found.entries), "{what}");
-                    assert_eq!(lost.first.get(), index + 1 + found.entries.len() as u64, "{what}");
+                    assert!(wanted.starts_with(&found.entries), "{label}");
+                    assert_eq!(lost.first.get(), index + 1 + found.entries.len() as u64, "{label}");
                 } else {
                     whole += 1;
-                    assert_eq!(found.entries, wanted, "{what}");
+                    assert_eq!(found.entries, wanted, "{label}");
                 }
-                assert!(found.term <= model.state.vote.unwrap().term, "{what}");
+                assert!(found.term <= model.state.vote.unwrap().term, "{label}");
             }
         }
     });
-    assert!(200 < whole && 200 < with_loss, "{whole} salvages were complete, {with_loss} reported a loss");
+    assert!(
+        200 < whole && 200 < with_loss,
+        "{whole} salvages were complete, {with_loss} reported a loss"
+    );
 }
 
 /// If the state covers all entries, damage loses nothing, unless it could hide entries after the
 /// known end.
 #[test]
-fn damage_to_what_the_state_covers_costs_nothing() {
+fn damage_to_entries_that_the_state_covers_loses_nothing() {
     let (disk, model) = closed(45);
     let covered = covered(&model, 45);
     let (mut healed, mut refused) = (0, 0);
     block_on(async {
-        for (what, damaged) in damages(&disk) {
+        for (label, damaged) in damages(&disk) {
             if Run::open(&damaged.fork(), 2).await.is_ok() {
                 continue;
             }
@@ -150,9 +153,9 @@ fn damage_to_what_the_state_covers_costs_nothing() {
             let beginning = beginning(&found, covered);
             begin(&damaged, &beginning, Old::Remove).await.unwrap();
             let run = Run::open(&damaged, 3).await.unwrap();
-            assert_eq!(*run.model(), expected(&model, &beginning, covered), "{what}");
+            assert_eq!(*run.model(), expected(&model, &beginning, covered), "{label}");
             run.close().await;
-            check_usable(&damaged, 4, &what).await;
+            check_usable(&damaged, 4, &label).await;
         }
     });
     // Starting over is refused only for damage to the newest segment's header, or an unreadable
@@ -183,7 +186,7 @@ fn entries_after_the_covered_one_are_kept() {
 
 /// A log that was truncated or has lost its newest slot looks intact up to its new end.
 #[test]
-fn log_without_its_end_is_not_taken_for_whole() {
+fn log_without_its_end_is_not_reported_as_complete() {
     let (disk, model) = closed(45);
     let covered = covered(&model, 20);
     for path in slots(&disk) {
@@ -199,12 +202,15 @@ fn log_without_its_end_is_not_taken_for_whole() {
     k3s_server::env::Disk::remove(&lost, &newest.path).unwrap();
     lost.flip(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
     let state = id(5, 44);
-    assert!(read(&lost, state).lost.is_some(), "a log that ends before the state must be reported as incomplete");
+    assert!(
+        read(&lost, state).lost.is_some(),
+        "a log that ends before the state must be reported as incomplete"
+    );
 }
 
 /// The new vote must be above all earlier terms, so that it cannot contradict a vote that was lost.
 #[test]
-fn term_is_above_every_term_that_can_be_read_behind_the_damage() {
+fn salvage_finds_the_highest_term_after_the_damage() {
     let (disk, model) = closed(45);
     disk.flip(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
     let found = read(&disk, covered(&model, 10));
@@ -212,14 +218,14 @@ fn term_is_above_every_term_that_can_be_read_behind_the_damage() {
 }
 
 /// Opens the log as a server's start does, and starts over if the damaged log is still there.
-async fn start(disk: &FaultDisk, beginning: &Beginning, what: &str) -> Run {
+async fn start(disk: &FaultDisk, beginning: &Beginning, label: &str) -> Run {
     match Run::open(disk, 5).await {
         Ok(run) => run,
         Err(WalOpenError::Corrupt(_)) => {
-            begin(disk, beginning, Old::Remove).await.unwrap_or_else(|e| panic!("{what}: {e}"));
-            Run::open(disk, 6).await.unwrap_or_else(|error| panic!("{what}: {error}"))
+            begin(disk, beginning, Old::Remove).await.unwrap_or_else(|e| panic!("{label}: {e}"));
+            Run::open(disk, 6).await.unwrap_or_else(|error| panic!("{label}: {error}"))
         }
-        Err(error) => panic!("{what}: {error}"),
+        Err(error) => panic!("{label}: {error}"),
     }
 }
 
@@ -248,22 +254,29 @@ fn power_cut_at_every_operation_of_starting_over_loses_nothing() {
                 2 => cut.restart(),
                 _ => cut.power_cut(random(Random::new(seed))),
             }
-            let what = format!("cut at {operation}, seed {seed}");
+            let label = format!("cut at {operation}, seed {seed}");
             block_on(async {
                 begun += u32::from(Run::open(&cut.fork(), 9).await.is_ok());
-                let run = start(&cut, &beginning, &what).await;
-                assert_eq!(*run.model(), expected, "{what}");
+                let run = start(&cut, &beginning, &label).await;
+                assert_eq!(*run.model(), expected, "{label}");
                 run.crash().await;
                 cut.power_cut(|_| Fate::LOST);
-                let run = start(&cut, &beginning, &what).await;
-                assert_eq!(*run.model(), expected, "{what}: the data was lost in a second power cut");
+                let run = start(&cut, &beginning, &label).await;
+                assert_eq!(
+                    *run.model(),
+                    expected,
+                    "{label}: the data was lost in a second power cut"
+                );
                 run.close().await;
-                check_usable(&cut, 7, &what).await;
+                check_usable(&cut, 7, &label).await;
             });
             cuts += 1;
         }
     }
-    assert!(100 < cuts && 20 < begun && begun < cuts, "{cuts} power cuts, of which {begun} came after the switch to the new log");
+    assert!(
+        100 < cuts && 20 < begun && begun < cuts,
+        "{cuts} power cuts, of which {begun} came after the switch to the new log"
+    );
 }
 
 /// This is the case of a node that installs a snapshot. Its log is undamaged, and ends before or
@@ -278,7 +291,7 @@ fn healthy_log_is_replaced_whole_or_not_at_all() {
             let disk = whole.fork();
             disk.fail(Fault::power_loss(operation));
             let done = block_on(begin(&disk, &beginning, Old::Remove));
-            let struck = disk.has_failed();
+            let lost_power = disk.has_failed();
             disk.power_cut(random(Random::new(operation)));
             block_on(async {
                 let run = Run::open(&disk, 2).await.unwrap();
@@ -292,7 +305,7 @@ fn healthy_log_is_replaced_whole_or_not_at_all() {
                 run.close().await;
                 check_usable(&disk, 3, "after it was replaced").await;
             });
-            if !struck {
+            if !lost_power {
                 break;
             }
         }
@@ -300,22 +313,22 @@ fn healthy_log_is_replaced_whole_or_not_at_all() {
 }
 
 #[test]
-fn old_log_is_kept_aside_as_it_was() {
+fn old_log_is_moved_without_changes() {
     let (disk, model) = closed(45);
     disk.flip(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
     let before: Vec<_> = slots(&disk).into_iter().map(|path| disk.content(&path)).collect();
     let covered = covered(&model, 2);
     let found = read(&disk, covered);
     assert!(found.lost.is_some());
-    let aside = Path::new("/data/wal.damaged-1");
+    let moved_to = Path::new("/data/wal.damaged-1");
 
     block_on(async {
-        begin(&disk, &beginning(&found, covered), Old::MoveTo(aside)).await.unwrap();
+        begin(&disk, &beginning(&found, covered), Old::MoveTo(moved_to)).await.unwrap();
         disk.power_cut(|_| Fate::LOST);
         Run::open(&disk, 2).await.unwrap().close().await;
     });
 
-    let kept = disk.files().into_iter().filter(|path| path.starts_with(aside));
+    let kept = disk.files().into_iter().filter(|path| path.starts_with(moved_to));
     assert_eq!(kept.map(|path| disk.content(&path)).collect::<Vec<_>>(), before);
 }
 

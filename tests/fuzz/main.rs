@@ -14,7 +14,10 @@
 //! - `UPDATE_CORPUS=1` writes the generated seeds into the corpus.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]
-#![allow(clippy::let_underscore_must_use, reason = "targets ignore results on purpose, and only look for panics")]
+#![allow(
+    clippy::let_underscore_must_use,
+    reason = "targets ignore results on purpose, and only look for panics"
+)]
 
 mod mutate;
 mod targets;
@@ -67,13 +70,13 @@ fn fuzz(name: &str) {
         std::env::var(name).ok().map(|text| text.parse().expect("a number"))
     };
     let seed = number("FUZZ_SEED").unwrap_or(SEED);
-    let effort = number("FUZZ_SECONDS").map_or(Effort::Inputs(target.inputs), |seconds| {
-        Effort::Time(Duration::from_secs(seconds))
+    let budget = number("FUZZ_SECONDS").map_or(Budget::Inputs(target.inputs), |seconds| {
+        Budget::Time(Duration::from_secs(seconds))
     });
     limit_memory();
-    match run(target, &corpus(target), Random::new(seed), effort) {
+    match run(target, &corpus(target), Random::new(seed), budget) {
         Ok(tried) => println!("{name}: {tried} inputs, FUZZ_SEED={seed}"),
-        Err(failure) => panic!("{name}: {}, FUZZ_SEED={seed}", keep(target, &failure)),
+        Err(failure) => panic!("{name}: {}, FUZZ_SEED={seed}", save_input(target, &failure)),
     }
 }
 
@@ -94,9 +97,9 @@ fn a_planted_bug_is_found() {
     let target =
         Target { name: "planted", inputs: 0, seeds: Vec::new, dictionary: &[], run: buggy };
     let corpus = vec![b"MG\x03abc".to_vec(), b"MG\x00".to_vec()];
-    let failure = run(&target, &corpus, Random::new(SEED), Effort::Inputs(100_000));
+    let failure = run(&target, &corpus, Random::new(SEED), Budget::Inputs(100_000));
     let failure = failure.expect_err("the planted bug");
-    assert!(failure.what.contains("read past the end"), "{}", failure.what);
+    assert!(failure.description.contains("read past the end"), "{}", failure.description);
     assert!(failure.input.starts_with(b"MG"));
 }
 
@@ -116,7 +119,7 @@ fn every_request_of_the_protocol_is_decoded() {
 
 /// The budget of one target: a number of inputs, or a duration.
 #[derive(Clone, Copy, Debug)]
-enum Effort {
+enum Budget {
     Inputs(usize),
     Time(Duration),
 }
@@ -125,7 +128,7 @@ enum Effort {
 #[derive(Debug)]
 struct Failure {
     input: Vec<u8>,
-    what: String,
+    description: String,
 }
 
 /// Tries the corpus unchanged, then mutations of it. Returns how many inputs were tried.
@@ -133,7 +136,7 @@ fn run(
     target: &Target,
     corpus: &[Vec<u8>],
     random: Random,
-    effort: Effort,
+    budget: Budget,
 ) -> Result<usize, Failure> {
     assert!(!corpus.is_empty(), "no corpus for {}", target.name);
     for input in corpus {
@@ -142,9 +145,9 @@ fn run(
     let mut mutator = Mutator::new(random, corpus, target.dictionary);
     let (started, mut tried) = (Instant::now(), corpus.len());
     loop {
-        let done = match effort {
-            Effort::Inputs(inputs) => corpus.len() + inputs <= tried,
-            Effort::Time(time) => time <= started.elapsed(),
+        let done = match budget {
+            Budget::Inputs(inputs) => corpus.len() + inputs <= tried,
+            Budget::Time(time) => time <= started.elapsed(),
         };
         if done {
             return Ok(tried);
@@ -157,7 +160,7 @@ fn run(
 fn attempt(target: &Target, input: &[u8]) -> Result<(), Failure> {
     let started = Instant::now();
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.run)(input)));
-    let what = match outcome {
+    let description = match outcome {
         Ok(()) if started.elapsed() < INPUT_MAX => return Ok(()),
         Ok(()) => format!("took {:?}", started.elapsed()),
         Err(panic) => panic
@@ -166,7 +169,7 @@ fn attempt(target: &Target, input: &[u8]) -> Result<(), Failure> {
             .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
             .unwrap_or_else(|| "panicked".to_owned()),
     };
-    Err(Failure { input: input.to_vec(), what })
+    Err(Failure { input: input.to_vec(), description })
 }
 
 fn root() -> &'static Path {
@@ -190,10 +193,10 @@ fn corpus(target: &Target) -> Vec<Vec<u8>> {
 }
 
 /// Saves a failing input below `target/fuzz`, and returns a failure message that names the file.
-fn keep(target: &Target, failure: &Failure) -> String {
+fn save_input(target: &Target, failure: &Failure) -> String {
     let dir = root().join("target/fuzz").join(target.name);
     fs::create_dir_all(&dir).unwrap();
     let file = dir.join(format!("{:08x}", crc32c::crc32c(&failure.input)));
     fs::write(&file, &failure.input).unwrap();
-    format!("{}; the input is in {}", failure.what, file.display())
+    format!("{}; the input is in {}", failure.description, file.display())
 }

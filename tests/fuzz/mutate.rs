@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_survives_being_taken_apart() {
+    fn protobuf_fields_round_trip() {
         let message = [
             Field { number: 1, content: Content::Bytes(b"key".to_vec()) },
             Field { number: 3, content: Content::Number(u64::MAX) },
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_change_leaves_something_that_can_be_changed_again() {
+    fn mutations_yield_varied_inputs_within_the_size_limit() {
         let corpus = vec![Vec::new(), b"a".to_vec(), vec![0x0a, 1, b'k', 0x18, 5]];
         let dictionary: [&[u8]; 2] = [b"", b"word"];
         let mut mutator = Mutator::new(Random::new(1), &corpus, &dictionary);

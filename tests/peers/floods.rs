@@ -18,13 +18,13 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
-use crate::node::{Cluster, Node, SOON};
+use crate::node::{CALL_TIMEOUT, Cluster, Node};
 
 /// The number of file descriptors that the test needs. Both ends of every connection are in this
 /// process.
 const DESCRIPTORS: u64 = 6_000;
 
-fn room() -> bool {
+fn raise_file_limit() -> bool {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     let wanted = DESCRIPTORS.max(soft).min(hard);
     setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).unwrap();
@@ -34,17 +34,17 @@ fn room() -> bool {
 /// Asserts that calls succeed on an existing connection and from a new node.
 async fn assert_peers_connect(cluster: &Cluster, known: &Node, to: &Node, newcomer: u64) {
     let started = Instant::now();
-    let reply = known.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
+    let reply = known.peers.call(&to.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
     reply.expect("a call on the existing connection");
     let other = cluster.node(newcomer).await;
-    let reply = other.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
+    let reply = other.peers.call(&to.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
     reply.expect("a call from a new node");
     println!("the calls of a known and a new node succeeded after {:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_thousand_idle_connections_keep_no_node_out() {
-    assert!(room(), "this test needs {DESCRIPTORS} open files: raise `ulimit -Hn`");
+async fn five_thousand_idle_connections_do_not_block_peers() {
+    assert!(raise_file_limit(), "this test needs {DESCRIPTORS} open files: raise `ulimit -Hn`");
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     assert_peers_connect(&cluster, &one, &two, 3).await;
@@ -57,7 +57,9 @@ async fn five_thousand_idle_connections_keep_no_node_out() {
     }
     // The oldest idle connections were closed to make space.
     let mut byte = [0];
-    let first = tokio::time::timeout(SOON, idle[0].read(&mut byte)).await.expect("the oldest connection is closed");
+    let first = tokio::time::timeout(CALL_TIMEOUT, idle[0].read(&mut byte))
+        .await
+        .expect("the oldest connection is closed");
     assert!(matches!(first, Ok(0) | Err(_)));
 }
 
@@ -79,7 +81,7 @@ async fn flood(address: SocketAddr, stop: Arc<AtomicBool>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_handshakes_keeps_no_node_out() {
+async fn flood_of_handshakes_does_not_block_peers() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     assert_peers_connect(&cluster, &one, &two, 3).await;
@@ -98,7 +100,7 @@ async fn a_flood_of_handshakes_keeps_no_node_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_joiners_keep_neither_peers_nor_joiners_out() {
+async fn idle_joiners_block_neither_peers_nor_new_joiners() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let mut staying = Vec::new();
@@ -117,7 +119,7 @@ async fn idle_joiners_keep_neither_peers_nor_joiners_out() {
     let mut later = Vec::new();
     let started = Instant::now();
     while later.len() < 3 {
-        assert!(started.elapsed() < SOON, "idle joiners keep new ones out");
+        assert!(started.elapsed() < CALL_TIMEOUT, "idle joiners keep new ones out");
         if let Ok(connection) = join::connect(two.address).await {
             let mut client = JoinClient::new(connection.channel);
             if client.begin(BeginRequest::default()).await.is_ok() {
@@ -130,7 +132,7 @@ async fn idle_joiners_keep_neither_peers_nor_joiners_out() {
 
     drop((staying, later));
     let started = Instant::now();
-    while started.elapsed() < SOON {
+    while started.elapsed() < CALL_TIMEOUT {
         if let Ok(connection) = join::connect(two.address).await
             && JoinClient::new(connection.channel).begin(BeginRequest::default()).await.is_ok()
         {

@@ -26,7 +26,7 @@ use tonic::service::Routes;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
-use crate::node::{CLUSTER, Cluster, Node, SOON, id};
+use crate::node::{CALL_TIMEOUT, CLUSTER, Cluster, Node, id};
 
 /// A connector that gives tonic an existing connection.
 struct Once<S>(Option<S>);
@@ -46,15 +46,16 @@ impl<S> tonic::codegen::Service<http::Uri> for Once<S> {
 }
 
 /// A join service that returns what it can see of its caller.
-struct Show;
+struct BindingEcho;
 
 #[tonic::async_trait]
-impl Join for Show {
+impl Join for BindingEcho {
     async fn introduce(
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
-        let caller = request.extensions().get::<Caller>().expect("tonic adds the caller to the extensions");
+        let caller =
+            request.extensions().get::<Caller>().expect("tonic adds the caller to the extensions");
         assert_eq!(caller.identity, None);
         let binding = caller.binding.expect("the join listener provides a binding");
         let authority_pem = binding.bytes().to_vec().into();
@@ -72,7 +73,7 @@ impl Join for Show {
 }
 
 pub fn join_routes() -> Routes {
-    Routes::new(JoinServer::new(Show).max_decoding_message_size(join::MESSAGE_BYTES_MAX))
+    Routes::new(JoinServer::new(BindingEcho).max_decoding_message_size(join::MESSAGE_BYTES_MAX))
 }
 
 #[tokio::test]
@@ -113,12 +114,12 @@ async fn renewed_certificate_is_used_without_a_restart() {
     let new = join::connect(node.address).await.unwrap().chain;
     assert_ne!(old[0], new[0]);
     assert_eq!(old[1], new[1]);
-    let reply = other.peers.call(&node.member(), Method::Vote, "x".into(), SOON).await;
+    let reply = other.peers.call(&node.member(), Method::Vote, "x".into(), CALL_TIMEOUT).await;
     assert_eq!(reply, Ok("x".into()));
 }
 
 #[tokio::test]
-async fn an_authority_that_did_not_sign_is_noticed() {
+async fn chain_that_the_ca_did_not_sign_is_rejected() {
     let (ours, theirs) = (Cluster::new(), Cluster::new());
     let node = ours.node(1).await;
     let other = theirs.pki(1).await;
@@ -143,7 +144,7 @@ async fn joiner_cannot_reach_the_peer_service() {
     assert_eq!(status.code(), Code::Unimplemented);
     let stream = tokio_stream::iter([Envelope::default()]);
     assert_eq!(peers.stream(stream).await.unwrap_err().code(), Code::Unimplemented);
-    assert!(node.echo.visitors.lock().unwrap().is_empty());
+    assert!(node.echo.callers.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -215,8 +216,11 @@ async fn peer_service_accepts_only_peer_certificates() {
         }
     }
     let right = config(Some(&ours.paths(CertificateRole::Peer)), vec![b"h2".to_vec()]);
-    assert!(!is_refused(&node, right).await, "a valid peer certificate was refused, so the test is broken");
-    assert!(node.echo.visitors.lock().unwrap().is_empty());
+    assert!(
+        !is_refused(&node, right).await,
+        "a valid peer certificate was refused, so the test is broken"
+    );
+    assert!(node.echo.callers.lock().unwrap().is_empty());
 }
 
 /// Returns a client configuration that trusts any server and presents this certificate.
@@ -241,6 +245,6 @@ async fn is_refused(node: &Node, config: Arc<ClientConfig>) -> bool {
     let Ok(mut stream) = TlsConnector::from(config).connect(name, stream).await else {
         return true;
     };
-    let read = tokio::time::timeout(SOON, stream.read(&mut [0; 16])).await;
+    let read = tokio::time::timeout(CALL_TIMEOUT, stream.read(&mut [0; 16])).await;
     matches!(read.expect("settings or a closed connection"), Ok(0) | Err(_))
 }

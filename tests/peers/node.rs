@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 pub const CLUSTER: ClusterId = ClusterId::new(0xc1);
 
 /// The timeout of a call that is expected to complete.
-pub const SOON: Duration = Duration::from_secs(20);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn id(number: u64) -> NodeId {
     NodeId::new(number)
@@ -115,8 +115,8 @@ impl Node {
         let statuses: Arc<dyn PeerStatuses> = {
             let status = Arc::clone(&status);
             let echo = Arc::clone(&echo);
-            Arc::new(move |visitor: &CallingPeer| {
-                echo.visitors.lock().unwrap().push(visitor.clone());
+            Arc::new(move |caller: &CallingPeer| {
+                echo.callers.lock().unwrap().push(caller.clone());
                 status.lock().unwrap().clone()
             })
         };
@@ -172,7 +172,7 @@ pub fn member(id: NodeId, addresses: &[SocketAddr]) -> Member {
 /// A service that echoes requests. A test can make it refuse calls or stop reading.
 pub struct Echo {
     pub calls: Mutex<Vec<(NodeId, Method, Bytes)>>,
-    pub visitors: Mutex<Vec<CallingPeer>>,
+    pub callers: Mutex<Vec<CallingPeer>>,
     /// If set, the response to every call.
     pub refusal: Mutex<Option<Refused>>,
     /// Notified when a [`HANG`] call arrives.
@@ -188,7 +188,7 @@ impl Default for Echo {
     fn default() -> Self {
         Self {
             calls: Mutex::default(),
-            visitors: Mutex::default(),
+            callers: Mutex::default(),
             refusal: Mutex::default(),
             waiting: Notify::new(),
             reads: watch::Sender::new(true),
@@ -202,7 +202,7 @@ impl Echo {
     /// Waits until a stream has ended.
     pub async fn ended(&self) -> (u64, Result<(), CallError>) {
         let mut ends = self.ends.subscribe();
-        let ends = tokio::time::timeout(SOON, ends.wait_for(|ends| !ends.is_empty())).await;
+        let ends = tokio::time::timeout(CALL_TIMEOUT, ends.wait_for(|ends| !ends.is_empty())).await;
         ends.expect("the stream ends").unwrap().last().unwrap().clone()
     }
 }

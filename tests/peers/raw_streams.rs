@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::node::{Cluster, Node, SOON, member};
+use crate::node::{CALL_TIMEOUT, Cluster, Node, member};
 
 /// Two nodes. The first reaches the second only through connections that the test forwards.
 struct Pair {
@@ -33,11 +33,11 @@ impl Pair {
     }
 
     async fn next_connection(&self) -> TcpStream {
-        timeout(SOON, self.between.accept()).await.expect("another connection").unwrap().0
+        timeout(CALL_TIMEOUT, self.between.accept()).await.expect("another connection").unwrap().0
     }
 
     /// Forwards the next connection until the returned task is aborted.
-    async fn let_through(&self) -> JoinHandle<()> {
+    async fn forward_next_connection(&self) -> JoinHandle<()> {
         let mut near = self.next_connection().await;
         let mut far = TcpStream::connect(self.two.address).await.unwrap();
         tokio::spawn(async move { drop(tokio::io::copy_bidirectional(&mut near, &mut far).await) })
@@ -56,12 +56,14 @@ impl Pair {
     /// Opens a stream, and also returns the tasks that forward the gRPC connection and the raw
     /// stream.
     async fn open_raw_stream(&self) -> (BoxStream<Result<Bytes, CallError>>, [JoinHandle<()>; 2]) {
-        tokio::join!(self.open(), async { [self.let_through().await, self.let_through().await] })
+        tokio::join!(self.open(), async {
+            [self.forward_next_connection().await, self.forward_next_connection().await]
+        })
     }
 
     /// Asserts that both ends see the stream as interrupted.
     async fn assert_interrupted(&self, mut replies: BoxStream<Result<Bytes, CallError>>) {
-        let reply = timeout(SOON, replies.next()).await.unwrap();
+        let reply = timeout(CALL_TIMEOUT, replies.next()).await.unwrap();
         assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
         let (_, end) = self.two.echo.ended().await;
         assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
@@ -75,7 +77,10 @@ async fn broken_raw_stream_does_not_affect_calls() {
     raw_stream.abort();
     pair.assert_interrupted(replies).await;
     let to = member(pair.two.id, &[pair.address()]);
-    assert_eq!(pair.one.peers.call(&to, Method::PreVote, "x".into(), SOON).await, Ok("x".into()));
+    assert_eq!(
+        pair.one.peers.call(&to, Method::PreVote, "x".into(), CALL_TIMEOUT).await,
+        Ok("x".into())
+    );
 }
 
 /// Only the gRPC connection has keep-alive pings.
@@ -102,10 +107,10 @@ async fn stream_falls_back_to_grpc_without_a_raw_stream() {
     for is_refused in [true, false] {
         let pair = Pair::new().await;
         let connections = async {
-            let calls = pair.let_through().await;
+            let calls = pair.forward_next_connection().await;
             (calls, Some(pair.next_connection().await).filter(|_| !is_refused))
         };
-        let (replies, (calls, _unanswered)) = tokio::join!(pair.open(), connections);
+        let (replies, (calls, _ignored)) = tokio::join!(pair.open(), connections);
         calls.abort();
         pair.assert_interrupted(replies).await;
     }

@@ -11,7 +11,7 @@ use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
 use k3s_server::raft::transport::{CallError, Method, Refused, StreamMethod, Transport};
 use k3s_server::testkit::ManualClock;
 
-use crate::node::{CLUSTER, Cluster, Node, SOON, id};
+use crate::node::{CALL_TIMEOUT, CLUSTER, Cluster, Node, id};
 
 const LOOPBACK: &str = "127.0.0.1:0";
 
@@ -20,12 +20,12 @@ async fn nodes_of_another_cluster_are_refused_at_both_ends() {
     let (ours, theirs) = (Cluster::new(), Cluster::new());
     let (one, two) = (ours.node(1).await, theirs.node(2).await);
     for (from, to) in [(&one, &two), (&two, &one)] {
-        let error = from.peers.call(&to.member(), Method::Hello, Bytes::new(), SOON).await;
+        let error = from.peers.call(&to.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await;
         let error = error.unwrap_err();
         assert!(matches!(&error, CallError::Unreachable(_)), "{error}");
         assert!(error.to_string().contains(&to.address.to_string()), "{error}");
         assert!(to.echo.calls.lock().unwrap().is_empty());
-        assert!(to.echo.visitors.lock().unwrap().is_empty());
+        assert!(to.echo.callers.lock().unwrap().is_empty());
     }
 }
 
@@ -43,12 +43,14 @@ async fn expired_certificates_are_refused_at_both_ends() {
     let old = Node::start(cluster.pki_at(&early, 1).await, &early, LOOPBACK.parse().unwrap()).await;
     let new = Node::start(cluster.pki_at(&late, 2).await, &late, LOOPBACK.parse().unwrap()).await;
     // The node with the correct clock sees an expired certificate, whichever node calls.
-    let error = new.peers.call(&old.member(), Method::Hello, Bytes::new(), SOON).await.unwrap_err();
+    let error =
+        new.peers.call(&old.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await.unwrap_err();
     assert!(error.to_string().contains("expired"), "{error}");
-    let error = old.peers.call(&new.member(), Method::Hello, Bytes::new(), SOON).await.unwrap_err();
+    let error =
+        old.peers.call(&new.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, CallError::Unreachable(_)), "{error}");
-    assert!(new.echo.visitors.lock().unwrap().is_empty());
-    assert!(old.echo.visitors.lock().unwrap().is_empty());
+    assert!(new.echo.callers.lock().unwrap().is_empty());
+    assert!(old.echo.callers.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -57,8 +59,8 @@ async fn node_with_an_unset_clock_is_accepted() {
     let unset = at(0, &cluster.env);
     let one = Node::start(cluster.pki_at(&unset, 1).await, &unset, LOOPBACK.parse().unwrap()).await;
     let two = cluster.node(2).await;
-    one.peers.call(&two.member(), Method::Hello, Bytes::new(), SOON).await.unwrap();
-    two.peers.call(&one.member(), Method::Hello, Bytes::new(), SOON).await.unwrap();
+    one.peers.call(&two.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await.unwrap();
+    two.peers.call(&one.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -74,13 +76,13 @@ async fn incompatible_release_is_refused_before_any_call() {
     let two = Node::start_as(pki, &cluster.env, LOOPBACK.parse().unwrap(), call_metadata).await;
     let ours = env!("CARGO_PKG_VERSION");
     for (from, to) in [(&one, &two), (&two, &one)] {
-        let error = from.peers.call(&to.member(), Method::Vote, Bytes::new(), SOON).await;
+        let error = from.peers.call(&to.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
         let Err(CallError::Refused(Refused::Incompatible(reason))) = error else {
             panic!("{error:?}")
         };
         assert!(reason.contains("9.0.0") && reason.contains(ours), "{reason}");
         assert!(to.echo.calls.lock().unwrap().is_empty());
-        assert!(to.echo.visitors.lock().unwrap().is_empty());
+        assert!(to.echo.callers.lock().unwrap().is_empty());
     }
 }
 
@@ -88,7 +90,7 @@ async fn incompatible_release_is_refused_before_any_call() {
 async fn removed_node_may_only_run_the_startup_check() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
-    one.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await.unwrap();
+    one.peers.call(&two.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await.unwrap();
     let (_sender, requests) = tokio::sync::mpsc::channel(1);
     let requests = Box::pin(tokio_stream::wrappers::ReceiverStream::new(requests));
     let replies = one.peers.stream(&two.member(), StreamMethod::Append, requests).await.unwrap();
@@ -104,12 +106,12 @@ async fn removed_node_may_only_run_the_startup_check() {
         tokio::task::yield_now().await;
     }
 
-    let reply = one.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await;
+    let reply = one.peers.call(&two.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
     assert_eq!(reply, Err(CallError::Refused(removed)));
-    let reply = one.peers.call(&two.member(), Method::Hello, "who am I".into(), SOON).await;
+    let reply = one.peers.call(&two.member(), Method::Hello, "who am I".into(), CALL_TIMEOUT).await;
     assert_eq!(reply, Ok("who am I".into()));
     // Other nodes no longer call the removed node.
-    let reply = two.peers.call(&one.member(), Method::Vote, Bytes::new(), SOON).await;
+    let reply = two.peers.call(&one.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
     assert!(matches!(reply, Err(CallError::Unreachable(_))), "{reply:?}");
     assert!(one.echo.calls.lock().unwrap().is_empty());
 }
@@ -122,15 +124,15 @@ async fn processes_with_the_same_id_are_distinguished() {
     let first = Node::start(pki.clone(), &cluster.env, LOOPBACK.parse().unwrap()).await;
     let clone = Node::start(pki, &cluster.env, LOOPBACK.parse().unwrap()).await;
     for node in [&first, &clone] {
-        node.peers.call(&two.member(), Method::Hello, Bytes::new(), SOON).await.unwrap();
+        node.peers.call(&two.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await.unwrap();
     }
-    let visitors = two.echo.visitors.lock().unwrap().clone();
+    let callers = two.echo.callers.lock().unwrap().clone();
     let incarnations: std::collections::HashSet<u64> =
-        visitors.iter().map(|visitor| visitor.call_metadata.incarnation).collect();
-    assert!(visitors.iter().all(|visitor| visitor.node == id(1)));
+        callers.iter().map(|caller| caller.call_metadata.incarnation).collect();
+    assert!(callers.iter().all(|caller| caller.node == id(1)));
     assert_eq!(incarnations.len(), 2);
 
     *two.status.lock().unwrap() = PeerStatus::Duplicate("it is at 10.0.0.1".to_owned());
-    let reply = clone.peers.call(&two.member(), Method::Vote, Bytes::new(), SOON).await;
+    let reply = clone.peers.call(&two.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
     assert_eq!(reply, Err(CallError::Refused(Refused::Duplicate("it is at 10.0.0.1".to_owned()))));
 }

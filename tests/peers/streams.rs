@@ -14,7 +14,7 @@ use k3s_server::raft::transport::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::node::{Cluster, SOON};
+use crate::node::{CALL_TIMEOUT, Cluster};
 
 type Open = fn(&Peers, &Member, StreamMethod, BoxStream<Bytes>) -> Opening;
 
@@ -38,15 +38,15 @@ macro_rules! both_ways {
 }
 
 both_ways!(
-    messages_come_in_order_and_are_answered_one_by_one,
-    a_stream_that_is_refused_sends_nothing,
-    a_caller_that_stops_listening_is_gone_in_the_middle,
+    messages_and_replies_arrive_in_order,
+    refused_stream_sends_nothing,
+    dropping_the_replies_interrupts_the_stream,
     a_callee_that_dies_ends_the_replies_with_an_error,
-    the_largest_message_comes_whole,
+    largest_message_arrives_intact,
     a_callee_that_stops_ends_the_replies_properly
 );
 
-async fn messages_come_in_order_and_are_answered_one_by_one(open: Open) {
+async fn messages_and_replies_arrive_in_order(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let (sender, requests) = mpsc::channel(1);
@@ -65,7 +65,7 @@ async fn messages_come_in_order_and_are_answered_one_by_one(open: Open) {
     assert_eq!(replies.next().await, None);
 }
 
-async fn a_stream_that_is_refused_sends_nothing(open: Open) {
+async fn refused_stream_sends_nothing(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let removed = "it was lost".to_owned();
@@ -75,7 +75,7 @@ async fn a_stream_that_is_refused_sends_nothing(open: Open) {
     assert_eq!(opened.err(), Some(CallError::Refused(Refused::Removed(removed))));
 }
 
-async fn a_caller_that_stops_listening_is_gone_in_the_middle(open: Open) {
+async fn dropping_the_replies_interrupts_the_stream(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let (sender, requests) = mpsc::channel(1);
@@ -98,18 +98,18 @@ async fn a_callee_that_dies_ends_the_replies_with_an_error(open: Open) {
     let mut replies =
         open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
     two.kill().await;
-    let reply = tokio::time::timeout(SOON, replies.next()).await.unwrap();
+    let reply = tokio::time::timeout(CALL_TIMEOUT, replies.next()).await.unwrap();
     assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
     assert_eq!(replies.next().await, None);
 }
 
-async fn the_largest_message_comes_whole(open: Open) {
+async fn largest_message_arrives_intact(open: Open) {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
     let body: Bytes = (0..MESSAGE_BYTES_MAX).map(|at| (at % 251) as u8).collect();
     let requests = Box::pin(stream::iter([body.clone(), body.clone()]));
     let replies = open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
-    let replies: Vec<_> = tokio::time::timeout(SOON, replies.collect()).await.unwrap();
+    let replies: Vec<_> = tokio::time::timeout(CALL_TIMEOUT, replies.collect()).await.unwrap();
     let bytes = (2 * MESSAGE_BYTES_MAX).to_string();
     assert!(replies == [Ok(body.clone()), Ok(body), Ok(bytes.into())]);
 }
@@ -125,7 +125,7 @@ async fn a_callee_that_stops_ends_the_replies_properly(open: Open) {
     assert!(tokio::time::timeout(Duration::from_millis(200), replies.next()).await.is_err());
     two.peers.close();
     two.echo.reads.send_replace(true);
-    let replies: Vec<_> = tokio::time::timeout(SOON, replies.collect()).await.unwrap();
+    let replies: Vec<_> = tokio::time::timeout(CALL_TIMEOUT, replies.collect()).await.unwrap();
     assert_eq!(replies, [Ok("0".into())]);
 }
 
@@ -159,7 +159,7 @@ async fn a_snapshot_of_64_mib_is_never_in_memory_as_a_whole() {
     });
     let mut replies =
         one.peers.stream(&two.member(), StreamMethod::Snapshot, Box::pin(requests)).await.unwrap();
-    let reply = tokio::time::timeout(SOON * 3, replies.next()).await.unwrap();
+    let reply = tokio::time::timeout(CALL_TIMEOUT * 3, replies.next()).await.unwrap();
     assert_eq!(reply, Some(Ok(Bytes::from((64 * CHUNK).to_string()))));
     assert_eq!(two.echo.ended().await, (64 << 20, Ok(())));
 }
@@ -185,7 +185,7 @@ async fn unread_stream_applies_backpressure_without_blocking_calls() {
     assert!((1 << 20..=24 << 20).contains(&before), "{before} bytes were produced");
 
     for _ in 0..20 {
-        let reply = one.peers.call(&two.member(), Method::PreVote, "x".into(), SOON).await;
+        let reply = one.peers.call(&two.member(), Method::PreVote, "x".into(), CALL_TIMEOUT).await;
         assert_eq!(reply, Ok("x".into()));
     }
     two.echo.reads.send_replace(true);

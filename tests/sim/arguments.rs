@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::jobs::{Life, What};
+use crate::jobs::{RunSpec, RunTarget};
 
 pub(crate) const HELP: &str = "\
 usage: sim [NAME...]                        the quick suite, or its tests whose names contain NAME
@@ -26,12 +26,12 @@ pub(crate) enum Task {
     Seeds(Range<u64>),
     Mutants,
     /// Executes a single run in this process.
-    One(Life),
+    One(RunSpec),
 }
 
 /// The parsed command line.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub(crate) struct Arguments {
     pub(crate) task: Task,
     pub(crate) seeds: Option<Range<u64>>,
     pub(crate) duration: Option<Duration>,
@@ -40,7 +40,7 @@ pub(crate) struct Request {
     pub(crate) trace: Option<PathBuf>,
 }
 
-impl Request {
+impl Arguments {
     /// Parses the arguments. The options that `cargo test -- …` passes to every test binary are
     /// accepted, and most of them are ignored.
     pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self, String> {
@@ -68,8 +68,8 @@ impl Request {
                 "--mutants" => mutants = true,
                 "--mutant" => mutant = Some(value()?),
                 "--trace" => request.trace = Some(value()?.into()),
-                "--one" => one = Some((What::parse(&value()?), false)),
-                "--replay" => one = Some((What::parse(&value()?), true)),
+                "--one" => one = Some((RunTarget::parse(&value()?), false)),
+                "--replay" => one = Some((RunTarget::parse(&value()?), true)),
                 "--format" | "--color" | "-Z" => drop(value()?),
                 flag if flag.starts_with('-') => {
                     let known = ["--nocapture", "--no-capture", "--show-output", "--quiet", "-q"];
@@ -82,9 +82,9 @@ impl Request {
         }
         request.task = match (request.task, one, mutants, &request.seeds) {
             (task @ (Task::Help | Task::List), ..) => task,
-            (_, Some((what, echo)), ..) => {
+            (_, Some((target, echo)), ..) => {
                 let seconds = request.duration;
-                Task::One(Life { what, duration: seconds, mutant, echo })
+                Task::One(RunSpec { target, duration: seconds, mutant, echo })
             }
             (_, None, true, _) => Task::Mutants,
             (_, None, false, Some(seeds)) => Task::Seeds(seeds.clone()),

@@ -23,7 +23,7 @@ use k3s_server::types::LogId;
 use k3s_server::wal::format::{BLOCK, SlotHeader, decode_frame};
 use k3s_server::wal::{LogRecord, inspect};
 
-use crate::log_model::{Held, LogModel, rank};
+use crate::log_model::{EntrySummary, LogModel, rank};
 
 /// A callback that receives the records of each frame that has become durable, and the resulting
 /// log. The card is locked during the call, so the callback must not access the card.
@@ -37,7 +37,7 @@ pub(crate) struct Card {
     speed: Arc<Mutex<Speed>>,
     on_durable: OnDurable,
     /// The number of restarts of the disk. A restart invalidates all earlier mounts.
-    life: Arc<Mutex<u64>>,
+    generation: Arc<Mutex<u64>>,
 }
 
 #[derive(Default)]
@@ -86,9 +86,9 @@ impl Card {
                 stalled_until: tokio::time::Instant::now(),
             })),
             on_durable,
-            life: Arc::default(),
+            generation: Arc::default(),
         };
-        card.arm();
+        card.reset_mounts();
         card
     }
 
@@ -103,8 +103,8 @@ impl Card {
     }
 
     /// Calls `inspect` with the part of the log that is currently durable.
-    pub(crate) fn durable<T>(&self, look: impl FnOnce(&LogModel) -> T) -> T {
-        look(&lock(&self.log).durable)
+    pub(crate) fn durable<T>(&self, inspect: impl FnOnce(&LogModel) -> T) -> T {
+        inspect(&lock(&self.log).durable)
     }
 
     /// Sets the average duration of an fsync.
@@ -123,7 +123,7 @@ impl Card {
     pub(crate) fn power_cut_losing_everything(&self) {
         self.disk.power_cut(|_| Fate::LOST);
         lock(&self.speed).stalled_until = tokio::time::Instant::now();
-        self.arm();
+        self.reset_mounts();
     }
 
     /// Cuts and restores the power. Each write that no fsync has covered is lost, kept or torn at
@@ -131,13 +131,13 @@ impl Card {
     pub(crate) fn power_cut(&self, random_fate: Random) {
         self.disk.power_cut(random(random_fate));
         lock(&self.speed).stalled_until = tokio::time::Instant::now();
-        self.arm();
+        self.reset_mounts();
     }
 
     /// Simulates the death of the process. The kernel keeps running, so unsynced writes survive.
     pub(crate) fn kill(&self) {
         self.disk.restart();
-        self.arm();
+        self.reset_mounts();
     }
 
     /// Determines which of the unsynced frames have survived a crash. Returns an error if the log
@@ -146,10 +146,10 @@ impl Card {
         let found = read_log(&self.disk, wal)?;
         let mut log = lock(&self.log);
         let mut expected = log.durable.clone();
-        let mut settled = agrees(&expected, &found).then(|| expected.clone());
+        let mut settled = logs_match(&expected, &found).then(|| expected.clone());
         for frame in &log.written {
             frame.records.iter().for_each(|record| expected.apply(record));
-            if agrees(&expected, &found) {
+            if logs_match(&expected, &found) {
                 settled = Some(expected.clone());
             }
         }
@@ -174,7 +174,7 @@ impl Card {
     }
 
     /// Flips a random bit of the log. Returns false if there is no log yet.
-    pub(crate) fn rot(&self, wal: &Path, random: &mut Random) -> bool {
+    pub(crate) fn flip_bit(&self, wal: &Path, random: &mut Random) -> bool {
         let slots = self.disk.list(wal).unwrap_or_default();
         if slots.is_empty() {
             return false;
@@ -193,11 +193,12 @@ impl Card {
     /// Checks the log after a bit flip. Returns `Ok(false)` if reading the log reports the damage,
     /// and `Ok(true)` if the log is usable because at most its last frame is missing. Returns an
     /// error if more than that was lost silently.
-    pub(crate) fn settle_rotten(&self, wal: &Path) -> Result<bool, String> {
+    pub(crate) fn check_after_bit_flip(&self, wal: &Path) -> Result<bool, String> {
         let Ok(found) = read_log(&self.disk, wal) else { return Ok(false) };
         let mut log = lock(&self.log);
         let first = log.durable.purged.max(found.purged).map_or(0, |purged| purged.index.get() + 1);
-        let is_missing = |(index, held): &(&u64, &Held)| found.entries.get(index) != Some(held);
+        let is_missing =
+            |(index, held): &(&u64, &EntrySummary)| found.entries.get(index) != Some(held);
         let missing = log.durable.entries.range(first..).find(is_missing).map(|(index, _)| *index);
         let last_frame = log.last_frame.unwrap_or(u64::MAX);
         if missing.is_some_and(|missing| missing < last_frame) {
@@ -221,7 +222,7 @@ impl Card {
     /// Overwrites the card with an older image.
     pub(crate) fn put_back(&self, image: &FaultDisk) {
         self.disk.put_back(image);
-        self.arm();
+        self.reset_mounts();
     }
 
     /// Resets the model to the log that is on the disk. Call this after restoring an image or after
@@ -249,12 +250,12 @@ impl Card {
 
     /// Mounts the card for a process that starts now.
     pub(crate) fn mount(&self) -> Mounted {
-        Mounted { card: self.clone(), life: *lock(&self.life) }
+        Mounted { card: self.clone(), generation: *lock(&self.generation) }
     }
 
     /// Invalidates all mounts and installs the fsync latency again, after a restart of the disk.
-    fn arm(&self) {
-        *lock(&self.life) += 1;
+    fn reset_mounts(&self) {
+        *lock(&self.generation) += 1;
         let speed = Arc::clone(&self.speed);
         let delay: SyncDelay = Arc::new(move |_| {
             let until = lock(&speed).next();
@@ -320,7 +321,7 @@ impl Speed {
     }
 }
 
-fn agrees(expected: &LogModel, found: &LogModel) -> bool {
+fn logs_match(expected: &LogModel, found: &LogModel) -> bool {
     // The logs may disagree about purged entries, because the state holds the snapshot that covers
     // them.
     let first = expected.purged.max(found.purged).map_or(0, |purged| purged.index.get() + 1);
@@ -350,12 +351,12 @@ fn read_log(disk: &FaultDisk, wal: &Path) -> Result<LogModel, String> {
 #[derive(Clone)]
 pub(crate) struct Mounted {
     card: Card,
-    life: u64,
+    generation: u64,
 }
 
 impl Mounted {
     fn disk(&self) -> io::Result<&FaultDisk> {
-        if *lock(&self.card.life) == self.life {
+        if *lock(&self.card.generation) == self.generation {
             Ok(&self.card.disk)
         } else {
             Err(io::Error::other("this process has crashed"))

@@ -12,12 +12,12 @@ use k3s_server::testkit::Random;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
-use crate::history::{Contents, History, Saw};
-use crate::machine::Live;
+use crate::history::{CallResult, Contents, History};
+use crate::machine::NodeHandle;
 use crate::world::{World, trace};
 
 /// The timeout of a client request. etcd's request timeout is of the same order.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 const KEYS: u64 = 8;
 
@@ -56,7 +56,7 @@ impl Client {
         }
     }
 
-    async fn call(&mut self, live: &Live, number: u64, known: &mut Contents) {
+    async fn call(&mut self, live: &NodeHandle, number: u64, known: &mut Contents) {
         let key = key(self.random.below(KEYS) | u64::from(self.renews));
         let tag = Bytes::from(format!("c{}-{number}", self.number));
         let choice = self.random.below(100);
@@ -68,107 +68,125 @@ impl Client {
             _ => (None, None),
         };
         let began = self.history.begin(tag.clone());
-        let saw = tokio::select! {
+        let result = tokio::select! {
             biased;
-            () = live.gone() => Saw::Unknown,
-            saw = ask(live, command, key, expected) => saw,
+            () = live.gone() => CallResult::Unknown,
+            result = send_request(live, command, key, expected) => result,
         };
         trace!(
             self.world,
-            "client {} at {} {:?}: {saw:?}",
+            "client {} at {} {:?}: {result:?}",
             self.number,
             live.node.status().node,
             tag
         );
-        if let Saw::Read { contents, .. } = &saw {
+        if let CallResult::Read { contents, .. } = &result {
             known.clone_from(contents);
         }
-        if let Err(what) = self.history.end(began, saw) {
-            self.world.violation(|| what);
+        if let Err(message) = self.history.end(began, result) {
+            self.world.violation(|| message);
         }
     }
 }
 
 /// Writes the unique value `tag` to an ordinary key, records the call and returns its result.
-pub(crate) async fn write_once(live: &Live, history: &History, tag: Bytes) -> Result<Saw, String> {
+pub(crate) async fn write_once(
+    live: &NodeHandle,
+    history: &History,
+    tag: Bytes,
+) -> Result<CallResult, String> {
     write_one(live, history, key(0), tag).await
 }
 
 /// Writes the unique value `tag` to a Kubernetes lease, records the call and returns its result.
 /// The write may linger.
-pub(crate) async fn renew_once(live: &Live, history: &History, tag: Bytes) -> Result<Saw, String> {
+pub(crate) async fn renew_once(
+    live: &NodeHandle,
+    history: &History,
+    tag: Bytes,
+) -> Result<CallResult, String> {
     write_one(live, history, key(1), tag).await
 }
 
-async fn write_one(live: &Live, history: &History, key: Bytes, tag: Bytes) -> Result<Saw, String> {
+async fn write_one(
+    live: &NodeHandle,
+    history: &History,
+    key: Bytes,
+    tag: Bytes,
+) -> Result<CallResult, String> {
     let began = history.begin(Some(tag.clone()));
-    let saw = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = live.gone() => Saw::Unknown,
-        saw = ask(live, Some(put(&key, &tag)), key.clone(), None) => saw,
+        () = live.gone() => CallResult::Unknown,
+        result = send_request(live, Some(put(&key, &tag)), key.clone(), None) => result,
     };
-    history.end(began, saw.clone())?;
-    Ok(saw)
+    history.end(began, result.clone())?;
+    Ok(result)
 }
 
 /// Reads all keys, records the call and returns its result.
-pub(crate) async fn read_once(live: &Live, history: &History) -> Result<Saw, String> {
+pub(crate) async fn read_once(live: &NodeHandle, history: &History) -> Result<CallResult, String> {
     let began = history.begin(None);
-    let saw = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = live.gone() => Saw::Unknown,
-        saw = read(live, Instant::now() + PATIENCE) => saw,
+        () = live.gone() => CallResult::Unknown,
+        result = read(live, Instant::now() + REQUEST_TIMEOUT) => result,
     };
-    history.end(began, saw.clone())?;
-    Ok(saw)
+    history.end(began, result.clone())?;
+    Ok(result)
 }
 
-async fn ask(live: &Live, command: Option<Command>, key: Bytes, expected: Option<Bytes>) -> Saw {
-    let deadline = Instant::now() + PATIENCE;
+async fn send_request(
+    live: &NodeHandle,
+    command: Option<Command>,
+    key: Bytes,
+    expected: Option<Bytes>,
+) -> CallResult {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let Some(command) = command else { return read(live, deadline).await };
     let swaps = matches!(command, Command::Txn(_));
     match live.node.propose(command, deadline.into_std()).await {
         Ok(outcome) => {
             let revision = outcome.revision.get();
             match outcome.reply {
-                Ok(Reply::Put(_)) => Saw::Wrote { revision },
+                Ok(Reply::Put(_)) => CallResult::Wrote { revision },
                 Ok(Reply::DeleteRange(reply)) if reply.deleted != 0 => {
-                    Saw::Deleted { key, revision }
+                    CallResult::Deleted { key, revision }
                 }
-                Ok(Reply::DeleteRange(_)) => Saw::Found { key, value: None, revision },
+                Ok(Reply::DeleteRange(_)) => CallResult::Found { key, value: None, revision },
                 Ok(Reply::Txn(reply)) if reply.succeeded => {
-                    Saw::Swapped { key, expected, revision }
+                    CallResult::Swapped { key, expected, revision }
                 }
-                Ok(Reply::Txn(_)) if swaps => Saw::Differed { key, expected, revision },
+                Ok(Reply::Txn(_)) if swaps => CallResult::Differed { key, expected, revision },
                 // The state machine rejected the command, so nothing was changed.
-                Err(_) => Saw::Refused,
+                Err(_) => CallResult::Refused,
                 Ok(other) => unreachable!("unexpected response to a client request: {other:?}"),
             }
         }
-        Err(ProposeError::NoLeader | ProposeError::TooManyRequests) => Saw::Refused,
+        Err(ProposeError::NoLeader | ProposeError::TooManyRequests) => CallResult::Refused,
         Err(ProposeError::TimedOut | ProposeError::LeaderChanged | ProposeError::Stopped) => {
-            Saw::Unknown
+            CallResult::Unknown
         }
     }
 }
 
-async fn read(live: &Live, deadline: Instant) -> Saw {
+async fn read(live: &NodeHandle, deadline: Instant) -> CallResult {
     let Ok(_barrier) = live.node.read_barrier(deadline.into_std()).await else {
-        return Saw::Refused;
+        return CallResult::Refused;
     };
     let request = pb::RangeRequest {
         key: Bytes::from_static(b"/registry/"),
         range_end: Bytes::from_static(b"/registry0"),
         ..Default::default()
     };
-    let Ok(view) = live.node.store().read() else { return Saw::Refused };
+    let Ok(view) = live.node.store().read() else { return CallResult::Refused };
     let revision = view.revision().get();
     match apply::range(&view, &request) {
         Ok(Ok(response)) => {
             let contents = response.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
-            Saw::Read { contents, revision }
+            CallResult::Read { contents, revision }
         }
-        Ok(Err(_)) | Err(_) => Saw::Refused,
+        Ok(Err(_)) | Err(_) => CallResult::Refused,
     }
 }
 

@@ -11,22 +11,22 @@ use k3s_server::testkit::Random;
 use k3s_server::types::{LogId, NodeId};
 use tokio::time::{Instant, sleep};
 
-use crate::machine::{Live, Machine, Surroundings};
+use crate::machine::{Machine, NodeHandle, Simulation};
+use crate::message_checker::MessageChecker;
 use crate::network::Network;
 use crate::oracle::Oracle;
-use crate::promises::Promises;
 use crate::world::{World, trace};
 
 /// The interval at which a waiting task checks its condition.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The timeout of one membership change.
-const CHANGE: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The set of simulated machines. Clones refer to the same set.
 #[derive(Clone)]
 pub(crate) struct Cluster {
-    pub(crate) around: Surroundings,
+    pub(crate) sim: Simulation,
     machines: Arc<Mutex<Machines>>,
     typical_sync: Duration,
 }
@@ -45,10 +45,10 @@ impl Cluster {
         typical_sync: Duration,
     ) -> Self {
         let oracle = Oracle::new(world.clone());
-        let promises = Promises::new(oracle.clone());
-        let network = Network::new(world.clone(), promises);
-        let around = Surroundings { world, network, oracle, raft };
-        Self { around, machines: Arc::default(), typical_sync }
+        let message_checker = MessageChecker::new(oracle.clone());
+        let network = Network::new(world.clone(), message_checker);
+        let sim = Simulation { world, network, oracle, raft };
+        Self { sim, machines: Arc::default(), typical_sync }
     }
 
     /// Adds a machine that is switched off and has an empty card. The first machine bootstraps the
@@ -57,7 +57,7 @@ impl Cluster {
         let mut machines = self.lock();
         machines.next_id += 1;
         let id = NodeId::new(machines.next_id);
-        let machine = Machine::new(&self.around, id, machines.next_id == 1, self.typical_sync);
+        let machine = Machine::new(&self.sim, id, machines.next_id == 1, self.typical_sync);
         machines.by_id.insert(id.get(), machine.clone());
         machine
     }
@@ -90,12 +90,12 @@ impl Cluster {
 
     /// Excludes a machine from the cluster's list without stopping it. The machine can still be
     /// started.
-    pub(crate) fn put_away(&self, machine: &Machine) -> Machine {
+    pub(crate) fn exclude(&self, machine: &Machine) -> Machine {
         self.lock().by_id.remove(&machine.id.get());
         machine.clone()
     }
 
-    /// Adds a machine that [`Cluster::put_away`] has excluded to the list again.
+    /// Adds a machine that [`Cluster::exclude`] has excluded to the list again.
     pub(crate) fn put_back(&self, machine: &Machine) {
         self.lock().by_id.insert(machine.id.get(), machine.clone());
     }
@@ -131,8 +131,8 @@ impl Cluster {
     }
 
     /// Returns a random running node.
-    pub(crate) fn any_live(&self, random: &mut Random) -> Option<Live> {
-        let live: Vec<Live> = self.machines().iter().filter_map(Machine::live).collect();
+    pub(crate) fn any_live(&self, random: &mut Random) -> Option<NodeHandle> {
+        let live: Vec<NodeHandle> = self.machines().iter().filter_map(Machine::live).collect();
         (!live.is_empty()).then(|| live[random.index(live.len())].clone())
     }
 
@@ -142,7 +142,7 @@ impl Cluster {
     }
 
     /// Returns the running leader with the highest term.
-    pub(crate) fn leader(&self) -> Option<Live> {
+    pub(crate) fn leader(&self) -> Option<NodeHandle> {
         let machines = self.machines();
         let leading = machines.iter().filter_map(Machine::live).filter_map(|live| {
             let status = live.node.status();
@@ -152,16 +152,20 @@ impl Cluster {
     }
 
     /// Polls `check` until it returns a value. Returns `None` after `timeout` or after a violation.
-    pub(crate) async fn wait<T>(&self, most: Duration, look: impl Fn() -> Option<T>) -> Option<T> {
-        let deadline = Instant::now() + most;
+    pub(crate) async fn wait<T>(
+        &self,
+        timeout: Duration,
+        check: impl Fn() -> Option<T>,
+    ) -> Option<T> {
+        let deadline = Instant::now() + timeout;
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return Some(found);
             }
-            if deadline <= Instant::now() || self.around.world.is_violated() {
+            if deadline <= Instant::now() || self.sim.world.is_violated() {
                 return None;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -173,7 +177,7 @@ impl Cluster {
             let machine = self.add_machine();
             machine.start();
             if !self.admit(&machine, Duration::from_secs(60)).await {
-                self.around
+                self.sim
                     .world
                     .violation(|| format!("node {} did not become a voter in 60 s", machine.id));
                 return false;
@@ -184,16 +188,16 @@ impl Cluster {
 
     /// Adds a machine as a learner and promotes it when it has caught up. Retries as an operator
     /// would, and returns false after `timeout`.
-    pub(crate) async fn admit(&self, machine: &Machine, most: Duration) -> bool {
-        let deadline = Instant::now() + most;
-        while Instant::now() < deadline && !self.around.world.is_violated() {
+    pub(crate) async fn admit(&self, machine: &Machine, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline && !self.sim.world.is_violated() {
             if let Some(contacts) = self.contacts() {
-                machine.tell(contacts);
+                machine.set_contacts(contacts);
             }
             if let Some(leader) = self.leader() {
                 let status = leader.node.status();
                 let known = status.members.iter().find(|member| member.id == machine.id);
-                let by = (Instant::now() + CHANGE).into_std();
+                let by = (Instant::now() + CHANGE_TIMEOUT).into_std();
                 let done = match known {
                     Some(member) if !member.learner => return true,
                     Some(_) => leader.node.promote(machine.id, by).await,
@@ -201,31 +205,31 @@ impl Cluster {
                 };
                 self.note("admit", machine.id, &done);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         false
     }
 
     /// Removes a member, with retries. Returns false after `timeout`.
-    pub(crate) async fn remove(&self, id: NodeId, most: Duration) -> bool {
-        let deadline = Instant::now() + most;
-        while Instant::now() < deadline && !self.around.world.is_violated() {
+    pub(crate) async fn remove(&self, id: NodeId, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline && !self.sim.world.is_violated() {
             if let Some(leader) = self.leader() {
                 let status = leader.node.status();
                 if status.members.iter().all(|member| member.id != id) {
                     return true;
                 }
-                let by = (Instant::now() + CHANGE).into_std();
+                let by = (Instant::now() + CHANGE_TIMEOUT).into_std();
                 let done = leader.node.remove_member(id, by).await;
                 self.note("remove", id, &done);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         false
     }
 
-    fn note(&self, what: &str, id: NodeId, done: &Result<(), ChangeError>) {
-        trace!(self.around.world, "{what} {id}: {done:?}");
+    fn note(&self, action: &str, id: NodeId, done: &Result<(), ChangeError>) {
+        trace!(self.sim.world, "{action} {id}: {done:?}");
     }
 
     /// Passes the state hash of every running node to the oracle.
@@ -235,7 +239,7 @@ impl Cluster {
             if let Ok(view) = live.node.store().read()
                 && let (Some(applied), Ok(hash)) = (view.applied(), view.state_hash())
             {
-                self.around.oracle.state(machine.id, applied, hash);
+                self.sim.oracle.state(machine.id, applied, hash);
             }
         }
     }

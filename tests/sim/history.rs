@@ -23,7 +23,7 @@ pub(crate) type Contents = BTreeMap<Bytes, Bytes>;
 
 /// A client call that has started.
 #[derive(Clone, Debug)]
-pub(crate) struct Began {
+pub(crate) struct CallStart {
     /// The highest revision that any client had received when the call started.
     floor: i64,
     /// The unique value that the call writes, or `None` for deletes and reads.
@@ -32,7 +32,7 @@ pub(crate) struct Began {
 
 /// The result of a client call.
 #[derive(Clone, Debug)]
-pub(crate) enum Saw {
+pub(crate) enum CallResult {
     /// The value was written at this revision.
     Wrote { revision: i64 },
     /// The key was deleted at this revision.
@@ -51,7 +51,7 @@ pub(crate) enum Saw {
     Unknown,
 }
 
-impl Saw {
+impl CallResult {
     fn revision(&self) -> Option<i64> {
         match self {
             Self::Wrote { revision, .. }
@@ -76,8 +76,8 @@ pub(crate) struct History(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     /// The highest revision in any response.
-    told: i64,
-    calls: Vec<(Began, Saw)>,
+    highest_revision: i64,
+    calls: Vec<(CallStart, CallResult)>,
     counts: Counts,
 }
 
@@ -92,36 +92,36 @@ pub(crate) struct Counts {
 
 impl History {
     /// Records the start of a call that writes `tag`, if any.
-    pub(crate) fn begin(&self, tag: Option<Bytes>) -> Began {
-        Began { floor: self.lock().told, tag }
+    pub(crate) fn begin(&self, tag: Option<Bytes>) -> CallStart {
+        CallStart { floor: self.lock().highest_revision, tag }
     }
 
     /// Records the result of a call. Returns an error if its revision violates real-time order.
-    pub(crate) fn end(&self, began: Began, saw: Saw) -> Result<(), String> {
+    pub(crate) fn end(&self, began: CallStart, result: CallResult) -> Result<(), String> {
         let mut state = self.lock();
-        match &saw {
-            saw if saw.changed() => state.counts.writes += 1,
-            Saw::Refused => state.counts.refused += 1,
-            Saw::Unknown => state.counts.unknown += 1,
-            Saw::Wrote { .. }
-            | Saw::Deleted { .. }
-            | Saw::Found { .. }
-            | Saw::Swapped { .. }
-            | Saw::Differed { .. }
-            | Saw::Read { .. } => state.counts.reads += 1,
+        match &result {
+            result if result.changed() => state.counts.writes += 1,
+            CallResult::Refused => state.counts.refused += 1,
+            CallResult::Unknown => state.counts.unknown += 1,
+            CallResult::Wrote { .. }
+            | CallResult::Deleted { .. }
+            | CallResult::Found { .. }
+            | CallResult::Swapped { .. }
+            | CallResult::Differed { .. }
+            | CallResult::Read { .. } => state.counts.reads += 1,
         }
         let floor = began.floor;
-        if let Some(revision) = saw.revision() {
-            let stale = if saw.changed() { revision <= floor } else { revision < floor };
+        if let Some(revision) = result.revision() {
+            let stale = if result.changed() { revision <= floor } else { revision < floor };
             if stale {
                 return Err(format!(
-                    "real-time order: the result {saw:?} is stale, because revision {floor} was \
+                    "real-time order: the result {result:?} is stale, because revision {floor} was \
                      acknowledged before the call began"
                 ));
             }
-            state.told = state.told.max(revision);
+            state.highest_revision = state.highest_revision.max(revision);
         }
-        state.calls.push((began, saw));
+        state.calls.push((began, result));
         Ok(())
     }
 
@@ -135,29 +135,29 @@ impl History {
         revisions: &BTreeMap<i64, Arc<RevisionEvents>>,
     ) -> Result<(), String> {
         let mut state = self.lock();
-        let places = places(revisions)?;
-        for (began, saw) in &state.calls {
-            check_place(began, saw, &places, revisions)?;
+        let write_revisions = write_revisions(revisions)?;
+        for (began, result) in &state.calls {
+            check_write_revision(began, result, &write_revisions, revisions)?;
         }
         // A successful swap compared the state before its own revision.
-        state.calls.sort_by_key(|(_, saw)| {
-            if let Saw::Swapped { revision, .. } = saw {
+        state.calls.sort_by_key(|(_, result)| {
+            if let CallResult::Swapped { revision, .. } = result {
                 (revision - 1, 1)
             } else {
-                (saw.revision().unwrap_or(i64::MAX), 0)
+                (result.revision().unwrap_or(i64::MAX), 0)
             }
         });
         let mut contents = Contents::new();
         let mut ahead = revisions.range(..).peekable();
-        for (_, saw) in &state.calls {
-            let Some(mut revision) = saw.revision() else { continue };
-            if matches!(saw, Saw::Swapped { .. }) {
+        for (_, result) in &state.calls {
+            let Some(mut revision) = result.revision() else { continue };
+            if matches!(result, CallResult::Swapped { .. }) {
                 revision -= 1;
             }
             while let Some((_, events)) = ahead.next_if(|(at, _)| **at <= revision) {
                 replay(&mut contents, events);
             }
-            check_contents(saw, &contents)?;
+            check_contents(result, &contents)?;
         }
         Ok(())
     }
@@ -181,8 +181,10 @@ fn replay(contents: &mut Contents, events: &RevisionEvents) {
 }
 
 /// Returns the revision at which each value was written, or an error if a value was written twice.
-fn places(revisions: &BTreeMap<i64, Arc<RevisionEvents>>) -> Result<HashMap<Bytes, i64>, String> {
-    let mut places = HashMap::new();
+fn write_revisions(
+    revisions: &BTreeMap<i64, Arc<RevisionEvents>>,
+) -> Result<HashMap<Bytes, i64>, String> {
+    let mut write_revisions = HashMap::new();
     for (revision, events) in revisions {
         for kv in events
             .events
@@ -190,7 +192,7 @@ fn places(revisions: &BTreeMap<i64, Arc<RevisionEvents>>) -> Result<HashMap<Byte
             .filter(|event| event.r#type != DELETE)
             .filter_map(|e| e.kv.as_ref())
         {
-            if let Some(before) = places.insert(kv.value.clone(), *revision) {
+            if let Some(before) = write_revisions.insert(kv.value.clone(), *revision) {
                 return Err(format!(
                     "{:?} was written twice: at {before} and at {revision}",
                     kv.value
@@ -198,52 +200,68 @@ fn places(revisions: &BTreeMap<i64, Arc<RevisionEvents>>) -> Result<HashMap<Byte
             }
         }
     }
-    Ok(places)
+    Ok(write_revisions)
 }
 
-fn check_place(
-    began: &Began,
-    saw: &Saw,
-    places: &HashMap<Bytes, i64>,
+fn check_write_revision(
+    began: &CallStart,
+    result: &CallResult,
+    write_revisions: &HashMap<Bytes, i64>,
     revisions: &BTreeMap<i64, Arc<RevisionEvents>>,
 ) -> Result<(), String> {
-    let place = began.tag.as_ref().and_then(|tag| places.get(tag)).copied();
-    match saw {
-        Saw::Wrote { revision, .. } | Saw::Swapped { revision, .. } if place != Some(*revision) => {
-            Err(format!("lost write: the write of {:?} returned {saw:?}, but was applied at {place:?}", began.tag))
+    let written_at = began.tag.as_ref().and_then(|tag| write_revisions.get(tag)).copied();
+    match result {
+        CallResult::Wrote { revision, .. } | CallResult::Swapped { revision, .. }
+            if written_at != Some(*revision) =>
+        {
+            Err(format!(
+                "lost write: the write of {:?} returned {result:?}, but was applied at \
+                 {written_at:?}",
+                began.tag
+            ))
         }
-        Saw::Deleted { key, revision } => {
+        CallResult::Deleted { key, revision } => {
             let deleted = revisions.get(revision).is_some_and(|events| {
                 events.events.iter().any(|event| {
                     event.r#type == DELETE && event.kv.as_ref().is_some_and(|kv| kv.key == *key)
                 })
             });
-            if deleted { Ok(()) } else { Err(format!("lost delete: {saw:?}")) }
+            if deleted { Ok(()) } else { Err(format!("lost delete: {result:?}")) }
         }
-        Saw::Differed { .. } | Saw::Refused if place.is_some() => {
-            Err(format!("the write of {:?} returned {saw:?}, but was applied at {place:?}", began.tag))
-        }
-        Saw::Unknown if place.is_some_and(|place| place <= began.floor) => Err(format!(
-            "{:?} was written at {place:?}, although the call began after revision {}",
-            began.tag, began.floor
+        CallResult::Differed { .. } | CallResult::Refused if written_at.is_some() => Err(format!(
+            "the write of {:?} returned {result:?}, but was applied at {written_at:?}",
+            began.tag
         )),
-        Saw::Wrote { .. }
-        | Saw::Swapped { .. }
-        | Saw::Differed { .. }
-        | Saw::Refused
-        | Saw::Unknown
-        | Saw::Found { .. }
-        | Saw::Read { .. } => Ok(()),
+        CallResult::Unknown if written_at.is_some_and(|written_at| written_at <= began.floor) => {
+            Err(format!(
+                "{:?} was written at {written_at:?}, although the call began after revision {}",
+                began.tag, began.floor
+            ))
+        }
+        CallResult::Wrote { .. }
+        | CallResult::Swapped { .. }
+        | CallResult::Differed { .. }
+        | CallResult::Refused
+        | CallResult::Unknown
+        | CallResult::Found { .. }
+        | CallResult::Read { .. } => Ok(()),
     }
 }
 
-fn check_contents(saw: &Saw, contents: &Contents) -> Result<(), String> {
-    let wrong = match saw {
-        Saw::Read { contents: found, .. } => found != contents,
-        Saw::Found { key, value, .. } => contents.get(key) != value.as_ref(),
-        Saw::Swapped { key, expected, .. } => contents.get(key) != expected.as_ref(),
-        Saw::Differed { key, expected, .. } => contents.get(key) == expected.as_ref(),
-        Saw::Wrote { .. } | Saw::Deleted { .. } | Saw::Refused | Saw::Unknown => false,
+fn check_contents(result: &CallResult, contents: &Contents) -> Result<(), String> {
+    let wrong = match result {
+        CallResult::Read { contents: found, .. } => found != contents,
+        CallResult::Found { key, value, .. } => contents.get(key) != value.as_ref(),
+        CallResult::Swapped { key, expected, .. } => contents.get(key) != expected.as_ref(),
+        CallResult::Differed { key, expected, .. } => contents.get(key) == expected.as_ref(),
+        CallResult::Wrote { .. }
+        | CallResult::Deleted { .. }
+        | CallResult::Refused
+        | CallResult::Unknown => false,
     };
-    if wrong { Err(format!("a call returned {saw:?}, but replaying the events gives {contents:?}")) } else { Ok(()) }
+    if wrong {
+        Err(format!("a call returned {result:?}, but replaying the events gives {contents:?}"))
+    } else {
+        Ok(())
+    }
 }

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::mutants;
-use crate::run::{self, Report, Watch};
+use crate::run::{self, Report, TraceOptions};
 use crate::scenarios;
 
 /// The default simulated time during which faults are injected.
@@ -14,18 +14,18 @@ pub(crate) const DURATION: Duration = Duration::from_secs(120);
 
 /// The subject of a run: a random seed or a named scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum RunTarget {
     Seed(u64),
     Scenario(String),
 }
 
-impl What {
+impl RunTarget {
     pub(crate) fn parse(text: &str) -> Self {
         text.parse().map_or_else(|_| Self::Scenario(text.to_owned()), Self::Seed)
     }
 }
 
-impl std::fmt::Display for What {
+impl std::fmt::Display for RunTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Seed(seed) => write!(f, "{seed}"),
@@ -36,21 +36,21 @@ impl std::fmt::Display for What {
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
-pub(crate) struct Life {
-    pub(crate) what: What,
+pub(crate) struct RunSpec {
+    pub(crate) target: RunTarget,
     pub(crate) duration: Option<Duration>,
     pub(crate) mutant: Option<String>,
     /// Whether the trace is printed to stderr.
     pub(crate) echo: bool,
 }
 
-impl Life {
-    pub(crate) const fn new(what: What, duration: Option<Duration>) -> Self {
-        Self { what, duration, mutant: None, echo: false }
+impl RunSpec {
+    pub(crate) const fn new(target: RunTarget, duration: Option<Duration>) -> Self {
+        Self { target, duration, mutant: None, echo: false }
     }
 
     fn arguments(&self, verb: &str) -> Vec<String> {
-        let mut arguments = vec![verb.to_owned(), self.what.to_string()];
+        let mut arguments = vec![verb.to_owned(), self.target.to_string()];
         if let Some(duration) = self.duration {
             arguments.extend(["--seconds".to_owned(), duration.as_secs().to_string()]);
         }
@@ -73,13 +73,13 @@ impl Life {
 
 /// The result of a run in a child process.
 #[derive(Clone, Debug)]
-pub(crate) struct Ended {
-    pub(crate) life: Life,
+pub(crate) struct RunResult {
+    pub(crate) spec: RunSpec,
     pub(crate) passed: bool,
     pub(crate) output: String,
 }
 
-impl Ended {
+impl RunResult {
     /// Returns the number that follows `name` in the run's summary line.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         let (_, rest) = self.output.split_once(&format!("{name} "))?;
@@ -94,25 +94,30 @@ impl Ended {
 
     /// Returns the violation that the run reported, or its whole output if it reported none.
     pub(crate) fn violation(&self) -> &str {
-        self.output.split_once("violation: ").map_or(self.output.as_str(), |(_, what)| what).trim()
+        self.output
+            .split_once("violation: ")
+            .map_or(self.output.as_str(), |(_, message)| message)
+            .trim()
     }
 }
 
 /// Executes a run in this process, prints its summary, and writes its trace to `trace` if given.
-pub(crate) fn here(life: &Life, trace: Option<&Path>) -> ExitCode {
-    if let Some(mutant) = &life.mutant
-        && let Err(what) = mutants::plant(mutant)
+pub(crate) fn run_in_process(spec: &RunSpec, trace: Option<&Path>) -> ExitCode {
+    if let Some(mutant) = &spec.mutant
+        && let Err(message) = mutants::plant(mutant)
     {
-        eprintln!("{what}");
+        eprintln!("{message}");
         return ExitCode::from(64);
     }
-    let watch = Watch { keep_trace: trace.is_some(), echo: life.echo };
-    let report = match &life.what {
-        What::Seed(seed) => Some(run::seed(*seed, life.duration.unwrap_or(DURATION), watch)),
-        What::Scenario(name) => scenarios::run(name, watch),
+    let trace_options = TraceOptions { keep_trace: trace.is_some(), echo: spec.echo };
+    let report = match &spec.target {
+        RunTarget::Seed(seed) => {
+            Some(run::seed(*seed, spec.duration.unwrap_or(DURATION), trace_options))
+        }
+        RunTarget::Scenario(name) => scenarios::run(name, trace_options),
     };
     let Some(report) = report else {
-        eprintln!("there is no scenario named {}", life.what);
+        eprintln!("there is no scenario named {}", spec.target);
         return ExitCode::from(64);
     };
     if let (Some(path), Some(text)) = (trace, &report.trace)
@@ -139,14 +144,14 @@ fn line(report: &Report) -> String {
 }
 
 /// Executes a run in a child process.
-pub(crate) fn elsewhere(life: &Life, trace: Option<&Path>) -> Ended {
-    let ended = |passed, output| Ended { life: life.clone(), passed, output };
+pub(crate) fn run_in_child(spec: &RunSpec, trace: Option<&Path>) -> RunResult {
+    let ended = |passed, output| RunResult { spec: spec.clone(), passed, output };
     let exe: PathBuf = match std::env::current_exe() {
         Ok(exe) => exe,
         Err(error) => return ended(false, error.to_string()),
     };
     let mut command = Command::new(exe);
-    command.args(life.arguments("--one"));
+    command.args(spec.arguments("--one"));
     if let Some(trace) = trace {
         command.arg("--trace").arg(trace);
     }
@@ -162,21 +167,21 @@ pub(crate) fn elsewhere(life: &Life, trace: Option<&Path>) -> Ended {
     }
 }
 
-/// Executes `runs` in up to `jobs` parallel processes, and calls `each` with every result. No
+/// Executes `specs` in up to `jobs` parallel processes, and calls `each` with every result. No
 /// further run starts after `each` has returned false.
-pub(crate) fn all(
-    lives: Vec<Life>,
+pub(crate) fn run_parallel(
+    specs: Vec<RunSpec>,
     jobs: usize,
-    each: impl Fn(&Ended) -> bool + Sync,
-) -> Vec<Ended> {
-    let (left, ended) = (Mutex::new(lives.into_iter()), Mutex::new(Vec::new()));
+    each: impl Fn(&RunResult) -> bool + Sync,
+) -> Vec<RunResult> {
+    let (left, ended) = (Mutex::new(specs.into_iter()), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {
                 loop {
                     let next = left.lock().unwrap_or_else(PoisonError::into_inner).next();
-                    let Some(life) = next else { return };
-                    let one = elsewhere(&life, None);
+                    let Some(spec) = next else { return };
+                    let one = run_in_child(&spec, None);
                     if !each(&one) {
                         left.lock().unwrap_or_else(PoisonError::into_inner).by_ref().for_each(drop);
                     }

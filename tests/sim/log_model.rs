@@ -11,7 +11,7 @@ use crate::membership::Voters;
 
 /// A log entry, reduced to what the checks need.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct EntrySummary {
     pub(crate) id: LogId,
     pub(crate) payload_hash: u64,
 }
@@ -20,7 +20,7 @@ pub(crate) struct Held {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogModel {
     pub(crate) vote: Option<Vote>,
-    pub(crate) entries: BTreeMap<u64, Held>,
+    pub(crate) entries: BTreeMap<u64, EntrySummary>,
     /// The last entry that was purged from the log because a checkpoint covers it.
     pub(crate) purged: Option<LogId>,
     /// The memberships by log index. They are kept when their entries are purged.
@@ -46,7 +46,7 @@ impl LogModel {
         match record {
             LogRecord::Entry { id, payload } => {
                 let index = id.index.get();
-                let held = Held { id: *id, payload_hash: hash_of(payload) };
+                let held = EntrySummary { id: *id, payload_hash: hash_of(payload) };
                 if self.entries.get(&index) != Some(&held) {
                     self.truncate_from(index);
                     self.entries.insert(index, held);

@@ -62,7 +62,7 @@ const RESTART_AFTER: Duration = Duration::from_millis(500);
 
 /// The parts of the simulation that all machines of a run share.
 #[derive(Clone)]
-pub(crate) struct Surroundings {
+pub(crate) struct Simulation {
     pub(crate) world: World,
     pub(crate) network: Network,
     pub(crate) oracle: Oracle,
@@ -90,7 +90,7 @@ pub(crate) struct Machine {
     pub(crate) id: NodeId,
     pub(crate) card: Card,
     pub(crate) clock: SimClock,
-    around: Surroundings,
+    sim: Simulation,
     state: Arc<Mutex<State>>,
 }
 
@@ -98,37 +98,37 @@ struct State {
     random: Random,
     incarnation: u64,
     /// Whether this machine bootstraps the cluster.
-    founder: bool,
+    is_first_server: bool,
     /// The number of active injected faults. While there is one, the process may exit or fail to
     /// start.
-    excused: u32,
+    active_faults: u32,
     /// The last incarnation that was hit by a fault. That incarnation may exit at any later time.
-    struck: u64,
-    life: Option<Life>,
+    faulted_incarnation: u64,
+    process: Option<Process>,
     /// Whether the machine stays off permanently.
     retired: bool,
     /// Whether the node has detected that it lost acknowledged data, and must be replaced.
-    out: bool,
+    needs_replacement: bool,
     /// Whether the real server would have quarantined its data at this point.
     discarded: bool,
     /// The last incarnation whose start the cluster has committed.
-    known: u64,
+    committed_incarnation: u64,
     /// The membership that a joining node has received.
     contacts: Option<StoredMembership>,
     /// The responder to startup checks, while the process runs.
-    answerer: Weak<CheckResponder>,
+    responder: Weak<CheckResponder>,
 }
 
 /// A running server process.
-struct Life {
-    process: AbortHandle,
+struct Process {
+    task: AbortHandle,
     parts: Option<(Node, Boards, Arc<dyn Transport>)>,
     down: watch::Sender<bool>,
 }
 
 /// A client's handle to a running node.
 #[derive(Clone)]
-pub(crate) struct Live {
+pub(crate) struct NodeHandle {
     pub(crate) node: Node,
     /// The reports of the boards. Incoming reports are always handled, but a scenario must start
     /// the sending side itself.
@@ -137,7 +137,7 @@ pub(crate) struct Live {
     pub(crate) down: watch::Receiver<bool>,
 }
 
-impl Live {
+impl NodeHandle {
     /// Waits until the process has ended.
     pub(crate) async fn gone(&self) {
         let mut down = self.down.clone();
@@ -151,30 +151,35 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Machine {
     /// Creates a machine that is switched off and has an empty card.
-    pub(crate) fn new(around: &Surroundings, id: NodeId, founder: bool, typical: Duration) -> Self {
-        let oracle = around.oracle.clone();
+    pub(crate) fn new(
+        sim: &Simulation,
+        id: NodeId,
+        is_first_server: bool,
+        typical: Duration,
+    ) -> Self {
+        let oracle = sim.oracle.clone();
         let on_durable = Arc::new(move |records: &[_], log: &_| oracle.durable(id, records, log));
-        let card = Card::new(Path::new(DIR), around.world.random(), typical, on_durable);
-        around.oracle.add(id, card.clone());
+        let card = Card::new(Path::new(DIR), sim.world.random(), typical, on_durable);
+        sim.oracle.add(id, card.clone());
         let state = State {
-            random: around.world.random(),
+            random: sim.world.random(),
             incarnation: 0,
-            founder,
-            excused: 0,
-            struck: 0,
-            life: None,
+            is_first_server,
+            active_faults: 0,
+            faulted_incarnation: 0,
+            process: None,
             retired: false,
-            out: false,
+            needs_replacement: false,
             discarded: false,
-            known: 0,
+            committed_incarnation: 0,
             contacts: None,
-            answerer: Weak::new(),
+            responder: Weak::new(),
         };
         Self {
             id,
             card,
             clock: SimClock::new(),
-            around: around.clone(),
+            sim: sim.clone(),
             state: Arc::new(Mutex::new(state)),
         }
     }
@@ -197,30 +202,30 @@ impl Machine {
     }
 
     /// Returns a handle to the node, if the process is running and has finished starting.
-    pub(crate) fn live(&self) -> Option<Live> {
+    pub(crate) fn live(&self) -> Option<NodeHandle> {
         let state = lock(&self.state);
-        let life = state.life.as_ref()?;
-        let (node, boards, transport) = life.parts.clone()?;
-        Some(Live { node, boards, transport, down: life.down.subscribe() })
+        let process = state.process.as_ref()?;
+        let (node, boards, transport) = process.parts.clone()?;
+        Some(NodeHandle { node, boards, transport, down: process.down.subscribe() })
     }
 
-    /// Announces an injected fault. Until the matching call of [`Machine::trust`], the process may
-    /// exit or fail to start without causing a violation.
-    pub(crate) fn excuse(&self) {
+    /// Announces an injected fault. Until the matching call of [`Machine::clear_fault`], the
+    /// process may exit or fail to start without causing a violation.
+    pub(crate) fn expect_fault(&self) {
         let mut state = lock(&self.state);
-        state.excused += 1;
+        state.active_faults += 1;
         // Injecting the next fault clears the previous one, whose effect may only show later.
         if self.card.disk().has_failed() {
-            state.struck = state.incarnation;
+            state.faulted_incarnation = state.incarnation;
         }
     }
 
-    /// Ends a fault that [`Machine::excuse`] has announced, and repairs the disk.
-    pub(crate) fn trust(&self) {
+    /// Ends a fault that [`Machine::expect_fault`] has announced, and repairs the disk.
+    pub(crate) fn clear_fault(&self) {
         let mut state = lock(&self.state);
-        state.excused -= 1;
+        state.active_faults -= 1;
         if self.card.disk().has_failed() {
-            state.struck = state.incarnation;
+            state.faulted_incarnation = state.incarnation;
         }
         drop(state);
         self.card.disk().heal();
@@ -230,13 +235,13 @@ impl Machine {
     /// the failure only when it joins Raft, so it may exit later.
     pub(crate) fn was_full(&self) {
         let mut state = lock(&self.state);
-        if state.life.as_ref().is_some_and(|life| life.parts.is_none()) {
-            state.struck = state.incarnation;
+        if state.process.as_ref().is_some_and(|process| process.parts.is_none()) {
+            state.faulted_incarnation = state.incarnation;
         }
     }
 
     /// Gives a joining node the cluster's membership, unless it already has one.
-    pub(crate) fn tell(&self, contacts: StoredMembership) {
+    pub(crate) fn set_contacts(&self, contacts: StoredMembership) {
         lock(&self.state).contacts.get_or_insert(contacts);
     }
 
@@ -246,19 +251,19 @@ impl Machine {
     }
 
     /// Returns whether the process is running and the cluster has committed its start.
-    pub(crate) fn is_known(&self) -> bool {
+    pub(crate) fn start_is_committed(&self) -> bool {
         let state = lock(&self.state);
-        state.life.is_some() && state.known == state.incarnation
+        state.process.is_some() && state.committed_incarnation == state.incarnation
     }
 
     /// Returns whether the node has detected that it lost acknowledged data, and must be replaced.
-    pub(crate) fn is_out(&self) -> bool {
-        lock(&self.state).out
+    pub(crate) fn needs_replacement(&self) -> bool {
+        lock(&self.state).needs_replacement
     }
 
     /// Writes a vote for this node, `terms` terms ahead, to the card of the stopped machine. A
     /// candidate that was not elected leaves such a vote behind.
-    pub(crate) async fn stood_in_vain(&self, terms: u64) -> Result<(), String> {
+    pub(crate) async fn write_failed_candidacy(&self, terms: u64) -> Result<(), String> {
         let entropy = Arc::new(SeededEntropy::new(1));
         let disk = Arc::new(self.card.mount());
         let env = Env { disk, clock: Arc::new(self.clock.clone()), entropy };
@@ -277,11 +282,11 @@ impl Machine {
     /// Cuts the power and replaces the card's contents with an older image.
     pub(crate) fn roll_back(&self, image: &FaultDisk) {
         self.power_cut();
-        trace!(self.around.world, "old image {}", self.id);
+        trace!(self.sim.world, "old image {}", self.id);
         self.card.put_back(image);
-        self.around.oracle.rolled_back(self.id);
-        if let Err(what) = self.card.accept(&Self::log_dir()) {
-            self.around.world.violation(|| format!("image of node {}: {what}", self.id));
+        self.sim.oracle.rolled_back(self.id);
+        if let Err(message) = self.card.accept(&Self::log_dir()) {
+            self.sim.world.violation(|| format!("image of node {}: {message}", self.id));
         }
     }
 
@@ -289,26 +294,26 @@ impl Machine {
     pub(crate) fn insert_card(&self, original: &FaultDisk) {
         self.roll_back(original);
         let mut state = lock(&self.state);
-        (state.retired, state.out, state.discarded) = (false, false, false);
+        (state.retired, state.needs_replacement, state.discarded) = (false, false, false);
     }
 
     /// Kills the process and flips a bit in its log. Returns false if the damage is detected, so
     /// that the node cannot start again.
-    pub(crate) fn rot(&self, random: &mut Random) -> bool {
+    pub(crate) fn flip_bit(&self, random: &mut Random) -> bool {
         let wal = Self::log_dir();
         self.kill();
-        if !self.card.rot(&wal, random) {
+        if !self.card.flip_bit(&wal, random) {
             return true;
         }
-        trace!(self.around.world, "bit flip {}", self.id);
-        self.around.oracle.rolled_back(self.id);
-        match self.card.settle_rotten(&wal) {
+        trace!(self.sim.world, "bit flip {}", self.id);
+        self.sim.oracle.rolled_back(self.id);
+        match self.card.check_after_bit_flip(&wal) {
             Ok(usable) => {
-                lock(&self.state).out |= !usable;
+                lock(&self.state).needs_replacement |= !usable;
                 usable
             }
-            Err(what) => {
-                self.around.world.violation(|| format!("node {}: {what}", self.id));
+            Err(message) => {
+                self.sim.world.violation(|| format!("node {}: {message}", self.id));
                 false
             }
         }
@@ -323,28 +328,28 @@ impl Machine {
     /// Starts a process, if none runs.
     pub(crate) fn start(&self) {
         let mut state = lock(&self.state);
-        if state.life.is_some() || state.retired || state.out {
+        if state.process.is_some() || state.retired || state.needs_replacement {
             return;
         }
         state.incarnation += 1;
         let who = Incarnation { node: self.id, number: state.incarnation };
         let seed = state.random.next_u64();
-        trace!(self.around.world, "start {} incarnation {}", self.id, who.number);
-        let wire = Arc::new(self.around.network.wire(who));
+        trace!(self.sim.world, "start {} incarnation {}", self.id, who.number);
+        let wire = Arc::new(self.sim.network.wire(who));
         let env = Env {
             disk: Arc::new(self.card.mount()),
             clock: Arc::new(self.clock.clone()),
             entropy: Arc::new(SeededEntropy::new(seed)),
         };
-        self.around.oracle.started(self.id);
-        let founder = state.founder;
+        self.sim.oracle.started(self.id);
+        let is_first_server = state.is_first_server;
         let machine = self.clone();
-        let process = tokio::spawn(async move {
-            let ended = machine.clone().run(who, env, wire, founder).await;
+        let task = tokio::spawn(async move {
+            let ended = machine.clone().run(who, env, wire, is_first_server).await;
             machine.ended(who, &ended).await;
         });
         let down = watch::channel(false).0;
-        state.life = Some(Life { process: process.abort_handle(), parts: None, down });
+        state.process = Some(Process { task: task.abort_handle(), parts: None, down });
     }
 
     /// Cuts the power. Unsynced writes are lost, kept or torn at random.
@@ -375,22 +380,22 @@ impl Machine {
 
     fn settle(&self, power_lost: bool) {
         let settled = self.card.settle(&Self::log_dir(), power_lost);
-        if let Err(what) = settled
-            && lock(&self.state).excused == 0
+        if let Err(message) = settled
+            && lock(&self.state).active_faults == 0
         {
-            self.around.world.violation(|| format!("node {}: {what}", self.id));
+            self.sim.world.violation(|| format!("node {}: {message}", self.id));
         }
     }
 
     /// Aborts the process and disconnects it from the network. Returns false if no process was
     /// running.
     fn end(&self, how: &str, host_stays: bool) -> bool {
-        let life = lock(&self.state).life.take();
-        let Some(life) = life else { return false };
-        trace!(self.around.world, "{how} {}", self.id);
-        self.around.network.gone(self.id, host_stays);
-        life.down.send_replace(true);
-        life.process.abort();
+        let process = lock(&self.state).process.take();
+        let Some(process) = process else { return false };
+        trace!(self.sim.world, "{how} {}", self.id);
+        self.sim.network.gone(self.id, host_stays);
+        process.down.send_replace(true);
+        process.task.abort();
         true
     }
 
@@ -399,15 +404,19 @@ impl Machine {
     async fn ended(&self, who: Incarnation, ended: &Result<(), String>) {
         {
             let state = lock(&self.state);
-            if state.life.is_none() || state.incarnation != who.number {
+            if state.process.is_none() || state.incarnation != who.number {
                 return;
             }
-            if state.excused == 0 && state.struck != who.number && !state.out {
-                let what = format!("node {} exited without an injected fault: {ended:?}", self.id);
-                self.around.world.violation(|| what);
+            if state.active_faults == 0
+                && state.faulted_incarnation != who.number
+                && !state.needs_replacement
+            {
+                let message =
+                    format!("node {} exited without an injected fault: {ended:?}", self.id);
+                self.sim.world.violation(|| message);
             }
         }
-        trace!(self.around.world, "exited {} {ended:?}", self.id);
+        trace!(self.sim.world, "exited {} {ended:?}", self.id);
         if self.card.has_no_power() {
             // The process cannot restart until the power is restored.
             self.end("power lost", false);
@@ -428,11 +437,11 @@ impl Machine {
         who: Incarnation,
         env: Env,
         wire: Arc<crate::network::Wire>,
-        founder: bool,
+        is_first_server: bool,
     ) -> Result<(), String> {
         let dir = Path::new(DIR);
         let _lock = env.disk.lock(&dir.join("lock")).map_err(text)?;
-        let identity = self.identify(&env, founder).await?;
+        let identity = self.identify(&env, is_first_server).await?;
         let store = Store::open(&env, &dir.join("state.redb"), &STORE).map_err(text)?;
         let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
         let (log, _recovery, writer) =
@@ -440,19 +449,19 @@ impl Machine {
         raft::reconcile(&log, store.read().map_err(text)?.applied()).map_err(text)?;
         tokio::spawn(writer.run());
         drop(store.settled().await);
-        self.around.oracle.opened(self.id, store.read().map_err(text)?.applied());
-        self.around.oracle.runs(self.id, log.clone());
-        let ties = Ties::new(&env, wire, identity, &store, &log)?;
-        self.around.network.listen(who, Arc::clone(&ties.desk) as Arc<dyn Answer>);
-        let own = self.greet(&env, &ties, identity, &store, &log).await?;
-        let inquirer = own.map(|own| RunningCheck {
+        self.sim.oracle.opened(self.id, store.read().map_err(text)?.applied());
+        self.sim.oracle.runs(self.id, log.clone());
+        let peers = PeerParts::new(&env, wire, identity, &store, &log)?;
+        self.sim.network.listen(who, Arc::clone(&peers.dispatcher) as Arc<dyn Answer>);
+        let own = self.run_startup_check(&env, &peers, identity, &store, &log).await?;
+        let running_check = own.map(|own| RunningCheck {
             cluster: identity.cluster,
-            incarnation: ties.incarnation,
+            incarnation: peers.incarnation,
             own,
-            book: Arc::clone(&ties.book),
-            transport: Arc::clone(&ties.transport),
+            book: Arc::clone(&peers.book),
+            transport: Arc::clone(&peers.transport),
         });
-        let follower = Applied { machine: self.clone(), who, store: store.clone() };
+        let follower = ApplyObserver { machine: self.clone(), who, store: store.clone() };
         let member = self.member();
         let mut store_failed = Box::pin(store.failed());
         let parts = NodeParts {
@@ -462,15 +471,16 @@ impl Machine {
             wal: log,
             store,
             followers: vec![Arc::new(follower)],
-            transport: Arc::clone(&ties.transport),
-            led_to: ties.book.led_to(),
+            transport: Arc::clone(&peers.transport),
+            led_to: peers.book.led_to(),
         };
-        let node = Node::start(parts, &self.around.raft).await.map_err(text)?;
+        let node = Node::start(parts, &self.sim.raft).await.map_err(text)?;
         // This cannot fail, because each process has its own dispatcher and starts one node.
-        drop(ties.desk.node.set(node.clone()));
+        drop(peers.dispatcher.node.set(node.clone()));
         let boards = || Boards::new(node.watch_status(), Arc::clone(&env.clock), who.number);
-        let parts = (node.clone(), ties.desk.boards.get_or_init(boards).clone(), ties.transport);
-        if founder {
+        let parts =
+            (node.clone(), peers.dispatcher.boards.get_or_init(boards).clone(), peers.transport);
+        if is_first_server {
             node.found(&member).await.map_err(text)?;
         }
         node.elect_if_alone().await.map_err(text)?;
@@ -478,11 +488,11 @@ impl Machine {
             return Ok(());
         }
         let mut failure = node.failure();
-        let asking = node.clone();
-        let settle = tokio::spawn(self.clone().settle_in(who, env, identity, node));
+        let checked_node = node.clone();
+        let settle = tokio::spawn(self.clone().announce_start(who, env, identity, node));
         let outdated = async {
-            match inquirer {
-                Some(inquirer) => inquirer.run(&asking).await,
+            match running_check {
+                Some(running_check) => running_check.run(&checked_node).await,
                 None => std::future::pending().await,
             }
         };
@@ -499,12 +509,12 @@ impl Machine {
     }
 
     /// Loads the node's identity, or creates it on a new card, and increments its epoch.
-    async fn identify(&self, env: &Env, founder: bool) -> Result<Identity, String> {
+    async fn identify(&self, env: &Env, is_first_server: bool) -> Result<Identity, String> {
         let dir = Path::new(DIR);
         let identity = match Identity::load(env, dir).map_err(text)? {
             Some(identity) => identity,
             None => {
-                let phase = if founder {
+                let phase = if is_first_server {
                     MembershipPhase::Founding
                 } else {
                     MembershipPhase::Joining { replaces: None }
@@ -518,47 +528,47 @@ impl Machine {
     }
 
     /// Runs the startup check, which compares this node's state with the records of its peers.
-    async fn greet(
+    async fn run_startup_check(
         &self,
         env: &Env,
-        ties: &Ties,
+        peers: &PeerParts,
         identity: Identity,
         store: &Store,
         log: &Wal,
     ) -> Result<Option<LocalState>, String> {
-        lock(&self.state).answerer = Arc::downgrade(&ties.desk.hello);
+        lock(&self.state).responder = Arc::downgrade(&peers.dispatcher.check);
         if is_planted(Mutant::RollbackAccepted) {
             return Ok(None);
         }
         let contacts = self.contacts(identity).await;
-        let asked = StartupCheckParts {
+        let check_parts = StartupCheckParts {
             env,
-            transport: Arc::clone(&ties.transport),
-            book: Arc::clone(&ties.book),
+            transport: Arc::clone(&peers.transport),
+            book: Arc::clone(&peers.book),
             identity,
-            incarnation: ties.incarnation,
+            incarnation: peers.incarnation,
             member: &self.member(),
             store,
             wal: log,
             contacts,
             compare: Arc::new(|_| None),
         };
-        let hello = StartupCheck::new(asked)?;
-        let own = hello.own().clone();
-        let verdict = hello.run().await;
-        trace!(self.around.world, "startup check {}: {verdict:?}", self.id);
-        match verdict {
+        let check = StartupCheck::new(check_parts)?;
+        let own = check.own().clone();
+        let decision = check.run().await;
+        trace!(self.sim.world, "startup check {}: {decision:?}", self.id);
+        match decision {
             StartupDecision::Welcome | StartupDecision::Wait { .. } => Ok(Some(own)),
-            verdict @ (StartupDecision::Amnesia { .. }
+            decision @ (StartupDecision::Amnesia { .. }
             | StartupDecision::Retired { .. }
             | StartupDecision::Restored(_)) => {
-                self.give_up(!matches!(&verdict, StartupDecision::Retired { reason, .. }
+                self.give_up(!matches!(&decision, StartupDecision::Retired { reason, .. }
                     if !raft::Leaving::may_join_again(reason)));
-                Err(format!("{verdict:?}"))
+                Err(format!("{decision:?}"))
             }
-            verdict @ (StartupDecision::Duplicate { .. }
+            decision @ (StartupDecision::Duplicate { .. }
             | StartupDecision::Incompatible { .. }
-            | StartupDecision::FlagsDiffer { .. }) => Err(format!("{verdict:?}")),
+            | StartupDecision::FlagsDiffer { .. }) => Err(format!("{decision:?}")),
         }
     }
 
@@ -575,7 +585,7 @@ impl Machine {
     }
 
     /// Waits until this node is a voter, commits its start, and stores that it is a member.
-    async fn settle_in(self, who: Incarnation, env: Env, identity: Identity, node: Node) {
+    async fn announce_start(self, who: Incarnation, env: Env, identity: Identity, node: Node) {
         let boot = Boot {
             node: self.id.get(),
             epoch: identity.epoch,
@@ -601,7 +611,7 @@ impl Machine {
         // If the card fails here, the log fails too and reports the error.
         drop(identity.become_member(&env, Path::new(DIR)).await);
         if self.is_current(who) {
-            lock(&self.state).known = who.number;
+            lock(&self.state).committed_incarnation = who.number;
         }
     }
 
@@ -609,7 +619,7 @@ impl Machine {
     fn stop_serving(&self, who: Incarnation, problem: &DataProblem) -> String {
         match problem {
             // The real server starts its next instance in the same process.
-            DataProblem::Ordered => lock(&self.state).struck = who.number,
+            DataProblem::Ordered => lock(&self.state).faulted_incarnation = who.number,
             DataProblem::Outdated(_) => self.give_up(true),
         }
         format!("{problem:?}")
@@ -619,7 +629,7 @@ impl Machine {
     /// data and rejoin under a new id; otherwise it would stop.
     fn give_up(&self, discards_data: bool) {
         let mut state = lock(&self.state);
-        (state.out, state.discarded) = (true, discards_data);
+        (state.needs_replacement, state.discarded) = (true, discards_data);
     }
 
     /// Returns the response to a request from an operator's command, if the process runs.
@@ -629,7 +639,7 @@ impl Machine {
         let request = HelloRequest { cluster: CLUSTER.get(), probe: true, self_, ..request };
         let responder = {
             let state = lock(&self.state);
-            state.life.as_ref().and(state.answerer.upgrade())?
+            state.process.as_ref().and(state.responder.upgrade())?
         };
         let reply = responder.answer(COMMAND, &request.encode_to_vec().into()).await;
         HelloReply::decode(reply.ok()?).ok()
@@ -643,28 +653,28 @@ impl Machine {
     fn started(&self, who: Incarnation, parts: (Node, Boards, Arc<dyn Transport>)) -> bool {
         let mut state = lock(&self.state);
         let current = state.incarnation == who.number;
-        if let Some(life) = state.life.as_mut().filter(|_| current) {
-            life.parts = Some(parts);
-            trace!(self.around.world, "started {}", self.id);
+        if let Some(process) = state.process.as_mut().filter(|_| current) {
+            process.parts = Some(parts);
+            trace!(self.sim.world, "started {}", self.id);
         }
         current
     }
 
     fn is_current(&self, who: Incarnation) -> bool {
         let state = lock(&self.state);
-        state.life.is_some() && state.incarnation == who.number
+        state.process.is_some() && state.incarnation == who.number
     }
 }
 
 /// The components that connect a node to its peers.
-struct Ties {
+struct PeerParts {
     book: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
-    desk: Arc<Desk>,
+    dispatcher: Arc<Dispatcher>,
     incarnation: u64,
 }
 
-impl Ties {
+impl PeerParts {
     fn new(
         env: &Env,
         wire: Arc<dyn Transport>,
@@ -675,7 +685,7 @@ impl Ties {
         let (book, incarnation) = (Arc::new(PeerRecords::default()), env.entropy.next_u64());
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(wire, Arc::clone(&book)));
-        let answerer = CheckResponder::new(start_check::responder::ResponderParts {
+        let responder = CheckResponder::new(start_check::responder::ResponderParts {
             cluster: identity.cluster,
             node: identity.node,
             incarnation,
@@ -690,20 +700,20 @@ impl Ties {
             )),
         })?;
         let (node, boards) = (OnceLock::new(), OnceLock::new());
-        let desk = Arc::new(Desk { hello: Arc::new(answerer), node, boards });
-        Ok(Self { book, transport, desk, incarnation })
+        let dispatcher = Arc::new(Dispatcher { check: Arc::new(responder), node, boards });
+        Ok(Self { book, transport, dispatcher, incarnation })
     }
 }
 
 /// Routes requests as the real server does. Startup checks are served immediately, and all other
 /// requests once the node has started.
-struct Desk {
-    hello: Arc<CheckResponder>,
+struct Dispatcher {
+    check: Arc<CheckResponder>,
     node: OnceLock<Node>,
     boards: OnceLock<Boards>,
 }
 
-impl Answer for Desk {
+impl Answer for Dispatcher {
     fn answer(
         &self,
         from: NodeId,
@@ -711,9 +721,9 @@ impl Answer for Desk {
         request: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Refused>> {
         if method == Method::Hello {
-            return self.hello.answer(from, &request);
+            return self.check.answer(from, &request);
         }
-        if let Err(refused) = self.hello.hears(from, method, &request) {
+        if let Err(refused) = self.check.hears(from, method, &request) {
             return Box::pin(async { Err(refused) });
         }
         if let Some(boards) = self.boards.get().filter(|_| method == Method::Report) {
@@ -732,7 +742,7 @@ impl Answer for Desk {
         method: StreamMethod,
         requests: BoxStream<Result<Bytes, CallError>>,
     ) -> BoxStream<Result<Bytes, Refused>> {
-        if let Err(refused) = self.hello.has_met(from) {
+        if let Err(refused) = self.check.has_met(from) {
             return Box::pin(futures_util::stream::iter([Err(refused)]));
         }
         match self.node.get() {
@@ -763,27 +773,27 @@ pub(crate) const LOG: wal::WalOptions = wal::WalOptions {
 };
 
 /// Passes the batches and snapshots that a node applies to the oracle.
-struct Applied {
+struct ApplyObserver {
     machine: Machine,
     who: Incarnation,
     store: Store,
 }
 
-impl Follow for Applied {
+impl Follow for ApplyObserver {
     fn applied(&self, batch: &AppliedBatch) {
         if self.machine.is_current(self.who) {
-            self.machine.around.oracle.applied(self.machine.id, batch);
+            self.machine.sim.oracle.applied(self.machine.id, batch);
         }
     }
 
     fn restored(&self, revision: Revision) {
         if self.machine.is_current(self.who) {
-            trace!(self.machine.around.world, "restored {} revision {revision}", self.machine.id);
+            trace!(self.machine.sim.world, "restored {} revision {revision}", self.machine.id);
             if let Ok(view) = self.store.read()
                 && let (Some(applied), Ok(hash)) = (view.applied(), view.state_hash())
             {
-                self.machine.around.oracle.has_snapshot(self.machine.id, applied);
-                self.machine.around.oracle.state(self.machine.id, applied, hash);
+                self.machine.sim.oracle.has_snapshot(self.machine.id, applied);
+                self.machine.sim.oracle.state(self.machine.id, applied, hash);
             }
         }
     }

@@ -10,7 +10,11 @@
 //! - [`oracle`] and [`history`] check the invariants.
 //! - [`run`] executes one seed from the bootstrap to the final checks.
 //! - [`scenarios`] contains the named, scripted runs.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this test is a command-line program")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this test is a command-line program"
+)]
 
 mod arguments;
 mod campaign;
@@ -23,6 +27,7 @@ mod jobs;
 mod log_model;
 mod machine;
 mod membership;
+mod message_checker;
 mod mutants;
 mod nemesis;
 mod network;
@@ -30,17 +35,16 @@ mod operator;
 mod oracle;
 mod panics;
 mod partition;
-mod promises;
 mod run;
 mod scenarios;
 mod world;
 
 use std::process::ExitCode;
 
-use arguments::{Request, Task};
+use arguments::{Arguments, Task};
 
 fn main() -> ExitCode {
-    match Request::parse(std::env::args().skip(1)) {
+    match Arguments::parse(std::env::args().skip(1)) {
         Ok(request) => match &request.task {
             Task::Help => {
                 println!("{}", arguments::HELP);
@@ -50,13 +54,13 @@ fn main() -> ExitCode {
                 campaign::names().iter().for_each(|name| println!("{name}: test"));
                 ExitCode::SUCCESS
             }
-            Task::One(life) => jobs::here(life, request.trace.as_deref()),
+            Task::One(spec) => jobs::run_in_process(spec, request.trace.as_deref()),
             Task::Tests(filters) => campaign::tests(&request, filters),
             Task::Seeds(seeds) => campaign::seeds(&request, seeds.clone()),
             Task::Mutants => campaign::mutants(&request),
         },
-        Err(what) => {
-            eprintln!("{what}\n\n{}", arguments::HELP);
+        Err(message) => {
+            eprintln!("{message}\n\n{}", arguments::HELP);
             ExitCode::from(64)
         }
     }

@@ -5,7 +5,9 @@
 pub(crate) fn plant(name: &str) -> Result<(), String> {
     use k3s_server::mutants::{Mutant, plant};
     let mutant = Mutant::ALL.iter().find(|mutant| mutant.name() == name);
-    mutant.map(|mutant| plant(*mutant)).ok_or_else(|| format!("there is no planted fault named {name}"))
+    mutant
+        .map(|mutant| plant(*mutant))
+        .ok_or_else(|| format!("there is no planted fault named {name}"))
 }
 
 /// Returns an error, because this build has no planted faults.

@@ -13,19 +13,19 @@ use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::machine::Machine;
-use crate::network::Weather;
+use crate::network::LinkQuality;
 use crate::partition::Shape;
 use crate::world::trace;
 
 /// The kinds of faults and operations that the nemesis injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Trouble {
+pub(crate) enum FaultKind {
     PowerCut,
     PowerCutAtWrite,
     Kill,
     WholeClusterPowerCut,
     Partition,
-    Weather,
+    LinkQuality,
     Stall,
     SlowCard,
     WriteError,
@@ -35,18 +35,18 @@ pub(crate) enum Trouble {
     Compact,
     Checkpoint,
     Replace,
-    Rot,
+    BitFlip,
     Rollback,
 }
 
-impl Trouble {
+impl FaultKind {
     pub(crate) const ALL: &'static [Self] = &[
         Self::PowerCut,
         Self::PowerCutAtWrite,
         Self::Kill,
         Self::WholeClusterPowerCut,
         Self::Partition,
-        Self::Weather,
+        Self::LinkQuality,
         Self::Stall,
         Self::SlowCard,
         Self::WriteError,
@@ -56,7 +56,7 @@ impl Trouble {
         Self::Compact,
         Self::Checkpoint,
         Self::Replace,
-        Self::Rot,
+        Self::BitFlip,
         Self::Rollback,
     ];
 }
@@ -68,7 +68,7 @@ pub(crate) struct Plan {
     pub(crate) clients: u64,
     pub(crate) client_pause: Duration,
     pub(crate) typical_sync: Duration,
-    pub(crate) troubles: Vec<Trouble>,
+    pub(crate) fault_kinds: Vec<FaultKind>,
     /// The mean interval between two faults.
     pub(crate) every: Duration,
     /// Whether the clients only write Kubernetes leases.
@@ -80,17 +80,17 @@ impl Plan {
     pub(crate) fn draw(random: &mut Random) -> Self {
         let members = [3, 3, 3, 3, 5, 5, 1, 4][random.index(8)];
         let some = 40 + random.below(60);
-        let mut troubles: Vec<Trouble> =
-            Trouble::ALL.iter().copied().filter(|_| random.percent(some)).collect();
-        if troubles.is_empty() {
-            troubles.push(Trouble::PowerCut);
+        let mut fault_kinds: Vec<FaultKind> =
+            FaultKind::ALL.iter().copied().filter(|_| random.percent(some)).collect();
+        if fault_kinds.is_empty() {
+            fault_kinds.push(FaultKind::PowerCut);
         }
         Self {
             members,
             clients: 2 + random.below(4),
             client_pause: Duration::from_millis(50 + random.below(400)),
             typical_sync: Duration::from_millis([2, 10, 20, 50][random.index(4)]),
-            troubles,
+            fault_kinds,
             every: Duration::from_millis(500 + random.below(4_000)),
             renews: random.percent(40),
         }
@@ -99,14 +99,14 @@ impl Plan {
 
 /// The number of injected faults of each kind.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Done(pub(crate) std::collections::BTreeMap<Trouble, u64>);
+pub(crate) struct FaultCounts(pub(crate) std::collections::BTreeMap<FaultKind, u64>);
 
 /// Injects the faults of a plan into the cluster.
 pub(crate) struct Nemesis {
     pub(crate) plan: Plan,
     pub(crate) cluster: Cluster,
     pub(crate) random: Random,
-    pub(crate) done: Done,
+    pub(crate) done: FaultCounts,
 }
 
 impl Nemesis {
@@ -114,21 +114,21 @@ impl Nemesis {
     pub(crate) async fn run(&mut self, duration: Duration) {
         let end = tokio::time::Instant::now() + duration;
         let every = u64::try_from(self.plan.every.as_millis()).unwrap_or(1);
-        while tokio::time::Instant::now() < end && !self.cluster.around.world.is_violated() {
-            let trouble = self.plan.troubles[self.random.index(self.plan.troubles.len())];
-            self.make(trouble).await;
-            *self.done.0.entry(trouble).or_default() += 1;
+        while tokio::time::Instant::now() < end && !self.cluster.sim.world.is_violated() {
+            let kind = self.plan.fault_kinds[self.random.index(self.plan.fault_kinds.len())];
+            self.inject(kind).await;
+            *self.done.0.entry(kind).or_default() += 1;
             sleep(Duration::from_millis(self.random.below(2 * every))).await;
             self.cluster.compare_states();
         }
     }
 
     /// Removes all faults and starts every machine.
-    pub(crate) fn relent(&self) {
-        let around = &self.cluster.around;
-        trace!(around.world, "all faults end");
-        around.network.heal();
-        around.network.set_weather(Weather::default());
+    pub(crate) fn heal_all(&self) {
+        let sim = &self.cluster.sim;
+        trace!(sim.world, "all faults end");
+        sim.network.heal();
+        sim.network.set_link_quality(LinkQuality::default());
         for machine in self.cluster.machines() {
             machine.card.disk().heal();
             machine.card.disk().set_capacity(0);
@@ -143,7 +143,7 @@ impl Nemesis {
     }
 
     /// Restarts the machine after a random delay.
-    fn back_later(&mut self, machine: &Machine) {
+    fn restart_later(&mut self, machine: &Machine) {
         let off = if self.random.percent(70) {
             self.random.below(2_000)
         } else {
@@ -156,55 +156,55 @@ impl Nemesis {
         });
     }
 
-    async fn make(&mut self, trouble: Trouble) {
+    async fn inject(&mut self, kind: FaultKind) {
         let machine = self.any();
-        trace!(self.cluster.around.world, "fault {trouble:?} {}", machine.id);
-        match trouble {
-            Trouble::PowerCut => {
+        trace!(self.cluster.sim.world, "fault {kind:?} {}", machine.id);
+        match kind {
+            FaultKind::PowerCut => {
                 machine.power_cut();
-                self.back_later(&machine);
+                self.restart_later(&machine);
             }
-            Trouble::PowerCutAtWrite => self.power_cut_at_write(&machine),
-            Trouble::Kill => {
+            FaultKind::PowerCutAtWrite => self.power_cut_at_write(&machine),
+            FaultKind::Kill => {
                 machine.kill();
-                self.back_later(&machine);
+                self.restart_later(&machine);
             }
-            Trouble::WholeClusterPowerCut => self.power_cut_all(),
-            Trouble::Partition => self.partition(),
-            Trouble::Weather => self.weather(),
-            Trouble::Stall => {
+            FaultKind::WholeClusterPowerCut => self.power_cut_all(),
+            FaultKind::Partition => self.partition(),
+            FaultKind::LinkQuality => self.degrade_links(),
+            FaultKind::Stall => {
                 machine.card.stall(Duration::from_millis(500 + self.random.below(9_500)));
             }
-            Trouble::SlowCard => {
+            FaultKind::SlowCard => {
                 let millis = [2, 20, 100, 400][self.random.index(4)];
                 machine.card.set_typical(Duration::from_millis(millis));
             }
-            Trouble::WriteError => {
+            FaultKind::WriteError => {
                 self.fail(&machine, Fault { only: changes, ..Fault::once(1, FailureMode::Eio) });
             }
-            Trouble::FullCard => self.fill(&machine),
-            Trouble::ClockStep => {
+            FaultKind::FullCard => self.fill(&machine),
+            FaultKind::ClockStep => {
                 let seconds = [-2_592_000, -3_600, -5, 5, 86_400, 315_360_000];
                 machine.clock.step(seconds[self.random.index(seconds.len())]);
             }
-            Trouble::Transfer => self.transfer(),
-            Trouble::Compact => self.compact(),
-            Trouble::Checkpoint => self.checkpoint(&machine),
-            Trouble::Replace => {
+            FaultKind::Transfer => self.transfer(),
+            FaultKind::Compact => self.compact(),
+            FaultKind::Checkpoint => self.checkpoint(&machine),
+            FaultKind::Replace => {
                 let members = self.cluster.machines().len();
                 if 3 <= members {
                     self.replace(machine.id).await;
                 }
             }
-            Trouble::Rot => self.rot(&machine).await,
-            Trouble::Rollback => self.roll_back(&machine).await,
+            FaultKind::BitFlip => self.flip_bit(&machine).await,
+            FaultKind::Rollback => self.roll_back(&machine).await,
         }
     }
 
     /// Cuts the power during one of the next twelve writes, instead of at a point in time.
     fn power_cut_at_write(&mut self, machine: &Machine) {
         let nth = 1 + self.random.below(12);
-        machine.excuse();
+        machine.expect_fault();
         machine.card.disk().fail(Fault::power_loss(nth));
         let off = Duration::from_millis(self.random.below(5_000));
         let machine = machine.clone();
@@ -217,7 +217,7 @@ impl Nemesis {
             }
             machine.power_cut();
             // If the machine was off all the time, the fault is still pending, and this removes it.
-            machine.trust();
+            machine.clear_fault();
             sleep(off).await;
             machine.start();
         });
@@ -226,17 +226,17 @@ impl Nemesis {
     fn power_cut_all(&mut self) {
         for machine in self.cluster.machines() {
             machine.power_cut();
-            self.back_later(&machine);
+            self.restart_later(&machine);
         }
     }
 
     fn partition(&mut self) {
         let ids: Vec<NodeId> = self.cluster.ids();
         let shape = Shape::ALL[self.random.index(Shape::ALL.len())];
-        let network = &self.cluster.around.network;
+        let network = &self.cluster.sim.network;
         network.heal();
         let cuts = shape.cuts(&ids, &mut self.random);
-        trace!(self.cluster.around.world, "{shape:?} {cuts:?}");
+        trace!(self.cluster.sim.world, "{shape:?} {cuts:?}");
         for (from, to) in cuts {
             network.cut(from, to);
         }
@@ -250,9 +250,9 @@ impl Nemesis {
         }
     }
 
-    fn weather(&mut self) {
+    fn degrade_links(&mut self) {
         let max = [1, 5, 50, 300][self.random.index(4)];
-        self.cluster.around.network.set_weather(Weather {
+        self.cluster.sim.network.set_link_quality(LinkQuality {
             delay_min: Duration::from_micros(200),
             delay_max: Duration::from_millis(max),
             loss_percent: [0, 0, 1, 5, 20][self.random.index(5)],
@@ -260,18 +260,18 @@ impl Nemesis {
     }
 
     fn fail(&mut self, machine: &Machine, fault: Fault) {
-        machine.excuse();
+        machine.expect_fault();
         machine.card.disk().fail(fault);
         let machine = machine.clone();
         let lasts = Duration::from_millis(self.random.below(3_000));
         tokio::spawn(async move {
             sleep(lasts).await;
-            machine.trust();
+            machine.clear_fault();
         });
     }
 
     fn fill(&mut self, machine: &Machine) {
-        machine.excuse();
+        machine.expect_fault();
         // The card is already above this capacity, so no file can grow.
         machine.card.disk().set_capacity(1);
         let lasts = Duration::from_millis(500 + self.random.below(8_000));
@@ -281,7 +281,7 @@ impl Nemesis {
             machine.card.disk().set_capacity(0);
             machine.was_full();
             sleep(Duration::from_secs(5)).await;
-            machine.trust();
+            machine.clear_fault();
         });
     }
 
@@ -337,21 +337,21 @@ impl Nemesis {
             status.members.len() == machines.len() && status.members.iter().all(|m| !m.learner)
         };
         3 <= machines.len()
-            && others.clone().all(|other| other.is_known() && !other.is_out())
-            && one.is_known()
+            && others.clone().all(|other| other.start_is_committed() && !other.needs_replacement())
+            && one.start_is_committed()
             && self.cluster.leader().is_some_and(|leader| voters(&leader.node.status()))
     }
 
     /// Flips a bit in a log. Either the node detects the damage and is replaced, or the bit was not
     /// needed.
-    async fn rot(&mut self, machine: &Machine) {
+    async fn flip_bit(&mut self, machine: &Machine) {
         if !self.may_lose(machine) {
             return;
         }
-        machine.excuse();
-        let usable = machine.rot(&mut self.random);
-        self.back(machine, usable).await;
-        machine.trust();
+        machine.expect_fault();
+        let usable = machine.flip_bit(&mut self.random);
+        self.restart_or_replace(machine, usable).await;
+        machine.clear_fault();
     }
 
     /// Takes an image of a card and restores it some time later, when the peers remember a newer
@@ -362,36 +362,39 @@ impl Nemesis {
         }
         let others: Vec<Machine> =
             self.cluster.machines().into_iter().filter(|other| other.id != machine.id).collect();
-        let lives: Vec<u64> = others.iter().map(Machine::incarnation).collect();
+        let incarnations: Vec<u64> = others.iter().map(Machine::incarnation).collect();
         let image = machine.card.image();
         if self.random.percent(50) {
             // Make the image belong to an earlier process, so that its next epoch is one that the
             // peers already know.
             machine.kill();
             machine.start();
-            self.cluster.wait(Duration::from_secs(20), || machine.is_known().then_some(())).await;
+            self.cluster
+                .wait(Duration::from_secs(20), || machine.start_is_committed().then_some(()))
+                .await;
         }
         sleep(Duration::from_millis(self.random.below(8_000))).await;
         // A peer that has restarted meanwhile remembers less, which would be a second fault.
-        let same = lives == others.iter().map(Machine::incarnation).collect::<Vec<_>>();
+        let same = incarnations == others.iter().map(Machine::incarnation).collect::<Vec<_>>();
         if !same || !self.may_lose(machine) {
             return;
         }
-        machine.excuse();
+        machine.expect_fault();
         machine.roll_back(&image);
-        self.back(machine, true).await;
-        machine.trust();
+        self.restart_or_replace(machine, true).await;
+        machine.clear_fault();
     }
 
     /// Starts a machine whose card was altered, and replaces the machine if it detects the loss of
     /// data.
-    async fn back(&mut self, machine: &Machine, usable: bool) {
+    async fn restart_or_replace(&mut self, machine: &Machine, usable: bool) {
         if usable {
             machine.start();
-            let settled = || (machine.is_out() || machine.is_known()).then_some(());
+            let settled =
+                || (machine.needs_replacement() || machine.start_is_committed()).then_some(());
             self.cluster.wait(Duration::from_secs(20), settled).await;
         }
-        if machine.is_out() {
+        if machine.needs_replacement() {
             self.replace(machine.id).await;
         }
     }

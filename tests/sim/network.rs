@@ -32,14 +32,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::promises::Promises;
+use crate::message_checker::MessageChecker;
 use crate::world::{World, trace};
 
 /// The time for which TCP retransmits before it closes a connection.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The time that a probe takes to find that a host does not respond.
-const KNOCKING: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The size of the largest message that passes a link which loses large packets.
 const PACKET_BYTES: usize = 1_400;
@@ -56,13 +56,13 @@ pub(crate) struct Incarnation {
 
 /// The delay and the packet loss of all links.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Weather {
+pub(crate) struct LinkQuality {
     pub(crate) delay_min: Duration,
     pub(crate) delay_max: Duration,
     pub(crate) loss_percent: u64,
 }
 
-impl Default for Weather {
+impl Default for LinkQuality {
     fn default() -> Self {
         Self {
             delay_min: Duration::from_micros(200),
@@ -76,7 +76,7 @@ impl Default for Weather {
 #[derive(Clone)]
 pub(crate) struct Network {
     world: World,
-    promises: Promises,
+    message_checker: MessageChecker,
     state: Arc<Mutex<State>>,
     /// For each node, the last incarnation that exited while its host kept running.
     ended: Arc<watch::Sender<BTreeMap<u64, u64>>>,
@@ -84,7 +84,7 @@ pub(crate) struct Network {
 
 struct State {
     random: Random,
-    weather: Weather,
+    quality: LinkQuality,
     cuts: BTreeSet<(u64, u64)>,
     /// The directions that lose large packets.
     narrow: BTreeSet<(NodeId, NodeId)>,
@@ -100,10 +100,10 @@ struct State {
 }
 
 impl Network {
-    pub(crate) fn new(world: World, promises: Promises) -> Self {
+    pub(crate) fn new(world: World, message_checker: MessageChecker) -> Self {
         let state = State {
             random: world.random(),
-            weather: Weather::default(),
+            quality: LinkQuality::default(),
             cuts: BTreeSet::new(),
             narrow: BTreeSet::new(),
             closed: BTreeSet::new(),
@@ -113,7 +113,7 @@ impl Network {
             resets: BTreeMap::new(),
             messages: 0,
         };
-        Self { world, promises, state: Arc::new(Mutex::new(state)), ended: Arc::default() }
+        Self { world, message_checker, state: Arc::new(Mutex::new(state)), ended: Arc::default() }
     }
 
     /// Registers a starting process and returns its transport.
@@ -159,8 +159,8 @@ impl Network {
         self.lock().resets.get(&pair(one, other)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn set_weather(&self, weather: Weather) {
-        self.lock().weather = weather;
+    pub(crate) fn set_link_quality(&self, quality: LinkQuality) {
+        self.lock().quality = quality;
     }
 
     /// Blocks all messages from `from` to `to`.
@@ -215,14 +215,14 @@ impl Network {
 
     fn delay(&self) -> Duration {
         let mut state = self.lock();
-        let Weather { delay_min, delay_max, .. } = state.weather;
+        let LinkQuality { delay_min, delay_max, .. } = state.quality;
         let micros = u64::try_from((delay_max - delay_min).as_micros()).unwrap_or(0);
         delay_min + Duration::from_micros(state.random.below(micros.max(1)))
     }
 
     fn loses(&self) -> bool {
         let mut state = self.lock();
-        let percent = state.weather.loss_percent;
+        let percent = state.quality.loss_percent;
         percent != 0 && state.random.percent(percent)
     }
 
@@ -254,7 +254,7 @@ impl Network {
             return Err(CallError::Unreachable("this process has crashed".to_owned()));
         }
         trace!(self.world, "call {} -> {to} {method:?} {}", from.node, request.len());
-        self.promises.asks(from.node, method, &request);
+        self.message_checker.on_request(from.node, method, &request);
         let Some((callee, answer)) = self.listener(to) else {
             sleep(self.delay()).await;
             return Err(CallError::Unreachable(format!("node {to} is not listening")));
@@ -292,7 +292,7 @@ impl Network {
             return None;
         }
         if let Ok(reply) = &reply {
-            self.promises.answers(callee.node, method, &request, reply);
+            self.message_checker.on_response(callee.node, method, &request, reply);
         }
         let arrived = self.carry(callee.node, from.node).await;
         (arrived && self.is_alive(from)).then_some(reply)
@@ -319,7 +319,7 @@ impl Network {
             || !self.carry(from.node, to).await
             || !self.carry(to, from.node).await
         {
-            sleep(PATIENCE).await;
+            sleep(TCP_TIMEOUT).await;
             return unreachable("the connection attempt timed out");
         }
         if !self.is_alive(callee) {
@@ -328,31 +328,31 @@ impl Network {
         let resets = self.resets(from.node, to);
         let there = Link { network: self.clone(), from, to: callee, callee: to, resets };
         let back = Link { network: self.clone(), from: callee, to: from, callee: to, resets };
-        let (ask, asked) = mpsc::channel(WINDOW);
+        let (request_sender, incoming) = mpsc::channel(WINDOW);
         let (reply, replies) = mpsc::channel(WINDOW);
-        let promises = self.promises.stream(callee.node, method);
-        let asking = promises.clone();
+        let message_checker = self.message_checker.stream(callee.node, method);
+        let request_checker = message_checker.clone();
         let network = self.clone();
         let requests = requests.map(move |request| {
             if network.is_alive(from) {
-                asking.asks(from.node, &request);
+                request_checker.on_request(from.node, &request);
             }
             Ok(request)
         });
         let requests: BoxStream<Result<Bytes, CallError>> = Box::pin(requests);
-        let pump = tokio::spawn(there.pump(requests, ask));
-        let asked = ends_with_an_error(asked);
-        let answered = answer.answer_stream(from.node, method, Box::pin(asked));
+        let pump = tokio::spawn(there.pump(requests, request_sender));
+        let incoming = ends_with_an_error(incoming);
+        let responses = answer.answer_stream(from.node, method, Box::pin(incoming));
         let network = self.clone();
-        let answered = answered.map(move |reply| {
+        let responses = responses.map(move |reply| {
             if let Ok(reply) = &reply
                 && network.is_alive(callee)
             {
-                promises.answers(reply);
+                message_checker.on_response(reply);
             }
             reply.map_err(CallError::Refused)
         });
-        let back = tokio::spawn(back.pump(Box::pin(answered), reply));
+        let back = tokio::spawn(back.pump(Box::pin(responses), reply));
         let guards = vec![pump.abort_handle(), back.abort_handle()];
         Ok(Box::pin(Replies { inner: Box::pin(ends_with_an_error(replies)), guards }))
     }
@@ -468,7 +468,7 @@ impl Link {
     /// first.
     async fn gets_through(&self, bytes: usize) -> bool {
         let Self { network, from, to, callee, resets } = self;
-        let patience = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TCP_TIMEOUT;
         loop {
             if !network.is_alive(*from) || !network.is_alive(*to) {
                 return false;
@@ -481,7 +481,7 @@ impl Link {
             if !is_dropped && !network.is_cut(from.node, to.node) && !network.loses() {
                 return true;
             }
-            if patience < Instant::now() {
+            if deadline < Instant::now() {
                 return false;
             }
             sleep(Duration::from_millis(200)).await;
@@ -533,9 +533,9 @@ impl Transport for Wire {
             let now = network.lock().alive.get(&node.get()).copied();
             let mut ended = network.ended.subscribe();
             let is_over = |ended: &BTreeMap<u64, u64>| now <= ended.get(&node.get()).copied();
-            let heard = now.is_some() && ended.wait_for(is_over).await.is_ok();
+            let has_exited = now.is_some() && ended.wait_for(is_over).await.is_ok();
             let is_cut = network.is_cut(who.node, node) || network.is_cut(node, who.node);
-            if !heard || is_cut || !network.is_alive(who) {
+            if !has_exited || is_cut || !network.is_alive(who) {
                 return std::future::pending().await;
             }
             sleep(network.delay()).await;
@@ -550,7 +550,7 @@ impl Transport for Wire {
                 is_cut || network.lock().off.contains(&node.get())
             };
             let before = silent(&network);
-            sleep(KNOCKING).await;
+            sleep(PROBE_TIMEOUT).await;
             before && silent(&network)
         })
     }

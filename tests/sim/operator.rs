@@ -20,7 +20,7 @@ use k3s_server::testkit::{FaultDisk, SeededEntropy};
 use k3s_server::types::{Revision, Term, Vote, unix_millis};
 use k3s_server::wal::{self, Beginning, Old, Wal};
 
-use crate::machine::{CLUSTER, DIR, LOG, Live, Machine, STORE, text};
+use crate::machine::{CLUSTER, DIR, LOG, Machine, NodeHandle, STORE, text};
 
 /// The contents of a backup, kept in memory.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub(crate) struct Backup {
 
 impl Backup {
     /// Takes a backup of a running node.
-    pub(crate) fn of(live: &Live) -> Result<Self, String> {
+    pub(crate) fn of(live: &NodeHandle) -> Result<Self, String> {
         let view = live.node.store().read().map_err(text)?;
         let (compacted, mut changes) = (view.compacted().get(), Vec::new());
         let mut from = Revision::new(0);
@@ -140,7 +140,10 @@ pub(crate) async fn keep_side_of(
     machine: &Machine,
     others: &[Machine],
 ) -> Result<Vec<Order>, String> {
-    let reply = machine.answer(HelloRequest::default()).await.ok_or("the machine whose data is kept is not running")?;
+    let reply = machine
+        .answer(HelloRequest::default())
+        .await
+        .ok_or("the machine whose data is kept is not running")?;
     Ok(order(others, sides::id(&reply), machine).await)
 }
 

@@ -126,8 +126,8 @@ impl Oracle {
         for record in records {
             match record {
                 LogRecord::Entry { id, payload } => {
-                    if let Err(what) = seen.entry(node, *id, payload, log) {
-                        self.world.violation(|| what);
+                    if let Err(message) = seen.entry(node, *id, payload, log) {
+                        self.world.violation(|| message);
                     }
                 }
                 LogRecord::Vote(vote) => {
@@ -162,7 +162,7 @@ impl Oracle {
 
     /// Starts a new history after a reset or a restore on `node`. Earlier decisions are forgotten,
     /// and all other existing nodes count as a separate cluster.
-    pub(crate) fn begins_anew(&self, node: NodeId) {
+    pub(crate) fn restart_history(&self, node: NodeId) {
         let mut seen = self.lock();
         let Seen { cards, checked, .. } = std::mem::take(&mut *seen);
         let apart = cards.keys().copied().filter(|other| *other != node.get()).collect();
@@ -203,8 +203,10 @@ impl Oracle {
         if !held {
             let last = self.card(node).durable(LogModel::last);
             self.world.violation(|| {
-                format!("persist before reply: node {node} acknowledges {upto:?}, but its card ends \
-                     at {last:?}")
+                format!(
+                    "persist before reply: node {node} acknowledges {upto:?}, but its card ends \
+                     at {last:?}"
+                )
             });
         }
         if promised.is_none_or(|promised| rank(promised) < rank(leader)) {
@@ -234,8 +236,10 @@ impl Oracle {
         drop(seen);
         if durable.is_none_or(|durable| rank(durable) < rank(vote)) {
             self.world.violation(|| {
-                format!("persist before reply: node {node} votes {vote}, but its card has the vote \
-                     {durable:?}")
+                format!(
+                    "persist before reply: node {node} votes {vote}, but its card has the vote \
+                     {durable:?}"
+                )
             });
         }
     }
@@ -246,8 +250,10 @@ impl Oracle {
         self.lock().checked.opened += 1;
         if applied.map(|applied| applied.index) < purged.map(|purged| purged.index) {
             self.world.violation(|| {
-                format!("purged too early: the state of node {node} ends at {applied:?}, but its \
-                     log is purged up to {purged:?}")
+                format!(
+                    "purged too early: the state of node {node} ends at {applied:?}, but its \
+                     log is purged up to {purged:?}"
+                )
             });
         }
     }
@@ -280,9 +286,9 @@ impl Oracle {
             }
         }
         if let Some(committed) = committed
-            && let Err(what) = seen.commit(node, committed)
+            && let Err(message) = seen.commit(node, committed)
         {
-            self.world.violation(|| what);
+            self.world.violation(|| message);
         }
     }
 
@@ -322,8 +328,8 @@ impl Oracle {
                 });
             }
         }
-        if let Err(what) = seen.commit(node, batch.applied) {
-            self.world.violation(|| what);
+        if let Err(message) = seen.commit(node, batch.applied) {
+            self.world.violation(|| message);
         }
     }
 
@@ -396,8 +402,10 @@ impl Seen {
             return if *known == id {
                 Ok(())
             } else {
-                Err(format!("commitment: node {node} considers {id} committed, but {known} was \
-                     committed at that index"))
+                Err(format!(
+                    "commitment: node {node} considers {id} committed, but {known} was \
+                     committed at that index"
+                ))
             };
         }
         self.checked.commits += 1;

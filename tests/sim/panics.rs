@@ -10,11 +10,11 @@ static WORLD: Mutex<Option<World>> = Mutex::new(None);
 pub(crate) fn report_to(world: &World) {
     *WORLD.lock().unwrap_or_else(PoisonError::into_inner) = Some(world.clone());
     std::panic::set_hook(Box::new(|info| {
-        let what = format!("panic: {info}");
+        let message = format!("panic: {info}");
         // Clone the world, so that `WORLD` is unlocked while the violation is recorded.
         let world = WORLD.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(world) = world {
-            world.violation(|| what.replace('\n', " | "));
+            world.violation(|| message.replace('\n', " | "));
         }
     }));
 }

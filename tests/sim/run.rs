@@ -9,9 +9,9 @@ use tokio::task::JoinHandle;
 
 use crate::client::{Client, write_once};
 use crate::cluster::Cluster;
-use crate::history::{Counts, History, Saw};
+use crate::history::{CallResult, Counts, History};
 use crate::machine::raft_options;
-use crate::nemesis::{Done, Nemesis, Plan};
+use crate::nemesis::{FaultCounts, Nemesis, Plan};
 use crate::oracle::Checked;
 use crate::world::{World, trace};
 
@@ -30,14 +30,14 @@ pub(crate) struct Report {
     pub(crate) simulated: Duration,
     pub(crate) counts: Counts,
     pub(crate) checked: Checked,
-    pub(crate) done: Done,
+    pub(crate) done: FaultCounts,
     pub(crate) messages: u64,
     pub(crate) trace: Option<String>,
 }
 
 /// Whether the trace of a run is kept in memory, and whether it is printed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct TraceOptions {
     pub(crate) keep_trace: bool,
     pub(crate) echo: bool,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Watch {
 /// Runs `body` on this thread, in a new simulated world with a paused clock.
 pub(crate) fn simulate<F>(
     seed: u64,
-    watch: Watch,
+    trace_options: TraceOptions,
     body: impl FnOnce(World) -> F,
 ) -> (World, F::Output)
 where
@@ -58,7 +58,7 @@ where
         .build()
         .unwrap_or_else(|error| panic!("cannot create the tokio runtime: {error}"));
     runtime.block_on(async {
-        let world = World::new(seed, watch.keep_trace, watch.echo);
+        let world = World::new(seed, trace_options.keep_trace, trace_options.echo);
         crate::panics::report_to(&world);
         let output = body(world.clone()).await;
         world.end();
@@ -67,8 +67,8 @@ where
 }
 
 /// Runs one seed with faults for `duration` of simulated time.
-pub(crate) fn seed(seed: u64, duration: Duration, watch: Watch) -> Report {
-    let (world, report) = simulate(seed, watch, |world| whole(world, duration));
+pub(crate) fn seed(seed: u64, duration: Duration, trace_options: TraceOptions) -> Report {
+    let (world, report) = simulate(seed, trace_options, |world| run_cluster(world, duration));
     Report {
         counts: report.counts,
         checked: report.checked,
@@ -91,7 +91,7 @@ pub(crate) fn report(world: &World) -> Report {
     }
 }
 
-async fn whole(world: World, duration: Duration) -> Report {
+async fn run_cluster(world: World, duration: Duration) -> Report {
     let mut random = world.random();
     let plan = Plan::draw(&mut random);
     trace!(world, "{plan:?}");
@@ -100,26 +100,27 @@ async fn whole(world: World, duration: Duration) -> Report {
     let mut report = Report::default();
     if cluster.form(plan.members).await {
         let clients = start_clients(&world, &cluster, &history, &plan);
-        let mut nemesis = Nemesis { plan, cluster: cluster.clone(), random, done: Done::default() };
+        let mut nemesis =
+            Nemesis { plan, cluster: cluster.clone(), random, done: FaultCounts::default() };
         tokio::select! {
             biased;
             () = world.violated() => {}
             () = nemesis.run(duration) => {}
         }
-        nemesis.relent();
-        if let Err(what) = recover(&world, &cluster, &history, &clients).await {
-            world.violation(|| what);
+        nemesis.heal_all();
+        if let Err(message) = recover(&world, &cluster, &history, &clients).await {
+            world.violation(|| message);
         }
         report.done = nemesis.done;
     }
     if !world.is_violated()
-        && let Err(what) = history.check(&cluster.around.oracle.revisions())
+        && let Err(message) = history.check(&cluster.sim.oracle.revisions())
     {
-        world.violation(|| what);
+        world.violation(|| message);
     }
     report.counts = history.counts();
-    report.checked = cluster.around.oracle.checked();
-    report.messages = cluster.around.network.messages();
+    report.checked = cluster.sim.oracle.checked();
+    report.messages = cluster.sim.network.messages();
     report
 }
 
@@ -161,8 +162,8 @@ async fn recover(
         ));
     }
     trace!(world, "leader elected after {:.3} s", seconds(began));
-    replace_those_that_are_out(cluster).await;
-    write_through_everybody(world, cluster, history).await?;
+    remove_nodes_with_lost_data(cluster).await;
+    write_through_all_nodes(world, cluster, history).await?;
     trace!(world, "all nodes accept writes after {:.3} s", seconds(began));
     clients.iter().for_each(JoinHandle::abort);
     let converged = || {
@@ -185,15 +186,15 @@ async fn recover(
 }
 
 /// Removes the nodes that stay off because they have detected a loss of acknowledged data.
-async fn replace_those_that_are_out(cluster: &Cluster) {
-    for machine in cluster.machines().into_iter().filter(|machine| machine.is_out()) {
+async fn remove_nodes_with_lost_data(cluster: &Cluster) {
+    for machine in cluster.machines().into_iter().filter(|machine| machine.needs_replacement()) {
         if cluster.remove(machine.id, EQUAL_WITHIN).await {
             cluster.discard(machine.id);
         }
     }
 }
 
-async fn write_through_everybody(
+async fn write_through_all_nodes(
     world: &World,
     cluster: &Cluster,
     history: &History,
@@ -220,7 +221,7 @@ async fn write_through_everybody(
                 continue;
             };
             let tag = Bytes::from(format!("last-{}-{attempt}", machine.id));
-            if matches!(write_once(&live, history, tag).await?, Saw::Wrote { .. }) {
+            if matches!(write_once(&live, history, tag).await?, CallResult::Wrote { .. }) {
                 break;
             }
         }

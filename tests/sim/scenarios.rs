@@ -8,8 +8,8 @@ mod card;
 mod first_start;
 mod leader;
 mod links;
+mod old_images;
 mod openraft;
-mod owner;
 mod quorum;
 mod restore;
 mod rollout;
@@ -23,14 +23,14 @@ use tokio::time::sleep;
 
 use crate::client::write_once;
 use crate::cluster::Cluster;
-use crate::history::{History, Saw};
-use crate::machine::{Live, Machine, raft_options};
+use crate::history::{CallResult, History};
+use crate::machine::{Machine, NodeHandle, raft_options};
 use crate::partition::Shape;
-use crate::run::{self, Report, Watch};
+use crate::run::{self, Report, TraceOptions};
 use crate::world::World;
-use first_start::{founding, joining};
-use owner::Back;
-use quorum::Place;
+use first_start::{bootstrap_with_power_cuts, join_with_power_cuts};
+use old_images::StartOrder;
+use quorum::LeaderPosition;
 
 /// The time within which a connected quorum must elect a leader.
 const ELECTED_WITHIN: Duration = Duration::from_secs(30);
@@ -115,16 +115,16 @@ pub(crate) const NAMES: &[&str] = &[
 ];
 
 /// Runs a scenario. Returns `None` if the name is unknown.
-pub(crate) fn run(name: &str, watch: Watch) -> Option<Report> {
+pub(crate) fn run(name: &str, trace_options: TraceOptions) -> Option<Report> {
     if !NAMES.contains(&name) {
         return None;
     }
-    let (world, ()) = run::simulate(1, watch, |world| scenario(name.to_owned(), world));
+    let (world, ()) = run::simulate(1, trace_options, |world| scenario(name.to_owned(), world));
     Some(run::report(&world))
 }
 
 /// The cluster of a scenario and the history of its clients.
-struct Scene {
+struct Scenario {
     world: World,
     cluster: Cluster,
     history: History,
@@ -135,12 +135,12 @@ struct Scene {
 async fn scenario(name: String, world: World) {
     let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
     let mut scene =
-        Scene { world: world.clone(), cluster, history: History::default(), written: 0 };
+        Scenario { world: world.clone(), cluster, history: History::default(), written: 0 };
     let done = match name.as_str() {
         "a_restarted_leader_is_elected_anew" => scene.restarted_leader().await,
         "nothing_is_committed_without_a_majority" => scene.no_majority().await,
         "a_leader_whose_card_forgot_elects_nobody_who_lacks_its_entries" => {
-            scene.forgetful_leader().await
+            scene.leader_with_lost_entries().await
         }
         "a_leader_that_is_cut_off_answers_no_reads" => scene.reads_cut_off().await,
         "a_leader_that_is_there_keeps_its_place" => scene.leader_that_stays().await,
@@ -150,7 +150,7 @@ async fn scenario(name: String, world: World) {
         "a_leader_of_5_that_is_switched_off_is_replaced_soon" => scene.leader_switched_off(5).await,
         "an_idle_leader_spares_its_card_and_keeps_no_renewal_waiting" => scene.renewals().await,
         "a_log_forgets_only_what_the_state_has" => scene.purge().await,
-        "a_bit_that_flips_in_a_log_is_noticed" => scene.rot().await,
+        "a_bit_that_flips_in_a_log_is_noticed" => scene.flip_bit().await,
         "openraft_1796_a_later_term_with_a_shorter_log_does_not_stop_elections" => {
             scene.later_term_shorter_log().await
         }
@@ -161,7 +161,7 @@ async fn scenario(name: String, world: World) {
             scene.stale_membership().await
         }
         "openraft_1805_leadership_goes_to_nobody_who_lacks_entries" => {
-            scene.offer_to_the_slow().await
+            scene.transfer_to_slow_node().await
         }
         "openraft_1810_a_follower_that_hangs_does_not_hold_up_a_change_of_members" => {
             scene.hanging_follower().await
@@ -172,44 +172,46 @@ async fn scenario(name: String, world: World) {
         "openraft_2091_a_leader_that_is_half_removed_leaves_somebody_to_lead" => {
             scene.half_removed_leader().await
         }
-        "founding_survives_a_power_cut_at_every_write" => founding(&world).await,
-        "joining_survives_a_power_cut_at_every_write" => joining(&world).await,
-        "leadership_offered_to_a_dead_node_comes_back" => scene.offer_to_the_dead().await,
+        "founding_survives_a_power_cut_at_every_write" => bootstrap_with_power_cuts(&world).await,
+        "joining_survives_a_power_cut_at_every_write" => join_with_power_cuts(&world).await,
+        "leadership_offered_to_a_dead_node_comes_back" => scene.transfer_to_dead_node().await,
         name if name.starts_with(rollout::PREFIX) => scene.roll_out(name).await,
         name if name.starts_with(restore::PREFIX) => scene.operate(name).await,
         "the_address_moves_in_time_and_for_no_other_reason" => address::single_faults(&world),
-        "the_address_has_one_holder_whatever_fails" => address::by_chance(&world),
-        "bridge_of_3" => scene.shape(3, Shape::Bridge, Place::Second, true).await,
-        "bridge_of_5" => scene.shape(5, Shape::Bridge, Place::Second, true).await,
-        "bridge_of_7" => scene.shape(7, Shape::Bridge, Place::Last, true).await,
-        "chain_of_3" => scene.shape(3, Shape::Chain, Place::Last, true).await,
-        "mute_leader_of_3" => scene.shape(3, Shape::Mute, Place::First, true).await,
-        "mute_leader_of_5" => scene.shape(5, Shape::Mute, Place::First, true).await,
-        "deaf_leader_of_3" => scene.shape(3, Shape::Deaf, Place::First, true).await,
-        "deaf_leader_of_5" => scene.shape(5, Shape::Deaf, Place::First, true).await,
-        "lonely_leader_of_3" => scene.shape(3, Shape::Alone, Place::First, true).await,
-        "halves_of_5" => scene.shape(5, Shape::Halves, Place::First, true).await,
-        "ring_of_3" => scene.shape(3, Shape::Ring, Place::First, true).await,
+        "the_address_has_one_holder_whatever_fails" => address::random_faults(&world),
+        "bridge_of_3" => scene.shape(3, Shape::Bridge, LeaderPosition::Second, true).await,
+        "bridge_of_5" => scene.shape(5, Shape::Bridge, LeaderPosition::Second, true).await,
+        "bridge_of_7" => scene.shape(7, Shape::Bridge, LeaderPosition::Last, true).await,
+        "chain_of_3" => scene.shape(3, Shape::Chain, LeaderPosition::Last, true).await,
+        "mute_leader_of_3" => scene.shape(3, Shape::Mute, LeaderPosition::First, true).await,
+        "mute_leader_of_5" => scene.shape(5, Shape::Mute, LeaderPosition::First, true).await,
+        "deaf_leader_of_3" => scene.shape(3, Shape::Deaf, LeaderPosition::First, true).await,
+        "deaf_leader_of_5" => scene.shape(5, Shape::Deaf, LeaderPosition::First, true).await,
+        "lonely_leader_of_3" => scene.shape(3, Shape::Alone, LeaderPosition::First, true).await,
+        "halves_of_5" => scene.shape(5, Shape::Halves, LeaderPosition::First, true).await,
+        "ring_of_3" => scene.shape(3, Shape::Ring, LeaderPosition::First, true).await,
         // No quorum is fully connected, so the cluster only has to recover after the partition.
-        "ring_of_5_heals" => scene.shape(5, Shape::Ring, Place::First, false).await,
-        "chain_of_5_heals" => scene.shape(5, Shape::Chain, Place::First, false).await,
+        "ring_of_5_heals" => scene.shape(5, Shape::Ring, LeaderPosition::First, false).await,
+        "chain_of_5_heals" => scene.shape(5, Shape::Chain, LeaderPosition::First, false).await,
         "image_of_the_first_card_serves_alone_until_it_meets_the_others" => {
-            scene.founders_image(Back::First).await
+            scene.first_server_image(StartOrder::First).await
         }
-        "image_of_the_first_card_comes_after_the_others" => scene.founders_image(Back::Last).await,
+        "image_of_the_first_card_comes_after_the_others" => {
+            scene.first_server_image(StartOrder::Last).await
+        }
         "image_of_the_first_card_comes_into_a_running_cluster" => {
-            scene.founders_image(Back::Running).await
+            scene.first_server_image(StartOrder::Running).await
         }
         "two_old_images_of_three_serve_nobody" => scene.two_old_images().await,
-        other => scene.of_links(other).await,
+        other => scene.run_link_scenario(other).await,
     };
-    if let Err(what) = done {
-        world.violation(|| format!("{name}: {what}"));
+    if let Err(message) = done {
+        world.violation(|| format!("{name}: {message}"));
     }
 }
 
-impl Scene {
-    async fn form(&self, members: usize) -> Result<Live, String> {
+impl Scenario {
+    async fn form(&self, members: usize) -> Result<NodeHandle, String> {
         if !self.cluster.form(members).await {
             return Err("the cluster did not form".to_owned());
         }
@@ -236,22 +238,22 @@ impl Scene {
     }
 
     /// Writes once through a node. Returns whether the write was acknowledged.
-    async fn write(&mut self, live: &Live) -> Result<bool, String> {
+    async fn write(&mut self, live: &NodeHandle) -> Result<bool, String> {
         self.written += 1;
         let tag = Bytes::from(format!("s{}", self.written));
-        Ok(matches!(write_once(live, &self.history, tag).await?, Saw::Wrote { .. }))
+        Ok(matches!(write_once(live, &self.history, tag).await?, CallResult::Wrote { .. }))
     }
 
     /// Tries to write through each node in turn until a write is acknowledged, and returns the time
     /// that this took. Fails after `timeout`.
-    async fn write_within(&mut self, most: Duration) -> Result<Duration, String> {
+    async fn write_within(&mut self, timeout: Duration) -> Result<Duration, String> {
         let begin = self.world.elapsed();
         let mut turn = 0;
-        while self.world.elapsed() - begin < most {
+        while self.world.elapsed() - begin < timeout {
             if self.world.is_violated() {
                 return Err("a violation occurred before a write succeeded".to_owned());
             }
-            let live: Vec<Live> =
+            let live: Vec<NodeHandle> =
                 self.cluster.machines().iter().filter_map(Machine::live).collect();
             turn += 1;
             if let Some(live) = live.get(turn % live.len().max(1)).cloned()
@@ -261,22 +263,23 @@ impl Scene {
             }
             sleep(Duration::from_millis(50)).await;
         }
-        Err(format!("no write succeeded within {most:?}: {:?}", self.cluster.statuses()))
+        Err(format!("no write succeeded within {timeout:?}: {:?}", self.cluster.statuses()))
     }
 
     /// Heals the network, starts all machines, waits for the states to converge, and checks the
     /// history.
     async fn end(&mut self) -> Result<(), String> {
-        self.cluster.around.network.heal();
+        self.cluster.sim.network.heal();
         self.cluster.machines().iter().for_each(Machine::start);
         self.write_within(Duration::from_secs(25)).await?;
         let equal = self.cluster.wait(Duration::from_secs(60), || self.cluster.converged()).await;
-        equal.ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))?;
+        equal
+            .ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))?;
         self.cluster.compare_states();
-        self.history.check(&self.cluster.around.oracle.revisions())
+        self.history.check(&self.cluster.sim.oracle.revisions())
     }
 
-    async fn write_bulk(&mut self, live: &Live, entries: usize) -> Result<(), String> {
+    async fn write_bulk(&mut self, live: &NodeHandle, entries: usize) -> Result<(), String> {
         for _ in 0..entries {
             self.written += 1;
             // Use incompressible data.
@@ -292,8 +295,8 @@ impl Scene {
     /// Blocks both directions between one node and all others.
     fn cut_off(&self, id: NodeId) {
         for other in self.cluster.ids().into_iter().filter(|other| *other != id) {
-            self.cluster.around.network.cut(id, other);
-            self.cluster.around.network.cut(other, id);
+            self.cluster.sim.network.cut(id, other);
+            self.cluster.sim.network.cut(other, id);
         }
     }
 }

@@ -100,15 +100,15 @@ impl World {
     }
 
     /// Records the violation of an invariant. Only the first violation is kept.
-    pub(crate) fn violation(&self, what: impl FnOnce() -> String) {
+    pub(crate) fn violation(&self, message: impl FnOnce() -> String) {
         if self.is_violated() {
             return;
         }
-        let what = what();
+        let message = message();
         self.trace(|line| {
-            write!(line, "VIOLATION {what}").ok();
+            write!(line, "VIOLATION {message}").ok();
         });
-        self.lock().violation.get_or_insert(what);
+        self.lock().violation.get_or_insert(message);
         self.0.violated.send_replace(true);
     }
 

@@ -20,10 +20,10 @@ fn idle_checkpoints(
     const CHECKPOINTS: u64 = 40;
     let (bytes, barriers) =
         (disk.counters(Path::new(PATH)).bytes_written, disk.counters(Path::new(PATH)).syncs);
-    let mut chance = Random::new(11);
+    let mut rng = Random::new(11);
     for round in 0..CHECKPOINTS {
         for _ in 0..40 {
-            let key = chance.below(megabytes * 256);
+            let key = rng.below(megabytes * 256);
             commit(database, Commit::None, &[(key, Some(vec![round as u8; 400]))]).unwrap();
         }
         commit(database, Commit::QuickRepair, &[]).unwrap();
@@ -40,7 +40,7 @@ fn idle_checkpoints(
 fn map_adds_little_to_what_a_checkpoint_writes() {
     let megabytes = number_from_environment("STATE_CRASH_MIB", 16);
     let plain_disk = card::new();
-    let plain = redb_over(Plain::create(&card::env(&plain_disk, 1), Path::new(PATH))).unwrap();
+    let plain = redb_over(PlainFile::create(&card::env(&plain_disk, 1), Path::new(PATH))).unwrap();
     let (plain_bytes, plain_barriers) = idle_checkpoints(&plain_disk, &plain, || (), megabytes);
 
     let disk = card::new();
@@ -65,5 +65,8 @@ fn map_adds_little_to_what_a_checkpoint_writes() {
          fsyncs, backend {bytes} B and {barriers} fsyncs; totals: {stats:?}"
     );
     assert!(bytes <= plain_bytes + 64 * 1024, "{bytes} bytes, but {plain_bytes} with a plain file");
-    assert!(barriers <= plain_barriers + 3, "{barriers} fsyncs, but {plain_barriers} with a plain file");
+    assert!(
+        barriers <= plain_barriers + 3,
+        "{barriers} fsyncs, but {plain_barriers} with a plain file"
+    );
 }

@@ -19,7 +19,7 @@ pub fn new() -> FaultDisk {
 /// of the drain interleave.
 pub fn env(disk: &FaultDisk, seed: u64) -> Env {
     disk.set_sync_delay(Some(Arc::new(|_| polls(3))));
-    Env { clock: Arc::new(NoTime), entropy: Arc::new(SeededEntropy::new(seed)), ..disk.env() }
+    Env { clock: Arc::new(InstantClock), entropy: Arc::new(SeededEntropy::new(seed)), ..disk.env() }
 }
 
 /// Blocks all fsyncs until the returned value is dropped.
@@ -51,9 +51,9 @@ pub fn flip(disk: &FaultDisk, bit: usize) {
 }
 
 /// A clock whose sleeps complete immediately.
-struct NoTime;
+struct InstantClock;
 
-impl Clock for NoTime {
+impl Clock for InstantClock {
     fn now(&self) -> Instant {
         Instant::now()
     }

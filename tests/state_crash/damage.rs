@@ -96,7 +96,7 @@ fn every_flipped_bit_of_a_data_block_is_found_when_the_block_is_read() {
 
 /// Flips bits in the root, in the map and in unused space.
 #[test]
-fn no_flipped_bit_outside_the_data_costs_anything() {
+fn flipped_bit_outside_the_data_blocks_is_harmless() {
     let disk = card::new();
     small_database(&disk);
     let right = raw_read(&disk).unwrap();
@@ -145,7 +145,7 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
         }
     }
     // Losing both copies of the root or of the map must result in an error that reports the damage.
-    let mut said = std::collections::BTreeSet::new();
+    let mut errors = std::collections::BTreeSet::new();
     for first in &parts {
         for second in &parts {
             let disk = master.fork();
@@ -153,16 +153,16 @@ fn copy_that_was_lost_is_written_again_at_the_next_checkpoint() {
             lose(&disk, *second);
             match open_and_read(&disk) {
                 Ok(found) => assert_eq!(found, contents),
-                Err(error) => drop(said.insert(error)),
+                Err(error) => drop(errors.insert(error)),
             }
         }
     }
-    assert_eq!(said.len(), 2, "{said:?}");
-    assert!(said.iter().all(|error| error.starts_with("state file damaged: ")), "{said:?}");
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    assert!(errors.iter().all(|error| error.starts_with("state file damaged: ")), "{errors:?}");
 }
 
 #[test]
-fn no_flipped_bit_that_redb_comes_by_gives_wrong_data() {
+fn flipped_bit_never_makes_redb_return_wrong_data() {
     let master = card::new();
     let contents = small_database(&master);
     let mut refused = 0;
@@ -180,7 +180,7 @@ fn no_flipped_bit_that_redb_comes_by_gives_wrong_data() {
 }
 
 #[test]
-fn damage_reaches_the_owner_through_redb_with_its_block() {
+fn redb_error_identifies_the_damaged_block() {
     let master = card::new();
     small_database(&master);
     let mut seen = 0;
@@ -212,7 +212,7 @@ fn damage_reaches_the_owner_through_redb_with_its_block() {
 fn file_of_another_kind_is_refused_and_left_as_it_is() {
     let disk = card::new();
     let env = card::env(&disk, 1);
-    let plain = Plain::create(&env, Path::new(PATH));
+    let plain = PlainFile::create(&env, Path::new(PATH));
     let database = redb_over(plain).unwrap();
     commit(&database, Commit::OnePhase, &[(8, Some(vec![8; 8]))]).unwrap();
     drop(database);

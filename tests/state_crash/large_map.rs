@@ -22,7 +22,7 @@ fn block_of(epoch: u64) -> Vec<u8> {
 
 /// Writes the number of each epoch to the last block. Each time that the drain has written data and
 /// waits for the card, `on_write` is called with the epoch and the number of bytes.
-fn write_epochs(disk: &FaultDisk, count: u64, mut look: impl FnMut(u64, u64)) -> Backend {
+fn write_epochs(disk: &FaultDisk, count: u64, mut on_write: impl FnMut(u64, u64)) -> Backend {
     let (backend, drain) =
         Backend::open(&card::env(disk, 1), Path::new(PATH), BackendOptions::default()).unwrap();
     let mut drain = Box::pin(drain.run());
@@ -36,7 +36,7 @@ fn write_epochs(disk: &FaultDisk, count: u64, mut look: impl FnMut(u64, u64)) ->
             let before = disk.counters(Path::new(PATH)).bytes_written;
             assert!(drain.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
             if before < disk.counters(Path::new(PATH)).bytes_written {
-                look(epoch, disk.counters(Path::new(PATH)).bytes_written - before);
+                on_write(epoch, disk.counters(Path::new(PATH)).bytes_written - before);
             }
         }
     }
@@ -44,31 +44,34 @@ fn write_epochs(disk: &FaultDisk, count: u64, mut look: impl FnMut(u64, u64)) ->
 }
 
 #[test]
-fn it_costs_the_card_little_more_than_the_records_between() {
+fn rewriting_the_map_writes_at_most_as_much_as_its_records() {
     const EPOCHS: u64 = 1_000;
     let written = write_epochs(&card::new(), EPOCHS, |_, _| ()).stats().map_bytes;
     let records = EPOCHS * 2 * BLOCK;
-    assert!((records + BLOCKS * 16..=2 * records).contains(&written), "{written} bytes of map were written for {records} bytes of records");
+    assert!(
+        (records + BLOCKS * 16..=2 * records).contains(&written),
+        "{written} bytes of map were written for {records} bytes of records"
+    );
 }
 
 #[test]
-fn it_goes_to_the_card_in_turns_and_a_power_cut_in_any_of_them_loses_nothing() {
-    let (disk, mut chance) = (card::new(), Random::new(1));
-    let turn = BackendOptions::default().burst_bytes as u64;
-    let mut turns = 0;
+fn map_is_written_in_bursts_and_survives_a_power_cut_in_any_of_them() {
+    let (disk, mut rng) = (card::new(), Random::new(1));
+    let burst = BackendOptions::default().burst_bytes as u64;
+    let mut bursts = 0;
     write_epochs(&disk, 100, |epoch, written| {
-        assert!(written <= turn, "the log would wait for {written} bytes");
+        assert!(written <= burst, "the log would wait for {written} bytes");
         if written <= 4 * BLOCK {
             return;
         }
-        turns += 1;
+        bursts += 1;
         let cut = disk.fork();
-        card::power_cut(&cut, chance.next_u64());
+        card::power_cut(&cut, rng.next_u64());
         let (found, _drain) =
             Backend::open(&card::env(&cut, 2), Path::new(PATH), BackendOptions::default()).unwrap();
         let mut block = block_of(0);
         found.read((BLOCKS - 1) * BLOCK, &mut block).unwrap();
-        assert!(block == block_of(epoch - 1), "wrong data after a power cut in burst {turns}");
+        assert!(block == block_of(epoch - 1), "wrong data after a power cut in burst {bursts}");
     });
-    assert!(BLOCKS * 16 / turn <= turns, "the map was written in only {turns} bursts");
+    assert!(BLOCKS * 16 / burst <= bursts, "the map was written in only {bursts} bursts");
 }

@@ -144,7 +144,7 @@ fn commit(
 }
 
 /// The set of states that the database may have after a crash.
-struct Promises {
+struct AllowedStates {
     /// The states of all durable commits that were finished or attempted. The first is the initial
     /// state.
     candidates: Vec<Contents>,
@@ -155,14 +155,14 @@ struct Promises {
     current: Contents,
 }
 
-impl Promises {
+impl AllowedStates {
     fn new(found: Contents) -> Self {
         Self { candidates: vec![found.clone()], floor: 0, waiting: Vec::new(), current: found }
     }
 
     /// Continues from the state that a start has found. That state may be in the page cache only,
     /// so it can still be lost until `epoch` is durable.
-    fn go_on_from(&mut self, found: Contents, epoch: Epoch) {
+    fn continue_from(&mut self, found: Contents, epoch: Epoch) {
         self.candidates.push(found.clone());
         self.waiting = vec![(epoch, self.candidates.len() - 1)];
         self.current = found;
@@ -195,27 +195,27 @@ fn summary(contents: &Contents) -> Vec<(u64, usize, u8)> {
     contents.iter().map(|(key, value)| (*key, value.len(), *value.last().unwrap_or(&0))).collect()
 }
 
-fn options(chance: &mut Random) -> BackendOptions {
-    let epoch_bytes_max = [16 << 10, 64 << 10, 8 << 20][chance.below(3) as usize];
+fn options(rng: &mut Random) -> BackendOptions {
+    let epoch_bytes_max = [16 << 10, 64 << 10, 8 << 20][rng.below(3) as usize];
     BackendOptions {
         epoch_bytes_max,
         burst_bytes: 64 << 10,
         chunk_bytes: 16 << 10,
-        spare_zones: chance.below(3) as usize,
+        spare_zones: rng.below(3) as usize,
         ..BackendOptions::default()
     }
 }
 
-fn changes(chance: &mut Random, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)> {
+fn changes(rng: &mut Random, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)> {
     *marker += 1;
     let mut changes = vec![(0, Some(marker.to_le_bytes().to_vec()))];
-    for _ in 0..chance.below(5) {
-        let key = 1 + chance.below(12);
-        let len = [20, 600, 3_000, 30_000][chance.below(4) as usize];
-        let value = match chance.below(4) {
+    for _ in 0..rng.below(5) {
+        let key = 1 + rng.below(12);
+        let len = [20, 600, 3_000, 30_000][rng.below(4) as usize];
+        let value = match rng.below(4) {
             0 => None,
-            1 => Some(vec![chance.next_u64() as u8; len]),
-            _ => Some(chance.noise(len)),
+            1 => Some(vec![rng.next_u64() as u8; len]),
+            _ => Some(rng.noise(len)),
         };
         changes.push((key, value));
     }
@@ -224,22 +224,22 @@ fn changes(chance: &mut Random, marker: &mut u64) -> Vec<(u64, Option<Vec<u8>>)>
 
 /// Runs random transactions until the power fails or `transactions` are done. Returns whether the
 /// database was closed before the power failed.
-fn live(
+fn run_transactions(
     mut node: Node,
-    chance: &mut Random,
-    promises: &mut Promises,
+    rng: &mut Random,
+    allowed_states: &mut AllowedStates,
     marker: &mut u64,
     transactions: u64,
 ) -> bool {
     for _ in 0..transactions {
-        let how = match chance.below(8) {
+        let how = match rng.below(8) {
             0 => Commit::OnePhase,
             1 => Commit::TwoPhase,
             2 => Commit::QuickRepair,
             _ => Commit::None,
         };
-        let changes = changes(chance, marker);
-        let mut next = promises.current.clone();
+        let changes = changes(rng, marker);
+        let mut next = allowed_states.current.clone();
         for (key, value) in &changes {
             match value {
                 Some(value) => next.insert(*key, value.clone()),
@@ -247,78 +247,85 @@ fn live(
             };
         }
         if how != Commit::None {
-            promises.candidates.push(next.clone());
+            allowed_states.candidates.push(next.clone());
         }
         if commit(&node.database, how, &changes).is_err() {
             return false;
         }
-        promises.current = next;
+        allowed_states.current = next;
         if how != Commit::None {
-            promises.waiting.push((node.backend.epoch(), promises.candidates.len() - 1));
+            allowed_states
+                .waiting
+                .push((node.backend.epoch(), allowed_states.candidates.len() - 1));
         }
-        let polls = [0, 1, 5, 200][chance.below(4) as usize];
+        let polls = [0, 1, 5, 200][rng.below(4) as usize];
         if node.poll(polls).is_some() {
             return false;
         }
-        promises.check_durable(&node);
-        if chance.below(6) == 0 {
+        allowed_states.check_durable(&node);
+        if rng.below(6) == 0 {
             let found = read_all(&node.database);
-            if found.map(|found| found != promises.current).unwrap_or(false) {
+            if found.map(|found| found != allowed_states.current).unwrap_or(false) {
                 panic!("the live database lost a write");
             }
         }
     }
-    promises.candidates.push(promises.current.clone());
+    allowed_states.candidates.push(allowed_states.current.clone());
     let closed = node.close().is_ok();
     if closed {
-        promises.floor = promises.candidates.len() - 1;
+        allowed_states.floor = allowed_states.candidates.len() - 1;
     }
     closed
 }
 
 /// Opens one database four times. Each run ends with a power cut, a kill or a clean shutdown.
-fn power_cut_run(seed: u64) -> Seen {
-    let mut chance = Random::new(seed);
+fn power_cut_run(seed: u64) -> Coverage {
+    let mut rng = Random::new(seed);
     let disk = card::new();
-    let mut promises = Promises::new(Contents::new());
+    let mut allowed_states = AllowedStates::new(Contents::new());
     let mut marker = 0;
-    let mut seen = Seen::default();
+    let mut seen = Coverage::default();
     for _ in 0..4 {
         // An early cut interrupts the recovery from the previous run.
-        let cut = match chance.below(4) {
-            0 => 1 + chance.below(30),
-            1 => 1 + chance.below(150),
-            _ => 1 + chance.below(600),
+        let cut = match rng.below(4) {
+            0 => 1 + rng.below(30),
+            1 => 1 + rng.below(150),
+            _ => 1 + rng.below(600),
         };
         card::fail_after(&disk, cut, disk::FailureMode::PowerLoss, true);
-        if let Ok(node) = Node::open(&card::env(&disk, chance.next_u64()), options(&mut chance)) {
+        if let Ok(node) = Node::open(&card::env(&disk, rng.next_u64()), options(&mut rng)) {
             if let Ok(found) = read_all(&node.database) {
-                promises.assert_allows(&found, seed);
-                promises.go_on_from(found, node.backend.epoch());
+                allowed_states.assert_allows(&found, seed);
+                allowed_states.continue_from(found, node.backend.epoch());
             }
-            let transactions = chance.below(60);
+            let transactions = rng.below(60);
             let backend = node.backend.clone();
-            seen.closed +=
-                u32::from(live(node, &mut chance, &mut promises, &mut marker, transactions));
+            seen.closed += u32::from(run_transactions(
+                node,
+                &mut rng,
+                &mut allowed_states,
+                &mut marker,
+                transactions,
+            ));
             seen.moved += backend.stats().blocks_moved;
         }
-        if chance.below(3) == 0 {
+        if rng.below(3) == 0 {
             // Kill only the process. The unsynced data can still be lost in a later power cut.
             disk.restart();
         } else {
-            card::power_cut(&disk, chance.next_u64());
+            card::power_cut(&disk, rng.next_u64());
         }
     }
     disk.restart();
-    check_at_rest(&card::env(&disk, seed), &promises, seed);
+    check_at_rest(&card::env(&disk, seed), &allowed_states, seed);
     seen
 }
 
-fn check_at_rest(env: &Env, promises: &Promises, seed: u64) {
+fn check_at_rest(env: &Env, allowed_states: &AllowedStates, seed: u64) {
     let mut node = Node::open(env, BackendOptions::default())
         .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let found = read_all(&node.database).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    promises.assert_allows(&found, seed);
+    allowed_states.assert_allows(&found, seed);
     assert!(node.database.check_integrity().unwrap(), "seed {seed}: the integrity check failed");
     assert!(node.poll(10_000).is_none());
     let damaged = node.backend.scrub(0, u32::MAX).unwrap().damaged;
@@ -328,7 +335,7 @@ fn check_at_rest(env: &Env, promises: &Promises, seed: u64) {
 
 /// Counters which show that the runs reach the interesting cases.
 #[derive(Default)]
-struct Seen {
+struct Coverage {
     /// The number of blocks that were moved to free space.
     moved: u64,
     closed: u32,
@@ -339,10 +346,10 @@ fn number_from_environment(name: &str, otherwise: u64) -> u64 {
 }
 
 #[test]
-fn after_any_power_cut_the_state_is_one_that_was_promised() {
+fn power_cut_leaves_a_committed_state_and_loses_nothing_durable() {
     let rounds = number_from_environment("STATE_CRASH_ROUNDS", 1_000);
     let first = number_from_environment("STATE_CRASH_SEED", 1);
-    let mut seen = Seen::default();
+    let mut seen = Coverage::default();
     for seed in first..first + rounds {
         let one = power_cut_run(seed);
         seen.moved += one.moved;
@@ -359,13 +366,13 @@ fn after_any_power_cut_the_state_is_one_that_was_promised() {
 fn small_database(disk: &FaultDisk) -> Contents {
     let mut node = Node::open(&card::env(disk, 1), BackendOptions::default()).unwrap();
     let mut contents = Contents::new();
-    let mut chance = Random::new(1);
+    let mut rng = Random::new(1);
     for round in 0..6_u64 {
         // Some pages can be compressed, and some cannot.
         let mut value = |key: u64| match 40 + key as usize * 90 {
-            _ if key == 5 => chance.noise(6_000),
+            _ if key == 5 => rng.noise(6_000),
             len if key.is_multiple_of(3) => vec![(key * 7 + round) as u8; len],
-            len => chance.noise(len),
+            len => rng.noise(len),
         };
         let changes: Vec<_> = (round..round + 12).map(|key| (key, Some(value(key)))).collect();
         for (key, value) in &changes {
@@ -393,14 +400,14 @@ fn open_and_read(disk: &FaultDisk) -> Result<Contents, String> {
 
 /// Runs the workload of the failure tests until the first error. `allowed_states` then describes
 /// what the database may contain.
-fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), String> {
+fn work_until_error(disk: &FaultDisk, allowed_states: &mut AllowedStates) -> Result<(), String> {
     let mut node = Node::open(&card::env(disk, 3), BackendOptions::default())?;
-    let mut chance = Random::new(5);
+    let mut rng = Random::new(5);
     let mut marker = 0;
     for round in 0..12 {
         let how = if round % 4 == 3 { Commit::QuickRepair } else { Commit::None };
-        let changes = changes(&mut chance, &mut marker);
-        let mut next = promises.current.clone();
+        let changes = changes(&mut rng, &mut marker);
+        let mut next = allowed_states.current.clone();
         for (key, value) in &changes {
             match value {
                 Some(value) => next.insert(*key, value.clone()),
@@ -408,15 +415,17 @@ fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), Str
             };
         }
         if how != Commit::None {
-            promises.candidates.push(next.clone());
+            allowed_states.candidates.push(next.clone());
         }
         commit(&node.database, how, &changes).map_err(|error| error.to_string())?;
-        promises.current = next;
+        allowed_states.current = next;
         if how != Commit::None {
-            promises.waiting.push((node.backend.epoch(), promises.candidates.len() - 1));
+            allowed_states
+                .waiting
+                .push((node.backend.epoch(), allowed_states.candidates.len() - 1));
         }
         let result = node.poll(9);
-        promises.check_durable(&node);
+        allowed_states.check_durable(&node);
         if let Some(Err(failure)) = result {
             let reported = node.backend.failure().borrow().clone().unwrap();
             assert_eq!(reported.to_string(), failure.to_string());
@@ -426,42 +435,42 @@ fn work_until_error(disk: &FaultDisk, promises: &mut Promises) -> Result<(), Str
             return Err(failure.to_string());
         }
     }
-    promises.candidates.push(promises.current.clone());
+    allowed_states.candidates.push(allowed_states.current.clone());
     node.close().map_err(|error| error.to_string())?;
-    promises.floor = promises.candidates.len() - 1;
+    allowed_states.floor = allowed_states.candidates.len() - 1;
     Ok(())
 }
 
 #[test]
-fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
+fn any_failing_operation_stops_the_backend_and_loses_nothing_durable() {
     for kind in [disk::FailureMode::Eio, disk::FailureMode::Enospc] {
         for for_good in [false, true] {
             for power_cut in [false, true] {
                 let mut k = 0;
                 loop {
                     let disk = card::new();
-                    let mut promises = Promises::new(Contents::new());
+                    let mut allowed_states = AllowedStates::new(Contents::new());
                     card::fail_after(&disk, k, kind, for_good);
-                    let result = work_until_error(&disk, &mut promises);
-                    let struck = disk.failed();
-                    let failed = struck.is_some();
+                    let result = work_until_error(&disk, &mut allowed_states);
+                    let failed_operation = disk.failed();
+                    let failed = failed_operation.is_some();
                     disk.heal();
                     // The backend retries a write that failed for lack of space, and a read that
                     // failed for any reason.
                     let again = kind == disk::FailureMode::Enospc
                         || matches!(
-                            struck,
+                            failed_operation,
                             Some(DiskOperation::Read | DiskOperation::ReadUncached)
                         );
-                    let forgiven = again && !for_good;
-                    assert!(result.is_err() == failed || forgiven, "operation {k}: {result:?}");
+                    let is_retried = again && !for_good;
+                    assert!(result.is_err() == failed || is_retried, "operation {k}: {result:?}");
                     if !failed {
                         break;
                     }
                     if power_cut {
                         card::power_cut(&disk, k + 1);
                     }
-                    check_at_rest(&card::env(&disk, 4), &promises, k);
+                    check_at_rest(&card::env(&disk, 4), &allowed_states, k);
                     k += 1;
                 }
                 assert!(k > 40, "only {k} operations");
@@ -471,7 +480,7 @@ fn any_failing_operation_stops_the_backend_and_loses_nothing_promised() {
 }
 
 #[test]
-fn full_card_is_told_from_other_failures() {
+fn full_card_is_distinguished_from_other_failures() {
     let disk = card::new();
     let mut node = Node::open(&card::env(&disk, 1), BackendOptions::default()).unwrap();
     commit(&node.database, Commit::QuickRepair, &[(1, Some(vec![1]))]).unwrap();
@@ -496,7 +505,7 @@ fn full_card_is_told_from_other_failures() {
 }
 
 #[test]
-fn file_cut_short_is_refused_or_was_not_needed_to_its_end() {
+fn truncated_file_is_refused_unless_its_end_was_unused() {
     let master = card::new();
     let contents = small_database(&master);
     let len = master.content(Path::new(PATH)).unwrap().len();
@@ -555,15 +564,15 @@ fn removed_database_leaves_nothing() {
 
 /// A redb backend on a plain file, as the baseline without write-behind.
 #[derive(Debug)]
-struct Plain(Arc<dyn DiskFile>);
+struct PlainFile(Arc<dyn DiskFile>);
 
-impl Plain {
+impl PlainFile {
     fn create(env: &Env, path: &Path) -> Self {
         Self(env.disk.open(path, Open::Create).unwrap())
     }
 }
 
-impl StorageBackend for Plain {
+impl StorageBackend for PlainFile {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

@@ -66,7 +66,7 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
 /// A writer that awaits `eased` continues once enough bytes have reached the card. It does not wait
 /// for whole epochs, or for a card that has failed.
 #[test]
-fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
+fn bulk_writer_can_wait_for_the_card_before_it_writes() {
     const BLOCKS: u64 = 64;
     let disk = card::new();
     let options = BackendOptions {
@@ -96,7 +96,11 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
     }
 
     let stats = backend.stats();
-    assert_eq!(stats.held_bytes as u64, BLOCKS * 4096, "no epoch should be complete yet: {stats:?}");
+    assert_eq!(
+        stats.held_bytes as u64,
+        BLOCKS * 4096,
+        "no epoch should be complete yet: {stats:?}"
+    );
     assert!(stats.data_bytes >= 96 << 10, "{stats:?}");
     card::fail_after(&disk, 0, disk::FailureMode::Eio, true);
     let mut eased = pin!(backend.eased());
@@ -107,7 +111,7 @@ fn whoever_writes_much_waits_for_the_card_before_and_not_in_the_write() {
 /// One random write takes an SD card as long as fifteen sequential ones, and the log would have to
 /// wait for them.
 #[test]
-fn blocks_from_everywhere_are_written_in_a_row() {
+fn scattered_blocks_are_written_sequentially() {
     let writes = |stride: u64| {
         let disk = card::new();
         let options =
@@ -163,7 +167,7 @@ fn waiting_writer_is_released_by_a_failure() {
 }
 
 #[test]
-fn block_drained_between_planning_a_read_and_reading_is_not_called_damaged() {
+fn block_moved_during_a_read_is_not_reported_as_damaged() {
     let disk = card::new();
     let before_read = Arc::new(Mutex::new(None::<Box<dyn FnOnce() + Send>>));
     let planned = Arc::clone(&before_read);
@@ -248,7 +252,7 @@ fn database_dropped_over_a_threaded_drain_is_durable_when_drop_returns() {
 }
 
 #[test]
-fn dropped_drain_is_reported_to_whoever_waits() {
+fn dropped_drain_is_reported_to_waiters() {
     let disk = card::new();
     let (backend, drain) =
         Backend::open(&card::env(&disk, 1), Path::new(PATH), BackendOptions::default()).unwrap();

@@ -15,15 +15,15 @@ use super::disk::Card;
 use super::state::Tear;
 
 /// Sends a command to a card, and returns the response.
-pub fn ask(socket: &Path, command: &str) -> io::Result<String> {
+pub fn send_command(socket: &Path, command: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket)?;
     writeln!(stream, "{command}")?;
-    let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer)?;
-    if answer.contains("\"error\"") {
-        return Err(io::Error::other(format!("card: {command}: {}", answer.trim())));
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response)?;
+    if response.contains("\"error\"") {
+        return Err(io::Error::other(format!("card: {command}: {}", response.trim())));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Serves the socket until the process exits.
@@ -32,31 +32,31 @@ pub fn serve(card: Arc<Card>, socket: &Path) -> io::Result<()> {
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             // Commands are handled one at a time; each takes microseconds.
-            drop(answer(&card, stream));
+            drop(handle_connection(&card, stream));
         }
     });
     Ok(())
 }
 
-fn answer(card: &Card, mut stream: UnixStream) -> io::Result<()> {
+fn handle_connection(card: &Card, mut stream: UnixStream) -> io::Result<()> {
     let mut line = String::new();
     BufReader::new(stream.try_clone()?).read_line(&mut line)?;
     let words: Vec<&str> = line.split_whitespace().collect();
-    let answer = obey(card, &words).unwrap_or_else(|error| json!({ "error": error }));
-    writeln!(stream, "{answer}")
+    let response = execute(card, &words).unwrap_or_else(|error| json!({ "error": error }));
+    writeln!(stream, "{response}")
 }
 
-fn obey(card: &Card, words: &[&str]) -> Result<serde_json::Value, String> {
+fn execute(card: &Card, words: &[&str]) -> Result<serde_json::Value, String> {
     let mut state = card.state();
     match words {
         ["counters"] => return serde_json::to_value(state.counters()).map_err(|e| e.to_string()),
         ["plugs"] => return Ok(card.plugs().len().into()),
         ["unplug"] => card.unplug(),
         ["slow", on] => state.set_slow(*on == "on"),
-        ["tidy", on] => state.tidies = *on == "on",
+        ["tidy", on] => state.collects_garbage = *on == "on",
         ["stall", ms] => state.stall(Duration::from_millis(number(ms)?)),
         ["factor", factor] => state.factor = number(factor)?,
-        ["lie", on] => state.lies = *on == "on",
+        ["lie", on] => state.ignores_flushes = *on == "on",
         ["failwrites", on] => state.fails_writes = *on == "on",
         ["cut"] => state.cut = true,
         ["restore", keep, tear, seed] => {

@@ -45,7 +45,7 @@ enum PendingReply {
 /// The card, shared by the FUSE thread, the reply thread and the control socket.
 pub struct Card {
     state: Mutex<State>,
-    answers: Mutex<VecDeque<(Instant, PendingReply)>>,
+    pending_replies: Mutex<VecDeque<(Instant, PendingReply)>>,
     wake: Condvar,
     plugs: Mutex<Vec<ReplyData>>,
     /// The sparse file that holds the card's data.
@@ -54,8 +54,8 @@ pub struct Card {
 
 impl Card {
     pub fn new(state: State, image: File) -> Self {
-        let (answers, wake, plugs) = Default::default();
-        Self { state: Mutex::new(state), answers, wake, plugs, image }
+        let (pending_replies, wake, plugs) = Default::default();
+        Self { state: Mutex::new(state), pending_replies, wake, plugs, image }
     }
 
     /// Returns the pending reads of [`PLUG`].
@@ -72,30 +72,30 @@ impl Card {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn answers(&self) -> MutexGuard<'_, VecDeque<(Instant, PendingReply)>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending_replies(&self) -> MutexGuard<'_, VecDeque<(Instant, PendingReply)>> {
+        self.pending_replies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn submit(&self, due: Instant, slow: bool, answer: PendingReply) {
-        let mut answers = self.answers();
-        if !slow && answers.is_empty() {
-            drop(answers);
-            self.complete(answer);
+    fn submit(&self, due: Instant, slow: bool, pending: PendingReply) {
+        let mut pending_replies = self.pending_replies();
+        if !slow && pending_replies.is_empty() {
+            drop(pending_replies);
+            self.complete(pending);
             return;
         }
-        answers.push_back((due, answer));
-        drop(answers);
+        pending_replies.push_back((due, pending));
+        drop(pending_replies);
         self.wake.notify_one();
     }
 
-    fn complete(&self, answer: PendingReply) {
+    fn complete(&self, pending: PendingReply) {
         let mut state = self.state();
         let cut = state.cut;
-        if let PendingReply::Flushed(_, sequence) = &answer {
+        if let PendingReply::Flushed(_, sequence) = &pending {
             state.durable_up_to(*sequence);
         }
         drop(state);
-        match answer {
+        match pending {
             PendingReply::Written(reply, _) if cut => reply.error(Errno::EIO),
             PendingReply::Read(reply, _) if cut => reply.error(Errno::EIO),
             PendingReply::Flushed(reply, _) | PendingReply::Done(reply) if cut => {
@@ -112,13 +112,15 @@ impl Card {
         sys::exact_sleeps();
         loop {
             let due = {
-                let mut answers = self.answers();
+                let mut pending_replies = self.pending_replies();
                 loop {
-                    match answers.front() {
+                    match pending_replies.front() {
                         Some((due, _)) => break *due,
                         None => {
-                            answers =
-                                self.wake.wait(answers).unwrap_or_else(PoisonError::into_inner);
+                            pending_replies = self
+                                .wake
+                                .wait(pending_replies)
+                                .unwrap_or_else(PoisonError::into_inner);
                         }
                     }
                 }
@@ -127,9 +129,9 @@ impl Card {
             while Instant::now() < due && !self.state().cut {
                 sys::sleep_until(due.min(Instant::now() + Duration::from_millis(50)));
             }
-            let next = self.answers().pop_front();
-            if let Some((_, answer)) = next {
-                self.complete(answer);
+            let next = self.pending_replies().pop_front();
+            if let Some((_, pending)) = next {
+                self.complete(pending);
             }
         }
     }
@@ -137,8 +139,8 @@ impl Card {
 
 /// Serves the card at `mount_point` until it is unmounted.
 pub fn serve(card: Arc<Card>, mount_point: &Path) -> io::Result<()> {
-    let answering = Arc::clone(&card);
-    std::thread::spawn(move || answering.send_replies());
+    let replying = Arc::clone(&card);
+    std::thread::spawn(move || replying.send_replies());
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("sdcard".into()), MountOption::NoAtime];
     config.acl = SessionACL::All;

@@ -16,7 +16,7 @@ use std::fs::OpenOptions;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use control::ask;
+pub use control::send_command;
 use disk::Card;
 pub use disk::IMAGE;
 use latency::Profile;

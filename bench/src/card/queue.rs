@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::control::ask;
+use super::control::send_command;
 use super::disk::PLUG;
 use crate::rig::{run, text};
 use crate::sys;
@@ -100,9 +100,14 @@ impl Queue {
         holder.args(["-c", "idle"]).arg(std::env::current_exe()?);
         holder.args(["plug", &self.device(), text(&self.control)]).stdin(Stdio::piped());
         self.plugs = Some(holder.spawn()?);
-        let are_in = || ask(&self.control, "plugs").is_ok_and(|n| n.trim() == PLUGS.to_string());
+        let are_in =
+            || send_command(&self.control, "plugs").is_ok_and(|n| n.trim() == PLUGS.to_string());
         if !sys::wait_while(Duration::from_secs(60), || !are_in()) {
-            return Err(format!("{}: cannot limit the queue depth, because the plugs did not reach the card", self.device()).into());
+            return Err(format!(
+                "{}: cannot limit the queue depth, because the plugs did not reach the card",
+                self.device()
+            )
+            .into());
         }
         Ok(())
     }
@@ -135,6 +140,6 @@ pub fn hold_plugs(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let device = File::options().read(true).custom_flags(libc::O_DIRECT).open(device)?;
     let held = sys::begin_reads(&device, PLUG, PLUGS)
         .and_then(|()| io::copy(&mut io::stdin(), &mut io::sink()));
-    ask(Path::new(control), "unplug")?;
+    send_command(Path::new(control), "unplug")?;
     Ok(held.map(drop)?)
 }

@@ -69,13 +69,13 @@ pub struct State {
     /// Whether requests take time at all.
     pub slow: bool,
     /// Whether the card stalls by itself for garbage collection.
-    pub tidies: bool,
+    pub collects_garbage: bool,
     busy_until: Instant,
     started: Instant,
     /// Whether the power is off, so that every request fails.
     pub cut: bool,
     /// Whether flushes are acknowledged without being done.
-    pub lies: bool,
+    pub ignores_flushes: bool,
     /// Whether writes fail while reads still work, as at the end of a card's life.
     pub fails_writes: bool,
     /// A multiplier for all service times.
@@ -96,11 +96,11 @@ impl State {
             size,
             counters: Counters::default(),
             slow: false,
-            tidies: true,
+            collects_garbage: true,
             busy_until: now,
             started: now,
             cut: false,
-            lies: false,
+            ignores_flushes: false,
             fails_writes: false,
             factor: 1.0,
             pending: VecDeque::new(),
@@ -157,7 +157,7 @@ impl State {
         if self.slow {
             let up = self.started.elapsed().as_secs_f64();
             let pause = self.latency.stall_us(self.programmed_mib(), up);
-            us += if self.tidies { pause } else { 0.0 };
+            us += if self.collects_garbage { pause } else { 0.0 };
         }
         Ok(self.charge(now, us))
     }
@@ -228,7 +228,7 @@ impl State {
 
     /// Records that a flush is complete.
     pub fn durable_up_to(&mut self, sequence: u64) {
-        if self.lies || self.cut {
+        if self.ignores_flushes || self.cut {
             return;
         }
         while self.pending.front().is_some_and(|pending| pending.sequence <= sequence) {

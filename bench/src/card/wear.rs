@@ -114,7 +114,8 @@ impl Wear {
     fn program(&mut self, l: u32) {
         if self.cur_n == self.ppu {
             self.closed[self.cur as usize] = true;
-            self.cur = self.free.pop().unwrap_or_else(|| panic!("the wear model has no free erase unit"));
+            self.cur =
+                self.free.pop().unwrap_or_else(|| panic!("the wear model has no free erase unit"));
             self.cur_n = 0;
         }
         let old = self.map[l as usize];

@@ -53,8 +53,8 @@ impl Api {
             format!("apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}")
         });
         ["readyz".to_owned()].iter().chain(&leases).all(|path| {
-            let answer = self.0.get(format!("https://{address}:6443/{path}")).call();
-            answer.and_then(|mut answer| answer.body_mut().read_to_vec()).is_ok()
+            let response = self.0.get(format!("https://{address}:6443/{path}")).call();
+            response.and_then(|mut response| response.body_mut().read_to_vec()).is_ok()
         })
     }
 
@@ -69,8 +69,8 @@ impl Api {
         let body = json!({ "metadata": { "name": name }, "data": { "text": text } }).to_string();
         let url = format!("https://{address}:6443/api/v1/namespaces/default/configmaps");
         let began = Instant::now();
-        let answer = self.0.post(url).content_type("application/json").send(body);
-        let succeeded = answer.and_then(|mut answer| answer.body_mut().read_to_vec()).is_ok();
+        let response = self.0.post(url).content_type("application/json").send(body);
+        let succeeded = response.and_then(|mut response| response.body_mut().read_to_vec()).is_ok();
         Write { took: began.elapsed(), succeeded }
     }
 }

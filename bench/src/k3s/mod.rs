@@ -67,7 +67,9 @@ fn cases(card: &str, is_first: bool, only: &[&str]) -> Vec<(String, Scenario)> {
 pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), Box<dyn Error>> {
     let program =
         |path: &String| fs::canonicalize(path).map_err(|error| format!("{path}: {error}"));
-    let k3s = options.get("k3s").ok_or("the path of K3s is missing; run make bench-k3s K3S=/path/to/k3s")?;
+    let k3s = options
+        .get("k3s")
+        .ok_or("the path of K3s is missing; run make bench-k3s K3S=/path/to/k3s")?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let ours = Subject::ours(&root, options.get("ours").map(program).transpose()?)?;
     let programs = Programs { k3s: program(k3s)?, ours };
@@ -85,7 +87,10 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
         cards.iter().map(|card| (*card, cases(card, *card == cards[0], &only))).collect();
     if plan.iter().all(|(_, cases)| cases.is_empty()) {
         let names = SCENARIOS.map(Scenario::name).join(", ");
-        return Err(format!("no case matches only=; a case is named CARD/ followed by one of {names}").into());
+        return Err(format!(
+            "no case matches only=; a case is named CARD/ followed by one of {names}"
+        )
+        .into());
     }
     cards.iter().try_for_each(|card| crate::card::profile_named(card).map(drop))?;
     let columns = columns(words("columns"))?;
@@ -182,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_cards_get_pauses_only_when_they_are_asked_for() {
+    fn later_cards_run_stall_cases_only_when_selected() {
         let names = |is_first, only: &[&str]| -> Vec<String> {
             cases("worn", is_first, only).into_iter().map(|case| case.0).collect()
         };

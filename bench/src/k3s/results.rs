@@ -99,10 +99,10 @@ impl Results {
             let rounds = rounds.join(", ");
             for (of, heading, measure, digits) in ROWS {
                 let cells = columns.map(|subject| self.cell(case, subject, measure, *digits));
-                let is_news = !of.is_empty()
+                let is_shown = !of.is_empty()
                     || ["pause", "beside"].iter().any(|of| scenario.starts_with(of))
                     || cells.iter().any(|cell| !["", "0"].contains(&&**cell));
-                if scenario.starts_with(of) && is_news {
+                if scenario.starts_with(of) && is_shown {
                     let cells = cells.join(" | ");
                     let _ = writeln!(table, "| {case} | {heading} | {rounds} | {cells} |");
                 }
@@ -123,8 +123,9 @@ impl Results {
             }
             plot.dots(subject, &good);
         }
-        let is_theirs = self.rounds(PLOTTED, SUBJECTS[1])[0].writes.iter().all(|write| write.2);
-        plot.dots(if is_theirs { "failed on etcd" } else { "failed" }, &failed);
+        let only_etcd_failed =
+            self.rounds(PLOTTED, SUBJECTS[1])[0].writes.iter().all(|write| write.2);
+        plot.dots(if only_etcd_failed { "failed on etcd" } else { "failed" }, &failed);
         Some(plot.svg())
     }
 

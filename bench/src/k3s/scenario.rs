@@ -161,8 +161,9 @@ fn beside(
         let all: Vec<_> = homes.iter().map(start).collect();
         let any_works = |_| all.iter().any(|one| !one.is_finished());
         let writes = steady(servers, &any_works, &[], Duration::ZERO)?;
-        let speeds =
-            all.into_iter().map(|one| Ok(one.join().map_err(|_| "the thread of a neighbour panicked")??));
+        let speeds = all
+            .into_iter()
+            .map(|one| Ok(one.join().map_err(|_| "the thread of a neighbour panicked")??));
         Ok((writes, median(speeds.collect::<Result<_, Box<dyn Error>>>()?)))
     })
 }
@@ -187,7 +188,10 @@ fn steady(
             let address = address(number as usize % servers.cards.len() + 1);
             writes.push(scope.spawn(move || api.create(&address)));
         }
-        writes.into_iter().map(|write| write.join().map_err(|_| "the thread of a client panicked".into())).collect()
+        writes
+            .into_iter()
+            .map(|write| write.join().map_err(|_| "the thread of a client panicked".into()))
+            .collect()
     })
 }
 
@@ -212,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_that_fails_at_once_makes_no_time_look_better() {
+    fn failed_writes_do_not_lower_the_latencies() {
         let write = |ms, succeeded| Write { took: Duration::from_secs(ms) / 1000, succeeded };
         let mut writes: Vec<_> = (1..=200).map(|ms| write(ms * 1000, true)).collect();
         writes.extend([write(0, false); 50]);

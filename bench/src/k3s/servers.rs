@@ -40,7 +40,7 @@ disable: [coredns, servicelb, traefik, local-storage, metrics-server]
 ";
 
 /// The lease and Node timeouts that the handover gives K3s.
-const OUR_TIMES: &str = "\
+const OUR_TIMEOUTS: &str = "\
 kube-controller-manager-arg: [node-monitor-grace-period=50s, leader-elect-lease-duration=45s, leader-elect-renew-deadline=35s]
 kube-scheduler-arg: [leader-elect-lease-duration=45s, leader-elect-renew-deadline=35s]
 ";
@@ -50,7 +50,7 @@ const OUR_VARIABLE: (&str, &str) = ("CATTLE_ELECTION_RENEW_DEADLINE", "35s");
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datastore {
     Etcd,
-    /// Embedded etcd with [`OUR_TIMES`], which matter only when writes stall.
+    /// Embedded etcd with [`OUR_TIMEOUTS`], which matter only when writes stall.
     EtcdWithOurLeases,
     Ours,
 }
@@ -143,7 +143,7 @@ impl Host {
         self.shell(&format!("curl -fsS -m 5 http://127.0.0.1:2381/{path}")).ok()
     }
 
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = |name| fs::read_to_string(self.dir.join(name)).unwrap_or_default();
         let (store, k3s) = (log("store.log"), log("k3s.log"));
         let last = [&store, &k3s].map(|log| log.lines().rev().take(5).collect::<Vec<_>>());
@@ -238,7 +238,7 @@ impl Servers {
             let mut card =
                 Medium::emulated(&format!("k3s-{number}"), profile, CARD_BYTES, number as u64)?;
             card.slow(false)?;
-            card.flush_only_a_cache(profile)?;
+            card.match_write_cache_to_profile(profile)?;
             fs::create_dir(card.path().join("db"))?;
             all.cards.push(card);
         }
@@ -289,7 +289,7 @@ impl Servers {
             if let Some(store) = &mut server.store
                 && store.0.try_wait()?.is_some()
             {
-                return Err(format!("k3s-server has exited:{}", server.host.last_words()).into());
+                return Err(format!("k3s-server has exited:{}", server.host.log_tail()).into());
             }
             match server.ended_at {
                 None if server.k3s.0.try_wait()?.is_some() => {
@@ -318,7 +318,7 @@ impl Servers {
                 return Ok(());
             };
             if START_MAX < began.elapsed() || exits + EXITS_MAX < self.exits {
-                let output = self.servers[late].host.last_words();
+                let output = self.servers[late].host.log_tail();
                 return Err(format!("K3s on pi-{} is not ready:{output}", late + 1).into());
             }
             sleep_until(Instant::now() + Duration::from_millis(500))?;
@@ -386,7 +386,7 @@ fn start_server(
         command.envs(variables.lines().filter_map(|line| line.split_once('=')));
     } else {
         let has_our_leases = datastore == Datastore::EtcdWithOurLeases;
-        fs::write(&file, settings + if has_our_leases { OUR_TIMES } else { "" })?;
+        fs::write(&file, settings + if has_our_leases { OUR_TIMEOUTS } else { "" })?;
         command.envs(has_our_leases.then_some(OUR_VARIABLE));
         host.shell(&format!("mount --bind {} {dir}/k3s/server/db", text(db)))?;
         command.arg("--config").arg(&file);
@@ -407,7 +407,7 @@ fn start_store(ours: &Subject, host: &Host, file: &Path) -> Result<Process, Box<
     let began = Instant::now();
     while host.page("readyz").is_none() {
         if START_MAX < began.elapsed() {
-            return Err(format!("k3s-server is not ready:{}", host.last_words()).into());
+            return Err(format!("k3s-server is not ready:{}", host.log_tail()).into());
         }
         sleep_until(Instant::now() + Duration::from_millis(250))?;
     }

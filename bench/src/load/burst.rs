@@ -24,7 +24,7 @@ pub async fn churn(connections: &[Client], pods: usize) -> Recorder {
             let mut random = Random::new(number as u64 + 1);
             for pod in (number..pods).step_by(AT_ONCE) {
                 let name = format!("burst-{burst}-{pod:05}");
-                live_and_die(&mut client, &recorder, &mut random, &name).await;
+                write_pod_life_cycle(&mut client, &recorder, &mut random, &name).await;
             }
         });
     }
@@ -35,7 +35,12 @@ pub async fn churn(connections: &[Client], pods: usize) -> Recorder {
 
 /// Writes the life cycle of one pod: created, bound, started, ready, added to its EndpointSlice and
 /// deleted, with the events.
-async fn live_and_die(client: &mut KvClient, recorder: &Recorder, random: &mut Random, pod: &str) {
+async fn write_pod_life_cycle(
+    client: &mut KvClient,
+    recorder: &Recorder,
+    random: &mut Random,
+    pod: &str,
+) {
     let key = format!("/registry/pods/default/{pod}");
     let mut revision = 0;
     for (step, size) in [2_600, 2_700, 3_300, 3_600].into_iter().enumerate() {
@@ -73,7 +78,9 @@ async fn write(
             *revision = response.header().map_or(0, |header| header.revision());
             recorder.succeeded("txn", begin.elapsed(), bytes);
         }
-        Ok(_) => recorder.failed(&"the update was refused because the key has an unexpected revision"),
+        Ok(_) => {
+            recorder.failed(&"the update was refused because the key has an unexpected revision")
+        }
         Err(error) => recorder.failed(&error),
     }
 }

@@ -57,8 +57,8 @@ impl Object {
                 recorder.succeeded(operation, begin.elapsed(), bytes);
             }
             Ok(response) => {
-                for answer in response.op_responses() {
-                    if let TxnOpResponse::Get(found) = answer {
+                for op_response in response.op_responses() {
+                    if let TxnOpResponse::Get(found) = op_response {
                         self.revision = found.kvs().first().map_or(0, |kv| kv.mod_revision());
                     }
                 }
@@ -129,10 +129,10 @@ async fn reconcile_endpoint(client: Client, recorder: Recorder, server: usize, p
         if !recorder.pause_until(due).await {
             return;
         }
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         match leases.grant(15, None).await {
             Ok(lease) => {
-                recorder.succeeded("grant", asked.elapsed(), 16);
+                recorder.succeeded("grant", sent_at.elapsed(), 16);
                 object.update(&mut kv, &recorder, "masterlease", &mut random, lease.id()).await;
             }
             Err(error) => recorder.failed(&error),
@@ -194,9 +194,9 @@ async fn read_leases(client: Client, recorder: Recorder) {
             return;
         }
         let name = CONTROLLERS[round as usize % CONTROLLERS.len()];
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         match client.get(format!("/registry/leases/kube-system/{name}"), None).await {
-            Ok(_) => recorder.succeeded("read", asked.elapsed(), 0),
+            Ok(_) => recorder.succeeded("read", sent_at.elapsed(), 0),
             Err(error) => recorder.failed(&error),
         }
     }

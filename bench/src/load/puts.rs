@@ -29,14 +29,14 @@ pub async fn closed_loop(
     let mut tasks = JoinSet::new();
     for number in 0..clients {
         let client = connections[number % connections.len()].clone();
-        tasks.spawn(write_on(client, recorder.clone(), number as u64 + 1, size));
+        tasks.spawn(write_repeatedly(client, recorder.clone(), number as u64 + 1, size));
     }
     recorder.run_for(length).await;
     tasks.join_all().await;
     recorder
 }
 
-async fn write_on(client: Client, recorder: Recorder, seed: u64, size: usize) {
+async fn write_repeatedly(client: Client, recorder: Recorder, seed: u64, size: usize) {
     let mut random = Random::new(seed);
     let mut client = client.kv_client();
     while recorder.should_continue() {
@@ -102,17 +102,17 @@ pub async fn write_steadily(
 /// share of the network, TLS and gRPC in an isolated write.
 pub async fn bare_call(
     connection: &Client,
-    rhythm: Duration,
+    interval: Duration,
     length: Duration,
 ) -> Result<Duration, etcd_client::Error> {
     let mut client = connection.kv_client();
     let mut latencies = histogram();
     let begin = Instant::now();
     while begin.elapsed() < length {
-        tokio::time::sleep_until((begin + rhythm * latencies.len() as u32).into()).await;
-        let asked = Instant::now();
+        tokio::time::sleep_until((begin + interval * latencies.len() as u32).into()).await;
+        let sent_at = Instant::now();
         client.get("nothing", Some(GetOptions::new().with_serializable())).await?;
-        latencies.saturating_record(asked.elapsed().as_micros() as u64);
+        latencies.saturating_record(sent_at.elapsed().as_micros() as u64);
     }
     Ok(Duration::from_micros(latencies.value_at_quantile(0.5)))
 }
@@ -123,14 +123,14 @@ pub async fn mixed(connections: &[Client], clients: usize, length: Duration) -> 
     let mut tasks = JoinSet::new();
     for number in 0..clients {
         let client = connections[number % connections.len()].clone();
-        tasks.spawn(mixed_on(client, recorder.clone(), number as u64 + 1));
+        tasks.spawn(run_mixed_client(client, recorder.clone(), number as u64 + 1));
     }
     recorder.run_for(length).await;
     tasks.join_all().await;
     recorder
 }
 
-async fn mixed_on(client: Client, recorder: Recorder, seed: u64) {
+async fn run_mixed_client(client: Client, recorder: Recorder, seed: u64) {
     let mut random = Random::new(seed);
     let mut client = client.kv_client();
     while recorder.should_continue() {

@@ -38,7 +38,7 @@ pub async fn replace(
     if response.succeeded() {
         return Ok(Ok(response.header().map_or(0, etcd_client::ResponseHeader::revision)));
     }
-    let found = response.op_responses().into_iter().find_map(|answer| match answer {
+    let found = response.op_responses().into_iter().find_map(|op_response| match op_response {
         TxnOpResponse::Get(got) => got.kvs().first().map(etcd_client::KeyValue::mod_revision),
         _ => None,
     });
@@ -73,14 +73,14 @@ pub async fn closed_loop(
     let mut tasks = JoinSet::new();
     for (number, revisions) in revisions.into_iter().enumerate() {
         let client = connections[number % connections.len()].kv_client();
-        tasks.spawn(update_on(client, recorder.clone(), number, revisions, size));
+        tasks.spawn(update_repeatedly(client, recorder.clone(), number, revisions, size));
     }
     recorder.run_for(length).await;
     tasks.join_all().await;
     recorder
 }
 
-async fn update_on(
+async fn update_repeatedly(
     mut client: KvClient,
     recorder: Recorder,
     number: usize,

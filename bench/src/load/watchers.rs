@@ -34,7 +34,10 @@ impl Watchers {
             // Wait until all watches exist before anything is written.
             let mut created = 0;
             while created < watches {
-                let message = stream.message().await?.ok_or("the watch stream ended before all watches were created")?;
+                let message = stream
+                    .message()
+                    .await?
+                    .ok_or("the watch stream ended before all watches were created")?;
                 created += usize::from(message.created());
             }
             streams.push(stream);
@@ -61,7 +64,7 @@ impl Watchers {
         let mut tasks = JoinSet::new();
         for number in 0..writers {
             let client = connections[number % connections.len()].clone();
-            tasks.spawn(write_on(client, recorder.clone(), number as u64 + 1));
+            tasks.spawn(write_repeatedly(client, recorder.clone(), number as u64 + 1));
         }
         recorder.run_for(length).await;
         tasks.join_all().await;
@@ -86,7 +89,7 @@ async fn count(mut stream: WatchStream, delivered: Arc<AtomicU64>) {
     }
 }
 
-async fn write_on(client: Client, recorder: Recorder, seed: u64) {
+async fn write_repeatedly(client: Client, recorder: Recorder, seed: u64) {
     let mut random = Random::new(seed);
     let mut client = client.kv_client();
     while recorder.should_continue() {

@@ -66,6 +66,8 @@ pub fn run(input: &[u8]) {
             let loaded = Identity::load(&env(&again), Path::new("db")).unwrap();
             assert_eq!(loaded, Some(found));
         }
-        Err(error) => assert!(error.to_string().contains(FILE), "the error does not name the file: {error}"),
+        Err(error) => {
+            assert!(error.to_string().contains(FILE), "the error does not name the file: {error}")
+        }
     }
 }

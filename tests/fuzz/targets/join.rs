@@ -44,10 +44,16 @@ pub fn run(input: &[u8]) {
     // Advance the generator, so that its output differs from that in the seed input.
     entropy.next_u64();
     if let Ok((session, _)) = pake::answer(&entropy, &password, &context(), &theirs) {
-        assert!(session.confirm(&confirmation).is_err(), "the server accepted a joiner without the password");
+        assert!(
+            session.confirm(&confirmation).is_err(),
+            "the server accepted a joiner without the password"
+        );
     }
     let (joiner, _) = Joiner::begin(&entropy, &password, context());
     if let Ok((expecting, _)) = joiner.finish(&reply) {
-        assert!(expecting.confirm(&confirmation).is_err(), "the joiner accepted a server without the password");
+        assert!(
+            expecting.confirm(&confirmation).is_err(),
+            "the joiner accepted a server without the password"
+        );
     }
 }

@@ -105,7 +105,11 @@ pub fn run(input: &[u8]) {
             assert!(!error.remedy().is_empty());
             let after = disk.contents();
             for path in before.keys().filter(|path| path.extension().is_none_or(|e| e != "tmp")) {
-                assert!(after.contains_key(path), "{} was deleted after the error: {error}", path.display());
+                assert!(
+                    after.contains_key(path),
+                    "{} was deleted after the error: {error}",
+                    path.display()
+                );
             }
             let keys = |files: &Files| -> Files {
                 let is_key = |path: &PathBuf| path.extension().is_some_and(|e| e == "key");

@@ -330,7 +330,11 @@ fn apply_all(requests: &[Request]) -> StateHash {
                 assert_eq!(applied.outcome.revision, view.revision());
                 assert!(before <= view.revision(), "the revision decreased");
                 let grew = before < view.revision();
-                assert_eq!(applied.events.is_some(), grew, "events must occur exactly when the revision increases");
+                assert_eq!(
+                    applied.events.is_some(),
+                    grew,
+                    "events must occur exactly when the revision increases"
+                );
                 assert_eq!(view.applied(), Some(id));
                 index = index.next();
             }

@@ -164,7 +164,7 @@ pub fn run(input: &[u8]) {
                 let mut again = Vec::new();
                 // A store that was loaded must be able to send a snapshot itself.
                 store.dump(&mut again).expect("the records were validated when they were loaded");
-                drop(use_it(&store));
+                drop(exercise_store(&store));
             }
             Err(error) => {
                 assert!(!error.to_string().is_empty());
@@ -176,7 +176,7 @@ pub fn run(input: &[u8]) {
 
 /// Runs every kind of read and write. Errors are acceptable, because records may contradict each
 /// other.
-fn use_it(store: &Store) -> Result<(), StoreError> {
+fn exercise_store(store: &Store) -> Result<(), StoreError> {
     let view = store.read()?;
     let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     drop(view.scan(&everything, view.revision(), None));

@@ -32,11 +32,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
 /// Checks that neither the debug output nor an error message reveals a part of the seeds' secrets.
 pub fn run(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
-    let said = match Token::parse(text) {
+    let output = match Token::parse(text) {
         Ok(token) => format!("{:?}", token.password),
         Err(error) => format!("{error} {error:?} {}", error.remedy()),
     };
     for secret in ["correct", "horse", "battery", "abcdef.0"] {
-        assert!(!said.contains(secret), "{secret:?} in {said:?}");
+        assert!(!output.contains(secret), "{secret:?} in {output:?}");
     }
 }

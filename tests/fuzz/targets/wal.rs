@@ -28,7 +28,7 @@ const SLOTS: u8 = 4;
 const SLOT_BYTES: usize = 24 * BLOCK;
 /// A block number that marks the following value as the slot's length in blocks.
 const LENGTH: usize = 0xffff;
-const RIGHT_CHECKSUMS: u8 = 1;
+const FIX_CHECKSUMS: u8 = 1;
 
 const OWNER: LogIdentity = LogIdentity { cluster: ClusterId::new(0xc1), node: NodeId::new(0x11) };
 
@@ -87,14 +87,14 @@ pub fn unpack(input: &[u8], blocks_max: usize) -> Files {
             }
         }
     }
-    if mode & RIGHT_CHECKSUMS != 0 {
-        files.values_mut().for_each(|file| right_checksums(file));
+    if mode & FIX_CHECKSUMS != 0 {
+        files.values_mut().for_each(|file| fix_checksums(file));
     }
     files
 }
 
 /// Recomputes the checksums of a slot, including the chain from frame to frame.
-fn right_checksums(file: &mut [u8]) {
+fn fix_checksums(file: &mut [u8]) {
     const SLOT_CRC_AT: usize = 176;
     const CHAIN_AT: usize = 72;
     const FRAME_CHAIN_AT: usize = 20;
@@ -185,7 +185,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         written(history(), false),
         written(long, true),
     ];
-    let modes = [0, RIGHT_CHECKSUMS];
+    let modes = [0, FIX_CHECKSUMS];
     logs.iter().flat_map(|files| modes.map(|mode| archive(files, mode))).collect()
 }
 
@@ -195,7 +195,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 /// log that opens must match the inspection, and must have the same contents when it is opened
 /// again. If the checksums were recomputed over invalid data, reading the entries may still fail.
 pub fn run(input: &[u8]) {
-    let believable = input.first().is_none_or(|mode| mode & RIGHT_CHECKSUMS == 0);
+    let has_real_checksums = input.first().is_none_or(|mode| mode & FIX_CHECKSUMS == 0);
     let before = unpack(input, SLOT_BYTES / BLOCK);
     let disk = FaultDisk::with_files(&before);
     let report = inspect::verify(&disk, Path::new(DIR));
@@ -204,7 +204,10 @@ pub fn run(input: &[u8]) {
     assert!(disk.contents() == before, "inspection changed the log");
     match wait(opened(&disk)) {
         Err(error) => {
-            assert!(disk.contents() == before, "the log was changed although opening it failed: {error}");
+            assert!(
+                disk.contents() == before,
+                "the log was changed although opening it failed: {error}"
+            );
             assert!(!error.to_string().is_empty());
         }
         Ok(first) => {
@@ -213,10 +216,13 @@ pub fn run(input: &[u8]) {
             assert_eq!(report.state.last, first.state.last);
             let second = wait(opened(&disk)).expect("a log that opened once opens again");
             assert_eq!(first.state, second.state);
-            if believable || first.entries.is_ok() {
+            if has_real_checksums || first.entries.is_ok() {
                 let entries = first.entries.expect("the entries of an opened log are readable");
                 assert_eq!(seen.expect("a log that opens can be dumped"), entries);
-                assert_eq!(second.entries.expect("the entries of an opened log are readable"), entries);
+                assert_eq!(
+                    second.entries.expect("the entries of an opened log are readable"),
+                    entries
+                );
             }
         }
     }
@@ -261,7 +267,7 @@ pub fn run_frame(input: &[u8]) {
     let mut bytes = input.byte().to_le_bytes().to_vec();
     let mode = bytes.remove(0);
     bytes.extend_from_slice(input.0);
-    if mode & RIGHT_CHECKSUMS != 0 {
+    if mode & FIX_CHECKSUMS != 0 {
         // Build a slot that uses the input both as its header and as its first frame.
         let mut file = [bytes.clone(), vec![0; 2 * BLOCK]].concat();
         let mut frame = bytes.clone();
@@ -270,7 +276,7 @@ pub fn run_frame(input: &[u8]) {
         file.resize(BLOCK, 0);
         file.extend_from_slice(&frame);
         file.resize(file.len() + BLOCK, 0);
-        right_checksums(&mut file);
+        fix_checksums(&mut file);
         drop(SlotHeader::decode(&file));
         let end = file.len() - BLOCK;
         decode(&file[BLOCK..end]);

@@ -29,11 +29,11 @@ const SLOT_BLOCKS: usize = 64;
 /// after mutation.
 pub fn seeds() -> Vec<Vec<u8>> {
     static LOG: OnceLock<Files> = OnceLock::new();
-    let log = LOG.get_or_init(|| wait(life()));
+    let log = LOG.get_or_init(|| wait(write_real_log()));
     vec![archive(log, 0), archive(log, 1)]
 }
 
-async fn life() -> Files {
+async fn write_real_log() -> Files {
     let dir = tempfile::tempdir().unwrap();
     let env = host::env();
     let options = mvcc::StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };

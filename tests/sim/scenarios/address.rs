@@ -100,7 +100,7 @@ impl Board {
         !self.is(&[Power, Cable, Deaf, Mute, Apart])
     }
 
-    fn hear(&mut self, from: Mac, claims: bool, demands: bool) {
+    fn receive_arp(&mut self, from: Mac, claims: bool, demands: bool) {
         self.heard.claims.extend(claims.then_some(from));
         (self.heard.demand, self.heard.anything) = (self.heard.demand || demands, true);
     }
@@ -192,7 +192,7 @@ impl Lan {
         let other = |(other, report): (usize, &Option<(Instant, AddressReport)>)| OtherServer {
             id: id(other),
             silent_for: report.as_ref().map_or(Duration::MAX, |(heard, _)| self.now - *heard),
-            report: report.clone().map(|(_, standing)| standing).unwrap_or_default(),
+            report: report.clone().map(|(_, address_report)| address_report).unwrap_or_default(),
         };
         let others = board.reports.iter().enumerate().filter(|(other, _)| *other != at);
         let fitness = match (board.is(&[Stop]), board.is(&[K3sDown])) {
@@ -217,26 +217,26 @@ impl Lan {
     }
 
     fn send(&mut self, from: usize, request: ArpRequest) {
-        let (mac, asks) =
+        let (mac, is_query) =
             (self.boards[from].mac, matches!(request, ArpRequest::Probe | ArpRequest::Demand));
         for to in 0..self.boards.len() {
             if !self.passes(from, to) || self.random.percent(self.loss) {
                 continue;
             }
-            self.boards[to].hear(
+            self.boards[to].receive_arp(
                 mac,
                 request == ArpRequest::Announcement,
                 request == ArpRequest::Demand,
             );
-            if asks && self.boards[to].held.is_some() && self.passes(to, from) {
+            if is_query && self.boards[to].held.is_some() && self.passes(to, from) {
                 let holder = self.boards[to].mac;
-                self.boards[from].hear(holder, true, false);
+                self.boards[from].receive_arp(holder, true, false);
             }
         }
-        let is_answered =
-            asks && self.is_taken || request == ArpRequest::Gateway && self.has_router;
-        if is_answered && self.boards[from].is_reached_by_client() {
-            self.boards[from].hear(FOREIGN, asks, false);
+        let gets_reply =
+            is_query && self.is_taken || request == ArpRequest::Gateway && self.has_router;
+        if gets_reply && self.boards[from].is_reached_by_client() {
+            self.boards[from].receive_arp(FOREIGN, is_query, false);
         }
     }
 
@@ -247,15 +247,15 @@ impl Lan {
         if !board.runs() || !is_news && now < board.next_report {
             return;
         }
-        let standing = board.election.report().clone();
-        (board.published, board.next_report) = (standing.clone(), now + SECOND);
+        let address_report = board.election.report().clone();
+        (board.published, board.next_report) = (address_report.clone(), now + SECOND);
         board.due = if is_news { now } else { board.due };
         for to in 0..self.boards.len() {
             let is_open = |at: usize| self.boards[at].runs() && !self.boards[at].is(&[Firewall]);
             if self.passes(from, to) && self.passes(to, from) && is_open(from) && is_open(to) {
                 let receiver = &mut self.boards[to];
-                let before = receiver.reports[from].replace((now, standing.clone()));
-                if before.is_none_or(|(_, before)| before != standing) {
+                let before = receiver.reports[from].replace((now, address_report.clone()));
+                if before.is_none_or(|(_, before)| before != address_report) {
                     receiver.due = now;
                 }
             }
@@ -267,7 +267,10 @@ impl Lan {
         self.pass(SETTLES);
         match self.holders()[..] {
             [holder] => Ok(holder),
-            ref holders => Err(format!("expected one holder, found {holders:?} with the faults {:?}", self.faults())),
+            ref holders => Err(format!(
+                "expected one holder, found {holders:?} with the faults {:?}",
+                self.faults()
+            )),
         }
     }
 
@@ -295,8 +298,10 @@ pub(super) fn single_faults(world: &World) -> Result<(), String> {
             let stayed = lan.stays_with(holder);
             lan.set(other, None);
             if !(stayed && (fault == Apart || lan.stays_with(holder))) {
-                return Err(format!("the address moved after {fault:?} on one of {count} boards that was not \
-                     the holder"));
+                return Err(format!(
+                    "the address moved after {fault:?} on one of {count} boards that was not \
+                     the holder"
+                ));
             }
             let holder = lan.settle()?;
             lan.pass(SECOND / 8 * moment);
@@ -305,8 +310,10 @@ pub(super) fn single_faults(world: &World) -> Result<(), String> {
             lan.pass(Duration::from_secs_f64(seconds));
             let holders = lan.holders();
             if holders.len() != 1 || holders == [holder] || !lan.overlap_longest.is_zero() {
-                return Err(format!("{seconds} s after {fault:?} on the holder {holder}, the holders are \
-                     {holders:?}"));
+                return Err(format!(
+                    "{seconds} s after {fault:?} on the holder {holder}, the holders are \
+                     {holders:?}"
+                ));
             }
             lan.set(holder, None);
         }
@@ -327,7 +334,10 @@ fn without_a_quorum(lan: &mut Lan, has_router: bool) -> Result<(), String> {
     let stayed = lan.stays_with(holder);
     lan.set(holder, Some(K3sDown));
     if !(stayed && lan.stays_with(holder)) {
-        return Err(format!("the address left a running holder, with the faults {:?}", lan.faults()));
+        return Err(format!(
+            "the address left a running holder, with the faults {:?}",
+            lan.faults()
+        ));
     }
     lan.has_router = true;
     lan.set(last, None);
@@ -342,16 +352,19 @@ fn with_a_foreign_device(lan: &mut Lan) -> Result<(), String> {
     lan.settle()?;
     lan.is_taken = true;
     lan.pass(SETTLES + SETTLES);
-    let is_told = |board: &Board| board.published.conflict == Some(FOREIGN);
-    if !lan.holders().is_empty() || !lan.boards.iter().any(is_told) {
-        return Err(format!("the conflict with a foreign device was not handled; the holders are {:?}", lan.holders()));
+    let reports_conflict = |board: &Board| board.published.conflict == Some(FOREIGN);
+    if !lan.holders().is_empty() || !lan.boards.iter().any(reports_conflict) {
+        return Err(format!(
+            "the conflict with a foreign device was not handled; the holders are {:?}",
+            lan.holders()
+        ));
     }
     lan.is_taken = false;
     lan.settle().map(drop)
 }
 
 /// Injects random faults on any number of boards, with packet loss.
-pub(super) fn by_chance(world: &World) -> Result<(), String> {
+pub(super) fn random_faults(world: &World) -> Result<(), String> {
     let mut random = world.random();
     for run in 0..60 {
         let count = 1 + run % 5;
@@ -366,7 +379,8 @@ pub(super) fn by_chance(world: &World) -> Result<(), String> {
             lan.loss = 0;
             lan.pass(SETTLES);
             trace!(world, "{run}: {:?} held by {:?}", lan.faults(), lan.holders());
-            check(&lan).map_err(|what| format!("run {run}: {what} with {:?}", lan.faults()))?;
+            check(&lan)
+                .map_err(|message| format!("run {run}: {message} with {:?}", lan.faults()))?;
         }
     }
     Ok(())
@@ -385,7 +399,9 @@ fn check(lan: &Lan) -> Result<(), String> {
     let in_touch = count(&|board| board.fault.is_none() || board.is(&[K3sDown, Stop]));
     let one_is_ready = lan.boards.len() < 2 * in_touch && 0 < count(&|board| board.fault.is_none());
     if one_is_ready && holders.iter().any(|at| lan.boards[*at].fault.is_some()) {
-        return Err(format!("the faulty board {holders:?} holds the address, although another server is ready"));
+        return Err(format!(
+            "the faulty board {holders:?} holds the address, although another server is ready"
+        ));
     }
     Ok(())
 }

@@ -7,12 +7,12 @@ use k3s_server::testkit::Random;
 use k3s_server::testkit::disk::Fault;
 use tokio::time::{Instant, sleep};
 
-use super::{Scene, WRITES_MAX};
+use super::{Scenario, WRITES_MAX};
 use crate::client::renew_once;
-use crate::history::Saw;
+use crate::history::CallResult;
 use crate::machine::Machine;
 
-impl Scene {
+impl Scenario {
     /// Checks the latency and the number of fsyncs of lease renewals through every node. All nodes
     /// make a checkpoint halfway through, and a follower is switched off at the end.
     pub(super) async fn renewals(&mut self) -> Result<(), String> {
@@ -31,10 +31,10 @@ impl Scene {
                 }
             }
             let (began, tag) = (Instant::now(), Bytes::from(format!("renewal-{round}")));
-            let saw = renew_once(&live, &self.history, tag).await?;
+            let result = renew_once(&live, &self.history, tag).await?;
             let took = began.elapsed();
-            if !matches!(saw, Saw::Wrote { .. }) || 2 * LINGER < took {
-                return Err(format!("renewal {round} took {took:?}: {saw:?}"));
+            if !matches!(result, CallResult::Wrote { .. }) || 2 * LINGER < took {
+                return Err(format!("renewal {round} took {took:?}: {result:?}"));
             }
             sleep(LINGER).await;
         }
@@ -44,7 +44,9 @@ impl Scene {
         let led: u64 = led.into_iter().map(needed).sum();
         let fewest = followed.into_iter().map(needed).min().unwrap_or_default();
         if fewest < 120 || fewest / 4 < led {
-            return Err(format!("unexpected number of fsyncs: {led} on the leader, {fewest} on a follower"));
+            return Err(format!(
+                "unexpected number of fsyncs: {led} on the leader, {fewest} on a follower"
+            ));
         }
         let dead = machines.iter().find(|machine| machine.id != leader).ok_or("no follower")?;
         dead.power_cut();
@@ -55,7 +57,10 @@ impl Scene {
             // Until the leader notices the failure, it delays its own fsync and waits for the dead
             // follower's acknowledgement.
             if 3 * LINGER < began.elapsed() {
-                return Err(format!("renewal {round} took {:?} with one follower down", began.elapsed()));
+                return Err(format!(
+                    "renewal {round} took {:?} with one follower down",
+                    began.elapsed()
+                ));
             }
         }
         Ok(())
@@ -76,7 +81,7 @@ impl Scene {
             let live = || follower.live().filter(|live| upto <= live.node.status().applied);
             let live = self.cluster.wait(Duration::from_secs(20), live).await;
             let live = live.ok_or("the follower did not catch up")?;
-            follower.excuse();
+            follower.expect_fault();
             follower.card.disk().fail(Fault::power_loss(nth));
             // The purge record is written together with the next entries.
             let writes = self.write_bulk(&leader, 4);
@@ -94,14 +99,16 @@ impl Scene {
                 sleep(Duration::from_secs(1)).await;
             }
             // The power cut may also hit the write of the purge record.
-            let struck = follower.card.disk().has_failed();
+            let lost_power = follower.card.disk().has_failed();
             follower.power_cut();
-            follower.trust();
+            follower.clear_fault();
             follower.start();
-            if !struck {
+            if !lost_power {
                 return match follower.card.durable(|log| log.purged) {
                     Some(_) if 4 < nth => self.end().await,
-                    purged => Err(format!("vacuous test: the checkpoint took {nth} writes and purged {purged:?}")),
+                    purged => Err(format!(
+                        "vacuous test: the checkpoint took {nth} writes and purged {purged:?}"
+                    )),
                 };
             }
         }
@@ -110,7 +117,7 @@ impl Scene {
 
     /// Flips random bits in the log of a stopped node. Either the damage is detected, or at most
     /// the last frame is lost.
-    pub(super) async fn rot(&mut self) -> Result<(), String> {
+    pub(super) async fn flip_bit(&mut self) -> Result<(), String> {
         const FLIPS: usize = 200;
         let leader = self.form(3).await?;
         self.write_bulk(&leader, 24).await?;
@@ -122,8 +129,8 @@ impl Scene {
         let image = machine.card.image();
         let (mut random, mut damaged) = (Random::new(1), 0);
         for _ in 0..FLIPS {
-            machine.card.rot(&wal, &mut random);
-            damaged += usize::from(!machine.card.settle_rotten(&wal)?);
+            machine.card.flip_bit(&wal, &mut random);
+            damaged += usize::from(!machine.card.check_after_bit_flip(&wal)?);
             machine.card.put_back(&image);
             machine.card.accept(&wal)?;
         }

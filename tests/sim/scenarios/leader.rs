@@ -7,7 +7,7 @@ use k3s_server::raft::Role;
 use k3s_server::types::{NodeId, Term};
 use tokio::time::sleep;
 
-use super::Scene;
+use super::Scenario;
 use crate::client::renew_once;
 use crate::machine::Machine;
 
@@ -19,35 +19,39 @@ const REPLACED_WITHIN: Duration = Duration::from_millis(300);
 /// time of its last heartbeat.
 const SWITCHED_OFF_MAX: Duration = Duration::from_millis(2_700);
 
-impl Scene {
+impl Scenario {
     /// Checks that a stalled card, a connection reset and a restarting switch cause no election.
     pub(super) async fn leader_that_stays(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let (id, term) = (leader.node.status().node, leader.node.status().term);
         self.idle(Duration::from_secs(60)).await?;
-        self.leads_on(id, term, "an idle minute")?;
+        self.check_same_leader(id, term, "an idle minute")?;
         for machine in self.cluster.machines() {
             machine.card.stall(Duration::from_secs(12));
             self.idle(Duration::from_secs(15)).await?;
-            self.leads_on(id, term, &format!("a stall of the card of node {}", machine.id))?;
+            self.check_same_leader(
+                id,
+                term,
+                &format!("a stall of the card of node {}", machine.id),
+            )?;
         }
         let others: Vec<NodeId> = self.all_but(id);
         for _ in 0..10 {
             for other in &others {
-                self.cluster.around.network.reset(id, *other);
+                self.cluster.sim.network.reset(id, *other);
                 self.idle(Duration::from_secs(1)).await?;
             }
-            others.iter().for_each(|other| self.cluster.around.network.reset(id, *other));
+            others.iter().for_each(|other| self.cluster.sim.network.reset(id, *other));
             self.idle(Duration::from_secs(1)).await?;
         }
-        self.leads_on(id, term, "connection resets")?;
+        self.check_same_leader(id, term, "connection resets")?;
         for round in 0..10 {
             self.cluster.ids().into_iter().for_each(|id| self.cut_off(id));
             sleep(Duration::from_secs(2)).await;
-            self.cluster.around.network.heal();
+            self.cluster.sim.network.heal();
             self.idle(Duration::from_millis(5_000 + 50 * round)).await?;
         }
-        self.leads_on(id, term, "network outages of 2 s")?;
+        self.check_same_leader(id, term, "network outages of 2 s")?;
         self.end().await
     }
 
@@ -78,11 +82,15 @@ impl Scene {
             let next =
                 || self.cluster.leader().filter(|live| leader.term < live.node.status().term);
             let next = self.cluster.wait(within, next).await;
-            let next =
-                next.ok_or_else(|| format!("no new leader was elected in time: {:?}", self.cluster.statuses()))?;
+            let next = next.ok_or_else(|| {
+                format!("no new leader was elected in time: {:?}", self.cluster.statuses())
+            })?;
             let term = next.node.status().term.get();
             if term != leader.term.get() + 1 {
-                return Err(format!("replacing one leader took {} elections", term - leader.term.get()));
+                return Err(format!(
+                    "replacing one leader took {} elections",
+                    term - leader.term.get()
+                ));
             }
             machine.start();
             self.write_within(Duration::from_secs(5)).await?;
@@ -95,9 +103,9 @@ impl Scene {
     }
 
     /// Renews leases through all nodes, as an idle cluster does.
-    async fn idle(&mut self, most: Duration) -> Result<(), String> {
+    async fn idle(&mut self, timeout: Duration) -> Result<(), String> {
         let begin = self.world.elapsed();
-        while self.world.elapsed() - begin < most {
+        while self.world.elapsed() - begin < timeout {
             for live in self.cluster.machines().iter().filter_map(Machine::live) {
                 self.written += 1;
                 let tag = Bytes::from(format!("idle-{}", self.written));
@@ -108,7 +116,7 @@ impl Scene {
         Ok(())
     }
 
-    fn leads_on(&self, id: NodeId, term: Term, after: &str) -> Result<(), String> {
+    fn check_same_leader(&self, id: NodeId, term: Term, after: &str) -> Result<(), String> {
         let statuses = self.cluster.statuses();
         let same = statuses.iter().all(|status| (status.leader, status.term) == (Some(id), term));
         let leads = statuses.iter().any(|one| one.node == id && one.role == Role::Leader);

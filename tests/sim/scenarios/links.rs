@@ -8,16 +8,16 @@ use k3s_server::raft::{Link, LinkFault};
 use k3s_server::types::NodeId;
 use tokio::time::sleep;
 
-use super::Scene;
+use super::Scenario;
 use crate::client::write_once;
-use crate::history::Saw;
-use crate::machine::Live;
+use crate::history::CallResult;
+use crate::machine::NodeHandle;
 
 /// The time within which a leader that cannot serve a quorum must be replaced.
 const RESIGNS_WITHIN: Duration = Duration::from_secs(10);
 
-impl Scene {
-    pub(super) async fn of_links(&mut self, name: &str) -> Result<(), String> {
+impl Scenario {
+    pub(super) async fn run_link_scenario(&mut self, name: &str) -> Result<(), String> {
         match name {
             "a_leader_of_3_that_loses_large_packets_resigns" => {
                 self.broken_links(3, LinkFault::LosesEntries).await
@@ -50,7 +50,7 @@ impl Scene {
             let leader = self.cluster.leader().ok_or("no leader")?;
             let old = leader.node.status();
             let others = self.followers_of(old.node);
-            let network = self.cluster.around.network.clone();
+            let network = self.cluster.sim.network.clone();
             let link = |other| match fault {
                 LinkFault::OneWay => Link { from: other, to: old.node, fault },
                 LinkFault::LosesEntries => Link { from: old.node, to: other, fault },
@@ -68,7 +68,10 @@ impl Scene {
             {}
             let (took, now) = (self.world.elapsed() - begin, follower.node.status());
             if RESIGNS_WITHIN <= took || now.term.get() != old.term.get() + 1 {
-                return Err(format!("expected exactly one election in time; after {took:?} the nodes are {:?}", self.cluster.statuses()));
+                return Err(format!(
+                    "expected exactly one election in time; after {took:?} the nodes are {:?}",
+                    self.cluster.statuses()
+                ));
             }
             let named: Vec<Link> = leader.node.broken_links().iter().map(|one| one.link).collect();
             if others.iter().filter(|other| named.contains(&link(**other))).count()
@@ -90,19 +93,25 @@ impl Scene {
     async fn followers_that_cannot_elect(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let before = leader.node.status();
-        let (network, others) =
-            (self.cluster.around.network.clone(), self.followers_of(before.node));
+        let (network, others) = (self.cluster.sim.network.clone(), self.followers_of(before.node));
         network.close_port(before.node);
         network.cut(others[0], others[1]);
         network.cut(others[1], others[0]);
         for _ in 0..60 {
             if !self.write_large(&leader).await? {
-                return Err(format!("the leader does not accept writes: {:?}", self.cluster.statuses()));
+                return Err(format!(
+                    "the leader does not accept writes: {:?}",
+                    self.cluster.statuses()
+                ));
             }
             sleep(Duration::from_secs(1)).await;
         }
         if leader.node.status().term != before.term || leader.node.broken_links().len() != 2 {
-            return Err(format!("expected the same term and two broken links: {:?} {:?}", leader.node.broken_links(), self.cluster.statuses()));
+            return Err(format!(
+                "expected the same term and two broken links: {:?} {:?}",
+                leader.node.broken_links(),
+                self.cluster.statuses()
+            ));
         }
         self.end().await
     }
@@ -119,7 +128,7 @@ impl Scene {
             while self.world.elapsed() - begin < Duration::from_secs(20) {
                 self.write_large(&leader).await?;
                 // A stream that reconnects during the stall must not count as a broken link either.
-                self.cluster.around.network.reset(before.node, others[0]);
+                self.cluster.sim.network.reset(before.node, others[0]);
                 sleep(Duration::from_millis(300)).await;
                 let named = leader.node.broken_links();
                 if !named.is_empty() || leader.node.status().term != before.term {
@@ -139,9 +148,9 @@ impl Scene {
     }
 
     /// Writes a value that is larger than a packet. Returns whether the write was acknowledged.
-    async fn write_large(&mut self, live: &Live) -> Result<bool, String> {
+    async fn write_large(&mut self, live: &NodeHandle) -> Result<bool, String> {
         self.written += 1;
         let tag = Bytes::from(format!("{:-<3000}", format!("large-{}", self.written)));
-        Ok(matches!(write_once(live, &self.history, tag).await?, Saw::Wrote { .. }))
+        Ok(matches!(write_once(live, &self.history, tag).await?, CallResult::Wrote { .. }))
     }
 }

@@ -22,11 +22,11 @@ use k3s_server::raft::{Member, Role};
 use k3s_server::types::NodeId;
 use tokio::time::sleep;
 
-use super::{ELECTED_WITHIN, Scene};
+use super::{ELECTED_WITHIN, Scenario};
 use crate::client::write_once;
-use crate::history::Saw;
+use crate::history::CallResult;
 
-impl Scene {
+impl Scenario {
     /// Cuts the leader's power after the followers have committed an entry that its own card lacks.
     /// With openraft's default, the leader would continue in the same term and reuse the log id.
     pub(super) async fn restarted_leader(&mut self) -> Result<(), String> {
@@ -56,7 +56,7 @@ impl Scene {
         self.write_bulk(&leader, 4).await?;
         // Give the other follower time to store the entries.
         sleep(Duration::from_secs(2)).await;
-        behind.stood_in_vain(5).await?;
+        behind.write_failed_candidacy(5).await?;
         self.machine(id).kill();
         behind.start();
         let took = self.write_within(ELECTED_WITHIN).await?;
@@ -77,7 +77,7 @@ impl Scene {
         for from in &ids {
             for to in ids.iter().filter(|to| *to != from) {
                 if !(together(*from) && together(*to)) {
-                    self.cluster.around.network.cut(*from, *to);
+                    self.cluster.sim.network.cut(*from, *to);
                 }
             }
         }
@@ -85,14 +85,16 @@ impl Scene {
         let writes = (0..WRITES).map(|number| {
             write_once(&leader, &self.history, Bytes::from(format!("ahead{number}")))
         });
-        for saw in futures_util::future::join_all(writes).await {
-            if matches!(saw?, Saw::Wrote { .. }) {
+        for result in futures_util::future::join_all(writes).await {
+            if matches!(result?, CallResult::Wrote { .. }) {
                 return Err("a write was acknowledged by two of five".to_owned());
             }
         }
         let status = leader.node.status();
         if before < status.committed || status.last_index <= before {
-            return Err(format!("expected new entries but no commit after {before}, found {status:?}"));
+            return Err(format!(
+                "expected new entries but no commit after {before}, found {status:?}"
+            ));
         }
         self.end().await
     }
@@ -106,8 +108,8 @@ impl Scene {
         let id = leader.node.status().node;
         let ids = self.cluster.ids();
         for other in ids.iter().copied().filter(|other| *other != id) {
-            self.cluster.around.network.cut(id, other);
-            self.cluster.around.network.cut(other, id);
+            self.cluster.sim.network.cut(id, other);
+            self.cluster.sim.network.cut(other, id);
         }
         let by = tokio::time::Instant::now() + Duration::from_secs(2);
         let phantom = Member { id: NodeId::new(99), learner: true, ..Member::default() };
@@ -132,15 +134,17 @@ impl Scene {
         }
         let members = live.node.status().members;
         if members.len() != 3 || believed != 4 {
-            return Err(format!("the old leader had {believed} members before the snapshot and {members:?} \
-                 after it"));
+            return Err(format!(
+                "the old leader had {believed} members before the snapshot and {members:?} \
+                 after it"
+            ));
         }
         Ok(())
     }
 
     /// Transfers leadership to a learner, and to a voter whose card has not stored the last
     /// entries.
-    pub(super) async fn offer_to_the_slow(&mut self) -> Result<(), String> {
+    pub(super) async fn transfer_to_slow_node(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
         let slow = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
@@ -156,27 +160,27 @@ impl Scene {
             self.write_within(Duration::from_secs(5)).await?;
         }
         // The transfer may succeed or fail; only the following write matters.
-        let _answer = leader.node.transfer_leader(slow, by()).await;
+        let _result = leader.node.transfer_leader(slow, by()).await;
         self.write_within(ELECTED_WITHIN).await?;
         self.end().await
     }
 
     /// Checks that membership changes do not delay writes while one follower never responds.
     pub(super) async fn hanging_follower(&mut self) -> Result<(), String> {
-        const HELD_UP: Duration = Duration::from_millis(500);
+        const LATENCY_MAX: Duration = Duration::from_millis(500);
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
         let hangs = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
         // The follower receives requests, but its responses are lost.
         for other in self.cluster.ids().into_iter().filter(|other| *other != hangs) {
-            self.cluster.around.network.cut(hangs, other);
+            self.cluster.sim.network.cut(hangs, other);
         }
         for number in 90..95 {
             let by = || (tokio::time::Instant::now() + Duration::from_secs(10)).into_std();
             let phantom = Member { id: NodeId::new(number), learner: true, ..Member::default() };
-            for comes in [true, false] {
+            for is_adding in [true, false] {
                 let change = async {
-                    if comes {
+                    if is_adding {
                         leader.node.add_learner(&phantom, by()).await
                     } else {
                         leader.node.remove_member(phantom.id, by()).await
@@ -186,16 +190,16 @@ impl Scene {
                     let mut longest = Duration::ZERO;
                     for write in 0..20 {
                         let began = self.world.elapsed();
-                        let tag = Bytes::from(format!("m{number}-{comes}-{write}"));
+                        let tag = Bytes::from(format!("m{number}-{is_adding}-{write}"));
                         write_once(&leader, &self.history, tag).await?;
                         longest = longest.max(self.world.elapsed() - began);
                     }
                     Ok::<_, String>(longest)
                 };
                 let (changed, longest) = tokio::join!(change, writes);
-                changed.map_err(|error| format!("the membership change for {phantom:?} (adding: {comes}) failed: {error}"))?;
+                changed.map_err(|error| format!("cannot add or remove {phantom:?}: {error}"))?;
                 let longest = longest?;
-                if HELD_UP < longest {
+                if LATENCY_MAX < longest {
                     return Err(format!("a write waited {longest:?} while members changed"));
                 }
             }
@@ -216,20 +220,21 @@ impl Scene {
         self.cut_off(id);
         let writes = (0..ALONE)
             .map(|number| write_once(&old, &self.history, Bytes::from(format!("alone{number}"))));
-        for saw in futures_util::future::join_all(writes).await {
-            saw?;
+        for result in futures_util::future::join_all(writes).await {
+            result?;
         }
         let end = old.node.status().last_index;
         self.write_within(ELECTED_WITHIN).await?;
         let leads = || self.cluster.leader().filter(|live| live.node.status().node != id);
-        let new = self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("no new leader was elected")?;
+        let new =
+            self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("no new leader was elected")?;
         self.write_bulk(&new, WRITES).await?;
         new.node.checkpoint().await.map_err(|error| error.to_string())?;
         // The purge record is written together with the next entries.
         self.write_bulk(&new, 4).await?;
         let machine = self.machine(id);
         let before = old.node.store().read().map_err(|error| error.to_string())?.applied();
-        self.cluster.around.network.heal();
+        self.cluster.sim.network.heal();
         let healed = self.world.elapsed();
         let filled = async {
             while old.node.stats().snapshots_received == 0
@@ -238,8 +243,8 @@ impl Scene {
                 sleep(Duration::from_millis(1)).await;
             }
         };
-        let most = Duration::from_secs(60);
-        tokio::time::timeout(most, filled)
+        let timeout = Duration::from_secs(60);
+        tokio::time::timeout(timeout, filled)
             .await
             .map_err(|_elapsed| "vacuous test: the old leader received no snapshot")?;
         machine.power_cut_losing_everything();
@@ -252,19 +257,23 @@ impl Scene {
         }
         machine.start();
         let caught_up = || machine.live().filter(|live| snapshot <= live.node.status().applied);
-        let live = self.cluster.wait(most, caught_up).await.ok_or("the old leader did not catch up after its restart")?;
+        let live = self
+            .cluster
+            .wait(timeout, caught_up)
+            .await
+            .ok_or("the old leader did not catch up after its restart")?;
         // The transfer is refused until the leader knows that the target has all entries.
         while live.node.status().role != Role::Leader {
-            if most < self.world.elapsed() - healed {
+            if timeout < self.world.elapsed() - healed {
                 return Err("the old leader did not become the leader again".to_owned());
             }
             let by = tokio::time::Instant::now() + Duration::from_secs(5);
-            let _answer = live.node.transfer_leader(id, by.into_std()).await;
+            let _result = live.node.transfer_leader(id, by.into_std()).await;
             sleep(Duration::from_millis(100)).await;
         }
         let newcomer = self.cluster.add_machine();
         newcomer.start();
-        if !self.cluster.admit(&newcomer, most).await {
+        if !self.cluster.admit(&newcomer, timeout).await {
             return Err("the leader did not bring the new member up to date".to_owned());
         }
         self.end().await
@@ -287,7 +296,7 @@ impl Scene {
             let (removed, ()) = tokio::join!(removal, cut);
             crate::world::trace!(self.world, "cut off after {after} ms: {removed:?}");
             sleep(Duration::from_secs(5)).await;
-            self.cluster.around.network.heal();
+            self.cluster.sim.network.heal();
             self.write_within(ELECTED_WITHIN).await?;
             let settled = self.cluster.wait(ELECTED_WITHIN, || self.cluster.settled()).await;
             settled.ok_or("the removal is neither committed nor undone")?;
@@ -303,14 +312,14 @@ impl Scene {
     }
 
     /// Checks that writes resume after a leadership transfer to a node that is down.
-    pub(super) async fn offer_to_the_dead(&mut self) -> Result<(), String> {
+    pub(super) async fn transfer_to_dead_node(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         let id = leader.node.status().node;
         let dead = self.cluster.ids().into_iter().find(|other| *other != id).unwrap_or(id);
         self.machine(dead).kill();
         let by = tokio::time::Instant::now() + Duration::from_secs(3);
         // The result of the transfer does not matter.
-        let _answer = leader.node.transfer_leader(dead, by.into_std()).await;
+        let _result = leader.node.transfer_leader(dead, by.into_std()).await;
         let took = self.write_within(Duration::from_secs(20)).await?;
         crate::world::trace!(self.world, "writes again after {took:?}");
         self.end().await

@@ -8,20 +8,20 @@ use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
 use tokio::time::sleep;
 
-use super::{ELECTED_WITHIN, Scene};
+use super::{ELECTED_WITHIN, Scenario};
 use crate::client::read_once;
-use crate::history::Saw;
+use crate::history::CallResult;
 use crate::partition::Shape;
 
 /// The position of the leader in the order of nodes that defines a partition.
 #[derive(Clone, Copy)]
-pub(super) enum Place {
+pub(super) enum LeaderPosition {
     First,
     Second,
     Last,
 }
 
-impl Scene {
+impl Scenario {
     /// Checks that a leader with a minority commits neither a write nor a membership change. Its
     /// uncommitted entries are replaced later.
     pub(super) async fn no_majority(&mut self) -> Result<(), String> {
@@ -32,8 +32,8 @@ impl Scene {
             self.cluster.ids().into_iter().partition(|other| *other == id || *other == with);
         for from in &inside {
             for to in &outside {
-                self.cluster.around.network.cut(*from, *to);
-                self.cluster.around.network.cut(*to, *from);
+                self.cluster.sim.network.cut(*from, *to);
+                self.cluster.sim.network.cut(*to, *from);
             }
         }
         if self.write(&leader).await? {
@@ -50,7 +50,7 @@ impl Scene {
     /// Checks that no leader is elected without a committed entry. The leader commits with one
     /// follower and then loses the entry with its card. While that follower is unreachable, the
     /// other two nodes are a quorum, but must not elect a leader.
-    pub(super) async fn forgetful_leader(&mut self) -> Result<(), String> {
+    pub(super) async fn leader_with_lost_entries(&mut self) -> Result<(), String> {
         let leader = self.form(3).await?;
         self.write(&leader).await?;
         let id = leader.node.status().node;
@@ -58,7 +58,7 @@ impl Scene {
         let (Some(keeps), Some(lacks)) = (others.next(), others.next()) else {
             return Err("the cluster has fewer than three nodes".to_owned());
         };
-        let network = &self.cluster.around.network;
+        let network = &self.cluster.sim.network;
         let cut = |one: NodeId, other: NodeId| {
             network.cut(one, other);
             network.cut(other, one);
@@ -71,13 +71,13 @@ impl Scene {
                 return Err("two of three nodes did not commit a write".to_owned());
             }
         }
-        machine.excuse();
+        machine.expect_fault();
         machine.roll_back(&image);
         machine.start();
-        let network = &self.cluster.around.network;
+        let network = &self.cluster.sim.network;
         let live = self.cluster.wait(Duration::from_secs(20), || machine.live()).await;
         live.ok_or("the old leader does not start")?;
-        machine.trust();
+        machine.clear_fault();
         network.heal();
         for other in [id, lacks] {
             network.cut(keeps, other);
@@ -85,7 +85,10 @@ impl Scene {
         }
         sleep(Duration::from_secs(20)).await;
         if let Some(leader) = self.cluster.leader() {
-            return Err(format!("a leader was elected without the committed entries: {:?}", leader.node.status()));
+            return Err(format!(
+                "a leader was elected without the committed entries: {:?}",
+                leader.node.status()
+            ));
         }
         self.end().await
     }
@@ -96,19 +99,20 @@ impl Scene {
         self.write(&old).await?;
         let id = old.node.status().node;
         for other in self.cluster.ids().into_iter().filter(|other| *other != id) {
-            self.cluster.around.network.cut(id, other);
-            self.cluster.around.network.cut(other, id);
+            self.cluster.sim.network.cut(id, other);
+            self.cluster.sim.network.cut(other, id);
         }
         let elected = || self.cluster.leader().filter(|live| live.node.status().node != id);
-        let new = self.cluster.wait(ELECTED_WITHIN, elected).await.ok_or("no new leader was elected")?;
+        let new =
+            self.cluster.wait(ELECTED_WITHIN, elected).await.ok_or("no new leader was elected")?;
         if !self.write(&new).await? {
             return Err("the new leader does not accept writes".to_owned());
         }
         if old.node.status().role != Role::Leader {
             return Err("vacuous test: the old leader has already stepped down".to_owned());
         }
-        if let saw @ Saw::Read { .. } = read_once(&old, &self.history).await? {
-            return Err(format!("an isolated leader served a read: {saw:?}"));
+        if let result @ CallResult::Read { .. } = read_once(&old, &self.history).await? {
+            return Err(format!("an isolated leader served a read: {result:?}"));
         }
         self.end().await
     }
@@ -119,20 +123,20 @@ impl Scene {
         &mut self,
         members: usize,
         shape: Shape,
-        place: Place,
+        position: LeaderPosition,
         elects: bool,
     ) -> Result<(), String> {
         let leader = self.form(members).await?.node.status().node;
         let mut order: Vec<NodeId> =
             self.cluster.ids().into_iter().filter(|id| *id != leader).collect();
-        let at = match place {
-            Place::First => 0,
-            Place::Second => 1,
-            Place::Last => order.len(),
+        let at = match position {
+            LeaderPosition::First => 0,
+            LeaderPosition::Second => 1,
+            LeaderPosition::Last => order.len(),
         };
         order.insert(at, leader);
         for (from, to) in shape.cuts_in_order(&order, &mut Random::new(1)) {
-            self.cluster.around.network.cut(from, to);
+            self.cluster.sim.network.cut(from, to);
         }
         if elects {
             let took = self.write_within(ELECTED_WITHIN).await?;

@@ -16,8 +16,8 @@ use k3s_server::proto::node::Order;
 use k3s_server::testkit::Random;
 use tokio::time::{Instant, sleep};
 
-use super::{ELECTED_WITHIN, Scene};
-use crate::machine::{Live, Machine, text};
+use super::{ELECTED_WITHIN, Scenario};
+use crate::machine::{Machine, NodeHandle, text};
 use crate::operator::{self, Backup};
 
 /// The prefix of the names of these scenarios.
@@ -97,12 +97,14 @@ fn steps(name: &str) -> Option<(Vec<Step>, Option<usize>)> {
         "but_not_in_a_staggered_boot" => (vec![Backup, Idle, Spare, WrongClocks, StaggeredBoot], 0),
         "but_not_in_a_rehearsal" => (vec![Backup, Rehearsal { reset: false }, StaggeredBoot], 0),
         "and_nor_is_a_rehearsed_reset" => (vec![Idle, Rehearsal { reset: true }], 0),
-        other => return Some((by_chance(other.strip_prefix("by_chance_")?.parse().ok()?), None)),
+        other => {
+            return Some((random_steps(other.strip_prefix("by_chance_")?.parse().ok()?), None));
+        }
     };
     Some(([steps, vec![OthersReturn]].concat(), Some(resynced)))
 }
 
-fn by_chance(seed: u64) -> Vec<Step> {
+fn random_steps(seed: u64) -> Vec<Step> {
     let mut random = Random::new(seed);
     let choices = [
         Step::Backup,
@@ -129,7 +131,7 @@ fn by_chance(seed: u64) -> Vec<Step> {
 
 /// The operator's backups and spare boards, and the expected state of the cluster.
 #[derive(Default)]
-struct Shelf {
+struct OperatorState {
     /// The backups, each with the keys that it holds.
     backups: Vec<(Backup, BTreeSet<Bytes>)>,
     /// The keys that the cluster must have. It must have no others.
@@ -143,23 +145,23 @@ struct Shelf {
     is_idle: bool,
 }
 
-impl Scene {
+impl Scenario {
     pub(super) async fn operate(&mut self, name: &str) -> Result<(), String> {
         let (steps, expected) = steps(name).ok_or("no such scenario")?;
         self.form(3).await?;
-        let mut shelf = Shelf::default();
+        let mut state = OperatorState::default();
         for (at, step) in steps.iter().enumerate() {
             let done = async {
-                self.put_one(&mut shelf).await?;
-                self.take(*step, &mut shelf).await?;
-                self.check_orders(&shelf)?;
-                self.put_one(&mut shelf).await?;
-                self.all_have(&shelf.keys).await?;
-                self.check_orders(&shelf)
+                self.put_one(&mut state).await?;
+                self.take(*step, &mut state).await?;
+                self.check_orders(&state)?;
+                self.put_one(&mut state).await?;
+                self.all_have(&state.keys).await?;
+                self.check_orders(&state)
             };
-            done.await.map_err(|what| format!("after {:?}: {what}", &steps[..=at]))?;
+            done.await.map_err(|message| format!("after {:?}: {message}", &steps[..=at]))?;
         }
-        let resynced = shelf.boards.iter().filter(|board| board.has_discarded_data()).count();
+        let resynced = state.boards.iter().filter(|board| board.has_discarded_data()).count();
         match expected.filter(|expected| *expected != resynced) {
             Some(expected) => Err(format!("{resynced} boards resynced, expected {expected}")),
             None => Ok(()),
@@ -167,9 +169,9 @@ impl Scene {
     }
 
     /// Checks that every board which has discarded its data was sent an order.
-    fn check_orders(&self, shelf: &Shelf) -> Result<(), String> {
-        let has_order = |board: &Machine| shelf.orders.iter().any(|one| one.node == board.id.get());
-        let mut boards = self.cluster.machines().into_iter().chain(shelf.boards.clone());
+    fn check_orders(&self, state: &OperatorState) -> Result<(), String> {
+        let has_order = |board: &Machine| state.orders.iter().any(|one| one.node == board.id.get());
+        let mut boards = self.cluster.machines().into_iter().chain(state.boards.clone());
         match boards.find(|board| board.has_discarded_data() && !has_order(board)) {
             Some(board) => {
                 Err(format!("node {} has discarded its data without an order", board.id))
@@ -178,11 +180,11 @@ impl Scene {
         }
     }
 
-    async fn take(&mut self, step: Step, shelf: &mut Shelf) -> Result<(), String> {
+    async fn take(&mut self, step: Step, state: &mut OperatorState) -> Result<(), String> {
         let machines = self.cluster.machines();
         match step {
             Step::Backup => {
-                shelf.backups.push((Backup::of(&self.leader().await?)?, shelf.keys.clone()))
+                state.backups.push((Backup::of(&self.leader().await?)?, state.keys.clone()))
             }
             Step::Grow => self.grow(1).await?,
             // A cluster of two has no quorum to remove a server that is off.
@@ -193,59 +195,63 @@ impl Scene {
                 if !self.cluster.remove(last.id, ELECTED_WITHIN).await {
                     return Err("the server could not be removed".to_owned());
                 }
-                shelf.boards.push(self.cluster.put_away(last));
+                state.boards.push(self.cluster.exclude(last));
             }
             Step::Reset => {
                 machines.iter().for_each(Machine::kill);
-                self.continue_with(&machines[0], shelf);
+                self.continue_with(&machines[0], state);
                 operator::reset(&machines[0]).await?;
                 machines[0].start();
             }
-            Step::Restore(online) => self.restore_cluster(online, shelf).await?.start(),
+            Step::Restore(online) => self.restore_cluster(online, state).await?.start(),
             Step::RestoreAndPowerCut => {
-                let restored = self.restore_cluster(Online::All, shelf).await?;
+                let restored = self.restore_cluster(Online::All, state).await?;
                 machines.iter().for_each(Machine::power_cut_losing_everything);
                 boot_staggered(&[&machines[..], &[restored]].concat()).await;
             }
             Step::Spare | Step::RestoreOnSpare => {
-                let mut spare = self.restore_on_spare(None, &[], shelf).await?;
+                let mut spare = self.restore_on_spare(None, &[], state).await?;
                 if step == Step::RestoreOnSpare {
-                    spare = self.restore_on_spare(Some(&spare), &machines, shelf).await?;
+                    spare = self.restore_on_spare(Some(&spare), &machines, state).await?;
                     spare.start();
                 }
-                shelf.boards.push(spare);
+                state.boards.push(spare);
             }
-            Step::Rehearsal { reset } => self.rehearse(reset, shelf).await?,
+            Step::Rehearsal { reset } => self.rehearse(reset, state).await?,
             Step::Unaware(step) => {
                 machines[0].kill();
                 self.grow(1).await?;
-                Box::pin(self.take(*step, shelf)).await?;
+                Box::pin(self.take(*step, state)).await?;
             }
             Step::OthersReturn => {
-                shelf.boards.iter().for_each(Machine::start);
+                state.boards.iter().for_each(Machine::start);
                 sleep(MET_WITHIN).await;
             }
             Step::StaggeredBoot => {
                 machines.iter().for_each(Machine::power_cut);
-                shelf.boards.iter().for_each(Machine::start);
+                state.boards.iter().for_each(Machine::start);
                 boot_staggered(&machines).await;
             }
             Step::ResolveSplit => {
-                shelf.orders.extend(operator::keep_side_of(&machines[0], &shelf.boards).await?);
+                state.orders.extend(operator::keep_side_of(&machines[0], &state.boards).await?);
             }
             Step::WrongClocks => {
                 let mut random = self.world.random();
-                for board in machines.iter().chain(&shelf.boards) {
+                for board in machines.iter().chain(&state.boards) {
                     board.clock.step((random.below(731).cast_signed() - 365) * 86_400);
                 }
             }
-            Step::Idle => shelf.is_idle = true,
+            Step::Idle => state.is_idle = true,
         }
         Ok(())
     }
 
     /// Restores the oldest backup on the oldest server. Returns that server under its new id.
-    async fn restore_cluster(&self, online: Online, shelf: &mut Shelf) -> Result<Machine, String> {
+    async fn restore_cluster(
+        &self,
+        online: Online,
+        state: &mut OperatorState,
+    ) -> Result<Machine, String> {
         let machines = self.cluster.machines();
         let running = match online {
             Online::None => 0,
@@ -255,14 +261,14 @@ impl Scene {
         machines[running..].iter().for_each(Machine::kill);
         machines[0].retire();
         let restored = self.cluster.add_machine();
-        self.continue_with(&restored, shelf);
-        shelf.restores += 1;
-        let (backup, keys) = &shelf.backups[0];
+        self.continue_with(&restored, state);
+        state.restores += 1;
+        let (backup, keys) = &state.backups[0];
         let boards = (Some(&machines[0]), &restored);
-        shelf.orders.extend(operator::restore(boards, backup, shelf.restores, &machines).await?);
-        shelf.keys.clone_from(keys);
-        if 1 < shelf.backups.len() {
-            shelf.backups.remove(0);
+        state.orders.extend(operator::restore(boards, backup, state.restores, &machines).await?);
+        state.keys.clone_from(keys);
+        if 1 < state.backups.len() {
+            state.backups.remove(0);
         }
         Ok(restored)
     }
@@ -274,26 +280,27 @@ impl Scene {
         &self,
         previous: Option<&Machine>,
         reached: &[Machine],
-        shelf: &mut Shelf,
+        state: &mut OperatorState,
     ) -> Result<Machine, String> {
-        let spare = self.cluster.put_away(&self.cluster.add_machine());
-        self.cluster.around.oracle.apart(spare.id);
-        shelf.restores += 1;
-        operator::restore((previous, &spare), &shelf.backups[0].0, shelf.restores, reached).await?;
+        let spare = self.cluster.exclude(&self.cluster.add_machine());
+        self.cluster.sim.oracle.apart(spare.id);
+        state.restores += 1;
+        operator::restore((previous, &spare), &state.backups[0].0, state.restores, reached).await?;
         Ok(spare)
     }
 
     /// Rehearses a reset or a restore on copies of the cards in the original boards. Servers that
     /// have new ids afterwards are kept as boards outside of the cluster.
-    async fn rehearse(&mut self, reset: bool, shelf: &mut Shelf) -> Result<(), String> {
+    async fn rehearse(&mut self, reset: bool, state: &mut OperatorState) -> Result<(), String> {
         let originals = self.cluster.machines();
-        originals.iter().chain(&shelf.boards).for_each(Machine::power_cut);
+        originals.iter().chain(&state.boards).for_each(Machine::power_cut);
         let cards: Vec<_> = originals.iter().map(|machine| machine.card.image()).collect();
-        let checks = self.cluster.around.oracle.suspend();
-        let (backups, keys) = (shelf.backups.clone(), shelf.keys.clone());
-        let mut rehearsal = Shelf { backups, keys, restores: shelf.restores, ..Shelf::default() };
+        let checks = self.cluster.sim.oracle.suspend();
+        let (backups, keys) = (state.backups.clone(), state.keys.clone());
+        let mut rehearsal =
+            OperatorState { backups, keys, restores: state.restores, ..OperatorState::default() };
         originals.iter().for_each(Machine::start);
-        self.all_have(&shelf.keys).await?;
+        self.all_have(&state.keys).await?;
         let step = if reset { Step::Reset } else { Step::Restore(Online::All) };
         Box::pin(self.take(step, &mut rehearsal)).await?;
         self.leader().await?;
@@ -301,18 +308,18 @@ impl Scene {
         self.check_orders(&rehearsal)?;
 
         let copies = self.cluster.machines();
-        copies.iter().for_each(|copy| self.cluster.put_away(copy).power_cut());
+        copies.iter().for_each(|copy| self.cluster.exclude(copy).power_cut());
         let is_new = |copy: &Machine| originals.iter().all(|original| original.id != copy.id);
-        shelf.boards.extend(copies.into_iter().filter(is_new));
-        shelf.restores = rehearsal.restores;
+        state.boards.extend(copies.into_iter().filter(is_new));
+        state.restores = rehearsal.restores;
         originals.iter().for_each(Machine::power_cut);
-        self.cluster.around.oracle.resume(checks);
+        self.cluster.sim.oracle.resume(checks);
         for (machine, card) in originals.iter().zip(&cards) {
             machine.insert_card(card);
             self.cluster.put_back(machine);
             machine.start();
         }
-        self.all_have(&shelf.keys).await?;
+        self.all_have(&state.keys).await?;
         for order in rehearsal.orders {
             operator::send(&originals, order).await;
         }
@@ -320,18 +327,18 @@ impl Scene {
     }
 
     /// Makes `machine` the whole cluster.
-    fn continue_with(&self, machine: &Machine, shelf: &mut Shelf) {
-        shelf.boards.extend(self.others(machine).iter().map(|other| self.cluster.put_away(other)));
-        self.cluster.around.oracle.begins_anew(machine.id);
+    fn continue_with(&self, machine: &Machine, state: &mut OperatorState) {
+        state.boards.extend(self.others(machine).iter().map(|other| self.cluster.exclude(other)));
+        self.cluster.sim.oracle.restart_history(machine.id);
     }
 
-    async fn leader(&self) -> Result<Live, String> {
+    async fn leader(&self) -> Result<NodeHandle, String> {
         let leader = self.cluster.wait(ELECTED_WITHIN, || self.cluster.leader()).await;
         leader.ok_or_else(|| format!("no leader: {:?}", self.cluster.statuses()))
     }
 
-    async fn put_one(&mut self, shelf: &mut Shelf) -> Result<(), String> {
-        if shelf.is_idle {
+    async fn put_one(&mut self, state: &mut OperatorState) -> Result<(), String> {
+        if state.is_idle {
             return Ok(());
         }
         self.written += 1;
@@ -342,7 +349,7 @@ impl Scene {
             let by = (Instant::now() + Duration::from_secs(5)).into_std();
             match self.leader().await?.node.propose(put.clone(), by).await {
                 Ok(_outcome) => {
-                    shelf.keys.insert(key);
+                    state.keys.insert(key);
                     return Ok(());
                 }
                 Err(error) => last = error.to_string(),
@@ -354,12 +361,15 @@ impl Scene {
     /// Checks that every server of the cluster runs and has exactly these keys.
     async fn all_have(&self, keys: &BTreeSet<Bytes>) -> Result<(), String> {
         let machines = self.cluster.machines();
-        let known = || machines.iter().all(Machine::is_known).then(|| self.cluster.converged())?;
+        let known = || {
+            machines.iter().all(Machine::start_is_committed).then(|| self.cluster.converged())?
+        };
         let equal = self.cluster.wait(ELECTED_WITHIN, known).await;
-        if let Some(out) = machines.iter().find(|machine| machine.is_out()) {
+        if let Some(out) = machines.iter().find(|machine| machine.needs_replacement()) {
             return Err(format!("node {} has left the cluster", out.id));
         }
-        equal.ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))?;
+        equal
+            .ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))?;
         self.cluster.compare_states();
         let view = self.leader().await?.node.store().read().map_err(text)?;
         for key in (1..=self.written).map(|number| Bytes::from(format!("/kept/{number}"))) {

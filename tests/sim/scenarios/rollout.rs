@@ -18,7 +18,7 @@ use k3s_server::testkit::Random;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::Scene;
+use super::Scenario;
 use crate::machine::Machine;
 use crate::partition::Shape;
 use crate::world::{World, trace};
@@ -27,8 +27,8 @@ use crate::world::{World, trace};
 pub(super) const PREFIX: &str = "a_rollout_takes_no_second_server_down_";
 
 const TICK: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(30);
-const TROUBLE: Duration = Duration::from_secs(400);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const FAULT_DURATION: Duration = Duration::from_secs(400);
 const OVER_WITHIN: Duration = Duration::from_secs(400);
 
 /// The time within which the rollout must know of a fault. A server counts as missing after three
@@ -100,7 +100,7 @@ impl Model {
     }
 
     /// Returns the reason why this board must not go down now, if there is one.
-    fn objection(&self, at: usize) -> Option<String> {
+    fn reason_to_wait(&self, at: usize) -> Option<String> {
         let is_known = |since: Instant| NOTICED_WITHIN < since.elapsed();
         let others = self.boards.iter().enumerate().filter(|(other, _)| *other != at);
         for (_, other) in others {
@@ -125,13 +125,17 @@ impl Model {
         let (name, task) = (self.boards[at].name.clone(), &order.task);
         trace!(self.world, "{name} {task}");
         let is_repeated = self.boards[at].last.as_ref().is_some_and(|last| last.id == order.id);
-        let objection = match task {
-            _ if is_repeated || self.boards[at].job.is_some() => Some("it has already run this job or is running another".to_owned()),
-            JobTask::Act(_) | JobTask::Reboot => self.objection(at),
+        let reason_to_wait = match task {
+            _ if is_repeated || self.boards[at].job.is_some() => {
+                Some("it has already run this job or is running another".to_owned())
+            }
+            JobTask::Act(_) | JobTask::Reboot => self.reason_to_wait(at),
             JobTask::Drain(_) | JobTask::Uncordon(_) => None,
         };
-        if let Some(why) = objection {
-            self.world.violation(|| format!("{name} was ordered to run the job `{task}`, although {why}"));
+        if let Some(why) = reason_to_wait {
+            self.world.violation(|| {
+                format!("{name} was ordered to run the job `{task}`, although {why}")
+            });
         }
         if let JobTask::Drain(node) = task {
             self.cordoned.insert(node.to_string());
@@ -194,8 +198,8 @@ async fn daemon(model: Shared, at: usize) {
             continue;
         };
         let local = BoardAgent::new(live.node.env(), Arc::new(Root(model.clone(), at)), true);
-        let server =
-            Coordinator::new(live.node.clone(), live.boards.clone()).with_step_timeout(PATIENCE);
+        let server = Coordinator::new(live.node.clone(), live.boards.clone())
+            .with_step_timeout(STEP_TIMEOUT);
         let k3s = async {
             loop {
                 let is_down = model.lock().boards[at].down.is_some();
@@ -214,7 +218,7 @@ async fn daemon(model: Shared, at: usize) {
     }
 }
 
-impl Scene {
+impl Scenario {
     pub(super) async fn roll_out(&mut self, name: &str) -> Result<(), String> {
         let (seed, servers) = name[PREFIX.len()..].split_once("_of_").ok_or("no such scenario")?;
         let number = |text: &str| text.parse::<usize>().map_err(|error| error.to_string());
@@ -245,27 +249,29 @@ impl Scene {
                 sleep(TICK).await;
             }
         });
-        self.among_trouble(&model).await?;
-        self.in_peace(&model).await?;
+        self.run_with_faults(&model).await?;
+        self.run_without_faults(&model).await?;
         tasks.abort_all();
         // `end` cannot be used here: it requires unique values, and a resume writes a value again.
         let equal = self.cluster.wait(OVER_WITHIN, || self.cluster.converged()).await;
         self.cluster.compare_states();
-        equal.map(drop).ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))
+        equal
+            .map(drop)
+            .ok_or_else(|| format!("the states did not converge: {:?}", self.cluster.statuses()))
     }
 
-    async fn among_trouble(&self, model: &Shared) -> Result<(), String> {
+    async fn run_with_faults(&self, model: &Shared) -> Result<(), String> {
         let (began, mut next) = (Instant::now(), Instant::now());
-        while began.elapsed() < TROUBLE && !self.world.is_violated() {
-            let wish = match model.lock().random.below(100) {
+        while began.elapsed() < FAULT_DURATION && !self.world.is_violated() {
+            let request = match model.lock().random.below(100) {
                 0 => Some(OperatorRequest::Cancel),
                 1 => Some(OperatorRequest::Pause),
                 2..20 => Some(OperatorRequest::Resume),
                 _ => None,
             };
-            self.steer(model, wish, true).await?;
+            self.act_as_operator(model, request, true).await?;
             if next <= Instant::now() {
-                next = self.strike(&mut model.lock());
+                next = self.inject_fault(&mut model.lock());
             }
             sleep(Duration::from_secs(1)).await;
         }
@@ -273,18 +279,18 @@ impl Scene {
     }
 
     /// Heals the current partition, or injects a new fault. Returns the time of the next call.
-    fn strike(&self, model: &mut Model) -> Instant {
-        let (network, count) = (&self.cluster.around.network, model.boards.len());
+    fn inject_fault(&self, model: &mut Model) -> Instant {
+        let (network, count) = (&self.cluster.sim.network, model.boards.len());
         if model.cut_since.take().is_some() {
             network.heal();
             return model.in_seconds(10, 40);
         }
         let (any, kind) = (model.random.index(count), model.random.below(6));
-        let has_turn = |board: &Board| board.down.is_some() && board.job.is_some();
-        let in_turn = model.boards.iter().position(has_turn).unwrap_or(any);
+        let runs_step = |board: &Board| board.down.is_some() && board.job.is_some();
+        let stepping_board = model.boards.iter().position(runs_step).unwrap_or(any);
         match kind {
             0 => (0..count).for_each(|at| model.switch_off(at, 1, 15)),
-            1 => model.switch_off(in_turn, 40, 50),
+            1 => model.switch_off(stepping_board, 40, 50),
             2 | 3 => model.switch_off(any, 1, 40),
             _ if 1 < count => {
                 let shape = Shape::ALL[model.random.index(Shape::ALL.len())];
@@ -299,34 +305,38 @@ impl Scene {
     }
 
     /// Checks that, without faults, the current rollout and then a complete new one finish.
-    async fn in_peace(&self, model: &Shared) -> Result<(), String> {
-        self.cluster.around.network.heal();
+    async fn run_without_faults(&self, model: &Shared) -> Result<(), String> {
+        self.cluster.sim.network.heal();
         (model.lock().cut_since, model.lock().jobs_fail) = (None, false);
         let (began, mut first_over) = (Instant::now(), None);
         while began.elapsed() < OVER_WITHIN && !self.world.is_violated() {
-            let found =
-                self.steer(model, Some(OperatorRequest::Resume), first_over.is_none()).await?;
+            let found = self
+                .act_as_operator(model, Some(OperatorRequest::Resume), first_over.is_none())
+                .await?;
             match found.filter(Rollout::is_over) {
                 Some(over) if first_over.is_none_or(|id| id == over.id) => {
                     (first_over, model.lock().is_calm) =
                         (Some(over.id), over.state == RolloutState::Done);
-                    self.steer(model, None, true).await?;
+                    self.act_as_operator(model, None, true).await?;
                 }
                 Some(over) if over.state == RolloutState::Done => return Ok(()),
                 Some(_) | None => {}
             }
             sleep(Duration::from_secs(1)).await;
         }
-        Err(format!("the rollout did not finish: {:?}", self.steer(model, None, false).await?))
+        Err(format!(
+            "the rollout did not finish: {:?}",
+            self.act_as_operator(model, None, false).await?
+        ))
     }
 
     /// Acts as the operator on the leader: checks the rollout's record against the model, and then
     /// begins the next rollout or applies `request` to the current one. Returns the record as it
     /// was before.
-    async fn steer(
+    async fn act_as_operator(
         &self,
         model: &Shared,
-        wish: Option<OperatorRequest>,
+        request: Option<OperatorRequest>,
         begins: bool,
     ) -> Result<Option<Rollout>, String> {
         let Some(live) = self.cluster.leader() else { return Ok(None) };
@@ -341,7 +351,7 @@ impl Scene {
         };
         let before = found.value.as_ref();
         before.map_or(Ok(()), |rollout| model.lock().check(rollout))?;
-        let next = match wish {
+        let next = match request {
             _ if begins && before.is_none_or(Rollout::is_over) => {
                 let id = model.lock().random.next_u64();
                 let action = if id.is_multiple_of(2) { Action::Reboot } else { Action::RestartK3s };
@@ -351,8 +361,8 @@ impl Scene {
                 );
                 sequencing::begin(before, &view, &plan, id).ok()
             }
-            Some(wish) => {
-                sequencing::apply_request(before, wish).ok().filter(|next| Some(next) != before)
+            Some(request) => {
+                sequencing::apply_request(before, request).ok().filter(|next| Some(next) != before)
             }
             None => None,
         };
@@ -372,7 +382,9 @@ impl Model {
     fn check(&mut self, rollout: &Rollout) -> Result<(), String> {
         let named = rollout.cordoned.as_ref().map(ToString::to_string);
         if let Some(node) = self.cordoned.iter().find(|node| named.as_ref() != Some(node)) {
-            return Err(format!("{node} is cordoned, but the record does not name it: {rollout:?}"));
+            return Err(format!(
+                "{node} is cordoned, but the record does not name it: {rollout:?}"
+            ));
         }
         if rollout.is_over() {
             self.finished.clear();

@@ -7,17 +7,17 @@ use bytes::Bytes;
 use k3s_server::raft::Role;
 use tokio::time::sleep;
 
-use super::{ELECTED_WITHIN, Scene};
+use super::{ELECTED_WITHIN, Scenario};
 use crate::client::write_once;
-use crate::history::{History, Saw};
+use crate::history::{CallResult, History};
 use crate::machine::Machine;
 
 /// The time within which an old image must be detected once it can reach its peers.
-const FOUND_OUT_WITHIN: Duration = Duration::from_secs(60);
+const DETECTED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The point at which the old image of the first server starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Back {
+pub(super) enum StartOrder {
     /// After a power cut, before the other servers.
     First,
     /// After a power cut, when the other servers have elected a leader.
@@ -26,41 +26,49 @@ pub(super) enum Back {
     Running,
 }
 
-impl Scene {
+impl Scenario {
     /// Restores an image of the first server from before the others joined. In that image the
     /// server is a cluster of one, so it serves on its own. All writes that the real cluster has
     /// acknowledged must survive when the two meet.
-    pub(super) async fn founders_image(&mut self, back: Back) -> Result<(), String> {
+    pub(super) async fn first_server_image(
+        &mut self,
+        start_order: StartOrder,
+    ) -> Result<(), String> {
         const WRITES: usize = 20;
-        let founder = self.form(1).await?;
-        self.write(&founder).await?;
-        let machine = self.machine(founder.node.status().node);
+        let first_server = self.form(1).await?;
+        self.write(&first_server).await?;
+        let machine = self.machine(first_server.node.status().node);
         let image = machine.card.image();
         self.grow(2).await?;
         for _ in 0..WRITES {
             self.write_within(ELECTED_WITHIN).await?;
         }
         let others = self.others(&machine);
-        if back != Back::Running {
+        if start_order != StartOrder::Running {
             others.iter().for_each(Machine::power_cut);
         }
-        machine.excuse();
+        machine.expect_fault();
         machine.roll_back(&image);
-        self.cluster.around.oracle.apart(machine.id);
-        if back == Back::First {
+        self.cluster.sim.oracle.apart(machine.id);
+        if start_order == StartOrder::First {
             self.serves_alone(&machine).await?;
         }
         others.iter().for_each(Machine::start);
-        if back == Back::Last {
+        if start_order == StartOrder::Last {
             let leads = || self.cluster.leader();
-            self.cluster.wait(ELECTED_WITHIN, leads).await.ok_or("the other servers elected no leader")?;
+            self.cluster
+                .wait(ELECTED_WITHIN, leads)
+                .await
+                .ok_or("the other servers elected no leader")?;
         }
         machine.start();
-        let out = || machine.is_out().then_some(());
-        let found_out = self.cluster.wait(FOUND_OUT_WITHIN, out).await;
-        found_out.ok_or_else(|| format!("the old image was not detected: {:?}", self.cluster.statuses()))?;
-        machine.trust();
-        if !self.cluster.remove(machine.id, FOUND_OUT_WITHIN).await {
+        let out = || machine.needs_replacement().then_some(());
+        let detected = self.cluster.wait(DETECTED_WITHIN, out).await;
+        detected.ok_or_else(|| {
+            format!("the old image was not detected: {:?}", self.cluster.statuses())
+        })?;
+        machine.clear_fault();
+        if !self.cluster.remove(machine.id, DETECTED_WITHIN).await {
             return Err("the node with the old image could not be removed".to_owned());
         }
         self.cluster.discard(machine.id);
@@ -81,21 +89,27 @@ impl Scene {
         for machine in old {
             machine.kill();
             machine.start();
-            let known = || machine.is_known().then_some(());
-            self.cluster.wait(ELECTED_WITHIN, known).await.ok_or("the node did not rejoin after its restart")?;
+            let known = || machine.start_is_committed().then_some(());
+            self.cluster
+                .wait(ELECTED_WITHIN, known)
+                .await
+                .ok_or("the node did not rejoin after its restart")?;
         }
         for _ in 0..8 {
             self.write_within(ELECTED_WITHIN).await?;
         }
         newest.iter().for_each(Machine::power_cut);
         for (machine, image) in old.iter().zip(&images) {
-            machine.excuse();
+            machine.expect_fault();
             machine.roll_back(image);
         }
         machines.iter().for_each(Machine::start);
-        sleep(FOUND_OUT_WITHIN).await;
+        sleep(DETECTED_WITHIN).await;
         match self.cluster.leader() {
-            Some(leader) => Err(format!("a leader was elected despite two old images: {:?}", leader.node.status())),
+            Some(leader) => Err(format!(
+                "a leader was elected despite two old images: {:?}",
+                leader.node.status()
+            )),
             None => Ok(()),
         }
     }
@@ -122,12 +136,15 @@ impl Scene {
         machine.start();
         let leads = || machine.live().filter(|live| live.node.status().role == Role::Leader);
         let live = self.cluster.wait(ELECTED_WITHIN, leads).await;
-        let live = live.ok_or("vacuous test: the image of a cluster of one did not become the leader")?;
+        let live =
+            live.ok_or("vacuous test: the image of a cluster of one did not become the leader")?;
         let apart = History::default();
         for number in 0..5 {
             let tag = Bytes::from(format!("apart{number}"));
-            if !matches!(write_once(&live, &apart, tag).await?, Saw::Wrote { .. }) {
-                return Err("vacuous test: the image of a cluster of one accepts no writes".to_owned());
+            if !matches!(write_once(&live, &apart, tag).await?, CallResult::Wrote { .. }) {
+                return Err(
+                    "vacuous test: the image of a cluster of one accepts no writes".to_owned()
+                );
             }
         }
         Ok(())

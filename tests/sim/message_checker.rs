@@ -14,20 +14,20 @@ use crate::oracle::Oracle;
 
 /// The observer of the messages between nodes.
 #[derive(Clone)]
-pub(crate) struct Promises {
+pub(crate) struct MessageChecker {
     oracle: Oracle,
 }
 
 /// The observer of one stream, whose responses arrive in the order of its requests.
 #[derive(Clone)]
-pub(crate) struct StreamPromises {
-    promises: Promises,
+pub(crate) struct StreamChecker {
+    message_checker: MessageChecker,
     callee: NodeId,
     method: StreamMethod,
-    asked: Arc<Mutex<VecDeque<Asked>>>,
+    pending: Arc<Mutex<VecDeque<PendingRequest>>>,
 }
 
-enum Asked {
+enum PendingRequest {
     Append(Vote),
     Snapshot(Vote, Option<LogId>),
 }
@@ -44,21 +44,21 @@ fn vote(vote: &wire::Vote) -> Vote {
     Vote { term: Term::new(vote.term), node: NodeId::new(vote.node), committed: vote.committed }
 }
 
-impl Promises {
+impl MessageChecker {
     pub(crate) fn new(oracle: Oracle) -> Self {
         Self { oracle }
     }
 
     /// Checks a request that `node` sends.
-    pub(crate) fn asks(&self, node: NodeId, method: Method, request: &[u8]) {
+    pub(crate) fn on_request(&self, node: NodeId, method: Method, request: &[u8]) {
         match method {
             Method::Append => {
                 self.append(node, request);
             }
             Method::Vote => {
                 let request = wire::VoteRequest::decode(request).unwrap_or_default();
-                if let Some(asked) = &request.vote {
-                    self.oracle.votes(node, vote(asked));
+                if let Some(own_vote) = &request.vote {
+                    self.oracle.votes(node, vote(own_vote));
                 }
             }
             Method::PreVote
@@ -75,7 +75,7 @@ impl Promises {
     }
 
     /// Checks a response that `node` sends.
-    pub(crate) fn answers(&self, node: NodeId, method: Method, request: &[u8], reply: &[u8]) {
+    pub(crate) fn on_response(&self, node: NodeId, method: Method, request: &[u8], reply: &[u8]) {
         match method {
             Method::Append => {
                 let request = wire::AppendRequest::decode(request).unwrap_or_default();
@@ -104,8 +104,8 @@ impl Promises {
     }
 
     /// Returns the observer for a new stream to `callee`.
-    pub(crate) fn stream(&self, callee: NodeId, method: StreamMethod) -> StreamPromises {
-        StreamPromises { promises: self.clone(), callee, method, asked: Arc::default() }
+    pub(crate) fn stream(&self, callee: NodeId, method: StreamMethod) -> StreamChecker {
+        StreamChecker { message_checker: self.clone(), callee, method, pending: Arc::default() }
     }
 
     fn append(&self, node: NodeId, request: &[u8]) -> Vote {
@@ -122,19 +122,19 @@ impl Promises {
     }
 }
 
-impl StreamPromises {
+impl StreamChecker {
     /// Checks the next message that the caller sends on the stream.
-    pub(crate) fn asks(&self, caller: NodeId, message: &[u8]) {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn on_request(&self, caller: NodeId, message: &[u8]) {
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         match self.method {
-            StreamMethod::Append => {
-                asked.push_back(Asked::Append(self.promises.append(caller, message)))
-            }
+            StreamMethod::Append => pending
+                .push_back(PendingRequest::Append(self.message_checker.append(caller, message))),
             // The header comes first; chunks follow.
-            StreamMethod::Snapshot if asked.is_empty() => {
+            StreamMethod::Snapshot if pending.is_empty() => {
                 let header = wire::SnapshotHeader::decode(message).unwrap_or_default();
                 let leader = header.vote.as_ref().map(vote).unwrap_or_default();
-                asked.push_back(Asked::Snapshot(leader, header.last.as_ref().map(log_id)));
+                pending
+                    .push_back(PendingRequest::Snapshot(leader, header.last.as_ref().map(log_id)));
             }
             StreamMethod::Snapshot | StreamMethod::Propose => {}
         }
@@ -142,26 +142,26 @@ impl StreamPromises {
 
     /// Checks the next response that the callee sends. Progress and keep-alive messages do not
     /// complete a request.
-    pub(crate) fn answers(&self, message: &[u8]) {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        match asked.front() {
-            Some(Asked::Append(leader)) => {
+    pub(crate) fn on_response(&self, message: &[u8]) {
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        match pending.front() {
+            Some(PendingRequest::Append(leader)) => {
                 let reply = wire::AppendReply::decode(message).unwrap_or_default();
                 if let Some(Appended::Working(_)) = reply.result {
                     return;
                 }
-                self.promises.appended(self.callee, *leader, &reply);
+                self.message_checker.appended(self.callee, *leader, &reply);
             }
-            Some(Asked::Snapshot(leader, last)) => {
+            Some(PendingRequest::Snapshot(leader, last)) => {
                 let reply = wire::SnapshotReply::decode(message).unwrap_or_default();
                 let Some(voted) = reply.vote.as_ref().map(vote) else { return };
                 // A response with a newer vote is a rejection.
                 if (voted.term, voted.node) == (leader.term, leader.node) {
-                    self.promises.oracle.acknowledges(self.callee, *leader, *last);
+                    self.message_checker.oracle.acknowledges(self.callee, *leader, *last);
                 }
             }
             None => {}
         }
-        asked.pop_front();
+        pending.pop_front();
     }
 }
