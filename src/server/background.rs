@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::context::ProcessContext;
 use super::host::status_text;
 use super::live::Live;
-use super::start::bootstrap_or_join::Entered;
+use super::start::before_raft::Entered;
 use super::tasks::Tasks;
 use super::upkeep::{certificates, contacts, failures, liveness, lost_peers, space};
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};

@@ -15,7 +15,7 @@ use super::host::address::Follower;
 use super::live::Live;
 use super::metrics_server::MetricsServer;
 use super::start::admission::Settling;
-use super::start::bootstrap_or_join::{Entered, enter};
+use super::start::before_raft::{Entered, enter};
 use super::start::ready;
 use super::tasks::Tasks;
 use super::upkeep::certificates;

@@ -1,7 +1,7 @@
 //! Starts the Raft node and the components that follow its store, and passes them to the services.
 
 use super::error::RunError;
-use super::start::bootstrap_or_join::Entered;
+use super::start::before_raft::Entered;
 use super::wiring::defragment;
 use super::wiring::dispatch::RunningNode;
 use super::wiring::follow::{LeaseClocks, NextStep, Watchers};

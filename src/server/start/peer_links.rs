@@ -1,0 +1,273 @@
+//! Connects a starting node to its peers: serves the peer port, and runs the startup check, in
+//! which the other members confirm that this node has lost no acknowledged state.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tonic::service::Routes;
+
+use super::missing_peers::Missed;
+use crate::server::context::ProcessContext;
+use crate::server::error::RunError;
+use crate::server::host::address::Follower;
+use crate::server::wiring::dispatch::{Dispatch, PeerClassifier};
+use k3s_server_appliance::upgrade::files::FileServer;
+use k3s_server_base::announce;
+use k3s_server_base::env::Env;
+use k3s_server_base::events::EventId;
+use k3s_server_base::limits;
+use k3s_server_base::proto::node::StoredMembership;
+use k3s_server_base::systemd::StartupPhase;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join::credentials::OwnCredentials;
+use k3s_server_cluster::join::worker_session::{DeskSlot, WorkerListener};
+use k3s_server_cluster::join::{JoinService, JoinServiceState};
+use k3s_server_cluster::listen::PeersIncoming;
+use k3s_server_cluster::peers::address::Location;
+use k3s_server_cluster::peers::{self, CallMetadata, Peers};
+use k3s_server_cluster::pki::Pki;
+use k3s_server_cluster::start_check::decision::LocalState;
+use k3s_server_cluster::start_check::{
+    self, CheckResponder, Finder, PeerRecords, RecordingTransport, StartupCheck, StartupCheckParts,
+    StartupDecision,
+};
+use k3s_server_cluster::token::rotation::Current;
+use k3s_server_data::data_dir::DataDir;
+use k3s_server_data::recovery::instance_end::{Next, stopped};
+use k3s_server_data::recovery::rejoin::Rejoin;
+use k3s_server_data::recovery::restored::follow;
+use k3s_server_data::recovery::{former_cluster, leave_cluster};
+use k3s_server_raft::Member;
+use k3s_server_raft::storage::stored;
+use k3s_server_raft::transport::Transport;
+use k3s_server_settings::config::{Config, StartMode};
+
+/// A node's links to its peers: the transport, the records about them, and the handlers for their
+/// requests.
+pub(super) struct PeerLinks {
+    pub(super) peers: Peers,
+    pub(super) book: Arc<PeerRecords>,
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) dispatch: Arc<Dispatch>,
+    pub(super) worker_endpoint: DeskSlot,
+}
+
+impl PeerLinks {
+    pub(super) fn new(
+        config: &Config,
+        env: &Env,
+        dir: &DataDir,
+        pki: &Pki,
+        member: &Member,
+        contacts: Option<&StoredMembership>,
+    ) -> Result<Self, RunError> {
+        let Identity { cluster, node, epoch, .. } = dir.identity;
+        let call_metadata = CallMetadata::new(cluster, epoch, &*env.entropy);
+        let incarnation = call_metadata.incarnation;
+        let peers = Peers::new(pki.clone(), call_metadata, member, Arc::clone(&env.entropy));
+        let named = match &config.start {
+            StartMode::Join(server) => Location::new(server.host(), server.join_port()),
+            StartMode::Standalone | StartMode::Found | StartMode::Reset { .. } => None,
+        };
+        let known = stored::membership(&dir.store.read()?).map_err(RunError::Hello)?;
+        let heard = heard_elsewhere(&start_check::members(&known), contacts);
+        peers.hint(named.into_iter().chain(heard).collect());
+        let book = Arc::new(PeerRecords::default());
+        let transport: Arc<dyn Transport> =
+            Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&book)));
+        let answerer = CheckResponder::new(start_check::responder::ResponderParts {
+            cluster,
+            node,
+            incarnation,
+            store: dir.store.clone(),
+            epoch,
+            wal: dir.wal.clone(),
+            book: Arc::clone(&book),
+            transport: Arc::clone(&transport),
+            env: env.clone(),
+            leader_silent_max: limits::leader_silent_max(limits::election_max(
+                config.etcd.election_timeout,
+            )),
+        });
+        let dispatch = Arc::new(Dispatch::new(Arc::new(answerer.map_err(RunError::Hello)?)));
+        Ok(Self { peers, book, transport, dispatch, worker_endpoint: DeskSlot::default() })
+    }
+
+    /// Serves port 2380, for members and for joining servers that have only the token.
+    pub(super) fn serve(
+        &self,
+        env: &Env,
+        dir: &DataDir,
+        pki: &Pki,
+        password: &Current,
+        incoming: PeersIncoming,
+        stopping: &watch::Receiver<bool>,
+    ) -> JoinSet<Result<Next, RunError>> {
+        let mut serving = JoinSet::new();
+        let cluster = dir.identity.cluster;
+        let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.book));
+        let (peers, answer) = (self.peers.clone(), Arc::clone(&self.dispatch));
+        serving.spawn(async move {
+            peers::serve(&peers, answer, Arc::new(classifier), incoming.nodes).await?;
+            Ok(Next::Stop)
+        });
+        let state = JoinServiceState {
+            cluster,
+            authority_pem: pki.authority_pem().to_owned().into(),
+            password: password.clone(),
+        };
+        let (store, book) = (dir.store.clone(), Arc::clone(&self.book));
+        let grant = OwnCredentials { cluster, pki: pki.clone(), store, book };
+        let join_service = Arc::new(JoinService::new(env, state, Arc::new(grant)));
+        let routes = Routes::new(join_service.service());
+        let routes = routes
+            .add_service(WorkerListener::service(join_service, Arc::clone(&self.worker_endpoint)));
+        let routes = routes.add_service(FileServer::service());
+        let stop = stopped(stopping.clone());
+        serving.spawn(async move {
+            peers::serve_join(routes, incoming.newcomers, stop).await?;
+            Ok(Next::Stop)
+        });
+        serving
+    }
+
+    /// Refuses a reset if the other members are still reachable.
+    pub(super) async fn refuse_needless_reset(&self, dir: &DataDir) -> Result<(), RunError> {
+        let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
+        let members = start_check::members(&tail.membership);
+        let finder = Finder {
+            cluster: dir.identity.cluster,
+            node: dir.identity.node,
+            incarnation: self.peers.call_metadata().incarnation,
+            transport: Arc::clone(&self.transport),
+        };
+        let there = finder.answering(&members).await;
+        Ok(k3s_server_data::recovery::reset_flag::check_others(
+            dir.identity.node,
+            &members,
+            &there,
+        )?)
+    }
+
+    /// Joins an existing cluster instead of bootstrapping, if that cluster is looking for this
+    /// server.
+    pub(super) async fn unless_former(
+        &self,
+        config: &Config,
+        context: &ProcessContext,
+        path: &Path,
+        greeted: ControlFlow<Next, LocalState>,
+    ) -> Result<ControlFlow<Next, LocalState>, RunError> {
+        let ControlFlow::Continue(own) = &greeted else { return Ok(greeted) };
+        if !bootstraps_with_known_token(config, own) {
+            return Ok(greeted);
+        }
+        context.phases.set(
+            StartupPhase::Meeting,
+            "checking whether an existing cluster is looking for this server",
+        );
+        let joins = join_former(&context.env, path, &self.book).await?;
+        Ok(joins.map_or(greeted, ControlFlow::Break))
+    }
+
+    /// Runs the startup check, which compares this node's state with the other members' records of
+    /// it.
+    pub(super) async fn greet(
+        &self,
+        context: &ProcessContext,
+        follower: &Follower,
+        dir: &DataDir,
+        member: &Member,
+        contacts: Option<StoredMembership>,
+    ) -> Result<ControlFlow<Next, LocalState>, RunError> {
+        let env = &context.env;
+        let missed = Missed::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
+        let asked = StartupCheckParts {
+            env,
+            transport: Arc::clone(&self.transport),
+            book: Arc::clone(&self.book),
+            identity: dir.identity,
+            incarnation: self.peers.call_metadata().incarnation,
+            member,
+            store: &dir.store,
+            wal: &dir.wal,
+            contacts,
+            // A single peer's record may be out of date, so the flags are compared later, with a
+            // quorum. See `admission`.
+            compare: Arc::new(|_record| None),
+        };
+        let hello = StartupCheck::new(asked).map_err(RunError::Hello)?;
+        let own = hello.own().clone();
+        let waits = async {
+            tokio::select! {
+                verdict = hello.run() => verdict,
+                never = missed.tell(context) => match never {},
+            }
+        };
+        let verdict = match follower.unless_moved(waits).await {
+            ControlFlow::Continue(verdict) => verdict,
+            ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
+        };
+        verdict.announce();
+        match verdict {
+            StartupDecision::Welcome | StartupDecision::Wait { .. } => {
+                Ok(ControlFlow::Continue(own))
+            }
+            StartupDecision::Amnesia { .. } => {
+                let rejoin = Rejoin::of(env, dir);
+                let next = match self.book.told() {
+                    Some(others) => rejoin.begin_among(others).await,
+                    None => rejoin.begin().await,
+                };
+                Ok(ControlFlow::Break(next?))
+            }
+            StartupDecision::Restored(restored) => {
+                Ok(ControlFlow::Break(follow(&Rejoin::of(env, dir), restored).await?))
+            }
+            StartupDecision::Retired { reason, .. } => {
+                Ok(ControlFlow::Break(Rejoin::of(env, dir).retired(reason).await?))
+            }
+            StartupDecision::Duplicate { found, .. } => Err(RunError::Duplicate(found)),
+            StartupDecision::Incompatible { found, .. } => Err(RunError::Incompatible(found)),
+            StartupDecision::FlagsDiffer { found, .. } => Err(RunError::Hello(found)),
+        }
+    }
+}
+
+/// Returns the addresses at which members were seen but which the cluster has not recorded yet (see
+/// `upkeep::contacts`).
+fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec<Location> {
+    let urls: BTreeSet<&String> = known.iter().flat_map(|member| &member.peer_urls).collect();
+    let heard =
+        contacts.filter(|_| !known.is_empty()).map(start_check::members).unwrap_or_default();
+    let heard = heard.iter().flat_map(|member| &member.peer_urls);
+    heard.filter(|url| !urls.contains(url)).filter_map(|url| Location::of_url(url)).collect()
+}
+
+/// Returns whether this server is about to bootstrap a cluster with a configured token, which an
+/// existing cluster may also know.
+fn bootstraps_with_known_token(config: &Config, own: &LocalState) -> bool {
+    let is_new = !own.joining && own.voters.members.is_empty();
+    is_new && matches!(config.start, StartMode::Found) && config.token.is_some()
+}
+
+/// Listens for an existing cluster that is looking for this server. If there is one, this card
+/// replaces that cluster's first server and must join it instead of bootstrapping.
+async fn join_former(env: &Env, path: &Path, book: &PeerRecords) -> Result<Option<Next>, RunError> {
+    let Some(former) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
+    let Some(server) = former.server() else { return Ok(None) };
+    announce!(
+        EventId::Joining,
+        "a server of the cluster {} is looking for this server and has the same token, so this \
+         card replaces that cluster's first server. Joining through {server} instead of \
+         bootstrapping. Replace `cluster-init` with `server: {server}` in the configuration \
+         file",
+        former.seeker.cluster
+    );
+    leave_cluster::ask(env, path).await?;
+    Ok(Some(Next::JoinThrough(server)))
+}
