@@ -20,18 +20,18 @@ pub enum RootRequest {
     /// Label this server's Node, and delete the Nodes of removed members.
     Role,
     /// Read the expiry dates of K3s' certificates.
-    Look,
+    ReadCertificates,
 }
 
 impl RootRequest {
-    pub const ALL: [Self; 3] = [Self::Handover, Self::Role, Self::Look];
+    pub const ALL: [Self; 3] = [Self::Handover, Self::Role, Self::ReadCertificates];
 
     /// Returns the name of the request file.
     pub const fn file(self) -> &'static str {
         match self {
             Self::Handover => "handover",
             Self::Role => "role",
-            Self::Look => "look",
+            Self::ReadCertificates => "look",
         }
     }
 
@@ -40,7 +40,7 @@ impl RootRequest {
         match self {
             Self::Handover => "k3s-server-handover",
             Self::Role => "k3s-server-role",
-            Self::Look => "k3s-server-turn",
+            Self::ReadCertificates => "k3s-server-turn",
         }
     }
 

@@ -71,11 +71,12 @@ impl Background<'_> {
         let token = rotation::Follower { dir: path(), pki: pki.clone(), current: password.clone() };
         let (names, address) = (&self.context.dbus_state.names, &self.context.cluster_address);
         let renews =
-            certificates::keep_certificates(pki.clone(), names.subscribe(), address.watch());
+            certificates::renew_certificates(pki.clone(), names.subscribe(), address.watch());
         // Contact the peers so that the leader sends missed entries now, rather than at its next
         // retry.
         peers.greet();
-        let calls = lost_peers::call_lost(self.node(), peers.clone(), password.clone(), path());
+        let calls =
+            lost_peers::contact_lost_members(self.node(), peers.clone(), password.clone(), path());
         tasks.spawn("contact reinstalled members", calls);
         tasks.spawn(
             "locate moved servers",
@@ -159,7 +160,7 @@ impl Background<'_> {
         );
         tasks.spawn(
             "monitor free space",
-            space::keep_space_alarm(self.node(), self.settings.quota_bytes),
+            space::maintain_space_alarm(self.node(), self.settings.quota_bytes),
         );
         tasks.spawn("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
         tasks.spawn(
@@ -170,7 +171,7 @@ impl Background<'_> {
 
     /// Starts the tasks that report to systemd, the journal and the operator.
     fn start_reporting_tasks(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
-        let ProcessContext { env, notifier, repeats, monitor, outlook, .. } = self.context;
+        let ProcessContext { env, notifier, repeats, monitor, condition_view, .. } = self.context;
         let (boards, book) = (&self.live.boards, &self.entered.book);
         let watched = IoCheckInputs {
             node: self.node(),
@@ -187,15 +188,15 @@ impl Background<'_> {
         tasks.spawn("log alarms", status_text::report_alarms(self.node()));
         tasks.spawn(
             "count suppressed log entries",
-            status_text::keep_count(env.clone(), repeats.clone()),
+            status_text::update_counts(env.clone(), repeats.clone()),
         );
-        tasks.spawn("log split brain", split_brain::tell(self.node(), Arc::clone(book)));
-        tasks.spawn_idle("publish conditions", outlook.clone().follow(boards.clone()));
+        tasks.spawn("log split brain", split_brain::log_changes(self.node(), Arc::clone(book)));
+        tasks.spawn_idle("publish conditions", condition_view.clone().follow(boards.clone()));
         tasks.spawn_idle("test the watchdog", liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") {
             tasks.spawn_idle(
                 "check cluster-init after bootstrap",
-                copied_card::advise_founder(self.node()),
+                copied_card::advise_first_server(self.node()),
             );
         }
     }

@@ -28,7 +28,7 @@ pub(super) struct ProcessContext {
     pub(super) repeats: Repeats,
     pub(super) task_status: TaskHealth,
     /// The active conditions, from which notifications are generated.
-    pub(super) outlook: SharedConditionView,
+    pub(super) condition_view: SharedConditionView,
     pub(super) cluster_address: cluster_address::AddressHandle,
     /// The sockets inherited from the previous process, for the first instance to use.
     pub(super) inherited: Inherited,
@@ -78,7 +78,7 @@ impl ProcessContext {
             monitor,
             repeats,
             task_status: TaskHealth::default(),
-            outlook: SharedConditionView::default(),
+            condition_view: SharedConditionView::default(),
             cluster_address: cluster_address::AddressHandle::default(),
             inherited,
             sockets,

@@ -16,7 +16,7 @@ use k3s_server_data::recovery::leave_cluster;
 use k3s_server_raft::storage::stored;
 
 /// The number of crash points tested per action, unless `$CUT_ALL` selects all.
-const CUTS: usize = 4;
+const CRASH_POINTS: usize = 4;
 
 /// A board that has not touched its disk for this long is considered blocked.
 const QUIET: Duration = Duration::from_secs(4);
@@ -57,7 +57,7 @@ fn first_alone(cards: &Cards) -> FaultDisk {
 fn lone_card(_cards: &Cards) -> FaultDisk {
     let (disk, _) = bootstrapped();
     let env = Env { disk: Arc::new(disk.clone()), ..host::env() };
-    runtime().block_on(leave_cluster::ask(&env, Path::new(DIR))).unwrap();
+    runtime().block_on(leave_cluster::request(&env, Path::new(DIR))).unwrap();
     disk
 }
 
@@ -204,7 +204,7 @@ fn new_disk() -> FaultDisk {
 
 /// Interrupts an action at a disk step, then starts all boards. Returns the number of steps that
 /// ran.
-fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) -> usize {
+fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, crash_seed: u64) -> usize {
     let mut others = cards.others(row.number);
     let mut board = cards.server(row.number, (row.card)(cards), row.bootstraps);
     let on = if one_off { &mut others[..1] } else { &mut others[..] };
@@ -223,7 +223,7 @@ fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) ->
     });
     assert!(over, "{}: cut at {at:?}: {:?}", row.what, process.voters());
     process.kill();
-    board.crash(fate);
+    board.crash(crash_seed);
 
     if one_off {
         processes.push(Process::start(&mut others[1]));
@@ -231,7 +231,7 @@ fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) ->
     processes.push(Process::start(&mut board));
     let one = comes_to(SETTLED_WITHIN, || is_one_cluster(&processes, &ALL) && board.is_member());
     let voters: Vec<_> = processes.iter().map(Process::voters).collect();
-    assert!(one, "{}: cut at {at:?}, one off: {one_off}, fate {fate}: {voters:?}", row.what);
+    assert!(one, "{}: cut at {at:?}, one off: {one_off}, seed {crash_seed}: {voters:?}", row.what);
     runtime().block_on(async {
         for process in &processes {
             within(row.what, write(&process.node().unwrap(), "after")).await.unwrap();
@@ -244,7 +244,7 @@ fn cut(cards: &Cards, row: &Row, at: Option<usize>, one_off: bool, fate: u64) ->
 /// Chooses the steps at which to cut the power.
 fn chosen(steps: usize, random: &mut Random) -> Vec<usize> {
     let mut at: Vec<usize> = (1..=steps).collect();
-    while std::env::var_os("CUT_ALL").is_none() && CUTS < at.len() {
+    while std::env::var_os("CUT_ALL").is_none() && CRASH_POINTS < at.len() {
         at.swap_remove(random.index(at.len()));
     }
     at
@@ -257,8 +257,8 @@ fn operator_action_interrupted_at_any_step_ends_in_one_cluster() {
         let steps = cut(&cards, row, None, false, KEPT);
         assert!(40 < steps, "{}: {steps}", row.what);
         for (nth, at) in chosen(steps, &mut random).into_iter().enumerate() {
-            let fate = if random.percent(50) { LOST } else { random.next_u64() };
-            cut(&cards, row, Some(at), nth % 2 == 1, fate);
+            let crash_seed = if random.percent(50) { LOST } else { random.next_u64() };
+            cut(&cards, row, Some(at), nth % 2 == 1, crash_seed);
         }
         println!("{}: {steps} steps", row.what);
     }

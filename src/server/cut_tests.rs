@@ -114,10 +114,10 @@ impl Card {
         // These files are written incrementally in the background, so their steps have no fixed
         // order.
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let aside = name == "ballast" || name.ends_with(".wal") && name != "slot-00.wal";
+        let is_quarantined = name == "ballast" || name.ends_with(".wal") && name != "slot-00.wal";
         let mut taken = self.taken();
         let step = (operation, path.to_owned());
-        if aside || taken.steps.last() == Some(&step) {
+        if is_quarantined || taken.steps.last() == Some(&step) {
             return;
         }
         taken.steps.push(step);
@@ -262,17 +262,19 @@ impl Server {
         settled
     }
 
-    /// Applies a crash to the disk. `fate` selects which unsynced writes survive.
-    fn crash(&self, fate: u64) {
+    /// Applies a crash to the disk. `crash_seed` selects which unsynced writes survive.
+    fn crash(&self, crash_seed: u64) {
         // Do this first, because a thread of the crashed instance may still be about to reach the
         // step and must not trigger it afterwards.
         self.card.arm(None);
-        match fate {
+        match crash_seed {
             LOST => self.card.disk.power_cut(|_| Fate::LOST),
             KEPT => self.card.disk.power_cut(|_| Fate::KEPT),
             // Only the process died, unless a step has already cut the power.
-            _ if fate.is_multiple_of(4) && !self.card.disk.has_failed() => self.card.disk.restart(),
-            _ => self.card.disk.power_cut(random(Random::new(fate))),
+            _ if crash_seed.is_multiple_of(4) && !self.card.disk.has_failed() => {
+                self.card.disk.restart()
+            }
+            _ => self.card.disk.power_cut(random(Random::new(crash_seed))),
         }
     }
 
@@ -387,10 +389,10 @@ fn check_restart_after_bootstrap(server: &mut Server, cut: Cut) {
 
 /// Crashes a bootstrap and restarts it. Returns false if the bootstrap finished before the crash
 /// point.
-fn crash_bootstrap(subnet: [u8; 2], cut: Cut, fate: u64) -> bool {
+fn crash_bootstrap(subnet: [u8; 2], cut: Cut, crash_seed: u64) -> bool {
     let mut server = Server::first_server(FaultDisk::with_dir(Path::new(DIR)), subnet);
     let settled = server.cut(cut);
-    server.crash(fate);
+    server.crash(crash_seed);
     check_restart_after_bootstrap(&mut server, cut);
     !settled
 }
@@ -420,11 +422,11 @@ impl Drop for FirstServer {
 
 /// Crashes a join and restarts it, then checks that the server has exactly one vote. Returns false
 /// if the join finished before the crash point.
-fn joining(image: &FaultDisk, subnet: [u8; 2], cut: Cut, fate: u64) -> bool {
+fn joining(image: &FaultDisk, subnet: [u8; 2], cut: Cut, crash_seed: u64) -> bool {
     let first_server = FirstServer::start(image, subnet);
     let mut joiner = Server::joiner(image, subnet);
     let settled = joiner.cut(cut);
-    joiner.crash(fate);
+    joiner.crash(crash_seed);
     let before = joiner.identity();
     let env = joiner.env();
     let runtime = runtime();
@@ -457,7 +459,7 @@ fn bootstrapped() -> (FaultDisk, Vec<Step>) {
     (server.card.disk, steps)
 }
 
-/// The `fate` values for power cuts; see [`Server::crash`].
+/// The seeds for power cuts; see [`Server::crash`].
 const LOST: u64 = 0;
 const KEPT: u64 = 1;
 
@@ -482,8 +484,8 @@ fn all(cuts: &[(Cut, u64)], one: impl Fn([u8; 2], Cut, u64) -> bool + Sync) -> u
                 let subnet = subnet();
                 loop {
                     let next = left.lock().unwrap().next();
-                    let Some((cut, fate)) = next else { return };
-                    if one(subnet, cut, fate) {
+                    let Some((cut, crash_seed)) = next else { return };
+                    if one(subnet, cut, crash_seed) {
                         struck.fetch_add(1, Ordering::Relaxed);
                     }
                 }
@@ -504,8 +506,8 @@ fn chance() -> Random {
 /// Returns a crash point for every step, alternating between the worst possible and a random power
 /// cut.
 fn steps(count: usize, random: &mut Random) -> Vec<(Cut, u64)> {
-    let mut fate = || if random.percent(50) { LOST } else { random.next_u64() };
-    (1..=count).map(|step| (Cut::Step(step), fate())).collect()
+    let mut crash_seed = || if random.percent(50) { LOST } else { random.next_u64() };
+    (1..=count).map(|step| (Cut::Step(step), crash_seed())).collect()
 }
 
 /// Returns the number of polls that a complete start took, which varies between runs.
@@ -549,7 +551,7 @@ fn join_crashed_at_every_durable_step_is_finished_or_undone_by_the_next_start() 
     drop(first_server);
     assert!(60 < taken.len(), "{taken:?}");
     let cuts = share(steps(taken.len(), &mut random), &mut random);
-    let struck = all(&cuts, |subnet, cut, fate| joining(&image, subnet, cut, fate));
+    let struck = all(&cuts, |subnet, cut, crash_seed| joining(&image, subnet, cut, crash_seed));
     println!("{} steps, {struck} of {} cuts", taken.len(), cuts.len());
     assert!(cuts.len() * 9 / 10 <= struck, "{struck} of {}", cuts.len());
 }
@@ -557,7 +559,7 @@ fn join_crashed_at_every_durable_step_is_finished_or_undone_by_the_next_start() 
 #[test]
 fn join_crashed_at_every_await_is_finished_or_undone_by_the_next_start() {
     /// A join is woken about forty times, and more often only on a slow machine.
-    const CUTS: usize = 80;
+    const CRASH_POINTS: usize = 80;
     let mut random = chance();
     let (image, _) = bootstrapped();
     let subnet = subnet();
@@ -567,12 +569,12 @@ fn join_crashed_at_every_await_is_finished_or_undone_by_the_next_start() {
     drop(first_server);
     let most = polls(&joiner);
     let mut at: Vec<usize> = (1..=most).collect();
-    while CUTS < at.len() {
+    while CRASH_POINTS < at.len() {
         at.swap_remove(random.index(at.len()));
     }
     let cuts = at.into_iter().map(|poll| (Cut::Poll(poll), random.next_u64())).collect();
     let cuts = share(cuts, &mut random);
-    let struck = all(&cuts, |subnet, cut, fate| joining(&image, subnet, cut, fate));
+    let struck = all(&cuts, |subnet, cut, crash_seed| joining(&image, subnet, cut, crash_seed));
     println!("{most} polls, {struck} of {} cuts", cuts.len());
     assert!(5 < most && 0 < struck, "{struck} of {most}");
 }

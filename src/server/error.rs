@@ -16,7 +16,7 @@ use k3s_server_cluster::token::{EstablishTokenError, FoundingToken, ObtainError}
 use k3s_server_data::data_dir::DataDirError;
 use k3s_server_data::import::ImportError;
 use k3s_server_data::import::protocol::ImportRefusal;
-use k3s_server_data::recovery::instance_end::HealError;
+use k3s_server_data::recovery::instance_end::RecoveryError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 use k3s_server_data::restore::RestoreError;
 use k3s_server_host::telemetry::logging::{self, Logging, LoggingError, Output};
@@ -96,7 +96,7 @@ pub enum RunError {
     CompareFlags(#[from] flags::EstablishFlagsError),
     /// The startup check with the other servers could not read or record this node's state.
     #[error("hello: {0}")]
-    Hello(String),
+    StartupCheck(String),
     /// `k3s-server join` was asked for, and the configuration names no server.
     #[error(
         "`k3s-server join` was run on this server, but its configuration names no server to join"
@@ -141,14 +141,14 @@ impl From<IdentityError> for RunError {
     }
 }
 
-impl From<HealError> for RunError {
-    fn from(error: HealError) -> Self {
+impl From<RecoveryError> for RunError {
+    fn from(error: RecoveryError) -> Self {
         match error {
-            HealError::DataDir(error) => Self::DataDir(error),
-            HealError::Adopt(error) => Self::Adopt(error),
-            HealError::Retired(reason) => Self::Retired(reason),
-            HealError::Duplicate(text) => Self::Duplicate(text),
-            HealError::Failed(text) => Self::Failed(text),
+            RecoveryError::DataDir(error) => Self::DataDir(error),
+            RecoveryError::Adopt(error) => Self::Adopt(error),
+            RecoveryError::Retired(reason) => Self::Retired(reason),
+            RecoveryError::Duplicate(text) => Self::Duplicate(text),
+            RecoveryError::Failed(text) => Self::Failed(text),
         }
     }
 }
@@ -209,7 +209,7 @@ impl RunError {
             | Self::Plan(_)
             | Self::Adopt(_)
             | Self::CompareFlags(_)
-            | Self::Hello(_)
+            | Self::StartupCheck(_)
             | Self::Reset(_)
             | Self::Peers(_)
             | Self::Failed(_)
@@ -224,7 +224,7 @@ impl RunError {
                 error.is_configuration()
             }
             Self::Join(error) => !error.may_pass(),
-            Self::Import(error) => !error.may_pass(),
+            Self::Import(error) => !error.is_transient(),
             Self::Restore(error) => error.is_configuration(),
             Self::NotImported(refusal) => !refusal.again,
             Self::DataDir(error) if error.is_newer() => true,
@@ -258,7 +258,7 @@ impl RunError {
             | Self::Token(_)
             | Self::EstablishToken(_)
             | Self::CompareFlags(_)
-            | Self::Hello(_)
+            | Self::StartupCheck(_)
             | Self::ResetRefused(_)
             | Self::Peers(_)
             | Self::Failed(_)

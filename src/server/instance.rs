@@ -89,7 +89,7 @@ pub(super) async fn begin(
     certificates::announce_client_files(&entered.pki);
     let live = match Live::start(config, env, &entered, stopping.clone()).await {
         Ok(live) => live,
-        Err(error) => return entered.refill_after(env, error).await.map(ControlFlow::Break),
+        Err(error) => return entered.resync_after_error(env, error).await.map(ControlFlow::Break),
     };
     dbus_state.show(Some(live.backups.clone()));
     phases.set(StartupPhase::Settling, "connected to the cluster and catching up");
@@ -97,7 +97,7 @@ pub(super) async fn begin(
     let scrubbing = Arc::new(scrub::ScrubProgress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
     let api = Api::new(live.parts(config, env, settings, &entered));
-    entered.dispatch.takes_part(live.running(&api));
+    entered.dispatch.start_serving(live.running(&api));
 
     let settling = settling(env, &live.node, &entered, *notifier);
     let unsettled = Unsettled { settling, settled, follower, stopping: stopping.clone() };
@@ -110,7 +110,7 @@ pub(super) async fn begin(
     let Entered { dir, clients, peers, mut serving, .. } = entered;
     let incoming = clients.accept(Caps::CLIENTS, metrics_server.metrics.connections.clone());
     let serves = serve(api, incoming, metrics_server, stopping.clone());
-    serving.spawn(and_then_close(serves, peers));
+    serving.spawn(close_peers_after_drain(serves, peers));
     serving_latch.set();
     serving.spawn(resync::run(resync, stopping).err_into());
 
@@ -201,7 +201,7 @@ fn settling(env: &Env, node: &Node, entered: &Entered, notifier: Notifier) -> Se
 
 /// Closes the peer connections after the client requests have finished, because those requests
 /// depend on messages from the leader.
-async fn and_then_close(
+async fn close_peers_after_drain(
     serves: impl Future<Output = Result<Next, RunError>>,
     peers: Peers,
 ) -> Result<Next, RunError> {
@@ -234,7 +234,7 @@ pub(super) enum End {
     /// Another instance follows.
     Next(Next),
     /// The operator or a monitoring task requested a shutdown.
-    Asked(StopReason),
+    Requested(StopReason),
     /// A service failed.
     Failed(RunError),
 }
@@ -242,12 +242,13 @@ pub(super) enum End {
 /// Waits until something ends this instance. A service that exits on its own counts as a failure.
 pub(super) async fn wait(running: &mut Running) -> End {
     let ended = tokio::select! {
-        reason = running.shutdown.begun() => return End::Asked(reason),
+        reason = running.shutdown.begun() => return End::Requested(reason),
         ended = running.serving.join_next() => ended,
     };
     let (what, end) = match ended {
         Some(Ok(Ok(
-            next @ (Next::BeginAnew | Next::Restart | Next::JoinThrough(_) | Next::MoveTo(_)),
+            next
+            @ (Next::RestartWithNewId | Next::Restart | Next::JoinThrough(_) | Next::MoveTo(_)),
         ))) => {
             return End::Next(next);
         }
@@ -259,7 +260,7 @@ pub(super) async fn wait(running: &mut Running) -> End {
     };
     let reason = StopReason::Failed(what);
     running.shutdown.begin(reason.clone());
-    end.unwrap_or(End::Asked(reason))
+    end.unwrap_or(End::Requested(reason))
 }
 
 /// Writes a checkpoint while clients are still served. Used for the graceful shutdown of a healthy

@@ -87,8 +87,8 @@ impl Live {
             backup: self.backups.source().for_clients(),
             backups: Arc::new(self.backups.clone()),
             boards: Arc::new(move || boards::reply(&boards)),
-            test_messages: Arc::new(move |asked| {
-                Box::pin(test_message::answer(config.clone(), asked))
+            test_messages: Arc::new(move |request| {
+                Box::pin(test_message::handle_request(config.clone(), request))
             }),
             defragment: defragment::defragment(node.clone()),
             settings,

@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::wiring::health::Health;
-use super::wiring::metrics::{NodeMetrics, nobody_leads};
+use super::wiring::metrics::{NodeMetrics, encode_without_node};
 use k3s_server_api::etcd;
 use k3s_server_appliance::conditions::Monitor;
 use k3s_server_appliance::status_page;
@@ -84,7 +84,7 @@ impl Collector for OfNode {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         match self.0.part() {
             Some(node) => node.encode(encoder),
-            None => nobody_leads(&mut Page::new(encoder)),
+            None => encode_without_node(&mut Page::new(encoder)),
         }
     }
 }
@@ -157,10 +157,10 @@ impl MetricsServer {
         if open.as_ref().is_some_and(|open| open.addresses == addresses) {
             return Ok(());
         }
-        if let Some(former) = open.take() {
-            former.serving.abort();
+        if let Some(previous) = open.take() {
+            previous.serving.abort();
             // Wait for the task to end, which releases its port.
-            drop(former.serving.await);
+            drop(previous.serving.await);
         }
         // A node address may appear after the start, and the page must not delay the datastore.
         let is_written = config.metrics_listen == Listen::At(addresses.clone());
@@ -198,7 +198,7 @@ impl MetricsServer {
     }
 
     /// Adds the metrics of the peer connections.
-    pub(super) fn meets(&self, peers: &Peers) {
+    pub(super) fn add_peer_metrics(&self, peers: &Peers) {
         self.peers.put(Some(peers.clone()));
     }
 

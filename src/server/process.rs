@@ -32,7 +32,7 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     let logs = logging::init(&Logging { debug: config.debug, filter })
         .map_err(|error| Ended { error: error.into(), logged: false })?;
     logging::announce_warnings(&loaded.problems);
-    let ended = run_to_the_end(loaded, inherited, &logs);
+    let ended = run_until_exit(loaded, inherited, &logs);
     // Outside the journal the error is printed as plain text, which has no fields.
     if logs.output != Output::Journal
         && let Some(code) = ended.as_ref().err().and_then(RunError::code)
@@ -45,7 +45,7 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     })
 }
 
-fn run_to_the_end(loaded: &Loaded, inherited: Inherited, logs: &Logs) -> Result<(), RunError> {
+fn run_until_exit(loaded: &Loaded, inherited: Inherited, logs: &Logs) -> Result<(), RunError> {
     threads::runtime()?.block_on(serve(loaded, inherited, host::env(), logs.repeats.clone()))
 }
 
@@ -77,7 +77,7 @@ async fn serve(
     context.phases.set(StartupPhase::Opening, "opening the log and the state");
     liveness::keep(&context)?;
     members::note_own_removal(None);
-    let tasks = of_the_process(config, &context);
+    let tasks = start_process_tasks(config, &context);
     let ended = RestartLoop::new(config, &context).run(is_boot).await;
     if let Err(RunError::Retired(reason)) = &ended {
         members::note_own_removal(Some(reason));
@@ -95,15 +95,16 @@ async fn serve(
 }
 
 /// Starts the background tasks that outlive node instances.
-fn of_the_process(config: &Config, context: &ProcessContext) -> Tasks {
-    let ProcessContext { env, task_status, dbus_state, outlook, .. } = context;
+fn start_process_tasks(config: &Config, context: &ProcessContext) -> Tasks {
+    let ProcessContext { env, task_status, dbus_state, condition_view, .. } = context;
     let mut tasks = Tasks::new(task_status, &env.clock);
     tasks.spawn_idle("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
     let clock = Arc::clone(&env.clock);
     tasks.spawn("monitor the power supply", async move { undervoltage::count(&*clock).await });
     let clock = Arc::clone(&env.clock);
     tasks.spawn("monitor K3s' address", async move { own_address::follow(&*clock).await });
-    let service = notify::NotifyService::new(config, Arc::clone(&env.clock), outlook.clone());
+    let service =
+        notify::NotifyService::new(config, Arc::clone(&env.clock), condition_view.clone());
     if let Some(receiver) = config.receiver() {
         tasks.spawn("send notifications", service.clone().send_messages(receiver));
     }

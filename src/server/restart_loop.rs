@@ -98,7 +98,7 @@ impl<'a> RestartLoop<'a> {
                 tracing::info!("{guidance}");
                 return Some(Ok(()));
             }
-            Ok(Next::BeginAnew) => {
+            Ok(Next::RestartWithNewId) => {
                 let pause = self.rejoins.pause(clock.now());
                 if !pause.is_zero() {
                     tracing::info!("restarting the node in {} s", pause.as_secs());
@@ -166,11 +166,11 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     let end = tokio::select! {
         end = wait(&mut running) => end,
         // This runs here rather than as a task, because nothing would monitor that task.
-        never = conditions::watch_duties(&context.task_status, &boards, name) => match never {},
+        never = conditions::publish_task_conditions(&context.task_status, &boards, name) => match never {},
     };
     let reason = match &end {
         End::Next(_) => None,
-        End::Asked(reason) => Some(reason.clone()),
+        End::Requested(reason) => Some(reason.clone()),
         End::Failed(error) => Some(StopReason::Failed(error.to_string())),
     };
     if let Some(reason) = reason {
@@ -183,7 +183,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     // Close the duplicates before the port closes, so that no client waits for a process that will
     // not start.
     let sockets = context.sockets.take();
-    if matches!(&end, End::Asked(reason) if reason.is_asked()) {
+    if matches!(&end, End::Requested(reason) if reason.is_asked()) {
         context.notifier.keep(&sockets);
         running.lifecycle.announce_shutdown().await;
         save(&running).await;
@@ -200,8 +200,8 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     match end {
         End::Next(next) => Ok(next),
         End::Failed(error) => Err(error),
-        End::Asked(StopReason::Failed(what)) => Err(RunError::Failed(what)),
-        End::Asked(_) => {
+        End::Requested(StopReason::Failed(what)) => Err(RunError::Failed(what)),
+        End::Requested(_) => {
             stopped?;
             announce!(EventId::Stopped, "stopped; all data is on disk");
             Ok(Next::Stop)

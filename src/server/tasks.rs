@@ -56,8 +56,9 @@ pub(super) fn stop_at_a_panic(shutdown: Shutdown) {
         if !panics::is_caught() {
             let task = task_health::name()
                 .map_or(String::new(), |name| format!(" in the task \"{name}\""));
-            let place = panic.location().map(|at| format!(", at {at}")).unwrap_or_default();
-            shutdown.begin(StopReason::Failed(format!("an internal error (panic){task}{place}")));
+            let location = panic.location().map(|at| format!(", at {at}")).unwrap_or_default();
+            shutdown
+                .begin(StopReason::Failed(format!("an internal error (panic){task}{location}")));
         }
     }));
 }

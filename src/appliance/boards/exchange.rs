@@ -60,11 +60,15 @@ pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
 
 async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId {
     let own = boards.own_report().encode().into();
-    let answer = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
-    match tokio::time::timeout(CALL_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => boards.hear(to.id, Report::decode(&answer).unwrap_or_default()),
+    let response = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
+    match tokio::time::timeout(CALL_TIMEOUT, response).await {
+        Ok(Ok(response)) => {
+            boards.record_report(to.id, Report::decode(&response).unwrap_or_default())
+        }
         // The peer runs an older release without reports. Record that it is reachable.
-        Ok(Err(CallError::Refused(Refused::Malformed(_)))) => boards.hear(to.id, Report::default()),
+        Ok(Err(CallError::Refused(Refused::Malformed(_)))) => {
+            boards.record_report(to.id, Report::default())
+        }
         Ok(Err(_)) | Err(_) => {}
     }
     to.id
@@ -72,7 +76,7 @@ async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId 
 
 /// Handles a peer's exchange request: stores its report and returns the local one.
 pub fn answer(boards: &Boards, from: NodeId, request: &[u8]) -> Bytes {
-    boards.hear(from, Report::decode(request).unwrap_or_default());
+    boards.record_report(from, Report::decode(request).unwrap_or_default());
     boards.own_report().encode().into()
 }
 

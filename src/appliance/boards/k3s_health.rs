@@ -69,14 +69,14 @@ struct Observations {
     serves: Option<bool>,
     /// Whether the port has ever accepted a connection. If not, K3s' own configuration files may
     /// set a different port.
-    has_answered: bool,
+    has_accepted: bool,
 }
 
-fn state(Observations { is_expected, run, serves, has_answered }: Observations) -> K3sState {
+fn state(Observations { is_expected, run, serves, has_accepted }: Observations) -> K3sState {
     match (run, serves) {
         (Some(true), _) => K3sState::Starting,
         (_, Some(true)) => K3sState::Ready,
-        (Some(false), None) if !has_answered => K3sState::Ready,
+        (Some(false), None) if !has_accepted => K3sState::Ready,
         (None, _) if !is_expected => K3sState::Absent,
         _ => K3sState::Down,
     }
@@ -95,7 +95,7 @@ pub fn api_address(config: &Config) -> SocketAddr {
 pub struct K3sWatch {
     is_worker: bool,
     probe: Probe,
-    has_answered: bool,
+    has_accepted: bool,
     /// The time and result of the last lookup of K3s' installation.
     installed: Option<(Instant, Option<Installation>)>,
     health: K3sHealth,
@@ -107,7 +107,7 @@ impl K3sWatch {
         Self {
             is_worker,
             probe,
-            has_answered: false,
+            has_accepted: false,
             installed: None,
             health: K3sHealth::default(),
         }
@@ -116,7 +116,7 @@ impl K3sWatch {
     /// Publishes [`K3sHealth`] for as long as the node runs.
     pub async fn run(mut self, boards: Boards) {
         loop {
-            let health = self.look(boards.clock().now()).await;
+            let health = self.probe_health(boards.clock().now()).await;
             boards.publish(&health);
             let is_idle = health.state == K3sState::Absent;
             let pause =
@@ -126,15 +126,15 @@ impl K3sWatch {
     }
 
     /// Probes K3s and returns its current health.
-    pub async fn look(&mut self, now: Instant) -> K3sHealth {
+    pub async fn probe_health(&mut self, now: Instant) -> K3sHealth {
         let notes = run_dir::of_handover().unwrap_or_default();
         let has_run = runs::current(&notes).is_ok_and(|run| !run.is_empty());
         let run = has_run.then(|| runs::is_starting(&notes));
         let serves = if run == Some(true) { None } else { self.serves(has_run).await };
-        self.has_answered |= serves.is_some();
+        self.has_accepted |= serves.is_some();
         let is_expected = has_run || serves == Some(true) || self.is_expected(now);
         let state =
-            state(Observations { is_expected, run, serves, has_answered: self.has_answered });
+            state(Observations { is_expected, run, serves, has_accepted: self.has_accepted });
         let restarts = runs::restarts(&notes).unwrap_or(self.health.restarts);
         self.health = K3sHealth { state, restarts };
         self.health
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn k3s_is_ready_if_its_port_responds_or_its_unit_is_ready_and_the_port_is_unknown() {
-        for (is_expected, run, serves, has_answered, expected) in [
+        for (is_expected, run, serves, has_accepted, expected) in [
             (false, None, None, false, Absent),
             (true, None, None, false, Down),
             (true, None, Some(true), true, Ready),
@@ -178,7 +178,7 @@ mod tests {
             (true, Some(false), None, true, Down),
             (true, Some(false), None, false, Ready),
         ] {
-            let observations = Observations { is_expected, run, serves, has_answered };
+            let observations = Observations { is_expected, run, serves, has_accepted };
             assert_eq!(state(observations), expected, "{observations:?}");
         }
     }

@@ -206,7 +206,7 @@ impl Boards {
         });
     }
 
-    pub(super) fn hear(&self, from: NodeId, report: Report) {
+    pub(super) fn record_report(&self, from: NodeId, report: Report) {
         let at = self.clock.now();
         self.others.send_if_modified(|received| {
             let one = received.entry(from).or_insert(Received { at, report: None });
@@ -251,11 +251,11 @@ mod tests {
         second.publish(&Fan(1));
         let late = sent(&second);
         second.publish(&Fan(2));
-        first.hear(other, sent(&second));
-        first.hear(other, late);
+        first.record_report(other, sent(&second));
+        first.record_report(other, late);
         assert_eq!(first.all()[1].section(), Some(Fan(2)));
 
-        first.hear(other, sent(&boards(2, 9, &clock)));
+        first.record_report(other, sent(&boards(2, 9, &clock)));
         assert_eq!(first.all()[1].section::<Fan>(), None);
     }
 
@@ -270,7 +270,7 @@ mod tests {
         clock.advance(Duration::from_secs(5));
         assert_eq!(seen(), [(true, 0), (false, 5)]);
 
-        first.hear(other, Report::default());
+        first.record_report(other, Report::default());
         clock.advance(Duration::from_secs(2));
         first.expect(&[other]);
         assert_eq!(seen(), [(true, 0), (true, 2)]);

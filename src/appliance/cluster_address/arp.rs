@@ -50,9 +50,9 @@ impl Packet {
     }
 
     /// Returns the reply that `holder` should send, if this packet is a request for its address.
-    pub(super) fn answer(&self, holder: (Mac, Ipv4Addr)) -> Option<Self> {
-        let asks = !self.is_reply && self.target.1 == holder.1 && self.sender.1 != holder.1;
-        asks.then_some(Self { is_reply: true, sender: holder, target: self.sender })
+    pub(super) fn reply_from(&self, holder: (Mac, Ipv4Addr)) -> Option<Self> {
+        let is_request = !self.is_reply && self.target.1 == holder.1 && self.sender.1 != holder.1;
+        is_request.then_some(Self { is_reply: true, sender: holder, target: self.sender })
     }
 
     /// Records what this packet from another device shows about `address`. An ordinary request that
@@ -127,10 +127,10 @@ mod tests {
 
     #[test]
     fn only_announcements_and_replies_claim_the_address() {
-        let asked = Packet::request((UNKNOWN, OTHER), ADDRESS);
+        let request = Packet::request((UNKNOWN, OTHER), ADDRESS);
         for (packet, is_claim, is_demand, is_answered) in [
             (Packet::request((MAC, ADDRESS), ADDRESS), true, false, false),
-            (asked.answer((MAC, ADDRESS)).unwrap(), true, false, false),
+            (request.reply_from((MAC, ADDRESS)).unwrap(), true, false, false),
             (Packet::request((MAC, ADDRESS), OTHER), false, false, false),
             (Packet::request((MAC, Ipv4Addr::UNSPECIFIED), ADDRESS), false, false, true),
             (Packet::demand(MAC, ADDRESS), false, true, true),
@@ -140,7 +140,7 @@ mod tests {
                 (Packet::decode(&packet.encode()).unwrap(), ArpObservations::default());
             packet.note(ADDRESS, &mut heard);
             let found =
-                (heard.claims == [MAC], heard.demand, packet.answer((MAC, ADDRESS)).is_some());
+                (heard.claims == [MAC], heard.demand, packet.reply_from((MAC, ADDRESS)).is_some());
             assert_eq!(found, (is_claim, is_demand, is_answered), "{packet:?}");
         }
     }

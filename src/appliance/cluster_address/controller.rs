@@ -220,8 +220,8 @@ impl<'a> AddressTask<'a> {
             // withdrawn claim.
             self.boards.publish(self.election.report());
         }
-        let answer = self.ask(&order).await;
-        self.election.see(self.clock.now(), answer);
+        let response = self.send_request(&order).await;
+        self.election.see(self.clock.now(), response);
         self.boards.publish(self.election.report());
         if was_holder != self.election.is_holder() {
             self.log_move();
@@ -237,7 +237,7 @@ impl<'a> AddressTask<'a> {
         self.log_obstacle();
     }
 
-    async fn ask(&mut self, order: &UnitRequest) -> Result<UnitResponse, String> {
+    async fn send_request(&mut self, order: &UnitRequest) -> Result<UnitResponse, String> {
         let now = self.clock.now();
         let session = match (self.session.take(), &self.started) {
             (Some(session), _) => Ok(session),
@@ -249,22 +249,22 @@ impl<'a> AddressTask<'a> {
                 Session::open(self.address).await
             }
         };
-        let asked = async {
+        let call = async {
             let mut session = session?;
-            let seen = session.ask(order).await?;
+            let seen = session.send_request(order).await?;
             self.session = Some(session);
             Ok::<_, std::io::Error>(seen)
         };
-        let answer = asked.await.map_err(|error| error.to_string());
-        if let (Err(error), Some((_, failure))) = (&answer, &mut self.started) {
+        let response = call.await.map_err(|error| error.to_string());
+        if let (Err(error), Some((_, failure))) = (&response, &mut self.started) {
             failure.clone_from(error);
         }
-        answer
+        response
     }
 
     fn log_move(&self) {
         let address = self.address;
-        let text = match self.election.gave_up().filter(|_| !self.election.is_holder()) {
+        let text = match self.election.release_reason().filter(|_| !self.election.is_holder()) {
             Some(reason) => format!("released the cluster address {address}: {reason}"),
             None => format!("this server holds the cluster address {address}"),
         };

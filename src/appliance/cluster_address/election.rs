@@ -148,7 +148,7 @@ pub enum ReleaseReason {
     /// The server can no longer hold the address.
     Obstacle(Obstacle),
     /// A report or an ARP demand showed that another server is fitter.
-    Fitter,
+    BetterCandidate,
     /// Another device claims the address too.
     Claimed(Mac),
 }
@@ -158,7 +158,7 @@ impl fmt::Display for ReleaseReason {
         match self {
             Self::Stops => f.write_str("this server is stopping"),
             Self::Obstacle(obstacle) => write!(f, "it {obstacle}"),
-            Self::Fitter => {
+            Self::BetterCandidate => {
                 f.write_str("another server has a ready K3s and reaches a majority of the servers")
             }
             Self::Claimed(mac) => write!(f, "the device {mac} is using it too"),
@@ -201,7 +201,7 @@ pub struct Election {
     role: Role,
     /// The network link. `None` before the unit's first response, and while there is an obstacle.
     link: Option<NetworkLink>,
-    gave_up: Option<ReleaseReason>,
+    release_reason: Option<ReleaseReason>,
     /// The time of the last request to hold the address, unless the unit has since confirmed a
     /// release.
     renewed: Option<Instant>,
@@ -229,7 +229,7 @@ impl Election {
             report: AddressReport { address: Some(address), ..AddressReport::default() },
             role: Role::Standby,
             link: None,
-            gave_up: None,
+            release_reason: None,
             renewed: None,
             outranked_since: None,
             claims: BTreeMap::new(),
@@ -253,8 +253,8 @@ impl Election {
     }
 
     /// Returns the reason why the address was last released.
-    pub const fn gave_up(&self) -> Option<&ReleaseReason> {
-        self.gave_up.as_ref()
+    pub const fn release_reason(&self) -> Option<&ReleaseReason> {
+        self.release_reason.as_ref()
     }
 
     /// Advances the election, and returns the request to send to the address unit.
@@ -271,7 +271,8 @@ impl Election {
         if !self.is_holder() {
             self.role = self.next_role(now, view);
         } else if let Some(reason) = self.reason_to_give_up(now, view) {
-            (self.role, self.gave_up, self.outranked_since) = (Role::Standby, Some(reason), None);
+            (self.role, self.release_reason, self.outranked_since) =
+                (Role::Standby, Some(reason), None);
         }
         let want = if self.is_holder() { DesiredState::Hold } else { DesiredState::Release };
         if want == DesiredState::Hold {
@@ -282,11 +283,11 @@ impl Election {
     }
 
     /// Processes the unit's response to the last request, or the error that prevented one.
-    pub fn see(&mut self, now: Instant, answer: Result<UnitResponse, String>) {
-        if answer.is_ok() && !self.is_holder() {
+    pub fn see(&mut self, now: Instant, response: Result<UnitResponse, String>) {
+        if response.is_ok() && !self.is_holder() {
             (self.renewed, self.report.holds) = (None, false);
         }
-        let (link, heard) = match answer {
+        let (link, heard) = match response {
             Ok(UnitResponse { link, heard }) => (link, heard),
             Err(failure) => (Err(Obstacle::Unit(failure)), <_>::default()),
         };
@@ -345,7 +346,7 @@ impl Election {
         self.report.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
     }
 
-    fn is_outbid(&self, now: Instant) -> bool {
+    fn has_better_candidate(&self, now: Instant) -> bool {
         self.report.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
     }
 
@@ -367,8 +368,8 @@ impl Election {
         // Servers notice the loss of the majority at different moments.
         let is_early =
             view.fitness == Fitness::Ready && is_within(now, self.outranked_since, SILENCE);
-        if is_outranked && !is_early || self.is_outbid(now) {
-            return Some(ReleaseReason::Fitter);
+        if is_outranked && !is_early || self.has_better_candidate(now) {
+            return Some(ReleaseReason::BetterCandidate);
         }
         // A single packet from another device, such as a Wi-Fi repeater's proxy ARP reply, must not
         // move the address.
@@ -399,7 +400,10 @@ impl Election {
             SILENCE
         };
         let is_free = self.claims.is_empty() && probing <= now.duration_since(since);
-        if is_free && !is_within(now, self.last_not_receiving, REPEAT) && !self.is_outbid(now) {
+        if is_free
+            && !is_within(now, self.last_not_receiving, REPEAT)
+            && !self.has_better_candidate(now)
+        {
             Role::Holder(now)
         } else {
             Role::Candidate(since)

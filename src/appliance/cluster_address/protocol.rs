@@ -38,7 +38,8 @@ pub enum DesiredState {
     /// Remove the address, whichever process added it.
     Release,
     /// Leave the address unchanged. Used by commands that only probe.
-    Look,
+    #[serde(rename = "Look")]
+    Unchanged,
 }
 
 /// A kind of broadcast ARP request.
@@ -133,5 +134,6 @@ pub struct UnitResponse {
     /// The network link, or an obstacle, in which case the address is not held.
     pub link: Result<NetworkLink, Obstacle>,
     /// The ARP traffic received on that link.
+    #[serde(rename = "heard")]
     pub heard: ArpObservations,
 }

@@ -34,11 +34,11 @@ impl Session {
     }
 
     /// Sends a request and waits for the response. After an error, the session is unusable.
-    pub(super) async fn ask(&mut self, request: &UnitRequest) -> io::Result<UnitResponse> {
+    pub(super) async fn send_request(&mut self, request: &UnitRequest) -> io::Result<UnitResponse> {
         // The short timeout is needed only if the address may be held and must be renewed in time.
-        let next = if request.want == DesiredState::Look { START_TIMEOUT } else { LEASE };
+        let next = if request.want == DesiredState::Unchanged { START_TIMEOUT } else { LEASE };
         let time_limit = std::mem::replace(&mut self.time_limit, next);
-        let asked = async {
+        let call = async {
             self.stream.write_all((serde_json::to_string(request)? + "\n").as_bytes()).await?;
             let mut response = String::new();
             if self.stream.read_line(&mut response).await? == 0 {
@@ -46,7 +46,7 @@ impl Session {
             }
             Ok(serde_json::from_str(&response)?)
         };
-        timeout(time_limit, asked).await?
+        timeout(time_limit, call).await?
     }
 }
 
@@ -56,9 +56,9 @@ pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
     let failed = |error: io::Error| Obstacle::Unit(error.to_string());
     let mut session = Session::open(address).await.map_err(failed)?;
     let (request, mut began) =
-        (UnitRequest { want: DesiredState::Look, send: vec![ArpRequest::Probe] }, None);
+        (UnitRequest { want: DesiredState::Unchanged, send: vec![ArpRequest::Probe] }, None);
     loop {
-        let UnitResponse { link, heard } = session.ask(&request).await.map_err(failed)?;
+        let UnitResponse { link, heard } = session.send_request(&request).await.map_err(failed)?;
         link?;
         if !heard.claims.is_empty() || SILENCE <= began.get_or_insert_with(Instant::now).elapsed() {
             return Ok(heard.claims.first().copied());

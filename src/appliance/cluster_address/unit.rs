@@ -78,8 +78,8 @@ impl Unit {
                         return Ok(());
                     };
                     let seen = self.handle_request(&serde_json::from_str(&line)?)?;
-                    let answer = serde_json::to_string(&seen)? + "\n";
-                    if lines.get_mut().write_all(answer.as_bytes()).await.is_err() {
+                    let response = serde_json::to_string(&seen)? + "\n";
+                    if lines.get_mut().write_all(response.as_bytes()).await.is_err() {
                         return Ok(());
                     }
                 }
@@ -99,7 +99,7 @@ impl Unit {
             (_, Ok(port)) => Some(ArpSocket::open(&port.hardware).map(|socket| (port, socket))?),
             (_, Err(_)) => None,
         };
-        if request.want != DesiredState::Look {
+        if request.want != DesiredState::Unchanged {
             self.keep(request.want == DesiredState::Hold && self.wire.is_some())?;
         }
         request.send.iter().for_each(|request| self.send(*request));
@@ -146,8 +146,8 @@ impl Unit {
         }
         packet.note(self.address, &mut self.heard);
         // The kernel replies too, except when `arp_ignore` is set, as some load balancers require.
-        if let Some(answer) = self.renewed.and(packet.answer((port.link.mac, self.address))) {
-            socket.send(&answer);
+        if let Some(response) = self.renewed.and(packet.reply_from((port.link.mac, self.address))) {
+            socket.send(&response);
         }
     }
 

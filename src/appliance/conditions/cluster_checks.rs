@@ -11,7 +11,7 @@ use k3s_server_cluster::status::Outage;
 use super::condition::{Kind, Severity};
 use super::formatting::span;
 use super::overview::Overview;
-use super::servers::{BoardOverview, RESET_REMEDY, away, has_quorum};
+use super::servers::{BoardOverview, RESET_REMEDY, has_quorum, unreachable_server};
 use super::tracker::Finding;
 use k3s_server_raft::majority;
 
@@ -42,19 +42,20 @@ pub(super) struct ClusterFacts {
 }
 
 /// Returns the cluster-wide problems. Ignores the conditions that `overview` already contains.
-pub(super) fn judge(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Vec<Finding> {
+pub(super) fn evaluate(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Vec<Finding> {
     let whole =
         [quorum(facts, overview, now), alarm(facts), backup_age(facts), copy(facts, overview)];
     let has_quorum = whole[0].is_none();
-    let away = overview.boards.iter().filter_map(|board| away(board, has_quorum));
-    whole.into_iter().flatten().chain(away).collect()
+    let unreachable =
+        overview.boards.iter().filter_map(|board| unreachable_server(board, has_quorum));
+    whole.into_iter().flatten().chain(unreachable).collect()
 }
 
 /// Checks for a lost quorum. Raft reports no outage to a learner, so the reports are checked too.
 fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Finding> {
     let outage = facts.outage.clone().or_else(|| {
         let voters = || overview.boards.iter().filter(|board| board.is_voter);
-        let silent = voters().filter(|board| !board.answers());
+        let silent = voters().filter(|board| !board.is_reachable());
         let silent: Vec<_> = silent.map(|board| (board.name.clone(), board.host.clone())).collect();
         (!has_quorum(&overview.boards)).then(|| Outage {
             since: now,
@@ -120,7 +121,7 @@ fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &Overview) -> Opti
              enough";
         // If no other server is reachable, no copy can be made, and `server-away` is the warning.
         let has_others =
-            overview.boards.iter().any(|board| board.name != *server && board.answers());
+            overview.boards.iter().any(|board| board.name != *server && board.is_reachable());
         (if has_others { Severity::Warning } else { Severity::Notice }, remedy)
     } else if copies.has_custom_directory {
         return None;
@@ -143,25 +144,25 @@ mod tests {
         let mut facts = ClusterFacts { copies, ..ClusterFacts::default() };
         let mut overview = Overview::of(&(1..=servers).map(board).collect::<Vec<_>>());
         change(&mut facts, &mut overview);
-        let found = judge(&facts, &overview, Instant::now());
+        let found = evaluate(&facts, &overview, Instant::now());
         found.iter().map(|one| format!("{} {}", one.severity.word(), one.kind.id())).collect()
     }
 
     #[test]
     fn quorum_is_lost_with_half_of_the_voters_but_not_with_a_learner() {
-        let away = |count: usize| {
+        let with_unreachable = |count: usize| {
             move |_: &mut ClusterFacts, overview: &mut Overview| {
                 let last = overview.boards.iter_mut().rev().take(count);
                 last.for_each(|board| board.away_for = Some(crate::boards::silence::AWAY));
             }
         };
         let (gone, lost) = ("warning server-away", "critical no-quorum");
-        assert!(found(3, away(0)).is_empty());
-        assert_eq!(found(3, away(1)), [gone]);
-        assert_eq!(found(3, away(2)), [lost, gone, gone]);
-        assert_eq!(found(2, away(1)), [lost, gone]);
+        assert!(found(3, with_unreachable(0)).is_empty());
+        assert_eq!(found(3, with_unreachable(1)), [gone]);
+        assert_eq!(found(3, with_unreachable(2)), [lost, gone, gone]);
+        assert_eq!(found(2, with_unreachable(1)), [lost, gone]);
         let learner = found(2, |facts, overview| {
-            away(1)(facts, overview);
+            with_unreachable(1)(facts, overview);
             overview.boards[1].is_voter = false;
         });
         assert_eq!(learner, ["notice server-away"]);

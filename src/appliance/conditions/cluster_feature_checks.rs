@@ -95,7 +95,7 @@ impl ClusterOverview {
     /// `ends` holds the last known [`Self::certificates`], so that the warning persists while a
     /// node is unreachable. `clock` returns the time on the named node, or the cluster's time for
     /// `None`.
-    pub(super) fn judge(
+    pub(super) fn evaluate(
         &self,
         ends: &BTreeMap<String, i64>,
         clock: impl Fn(Option<&str>) -> i64,
@@ -107,7 +107,10 @@ impl ClusterOverview {
         }
         found.extend(self.address.iter().flat_map(address));
         found.extend(
-            self.workers.iter().filter(|(_, answers)| !answers).map(|(name, _)| away(name)),
+            self.workers
+                .iter()
+                .filter(|(_, is_reachable)| !is_reachable)
+                .map(|(name, _)| unreachable_worker(name)),
         );
         for (name, end) in ends {
             let remedy = "run `k3s-server restart`: K3s renews its certificates when it starts";
@@ -154,7 +157,7 @@ pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
     })
 }
 
-fn away(name: &str) -> Finding {
+fn unreachable_worker(name: &str) -> Finding {
     let remedy = format!(
         "check its power supply and network cable; if it is permanently gone, run `k3s-server \
          rollout forget {name}`"
@@ -210,7 +213,7 @@ mod tests {
 
     fn found(boards: &[ReportedBoard]) -> Vec<String> {
         let shared = ClusterOverview::of(boards);
-        let found = shared.judge(&shared.certificates, |_| WALL);
+        let found = shared.evaluate(&shared.certificates, |_| WALL);
         found.iter().map(|one| format!("{}: {}", one.severity.word(), one.sentence)).collect()
     }
 

@@ -168,7 +168,7 @@ impl Condition {
 
     /// Returns whether the condition reports a past event. Such a condition is notified once, and
     /// no "resolved" notification follows.
-    pub fn is_news(&self) -> bool {
+    pub fn is_past_event(&self) -> bool {
         self.is(Kind::Restored) || self.is(Kind::DataSetAside)
     }
 

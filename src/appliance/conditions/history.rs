@@ -84,19 +84,19 @@ impl Usage {
     }
 
     /// Returns the datastore's write rate, in bytes per day.
-    pub fn datastore_a_day(&self) -> u64 {
-        self.a_day(self.datastore_bytes)
+    pub fn datastore_bytes_per_day(&self) -> u64 {
+        self.per_day(self.datastore_bytes)
     }
 
     /// Returns the rate of all other writes to the card (K3s, pods, the journal, file system
     /// metadata), in bytes per day.
-    pub fn rest_a_day(&self) -> u64 {
-        self.a_day(self.card_bytes.saturating_sub(self.datastore_bytes))
+    pub fn other_bytes_per_day(&self) -> u64 {
+        self.per_day(self.card_bytes.saturating_sub(self.datastore_bytes))
     }
 
-    fn a_day(&self, bytes: u64) -> u64 {
-        let a_day = (u128::from(bytes) * 86_400_000).checked_div(self.millis.into()).unwrap_or(0);
-        a_day.try_into().unwrap_or(u64::MAX)
+    fn per_day(&self, bytes: u64) -> u64 {
+        let per_day = (u128::from(bytes) * 86_400_000).checked_div(self.millis.into()).unwrap_or(0);
+        per_day.try_into().unwrap_or(u64::MAX)
     }
 }
 
@@ -179,7 +179,10 @@ mod tests {
         assert!(graph.bars.iter().all(|bar| bar.millis == 900_000));
         let day = Usage::sum(&graph.bars);
         assert_eq!((day.fsyncs, day.average_micros(), day.slowest_micros), (86_400, 3_000, 4_000));
-        assert_eq!((day.datastore_a_day(), day.rest_a_day()), (86_400 * 4_096, 86_400 * 1_000));
+        assert_eq!(
+            (day.datastore_bytes_per_day(), day.other_bytes_per_day()),
+            (86_400 * 4_096, 86_400 * 1_000)
+        );
     }
 
     #[test]

@@ -22,7 +22,7 @@ const PODS_WARNING_AFTER: Duration = Duration::from_mins(3);
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Returns the problems with K3s on `boards` and with the Kubernetes Nodes.
-pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
     let mut found = Vec::new();
     for board in boards {
         let (name, Some(state)) = (&one_line(&board.name), &board.state) else { continue };
@@ -168,7 +168,7 @@ mod tests {
         let ready = NodeSeen { is_ready: true, ..NodeSeen::default() };
         let nodes =
             [("pi-1".to_owned(), ready)].into_iter().chain(node.map(|it| ("pi-2".to_owned(), it)));
-        let found = judge(&boards, &NodesSeen(nodes.collect()));
+        let found = evaluate(&boards, &NodesSeen(nodes.collect()));
         assert!(found.iter().all(|one| one.board.as_deref() == Some("pi-2")), "{found:?}");
         found.iter().map(|one| one.kind.id()).collect()
     }

@@ -75,7 +75,7 @@ pub(super) struct BoardFacts {
     /// The card's own end-of-life warning, if it reports one.
     pub(super) worn: Option<String>,
     pub(super) is_voltage_low: bool,
-    pub(super) last_dip: Option<i64>,
+    pub(super) last_undervoltage: Option<i64>,
     pub(super) k3s: Option<K3sState>,
     /// The number of K3s restarts within [`RESTARTS_WITHIN`].
     pub(super) k3s_restarts: usize,
@@ -83,7 +83,7 @@ pub(super) struct BoardFacts {
     /// The time on each other reachable server, and whether its clock is synchronized with a time
     /// server.
     pub(super) clocks: Vec<(i64, bool)>,
-    pub(super) backup_trouble: Option<String>,
+    pub(super) backup_error: Option<String>,
     /// The description of a broken link to a peer, and the suggested fix.
     pub(super) link: Option<(String, &'static str)>,
     /// The logged error events that are still unresolved.
@@ -95,7 +95,7 @@ pub(super) struct BoardFacts {
 }
 
 /// Returns the local server's problems. `before` holds the previous findings, for hysteresis.
-pub(super) fn judge(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<Finding> {
+pub(super) fn evaluate(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<Finding> {
     let was_active = |kind| before.open(kind).is_some();
     let link = facts.link.clone();
     let found = [
@@ -121,7 +121,7 @@ fn free_space(
     BoardFacts { name, vitals, is_full, .. }: &BoardFacts,
     was_active: bool,
 ) -> Option<Finding> {
-    let remedy = super::resets::ROOM_REMEDY;
+    let remedy = super::resets::FREE_SPACE_REMEDY;
     if *is_full {
         let sentence = format!("The card of {name} is full");
         return Some(Finding::new(Kind::CardFull, sentence, remedy).with(Severity::Critical));
@@ -174,11 +174,13 @@ fn damage(BoardFacts { name, damaged, worn, .. }: &BoardFacts) -> Option<Finding
 }
 
 fn voltage(
-    BoardFacts { name, wall, is_voltage_low, last_dip, .. }: &BoardFacts,
+    BoardFacts { name, wall, is_voltage_low, last_undervoltage, .. }: &BoardFacts,
 ) -> Option<Finding> {
     let when = if *is_voltage_low {
         "is too low"
-    } else if last_dip.is_some_and(|dip| dip.abs_diff(*wall) < UNDERVOLTAGE_SECONDS) {
+    } else if last_undervoltage
+        .is_some_and(|event_time| event_time.abs_diff(*wall) < UNDERVOLTAGE_SECONDS)
+    {
         "was too low within the last hour"
     } else {
         return None;
@@ -273,8 +275,8 @@ fn address(BoardFacts { name, refuses_at, .. }: &BoardFacts) -> Option<Finding> 
     Some(Finding::new(Kind::AddressUnusable, sentence, remedy))
 }
 
-fn backup(BoardFacts { name, backup_trouble, .. }: &BoardFacts) -> Option<Finding> {
-    let sentence = format!("The last backup on {name} failed: {}", backup_trouble.as_ref()?);
+fn backup(BoardFacts { name, backup_error, .. }: &BoardFacts) -> Option<Finding> {
+    let sentence = format!("The last backup on {name} failed: {}", backup_error.as_ref()?);
     let remedy =
         "fix the reported cause, then run `k3s-server etcd-snapshot save` to retry immediately";
     Some(Finding::new(Kind::BackupFailed, sentence, remedy))
@@ -295,15 +297,15 @@ mod tests {
             BoardMeasurements { total_bytes: Some(30 << 30), ..BoardMeasurements::default() };
         let mut facts =
             BoardFacts { name: "pi-1".to_owned(), wall: WALL, vitals, ..BoardFacts::default() };
-        let look = |change: &Change| {
+        let run_check = |change: &Change| {
             change(&mut facts);
             now += Duration::from_secs(seconds);
-            let found = judge(&facts, &tracker, now);
+            let found = evaluate(&facts, &tracker, now);
             let conditions = tracker.update(found, now, WALL);
             assert!(conditions.iter().all(|one| one.sentence.contains("pi-1")), "{conditions:?}");
             conditions.iter().map(|one| format!("{} {}", one.severity.word(), one.id)).collect()
         };
-        changes.iter().map(look).collect()
+        changes.iter().map(run_check).collect()
     }
 
     #[test]
@@ -381,11 +383,11 @@ mod tests {
             (|facts| facts.damaged = 2, "critical card-damaged"),
             (|facts| facts.worn = Some("used up".to_owned()), "warning card-damaged"),
             (|facts| facts.is_voltage_low = true, "warning under-voltage"),
-            (|facts| facts.last_dip = Some(WALL - 3_599), "warning under-voltage"),
-            (|facts| facts.last_dip = Some(WALL - 3_600), ""),
+            (|facts| facts.last_undervoltage = Some(WALL - 3_599), "warning under-voltage"),
+            (|facts| facts.last_undervoltage = Some(WALL - 3_600), ""),
             (|facts| facts.k3s_restarts = 2, ""),
             (|facts| facts.k3s_restarts = 3, "warning k3s-restarting"),
-            (|facts| facts.backup_trouble = Some("no room".to_owned()), "warning backup-failed"),
+            (|facts| facts.backup_error = Some("no room".to_owned()), "warning backup-failed"),
             (|facts| facts.link = Some(("pi-1 to pi-2".to_owned(), "")), "warning link-broken"),
         ];
         for (change, expected) in cases {

@@ -67,7 +67,7 @@ fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
     type Value = fn(&BoardOverview) -> Option<i64>;
     let gauges: [(&str, &str, Value); 4] = [
         ("k3s_server_board_up", "Whether the server is responding. 1 is yes, 0 is no", |board| {
-            Some(board.answers().into())
+            Some(board.is_reachable().into())
         }),
         ("k3s_server_board_temperature_celsius", "CPU temperature", |board| {
             board.vitals.as_ref()?.celsius.map(i64::from)

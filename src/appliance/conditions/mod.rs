@@ -55,7 +55,7 @@ pub use recent::Event;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
 pub use task::run;
-pub use task_checks::watch_duties;
+pub use task_checks::publish_task_conditions;
 pub use volumes::{VolumeCopy, VolumeOverview, VolumeReport};
 
 use crate::boards::ReportedBoard;

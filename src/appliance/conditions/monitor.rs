@@ -133,7 +133,10 @@ impl Monitor {
     }
 
     /// Publishes an overview that explains why this server cannot start yet.
-    pub fn waits(&self, &Wait { members, own, outage, lack, splits, order }: &Wait<'_>) {
+    pub fn publish_blocked_startup(
+        &self,
+        &Wait { members, own, outage, lack, splits, order }: &Wait<'_>,
+    ) {
         let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
         let board = |member: &Member| {
             let mut board = ReportedBoard::new(member.clone(), member.id == own);
@@ -149,9 +152,9 @@ impl Monitor {
             outage: (lack.is_none() && order.is_none()).then(|| outage.clone()),
             ..cluster_checks::ClusterFacts::default()
         };
-        let mut found = cluster_checks::judge(&facts, &Overview::of(&boards), now);
+        let mut found = cluster_checks::evaluate(&facts, &Overview::of(&boards), now);
         let lacking = members.iter().find(|one| one.id == own).zip(lack);
-        found.extend(lacking.map(|(own, lack)| resets::no_room(&own.name, lack)));
+        found.extend(lacking.map(|(own, lack)| resets::insufficient_space(&own.name, lack)));
         found.extend(order.map(resets::ordered).or_else(|| resets::split(splits)));
         let mut cluster = Tracker::default().update(found, now, wall);
         // Keep the previous start time. A recomputed one may differ by a second, which would emit a
@@ -162,9 +165,9 @@ impl Monitor {
                 condition.since = known.map_or(condition.since, |known| known.since);
             }
         }
-        let verdict = ConditionsSection { cluster, ..ConditionsSection::default() };
+        let section = ConditionsSection { cluster, ..ConditionsSection::default() };
         let boards: Vec<ReportedBoard> =
-            boards.into_iter().map(|board| board.with(&verdict)).collect();
+            boards.into_iter().map(|board| board.with(&section)).collect();
         self.show(Overview::of(&boards));
     }
 

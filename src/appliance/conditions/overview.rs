@@ -50,26 +50,27 @@ pub struct Overview {
 impl Overview {
     /// Builds the overview from the servers' reports.
     pub fn of(reports: &[ReportedBoard]) -> Self {
-        let verdicts: Vec<ConditionsSection> =
+        let sections: Vec<ConditionsSection> =
             reports.iter().map(|board| board.section().unwrap_or_default()).collect();
-        let own = reports.iter().zip(&verdicts).find(|(board, _)| board.is_own);
-        let own = own.map(|(_, verdict)| verdict.clone()).unwrap_or_default();
+        let own = reports.iter().zip(&sections).find(|(board, _)| board.is_own);
+        let own = own.map(|(_, section)| section.clone()).unwrap_or_default();
         let boards: Vec<BoardOverview> =
             reports.iter().map(|board| BoardOverview::of(board, own.leader)).collect();
-        let reachable = boards.iter().zip(&verdicts).filter(|(board, _)| board.answers());
-        let reachable: Vec<&ConditionsSection> = reachable.map(|(_, verdict)| verdict).collect();
+        let reachable = boards.iter().zip(&sections).filter(|(board, _)| board.is_reachable());
+        let reachable: Vec<&ConditionsSection> = reachable.map(|(_, section)| section).collect();
         let shared = ClusterOverview::of(reports);
-        let own_vitals =
+        let own_measurements =
             boards.iter().find(|board| board.is_own).and_then(|own| own.vitals.as_ref());
-        let wall = own_vitals.map_or(0, |vitals| vitals.clock);
+        let wall = own_measurements.map_or(0, |vitals| vitals.clock);
         let mut found = own.cluster;
         // Check reachability again: the local findings may be a second old, or their task may be
         // stuck.
-        let fresh = servers::by_silence(&boards).into_iter().map(|one| one.at(wall));
+        let fresh = servers::reachability_findings(&boards).into_iter().map(|one| one.at(wall));
         let fresh: Vec<_> =
             fresh.filter(|one| found.iter().all(|known| known.key() != one.key())).collect();
         found.extend(fresh);
-        for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.answers()) {
+        for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.is_reachable())
+        {
             found.extend(report.section::<TaskConditions>().unwrap_or_default().0);
             found.extend(
                 report
@@ -147,30 +148,34 @@ fn not_reported(name: &str) -> Finding {
 fn merged(
     mut all: Vec<Condition>,
     reachable: &[&ConditionsSection],
-    turn: Option<&str>,
+    current_node: Option<&str>,
     wall: i64,
 ) -> Vec<Condition> {
     // Use the earliest start time that any server reports, so that it survives a server's restart.
     let has_right_clock =
-        |verdict: &&&ConditionsSection| !verdict.own.iter().any(|one| one.is(Kind::ClockWrong));
+        |section: &&&ConditionsSection| !section.own.iter().any(|one| one.is(Kind::ClockWrong));
     for condition in &mut all {
-        let others = reachable.iter().filter(has_right_clock).flat_map(|verdict| &verdict.cluster);
+        let others = reachable.iter().filter(has_right_clock).flat_map(|section| &section.cluster);
         let starts = others.filter(|other| other.key() == condition.key()).map(|other| other.since);
         condition.since = starts.min().unwrap_or(condition.since);
     }
-    all.extend(reachable.iter().flat_map(|verdict| verdict.own.iter().cloned()));
+    all.extend(reachable.iter().flat_map(|section| section.own.iter().cloned()));
     for condition in &mut all {
         let is_expected = EXPECTED_DURING_ROLLOUT.iter().any(|kind| condition.is(*kind));
         // Warn once the step timeout has passed, even if the rollout record still names this node.
         let is_late = Timings::of_process().turn_patience.as_secs().cast_signed()
             < wall.saturating_sub(condition.since);
-        if is_expected && !is_late && turn.is_some() && condition.board.as_deref() == turn {
+        if is_expected
+            && !is_late
+            && current_node.is_some()
+            && condition.board.as_deref() == current_node
+        {
             condition.severity = Severity::Notice;
             condition.sentence.push_str(" (expected: a rollout is working on this node)");
         }
     }
-    let place = |condition: &Condition| Kind::ALL.iter().position(|kind| condition.is(*kind));
-    all.sort_by_key(|one| (Reverse(one.severity), place(one).unwrap_or(usize::MAX)));
+    let position = |condition: &Condition| Kind::ALL.iter().position(|kind| condition.is(*kind));
+    all.sort_by_key(|one| (Reverse(one.severity), position(one).unwrap_or(usize::MAX)));
     // Remove duplicates: two members share a name while a reinstalled server replaces its previous
     // member.
     let mut keys = BTreeSet::new();
@@ -188,7 +193,7 @@ fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
         })
     };
     let voters = || boards.iter().filter(|board| board.is_voter);
-    let working = voters().filter(|board| board.answers() && !is_out(board)).count();
+    let working = voters().filter(|board| board.is_reachable() && !is_out(board)).count();
     working.saturating_sub(majority(voters().count()))
 }
 
@@ -205,34 +210,34 @@ mod tests {
 
     #[test]
     fn failure_tolerance_is_the_number_of_working_voters_beyond_the_quorum() {
-        for (voters, away, full, expected) in
+        for (voters, unreachable, full, expected) in
             [(1, 0, 0, 0), (2, 0, 0, 0), (3, 0, 0, 1), (3, 1, 0, 0), (4, 0, 0, 1), (5, 0, 0, 2)]
                 .into_iter()
                 .chain([(5, 1, 0, 1), (5, 1, 1, 0), (3, 0, 1, 0), (3, 2, 0, 0)])
         {
             let mut boards: Vec<ReportedBoard> = (1..=voters + 1).map(board).collect();
             boards.last_mut().unwrap().member.learner = true;
-            boards.iter_mut().skip(1).take(away).for_each(|one| one.silent_for = AWAY);
+            boards.iter_mut().skip(1).take(unreachable).for_each(|one| one.silent_for = AWAY);
             let own = vec![condition(Kind::CardFull, Some("pi-1"), Severity::Critical, 0); full];
             boards[0] = board(1).with(&ConditionsSection { own, ..ConditionsSection::default() });
-            assert_eq!(Overview::of(&boards).may_fail, expected, "{voters} {away} {full}");
+            assert_eq!(Overview::of(&boards).may_fail, expected, "{voters} {unreachable} {full}");
         }
     }
 
     #[test]
     fn uses_the_earliest_start_time_and_ignores_reports_of_unreachable_servers() {
         let warning = |kind, board, since| condition(kind, Some(board), Severity::Warning, since);
-        let verdict = |own, since| {
+        let section = |own, since| {
             let cluster = vec![warning(Kind::ServerAway, "pi-4", since)];
             ConditionsSection { leader: Some(4), own, cluster, ..ConditionsSection::default() }
         };
         let later = Condition { id: "later".to_owned(), ..warning(Kind::TooHot, "pi-2", 5) };
         let full = condition(Kind::CardFull, Some("pi-2"), Severity::Critical, 7);
         let mut boards = [
-            board(1).with(&verdict(vec![], 900)),
-            board(2).with(&verdict(vec![later, full], 100)),
-            board(3).with(&verdict(vec![warning(Kind::ClockWrong, "pi-3", 1)], 2)),
-            board(4).with(&verdict(vec![warning(Kind::TooHot, "pi-4", 3)], 4)),
+            board(1).with(&section(vec![], 900)),
+            board(2).with(&section(vec![later, full], 100)),
+            board(3).with(&section(vec![warning(Kind::ClockWrong, "pi-3", 1)], 2)),
+            board(4).with(&section(vec![warning(Kind::TooHot, "pi-4", 3)], 4)),
             board(5),
         ];
         boards[3].silent_for = AWAY;
@@ -271,8 +276,8 @@ mod tests {
     fn healthy_requires_every_server_to_respond_and_report_its_health() {
         let with_second = |second| condition_lines(&Overview::of(&[board(1), second, board(3)]));
         assert_eq!(with_second(board(2)), [""; 0]);
-        let mute = ReportedBoard::new(board(2).member, false);
-        assert_eq!(with_second(mute), [r#"unknown Some("pi-2") 1800000000"#]);
+        let unresponsive = ReportedBoard::new(board(2).member, false);
+        assert_eq!(with_second(unresponsive), [r#"unknown Some("pi-2") 1800000000"#]);
         let mut silent = board(2);
         silent.silent_for = AWAY;
         assert_eq!(with_second(silent), [r#"server-away Some("pi-2") 1799999995"#]);

@@ -34,7 +34,7 @@ pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<Eve
     let ended = before
         .conditions
         .iter()
-        .filter(|old| !is_transient(old) && !old.is_news())
+        .filter(|old| !is_transient(old) && !old.is_past_event())
         .filter_map(|old| end(old, now));
     let others = boards(before, now).into_iter().chain(backup(before, now));
     let others = others.chain(shared(&before.shared, &now.shared));
@@ -120,17 +120,17 @@ mod tests {
         let warning = |kind| vec![condition(kind, Some("pi-2"), Severity::Warning, 0)];
         let well = Overview::of(&[board(1), board(2)]);
         let hot = Overview { conditions: warning(Kind::TooHot), ..well.clone() };
-        let mut away = Overview { conditions: warning(Kind::ServerAway), ..well.clone() };
-        (away.boards[1].away_for, away.boards[1].vitals) =
+        let mut unreachable = Overview { conditions: warning(Kind::ServerAway), ..well.clone() };
+        (unreachable.boards[1].away_for, unreachable.boards[1].vitals) =
             (Some(crate::boards::silence::AWAY), None);
-        away.boards[0].is_leader = true;
+        unreachable.boards[0].is_leader = true;
         let backup = |made| Overview {
             backup: Some(BackupSummary { made, bytes: 2_048, ..BackupSummary::default() }),
             ..well.clone()
         };
         let (old, fresh, alone) = (backup(WALL - 600), backup(WALL + 1), Overview::of(&[board(1)]));
-        let story = [&well, &hot, &hot, &away, &hot, &old, &well, &fresh, &alone, &well];
-        let events = story.windows(2).flat_map(|two| between(two[0], two[1], Instant::now()));
+        let sequence = [&well, &hot, &hot, &unreachable, &hot, &old, &well, &fresh, &alone, &well];
+        let events = sequence.windows(2).flat_map(|two| between(two[0], two[1], Instant::now()));
         assert_eq!(
             events.map(|event| event.sentence).collect::<Vec<_>>(),
             [

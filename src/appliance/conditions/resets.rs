@@ -14,10 +14,10 @@ use super::sections::MissingServers;
 use super::tracker::Finding;
 
 /// The time for which a past restore or quarantine is shown.
-const NEWS: Duration = Duration::from_hours(24);
+const PAST_EVENT_SHOWN_FOR: Duration = Duration::from_hours(24);
 
 /// The fix for a full SD card.
-pub(super) const ROOM_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
+pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
      `k3s-server quarantine delete` removes, `k3s crictl rmi --prune` deletes unused images, \
      and `du -xh -d 3 /var` shows what else uses space";
 
@@ -48,18 +48,19 @@ pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
     Finding::new(Kind::ServerAway, sentence, &remedy).on(name)
 }
 
-pub(super) fn no_room(name: &str, LackOfSpace { needed, free }: LackOfSpace) -> Finding {
+pub(super) fn insufficient_space(name: &str, LackOfSpace { needed, free }: LackOfSpace) -> Finding {
     let (needed, free) = (size(needed), size(free));
     let sentence = format!(
         "{name} cannot join: the cluster's data needs {needed}, and its card has {free} free"
     );
-    Finding::new(Kind::CardFull, sentence, ROOM_REMEDY).with(Severity::Critical).on(name)
+    Finding::new(Kind::CardFull, sentence, FREE_SPACE_REMEDY).with(Severity::Critical).on(name)
 }
 
 pub(super) fn restored(facts: &SlowFacts, wall: i64) -> Option<Finding> {
     let Reset { name, at_millis, .. } = facts.last_reset.as_ref().filter(|one| one.restored)?;
-    let at =
-        i64::try_from(at_millis / 1_000).ok().filter(|at| at.abs_diff(wall) < NEWS.as_secs())?;
+    let at = i64::try_from(at_millis / 1_000)
+        .ok()
+        .filter(|at| at.abs_diff(wall) < PAST_EVENT_SHOWN_FOR.as_secs())?;
     let sentence = format!("A backup was restored on {} at {}", one_line(name), to_the_minute(at));
     let remedy = "no action is needed if this was intended; `k3s-server quarantine list` on a server \
          shows the data from before the restore";
@@ -67,8 +68,9 @@ pub(super) fn restored(facts: &SlowFacts, wall: i64) -> Option<Finding> {
 }
 
 /// Returns the notice about recently quarantined data, unless the notice about a restore covers it.
-pub(super) fn set_aside(name: &str, facts: &SlowFacts, now: SystemTime) -> Option<Finding> {
-    let last = facts.aside.iter().rfind(|one| one.is_quarantine() && one.age(now) < NEWS);
+pub(super) fn data_quarantined(name: &str, facts: &SlowFacts, now: SystemTime) -> Option<Finding> {
+    let last =
+        facts.aside.iter().rfind(|one| one.is_quarantine() && one.age(now) < PAST_EVENT_SHOWN_FOR);
     let last = last.filter(|_| restored(facts, unix(now)).is_none())?;
     let sentence =
         format!("{name} moved its data to {} and resynced from the leader", one_line(&last.name));

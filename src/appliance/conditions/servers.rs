@@ -61,13 +61,13 @@ impl BoardOverview {
     }
 
     /// Returns whether the server is responding.
-    pub const fn answers(&self) -> bool {
+    pub const fn is_reachable(&self) -> bool {
         self.away_for.is_none()
     }
 
     /// Returns `away`, `leader`, `follower` or `learner`.
     pub const fn role(&self) -> &'static str {
-        match (self.answers(), self.is_leader, self.is_voter) {
+        match (self.is_reachable(), self.is_leader, self.is_voter) {
             (false, ..) => "away",
             (true, true, _) => "leader",
             (true, false, true) => "follower",
@@ -87,23 +87,23 @@ impl BoardOverview {
 }
 
 /// Returns the findings that follow from reachability alone: unreachable servers and a lost quorum.
-pub(super) fn by_silence(boards: &[BoardOverview]) -> Vec<Finding> {
+pub(super) fn reachability_findings(boards: &[BoardOverview]) -> Vec<Finding> {
     let has_quorum = has_quorum(boards);
     let sentence = "There is no quorum: too few servers are responding".to_owned();
     let lost = Finding::new(Kind::NoQuorum, sentence, RESET_REMEDY).with(Severity::Critical);
-    let away = boards.iter().filter_map(|board| away(board, has_quorum));
-    away.chain((!has_quorum).then_some(lost)).collect()
+    let unreachable = boards.iter().filter_map(|board| unreachable_server(board, has_quorum));
+    unreachable.chain((!has_quorum).then_some(lost)).collect()
 }
 
 pub(super) fn has_quorum(boards: &[BoardOverview]) -> bool {
     let voters = || boards.iter().filter(|board| board.is_voter);
-    let answering = voters().filter(|board| board.answers()).count();
-    answering == voters().count() || majority(voters().count()) <= answering
+    let reachable = voters().filter(|board| board.is_reachable()).count();
+    reachable == voters().count() || majority(voters().count()) <= reachable
 }
 
 /// Reports a server that is not responding. The fix suggests removing it only if there is a quorum,
 /// because removal needs one.
-pub(super) fn away(board: &BoardOverview, has_quorum: bool) -> Option<Finding> {
+pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Option<Finding> {
     let BoardOverview { name, host, .. } = board;
     let removal = format!("; if it is permanently gone, run `k3s-server member remove {name}`");
     let removal = if has_quorum { &removal } else { "" };

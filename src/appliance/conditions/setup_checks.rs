@@ -23,7 +23,7 @@ pub(super) fn volatile_datastore(name: &str) -> Finding {
 }
 
 /// Returns the findings for configuration conflicts and for workers that have never reported.
-pub(super) fn judge(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
     let conflict = |board: &RolloutBoard| {
         let state = board.state.as_ref().filter(|state| !state.conflicts.is_empty())?;
         let (name, list) = (one_line(&board.name), state.conflicts.join(", "));
@@ -66,7 +66,7 @@ mod tests {
         let node = |&(name, is_ready, must_report): &(&str, bool, bool)| {
             (name.to_owned(), NodeSeen { is_ready, must_report, ..NodeSeen::default() })
         };
-        let findings = judge(boards, &NodesSeen(nodes.iter().map(node).collect()));
+        let findings = evaluate(boards, &NodesSeen(nodes.iter().map(node).collect()));
         findings.into_iter().map(|finding| (finding.kind, finding.board.unwrap())).collect()
     }
 

@@ -164,25 +164,26 @@ impl Checker {
             backup_overdue: backups::seen().overdue,
             copies: CopySettings {
                 between_servers: config.backups.schedule.is_some()
-                    && 0 < config.backups.copies_room,
+                    && 0 < config.backups.copies_quota_bytes,
                 has_custom_directory: config.backups.dir.is_some(),
                 grace_period: Timings::of_process().backup_settle * COPY_INTERVALS,
             },
         };
-        let (mut found, wall) = (local_checks::judge(&self.facts, &self.own, now), self.facts.wall);
-        found.extend(resets::set_aside(&self.facts.name, slow, node.env().clock.wall()));
+        let (mut found, wall) =
+            (local_checks::evaluate(&self.facts, &self.own, now), self.facts.wall);
+        found.extend(resets::data_quarantined(&self.facts.name, slow, node.env().clock.wall()));
         found.extend(
             self.sensors.is_volatile.then(|| setup_checks::volatile_datastore(&self.facts.name)),
         );
-        let mut of_all = cluster_checks::judge(&facts, &overview, now);
+        let mut of_all = cluster_checks::evaluate(&facts, &overview, now);
         of_all.extend(
-            overview.shared.judge(&self.certificates, |board| clock(&overview, board, wall)),
+            overview.shared.evaluate(&self.certificates, |board| clock(&overview, board, wall)),
         );
         let view = RolloutView::of(&reports);
         of_all.extend(cluster_feature_checks::waiting(&view));
-        of_all.extend(kubernetes::judge(&view.boards, &boards.own().unwrap_or_default()));
-        of_all.extend(super::unreadable_objects::judge(boards.own().unwrap_or_default()));
-        of_all.extend(setup_checks::judge(&view.boards, &boards.own().unwrap_or_default()));
+        of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
+        of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
+        of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         let splits = self.inputs.book.splits.all(now);
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
@@ -190,16 +191,16 @@ impl Checker {
             |one: &&MissingServers| splits.iter().all(|split| split.server.name != one.name);
         of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
         of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
-        let verdict = ConditionsSection {
+        let section = ConditionsSection {
             leader: status::status(node).leader.map(|leader| leader.get()),
             own: self.own.update(found, now, wall),
             cluster: self.cluster.update(of_all, now, wall),
             left_behind,
         };
-        if boards.own::<ConditionsSection>().as_ref() == Some(&verdict) {
+        if boards.own::<ConditionsSection>().as_ref() == Some(&section) {
             self.monitor.show(overview);
         } else {
-            boards.publish(&verdict);
+            boards.publish(&section);
             self.monitor.show(Overview::of(&boards.all()));
         }
     }
@@ -210,9 +211,9 @@ impl Checker {
         boards.publish(&facts.vitals);
         let supply = self.sensors.supply();
         facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
-        facts.last_dip = supply.and_then(|supply| supply.dips?.last);
+        facts.last_undervoltage = supply.and_then(|supply| supply.dips?.last);
         (facts.errors, facts.unread) = (trouble::lasting(), config.unread().to_vec());
-        facts.backup_trouble = backups::seen().trouble.map(|text| without_secrets(&text, config));
+        facts.backup_error = backups::seen().trouble.map(|text| without_secrets(&text, config));
     }
 
     /// Updates the inputs that are cheap enough to read at every check.

@@ -24,10 +24,14 @@ impl ReportSection for TaskConditions {
 }
 
 /// Publishes the background task conditions of the server `name`, for as long as the process runs.
-pub async fn watch_duties(duties: &TaskHealth, boards: &Boards, name: &str) -> Infallible {
+pub async fn publish_task_conditions(
+    task_health: &TaskHealth,
+    boards: &Boards,
+    name: &str,
+) -> Infallible {
     let (mut tracker, clock) = (Tracker::default(), boards.clock());
     loop {
-        let found = finding(name, &duties.ailing()).into_iter().collect();
+        let found = finding(name, &task_health.ailing()).into_iter().collect();
         boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
         clock.sleep(Timings::of_process().pause(CHECK_INTERVAL)).await;
     }

@@ -11,7 +11,7 @@ const REMEDY: &str = "remove `storage-media-type` and `etcd-prefix` from kube-ap
     upgrade k3s-server";
 
 /// Returns a cluster-wide finding if Nodes or pods cannot be decoded.
-pub(super) fn judge(objects: UnreadableObjects) -> Option<Finding> {
+pub(super) fn evaluate(objects: UnreadableObjects) -> Option<Finding> {
     let problem = match objects {
         UnreadableObjects::None => return None,
         UnreadableObjects::Nodes => "cannot decode the stored Nodes",

@@ -27,6 +27,7 @@ pub struct DoctorFinding {
     /// The name of the test.
     pub test: &'static str,
     /// The outcome of the test.
+    #[serde(rename = "verdict")]
     pub verdict: TestResult,
     /// A description of what the test found.
     pub found: String,

@@ -180,9 +180,9 @@ mod tests {
 
     #[test]
     fn old_and_worn_cards_and_long_pauses_get_a_warning() {
-        let verdicts = PROFILES.map(|(_, left, right)| judge(steady(left), steady(right)).verdict);
+        let results = PROFILES.map(|(_, left, right)| judge(steady(left), steady(right)).verdict);
         assert_eq!(
-            verdicts,
+            results,
             [TestResult::Ok, TestResult::Ok, TestResult::Warning, TestResult::Warning]
         );
 

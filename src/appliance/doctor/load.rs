@@ -101,11 +101,11 @@ mod tests {
     #[test]
     fn under_voltage_now_or_since_the_boot_fails_and_heat_warns() {
         let tree = Tree::new();
-        let verdicts = || -> Vec<_> {
+        let results = || -> Vec<_> {
             let found = test(&host::env(), tree.root(), &tree.root().join("run"), SAMPLE);
             found.iter().map(|finding| finding.verdict).collect()
         };
-        assert_eq!(verdicts(), [TestResult::Untested, TestResult::Untested]);
+        assert_eq!(results(), [TestResult::Untested, TestResult::Untested]);
         tree.write("sys/class/hwmon/hwmon1/name", "rpi_volt\n");
         for (alarm, count, thousandths, expected) in [
             ("0", 0, "55000", [TestResult::Ok, TestResult::Ok]),
@@ -116,7 +116,7 @@ mod tests {
             tree.write("sys/class/hwmon/hwmon1/in0_lcrit_alarm", alarm);
             tree.write("sys/class/thermal/thermal_zone0/temp", thousandths);
             tree.write("run/supply.json", &format!(r#"{{"count":{count},"lasting":false}}"#));
-            assert_eq!(verdicts(), expected, "{alarm} {count} {thousandths}");
+            assert_eq!(results(), expected, "{alarm} {count} {thousandths}");
         }
     }
 }

@@ -227,7 +227,7 @@ fn nothing_moves_when_half_of_the_boards_are_off_or_the_only_server_reaches_none
 #[test]
 fn lease_is_not_released_if_the_holder_or_the_fence_is_uncertain() {
     type Change = fn(&mut World);
-    let doubts: [(&str, Change); 7] = [
+    let reasons: [(&str, Change); 7] = [
         ("an older release may lead", |world| world.observation.servers[2].report = None),
         ("two boards have one host name", |world| world.policy(3).host = "pi-2".into()),
         ("the host name is only a prefix of the holder", |world| {
@@ -240,11 +240,11 @@ fn lease_is_not_released_if_the_holder_or_the_fence_is_uncertain() {
         }),
         ("the lease is still renewed", |world| world.writers.push(LEASE)),
     ];
-    for (doubt, change) in doubts {
+    for (reason, change) in reasons {
         let mut world = world("pi-2");
         world.stop(&[LEASE]);
         change(&mut world);
-        assert!(!world.dies(&["pi-2"]).iter().any(|one| one.contains("fence")), "{doubt}");
+        assert!(!world.dies(&["pi-2"]).iter().any(|one| one.contains("fence")), "{reason}");
     }
 }
 

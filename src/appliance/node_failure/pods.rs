@@ -84,8 +84,8 @@ impl Objects<'_> {
         let is_default =
             |it: &Toleration| matches!(it.seconds, Some(DEFAULT_SECONDS | LEGACY_SECONDS));
         let has_no_conflict = |node: &NodeObject| {
-            let place = [owner.uid.clone(), node.metadata.name.clone()];
-            successor.affinity.pod_anti.required.is_empty() || !neighbours.contains(&place)
+            let placement = [owner.uid.clone(), node.metadata.name.clone()];
+            successor.affinity.pod_anti.required.is_empty() || !neighbours.contains(&placement)
         };
         !pod.has_ended()
             && !successor.tolerations.iter().any(tolerates_node_failure)

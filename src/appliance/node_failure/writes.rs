@@ -260,8 +260,8 @@ fn pods_to_delete(
         nodes.extend(NodeObject::read(&stored.value).filter(|node| mark_of(node).is_none()));
     })?;
     each_pod(view, 0, &mut |_, pod, _| {
-        let place = pod.controller().map(|it| [it.uid.clone(), pod.spec.node_name.clone()]);
-        neighbours.extend(place.filter(|_| !pod.has_ended()));
+        let placement = pod.controller().map(|it| [it.uid.clone(), pod.spec.node_name.clone()]);
+        neighbours.extend(placement.filter(|_| !pod.has_ended()));
     })?;
     let (mut names, mut pods) = (Vec::new(), Vec::new());
     each_pod(view, 0, &mut |objects, pod, stored| {

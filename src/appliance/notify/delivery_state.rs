@@ -17,12 +17,12 @@ const DOUBLINGS_MAX: u32 = 9;
 
 /// The conditions that a restarted server needs minutes to detect again, each with the minimum
 /// number of delay doublings that covers this time.
-const SLOW_TO_FIND: [(Kind, u32); 3] =
+const SLOW_TO_DETECT: [(Kind, u32); 3] =
     [(Kind::BackupOld, 6), (Kind::BackupFailed, 6), (Kind::WorkerAway, 3)];
 
 /// The absence, in multiples of the delay, after which a recurring condition no longer counts as
 /// flapping: six hours.
-const CALM_DELAYS: u32 = 720;
+const STABLE_DELAYS: u32 = 720;
 
 /// The last notification sent about one condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,15 +47,15 @@ struct Observation {
     /// The time for which the condition has needed attention. Gaps shorter than the delay do not
     /// reset it.
     alarm_for: Duration,
-    /// Whether the condition was absent for at least [`CALM_DELAYS`] before it began.
-    was_calm: bool,
+    /// Whether the condition was absent for at least [`STABLE_DELAYS`] before it began.
+    was_stable: bool,
     /// The condition at the last update, if it was one to notify about.
     alarm: Option<Condition>,
 }
 
 impl Observation {
     const fn new(at: Instant) -> Self {
-        Self { at, alarm_for: Duration::ZERO, was_calm: false, alarm: None }
+        Self { at, alarm_for: Duration::ZERO, was_stable: false, alarm: None }
     }
 }
 
@@ -64,13 +64,16 @@ impl Observation {
 pub(super) struct Notifier {
     delay: Duration,
     seen: BTreeMap<String, Observation>,
-    pub(super) ledger: DeliveryState,
+    pub(super) delivery_state: DeliveryState,
 }
 
 fn key(condition: &Condition) -> String {
     // Key one-time events by their text, so that each restore gets its own notification.
-    let about =
-        if condition.is_news() { Some(&condition.sentence) } else { condition.board.as_ref() };
+    let about = if condition.is_past_event() {
+        Some(&condition.sentence)
+    } else {
+        condition.board.as_ref()
+    };
     format!("{}/{}", condition.id, about.map_or("", String::as_str))
 }
 
@@ -78,7 +81,7 @@ impl Notifier {
     /// Creates a notifier that reports a condition once it has lasted for `delay`, and reports it
     /// as resolved once it has been absent for `delay`.
     pub(super) fn new(delay: Duration) -> Self {
-        Self { delay, seen: BTreeMap::new(), ledger: DeliveryState::default() }
+        Self { delay, seen: BTreeMap::new(), delivery_state: DeliveryState::default() }
     }
 
     /// Merges another server's delivery state, keeping the newer entry for each condition.
@@ -93,7 +96,7 @@ impl Notifier {
             )
         };
         for (key, sent_notification) in theirs.0 {
-            let own = self.ledger.0.entry(key).or_insert_with(|| sent_notification.clone());
+            let own = self.delivery_state.0.entry(key).or_insert_with(|| sent_notification.clone());
             if rank(&sent_notification) <= rank(own) {
                 continue;
             }
@@ -114,7 +117,7 @@ impl Notifier {
     pub(super) fn observe(&mut self, now: Instant, conditions: &[Condition]) {
         let holding: BTreeMap<String, &Condition> =
             conditions.iter().map(|condition| (key(condition), condition)).collect();
-        for key in holding.keys().chain(self.ledger.0.keys()) {
+        for key in holding.keys().chain(self.delivery_state.0.keys()) {
             self.seen.entry(key.clone()).or_insert_with(|| Observation::new(now));
         }
         let is_unknown = |sent_notification: &SentNotification| {
@@ -126,12 +129,12 @@ impl Notifier {
         for (key, seen) in &mut self.seen {
             let (gap, was_alarm) = (now.duration_since(seen.at), seen.alarm.take().is_some());
             match holding.get(key) {
-                Some(condition) if condition.is_alarm() || condition.is_news() => {
+                Some(condition) if condition.is_alarm() || condition.is_past_event() => {
                     if was_alarm {
                         seen.alarm_for += gap;
                     } else if self.delay <= gap {
                         seen.alarm_for = Duration::ZERO;
-                        seen.was_calm = self.delay * CALM_DELAYS <= gap;
+                        seen.was_stable = self.delay * STABLE_DELAYS <= gap;
                     }
                     (seen.at, seen.alarm) = (now, Some((*condition).clone()));
                 }
@@ -139,7 +142,7 @@ impl Notifier {
                 Some(_) => (seen.at, seen.alarm_for) = (now, Duration::ZERO),
                 // An unreachable server cannot report its local conditions, so they are not
                 // resolved.
-                None if self.ledger.0.get(key).is_some_and(is_unknown) => seen.at = now,
+                None if self.delivery_state.0.get(key).is_some_and(is_unknown) => seen.at = now,
                 None => {}
             }
         }
@@ -155,7 +158,7 @@ impl Notifier {
     /// one.
     pub(super) fn due(&self, now: Instant) -> Option<SentNotification> {
         let due = self.seen.iter().filter_map(|(key, seen)| {
-            let sent_notification = self.ledger.0.get(key);
+            let sent_notification = self.delivery_state.0.get(key);
             match &seen.alarm {
                 Some(alarm) => self.begin(seen, alarm, sent_notification),
                 None => self.end(now.duration_since(seen.at), sent_notification?),
@@ -175,7 +178,7 @@ impl Notifier {
         let (count, flaps) = match sent_notification {
             _ if seen.alarm_for < self.delay => return None,
             None => (0, 0),
-            Some(sent_notification) if sent_notification.is_over && seen.was_calm => {
+            Some(sent_notification) if sent_notification.is_over && seen.was_stable => {
                 (sent_notification.count, 0)
             }
             Some(sent_notification) if sent_notification.is_over => {
@@ -194,11 +197,11 @@ impl Notifier {
         absent_for: Duration,
         sent_notification: &SentNotification,
     ) -> Option<SentNotification> {
-        let slow = SLOW_TO_FIND.iter().find(|(kind, _)| sent_notification.condition.is(*kind));
+        let slow = SLOW_TO_DETECT.iter().find(|(kind, _)| sent_notification.condition.is(*kind));
         let least = slow.map_or(0, |(_, doublings)| *doublings);
         let wait = self.delay * (1 << sent_notification.flaps.clamp(least, DOUBLINGS_MAX));
         let is_due = !sent_notification.is_over
-            && !sent_notification.condition.is_news()
+            && !sent_notification.condition.is_past_event()
             && wait <= absent_for;
         is_due.then(|| SentNotification {
             count: sent_notification.count + 1,
@@ -300,8 +303,8 @@ mod tests {
         others.lasts(60, &[]);
         assert_eq!(alone.lasts(60, &outage(2)), ["critical no-quorum"]);
 
-        alone.0.merge(others.0.ledger.clone());
-        others.0.merge(alone.0.ledger.clone());
+        alone.0.merge(others.0.delivery_state.clone());
+        others.0.merge(alone.0.delivery_state.clone());
         assert_eq!(others.lasts(60, &[]), ["end no-quorum"]);
     }
 
@@ -310,12 +313,12 @@ mod tests {
         let (mut first, mut second) = (Run::new(), Run::new());
         let slow = [condition(Kind::CardSlow, Warning)];
         assert_eq!(first.lasts(60, &slow), ["warning card-slow"]);
-        second.0.merge(first.0.ledger.clone());
+        second.0.merge(first.0.delivery_state.clone());
         assert_eq!(second.lasts(60, &slow), NOTHING);
         assert_eq!(second.lasts(60, &[]), ["end card-slow"]);
 
-        second.0.merge(first.0.ledger.clone());
-        first.0.merge(second.0.ledger.clone());
+        second.0.merge(first.0.delivery_state.clone());
+        first.0.merge(second.0.delivery_state.clone());
         assert_eq!([first.lasts(60, &[]), second.lasts(60, &[])].concat(), NOTHING);
     }
 

@@ -76,7 +76,7 @@ impl Notification {
             About::Begin(one) if one.severity == Severity::Critical => {
                 ("begin", Some(one), (5, "rotating_light", 8))
             }
-            About::Begin(one) if one.is_news() => {
+            About::Begin(one) if one.is_past_event() => {
                 ("begin", Some(one), (3, "information_source", 4))
             }
             About::Begin(one) => ("begin", Some(one), (4, "warning", 5)),

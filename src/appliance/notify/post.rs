@@ -96,7 +96,7 @@ pub fn send(receiver: &Receiver, message: &Notification) -> Result<Delivered, Un
 }
 
 /// Calls the heartbeat URL with GET, which all services accept and Uptime Kuma before 2.0 requires.
-pub fn beat(url: &Secret) -> Result<Delivered, Undelivered> {
+pub fn ping_heartbeat_url(url: &Secret) -> Result<Delivered, Undelivered> {
     check_response(with_credentials(client(url).get(url.expose())).call()?)
 }
 

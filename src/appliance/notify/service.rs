@@ -113,7 +113,8 @@ impl Drop for PublishedView {
 pub struct SenderSection {
     /// The number of failures since the server's last successful delivery.
     failures: u32,
-    ledger: DeliveryState,
+    #[serde(rename = "ledger")]
+    delivery_state: DeliveryState,
 }
 
 impl ReportSection for SenderSection {
@@ -193,7 +194,7 @@ impl NotifyService {
             let receiver = receiver.clone();
             let message = Notification::of(&sent_notification, &self.name);
             let what = format!("\"{}\" ({})", message.title(), sent_notification.condition.id);
-            match apart(move || post::send(&receiver, &message)).await {
+            match run_on_thread(move || post::send(&receiver, &message)).await {
                 Ok(_) => {
                     tracing::info!("sent the notification {what}");
                     notifier.delivered(sent_notification);
@@ -257,10 +258,11 @@ impl NotifyService {
         *leaderless_since = None;
         boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>).for_each(
             |sender| {
-                notifier.merge(sender.ledger);
+                notifier.merge(sender.delivery_state);
             },
         );
-        boards.publish(&SenderSection { failures, ledger: notifier.ledger.clone() });
+        boards
+            .publish(&SenderSection { failures, delivery_state: notifier.delivery_state.clone() });
         let all = boards.all();
         notifier.observe(now, &conditions::list(&all));
         missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&all));
@@ -293,7 +295,7 @@ impl NotifyService {
             }
             not_before = self.clock.now() + self.timings.pause(HEARTBEAT);
             let url = url.clone();
-            match apart(move || post::beat(&url)).await {
+            match run_on_thread(move || post::ping_heartbeat_url(&url)).await {
                 Ok(_) => failures = 0,
                 Err(why) if failures == 0 => {
                     announce!(
@@ -332,7 +334,7 @@ impl MissingUrlWarning {
     }
 }
 
-async fn apart(
+async fn run_on_thread(
     call: impl FnOnce() -> Result<Delivered, Undelivered> + Send + 'static,
 ) -> Result<Delivered, Undelivered> {
     threads::apart("notify", call).await.map_err(|why| Undelivered::Unreached(why.to_string()))?

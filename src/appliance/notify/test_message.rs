@@ -22,7 +22,7 @@ pub fn send(config: &Config) -> TestMessagesReply {
     let sent = config
         .receiver()
         .map(|receiver| post::send(&receiver, &Notification::test(&config.node_name)));
-    let called = config.heartbeat_url().map(|url| post::beat(&url));
+    let called = config.heartbeat_url().map(|url| post::ping_heartbeat_url(&url));
     let why = |done: &Option<Result<_, post::Undelivered>>| {
         done.as_ref().and_then(|done| Some(done.as_ref().err()?.to_string())).unwrap_or_default()
     };
@@ -33,8 +33,8 @@ pub fn send(config: &Config) -> TestMessagesReply {
 
 /// Handles a test request in the server. Sends nothing if the command read different settings from
 /// those that the server runs with.
-pub async fn answer(config: Config, asked: TestMessagesRequest) -> TestMessagesReply {
-    if asked != request(&config) {
+pub async fn handle_request(config: Config, received: TestMessagesRequest) -> TestMessagesReply {
+    if received != request(&config) {
         return TestMessagesReply::default();
     }
     threads::apart("notify", move || send(&config)).await.unwrap_or_default()

@@ -30,7 +30,7 @@ pub struct ApplyFlagsHandler;
 
 /// Returns the cluster's flags, read from a quorum, and the flags that the local daemon is running
 /// with.
-pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), String> {
+pub(super) fn fetch_flags(config: &Config) -> Result<(ClusterFlags, ClusterFlags), String> {
     let reply = call(async {
         let mut client = AdminClient::new(ClientTarget::of(config).open().await?);
         Ok(client.flags(FlagsRequest { local: false }).await?.into_inner())
@@ -40,21 +40,19 @@ pub(super) fn ask(config: &Config) -> Result<(ClusterFlags, ClusterFlags), Strin
 }
 
 /// Blocks on a request to the datastore, and converts any error to text.
-pub(super) fn call<T>(
-    asked: impl Future<Output = Result<T, TokenStoreError>>,
-) -> Result<T, String> {
-    client::block_on(asked).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+pub(super) fn call<T>(call: impl Future<Output = Result<T, TokenStoreError>>) -> Result<T, String> {
+    client::block_on(call).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// Retries `look` for up to a minute. Returns its first success, or its last error.
-pub(super) fn until<T>(mut look: impl FnMut() -> Result<T, String>) -> Result<T, String> {
+/// Retries `attempt` for up to a minute. Returns its first success, or its last error.
+pub(super) fn until<T>(mut attempt: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     for _ in 0..POLLS {
-        if let Ok(found) = look() {
+        if let Ok(found) = attempt() {
             return Ok(found);
         }
         std::thread::sleep(POLL);
     }
-    look()
+    attempt()
 }
 
 /// Returns the follow-up of a configuration change. K3s is restarted only if k3s-server manages its
@@ -66,7 +64,7 @@ pub(super) fn then() -> FollowUp {
 impl ActionHandler for ApplyFlagsHandler {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         let config = context.config;
-        let (record, running) = until(|| ask(config))?;
+        let (record, running) = until(|| fetch_flags(config))?;
         if encrypts(&record) && !encrypts(&running) {
             // K3s would mistake the hash from an earlier period of encryption for that of its
             // current keys.
@@ -81,7 +79,7 @@ impl ActionHandler for ApplyFlagsHandler {
             let bytes = take::read_below(&config.db_dir, &[flags::FILE]).ok();
             let seen =
                 bytes.and_then(|bytes| ClusterFlags::decode(&flags::parse(&bytes)?.flags).ok());
-            let (record, _) = ask(config)?;
+            let (record, _) = fetch_flags(config)?;
             let has_it = seen.is_some_and(|seen| seen == record);
             has_it
                 .then_some(())
@@ -96,7 +94,7 @@ impl ActionHandler for ApplyFlagsHandler {
     }
 
     fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
-        let (record, running) = until(|| ask(context.config))?;
+        let (record, running) = until(|| fetch_flags(context.config))?;
         record.agrees_with(&running).map(drop).map_err(|differing| {
             let names: Vec<_> = differing.into_iter().map(Flag::name).collect();
             format!("the command line of k3s-server.service overrides {}", names.join(", "))

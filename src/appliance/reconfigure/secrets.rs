@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value as Json;
 use sha2::{Digest as _, Sha256};
 
-use super::flags::{STATE, ask, call, until};
+use super::flags::{STATE, call, fetch_flags, until};
 use super::plans::encrypts;
 use crate::rollout::{ActionHandler, EncryptStep, FollowUp, JobContext};
 use k3s_server_base::proto::mvccpb::KeyValue;
@@ -51,7 +51,7 @@ impl ActionHandler for SecretsEncryptHandler {
             );
         }
         let config = context.config;
-        let (record, _) = until(|| ask(config))?;
+        let (record, _) = until(|| fetch_flags(config))?;
         let wanted = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
         let (is_on, before) = (encrypts(&record), providers(config));
         let writes = before.first();
@@ -163,7 +163,7 @@ fn record_flag(config: &Config, on: bool) -> Result<(), String> {
 
 /// Returns whether a stored Secret is encrypted with `provider`, or is unencrypted if `provider` is
 /// `None`.
-fn has_form(value: &[u8], provider: Option<&str>) -> bool {
+fn is_encrypted_with(value: &[u8], provider: Option<&str>) -> bool {
     match provider {
         Some(name) => value.starts_with(format!("k8s:enc:{name}:").as_bytes()),
         None => !value.starts_with(b"k8s:enc:"),
@@ -186,17 +186,17 @@ impl RemainingSecrets {
         record: &ClusterFlags,
     ) -> Result<Self, TokenStoreError> {
         let cipher = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
-        Self::but(connection, cipher.as_deref().filter(|_| encrypts(record))).await
+        Self::count_not_using(connection, cipher.as_deref().filter(|_| encrypts(record))).await
     }
 
-    async fn but(
+    async fn count_not_using(
         connection: &ClientTarget,
         provider: Option<&str>,
     ) -> Result<Self, TokenStoreError> {
         let mut left = Self::default();
         let see = &mut |one: &KeyValue| match one {
-            _ if has_form(&one.value, provider) => {}
-            _ if has_form(&one.value, None) => left.plain += 1,
+            _ if is_encrypted_with(&one.value, provider) => {}
+            _ if is_encrypted_with(&one.value, None) => left.plain += 1,
             _ => left.encrypted += 1,
         };
         objects::each(connection, "/registry/secrets/", false, see).await?;
@@ -208,7 +208,8 @@ impl RemainingSecrets {
 fn rewrite(context: &JobContext<'_>, provider: Option<&str>) -> Result<(), String> {
     let (connection, kubectl) = (ClientTarget::of(context.config), Kubectl::of(context.config));
     let count = || {
-        call(RemainingSecrets::but(&connection, provider)).map(|left| left.plain + left.encrypted)
+        call(RemainingSecrets::count_not_using(&connection, provider))
+            .map(|left| left.plain + left.encrypted)
     };
     let mut detail = String::new();
     for _ in 0..ROUNDS {

@@ -94,7 +94,7 @@ impl BoardAgent {
         let conflicts =
             run_dir::of_handover().map(|it| conflicts::published(&it)).unwrap_or_default();
         BoardState {
-            trouble: None,
+            datastore_problem: None,
             lacks_root,
             missing,
             conflicts,

@@ -44,9 +44,9 @@ pub async fn begin(
 /// Pauses, resumes or cancels the current rollout.
 pub async fn wish(
     connection: &ClientTarget,
-    wish: OperatorRequest,
+    request: OperatorRequest,
 ) -> Result<Rollout, RolloutError> {
-    change(connection, |before| sequencing::apply_request(before, wish)).await
+    change(connection, |before| sequencing::apply_request(before, request)).await
 }
 
 /// Deletes the rollout and worker records if they cannot be parsed, and returns whether any was

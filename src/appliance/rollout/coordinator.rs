@@ -62,7 +62,10 @@ impl Coordinator {
     /// Creates the coordinator and publishes a first report, because a server without one is taken
     /// for an older release.
     pub fn new(node: Node, boards: Boards) -> Self {
-        let board = BoardState { trouble: Some("is starting".to_owned()), ..BoardState::default() };
+        let board = BoardState {
+            datastore_problem: Some("is starting".to_owned()),
+            ..BoardState::default()
+        };
         boards.publish(&RolloutReport { board, ..RolloutReport::default() });
         let step_timeout = Timings::of_process().turn_patience;
         Self { node, boards, step_timeout, worker_reports: Arc::default() }
@@ -195,14 +198,14 @@ impl Coordinator {
         let status = status::status(&self.node);
         let k3s = self.boards.own::<K3sHealth>();
         let mut board = loop_state.local.state(k3s.unwrap_or_default().state);
-        let own_trouble = [
+        let own_problem = [
             (k3s.is_none(), "is starting"),
             (status.leader.is_none(), "has no leader"),
             (status.member(status.node).is_none_or(|own| own.learner), "is not a voter yet"),
             (!status.settled, "is waiting for a membership change"),
         ];
-        let own_trouble = own_trouble.into_iter().find(|(is_so, _)| *is_so);
-        board.trouble = own_trouble.map(|(_, why)| why.to_owned());
+        let own_problem = own_problem.into_iter().find(|(is_so, _)| *is_so);
+        board.datastore_problem = own_problem.map(|(_, why)| why.to_owned());
         let job = rollout.as_ref().filter(|one| one.is_active()).and_then(|one| one.job.as_ref());
         let history = [&status.cluster.get().to_le_bytes()[..], last_reset].concat();
         let mut known = known.unwrap_or_default();

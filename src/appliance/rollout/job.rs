@@ -97,6 +97,7 @@ pub struct JobState {
     /// The job's id.
     pub id: u64,
     /// The current activity, as a phrase that follows the node's name.
+    #[serde(rename = "doing")]
     pub doing: String,
     /// The result, or `None` while the job is running.
     pub outcome: Option<JobOutcome>,
@@ -133,7 +134,8 @@ pub struct RootState {
 pub struct BoardState {
     /// The reason why the node's datastore is not healthy, as a phrase that follows the node's
     /// name.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub datastore_problem: Option<String>,
     /// Whether the root unit has not run since boot, as on a host without the package.
     pub lacks_root: bool,
     /// The package's units and files under `/run` that are missing.
@@ -150,6 +152,7 @@ pub struct BoardState {
     /// Whether K3s' certificates need renewal, according to the node's own clock and configuration.
     pub wants_renewal: bool,
     /// Whether the host is shutting down.
+    #[serde(rename = "goes_down")]
     pub goes_down: bool,
 }
 
@@ -167,7 +170,7 @@ impl BoardState {
     /// Returns the reason why this node cannot accept a job now.
     pub fn busy_reason(&self) -> Option<&str> {
         let root = self.lacks_root.then_some("has not run k3s-server-turn.service");
-        self.working().map(|job| job.doing.as_str()).or(self.trouble.as_deref()).or(root)
+        self.working().map(|job| job.doing.as_str()).or(self.datastore_problem.as_deref()).or(root)
     }
 
     /// Returns the reason why this node is unhealthy, in which case no other node may be taken

@@ -119,7 +119,7 @@ impl<'a> JobRunner<'a> {
     /// Publishes the facts from K3s' files, and runs the pending job if there is one. Must be run
     /// again after an error.
     pub fn run(&self) -> io::Result<()> {
-        RootRequest::Look.take()?;
+        RootRequest::ReadCertificates.take()?;
         let last: Option<JobState> = read(LAST);
         let has_ended = |order: &JobOrder| last.as_ref().is_some_and(|last| last.id == order.id);
         let unfinished = read::<Unfinished>(UNFINISHED)

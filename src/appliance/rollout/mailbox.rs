@@ -112,7 +112,7 @@ impl Mailbox for Files {
     }
 
     fn ask_facts(&self) -> io::Result<()> {
-        RootRequest::Look.make()
+        RootRequest::ReadCertificates.make()
     }
 }
 

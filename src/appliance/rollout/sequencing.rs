@@ -304,12 +304,12 @@ fn follow_delegated_job(
     let has_ended = match view.outcome(&delegated_job) {
         Some(_) if wanted_delegated_job(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
-            let was_going = rollout.is_active();
+            let was_active = rollout.is_active();
             stop(
                 rollout,
                 format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task),
             );
-            was_going || may_retry
+            was_active || may_retry
         }
         Some(JobOutcome::Done | JobOutcome::NeedsReboot) => {
             if matches!(delegated_job.task, JobTask::Uncordon(_)) {

@@ -153,22 +153,22 @@ fn only_a_reboot_needs_a_drain_and_another_server_runs_it() {
 
 #[test]
 fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
-    let troubles: [fn(&mut RolloutBoard); 6] = [
+    let faults: [fn(&mut RolloutBoard); 6] = [
         |board| board.state = None,
         |board| board.known_job = None,
         |board| board.unreachable_peer = Some("a".into()),
         |board| board.state.as_mut().unwrap().k3s = K3sState::Starting,
-        |board| board.state.as_mut().unwrap().trouble = Some("has no leader".into()),
+        |board| board.state.as_mut().unwrap().datastore_problem = Some("has no leader".into()),
         |board| {
             let job = JobState { id: 1, doing: "reboots".into(), outcome: None };
             board.state.as_mut().unwrap().job = Some(job);
         },
     ];
-    for (at, trouble) in troubles.into_iter().enumerate() {
+    for (at, fault) in faults.into_iter().enumerate() {
         let mut scenario = Scenario::of(Action::RestartK3s);
         scenario.board("b").state.as_mut().unwrap().k3s = K3sState::Down;
         assert!(scenario.due().is_some(), "its own K3s may be down");
-        trouble(scenario.board("c"));
+        fault(scenario.board("c"));
         assert_eq!(scenario.due(), None, "trouble {at}");
         scenario.wait(STEP_TIMEOUT * 100);
         assert_eq!(scenario.rollout.state, RolloutState::Running, "trouble {at}");

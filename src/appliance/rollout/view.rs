@@ -55,9 +55,9 @@ pub struct RolloutBoard {
 }
 
 impl RolloutBoard {
-    fn lacks(&self, look: fn(&BoardState) -> Option<&str>) -> Option<String> {
+    fn lacks(&self, reason_of: fn(&BoardState) -> Option<&str>) -> Option<String> {
         let why = match &self.state {
-            Some(state) => look(state)?,
+            Some(state) => reason_of(state)?,
             None if self.is_older => "runs a release that does not support rollouts",
             None => "is not responding",
         };
@@ -93,12 +93,12 @@ impl RolloutView {
         let (mut view, mut known) = (Self::default(), Vec::new());
         let mut reported = BTreeMap::<String, BoardState>::new();
         for board in boards {
-            let answers = board.was_heard && board.silent_for < silence::UNRESPONSIVE;
+            let is_reachable = board.was_heard && board.silent_for < silence::UNRESPONSIVE;
             let name = board.member.name.clone();
-            let Some(report) = board.section::<RolloutReport>().filter(|_| answers) else {
+            let Some(report) = board.section::<RolloutReport>().filter(|_| is_reachable) else {
                 view.boards.push(RolloutBoard {
                     name,
-                    is_older: answers,
+                    is_older: is_reachable,
                     ..RolloutBoard::default()
                 });
                 continue;

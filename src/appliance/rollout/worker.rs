@@ -80,9 +80,9 @@ pub async fn run(config: &Config, env: &Env) {
     let mut worker = Worker::new(config, env);
     let (mut k3s, mut last_error) = (K3sWatch::new(config), None::<Option<String>>);
     loop {
-        let state = local.state(k3s.look(env.clock.now()).await.state);
-        let answer = worker.report(&state).await;
-        let error = answer.as_ref().err().cloned();
+        let state = local.state(k3s.probe_health(env.clock.now()).await.state);
+        let response = worker.report(&state).await;
+        let error = response.as_ref().err().cloned();
         if last_error.as_ref() != Some(&error) {
             link::publish(error.as_deref());
         }
@@ -92,15 +92,15 @@ pub async fn run(config: &Config, env: &Env) {
                 None => tracing::info!("this worker takes part in rollouts"),
             }
         }
-        let answer = answer.unwrap_or_default();
-        match &answer.order {
+        let response = response.unwrap_or_default();
+        match &response.order {
             Some(order) => local.order(order),
             None => local.renew_if_urgent(&config.node_name, &state),
         }
-        if answer.has_volume_jobs {
+        if response.has_volume_jobs {
             worker.start_volume_agent();
         }
-        let pause = if answer.is_busy { BUSY_INTERVAL } else { INTERVAL };
+        let pause = if response.is_busy { BUSY_INTERVAL } else { INTERVAL };
         env.clock.sleep(Timings::of_process().pause(pause)).await;
     }
 }
@@ -123,8 +123,8 @@ fn addresses() -> Vec<IpAddr> {
     if all.len() <= ADDRESSES_MAX { all } else { Vec::new() }
 }
 
-fn encode(question: &Question) -> Bytes {
-    serde_json::to_vec(question).unwrap_or_default().into()
+fn encode(request: &Question) -> Bytes {
+    serde_json::to_vec(request).unwrap_or_default().into()
 }
 
 fn text(error: impl ToString) -> String {
@@ -146,9 +146,9 @@ impl<'a> Worker<'a> {
     /// other.
     async fn report(&mut self, state: &BoardState) -> Result<Answer, String> {
         if let Some(address) = self.last.take()
-            && let Ok(answer) = self.visit(address, state).await
+            && let Ok(response) = self.visit(address, state).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
         let urls = [vec![self.config.text("server").to_owned()], self.known.servers.clone()];
         let urls: Vec<_> =
@@ -163,7 +163,7 @@ impl<'a> Worker<'a> {
             let found = tokio::time::timeout(CONNECT_TIMEOUT, found).await;
             for address in found.into_iter().flatten().flatten() {
                 match self.visit(address, state).await {
-                    Ok(answer) => return Ok(answer),
+                    Ok(response) => return Ok(response),
                     Err(why) => failures.push(format!("{address}: {why}")),
                 }
             }
@@ -180,10 +180,10 @@ impl<'a> Worker<'a> {
         let visit =
             tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address)).await;
         let visit = visit.map_err(|_| "the connection timed out")?.map_err(text)?;
-        let answer = tokio::time::timeout(REPORT_TIMEOUT, self.ask(&visit, state)).await;
-        let answer: Answer = serde_json::from_slice(&answer.map_err(text)??).map_err(text)?;
-        let key = if answer.key.is_empty() { &self.known.key } else { &answer.key };
-        let (authority, servers) = (visit.authority().to_string(), answer.servers.clone());
+        let response = tokio::time::timeout(REPORT_TIMEOUT, self.send_report(&visit, state)).await;
+        let response: Answer = serde_json::from_slice(&response.map_err(text)??).map_err(text)?;
+        let key = if response.key.is_empty() { &self.known.key } else { &response.key };
+        let (authority, servers) = (visit.authority().to_string(), response.servers.clone());
         let configured = self.config.text("server").to_owned();
         let known = Membership { authority, key: key.clone(), servers, configured };
         if known != self.known {
@@ -193,12 +193,16 @@ impl<'a> Worker<'a> {
             }
         }
         self.last = Some(address);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Authenticates with the worker's key if the server belongs to the known cluster and still
     /// accepts the key, and otherwise with the token.
-    async fn ask(&mut self, visit: &WorkerSession, state: &BoardState) -> Result<Vec<u8>, String> {
+    async fn send_report(
+        &mut self,
+        visit: &WorkerSession,
+        state: &BoardState,
+    ) -> Result<Vec<u8>, String> {
         let name = self.config.node_name.clone();
         // A server of another cluster must not get the key. Its refusal shows that it supports
         // workers.
@@ -206,7 +210,7 @@ impl<'a> Worker<'a> {
         let own = || (self.known.key.clone(), state.clone(), addresses());
         let (key, state, addresses) = if is_known { own() } else { Default::default() };
         match visit.send(encode(&Question { name: name.clone(), key, state, addresses })).await {
-            Ok(answer) if is_known => return Ok(answer.to_vec()),
+            Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
             Err(VisitError::Refused(status)) if status.code() == Code::Unauthenticated => {}
             Err(VisitError::Refused(status)) if status.code() == Code::Unimplemented => {
@@ -220,8 +224,8 @@ impl<'a> Worker<'a> {
         }
         self.proof_after = now + self.proof_backoff;
         self.proof_backoff = (self.proof_backoff * 2).min(PROOF_BACKOFF_MAX);
-        let question = encode(&Question { name, ..Question::default() });
-        visit.prove(self.env, &self.token()?.password, question).await.map_err(text)
+        let request = encode(&Question { name, ..Question::default() });
+        visit.prove(self.env, &self.token()?.password, request).await.map_err(text)
     }
 
     fn token(&self) -> Result<Token, String> {

@@ -131,16 +131,16 @@ impl WorkerEndpoint {
 impl WorkerHandler for WorkerEndpoint {
     fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
         Box::pin(async move {
-            let question: Question = serde_json::from_slice(&message).map_err(|_| {
+            let request: Question = serde_json::from_slice(&message).map_err(|_| {
                 Status::invalid_argument("the request is not a valid worker report")
             })?;
-            let mut answer = match knows_token {
-                true => self.enrol(&question.name).await?,
-                false => self.handle_report(question).await?,
+            let mut response = match knows_token {
+                true => self.enrol(&request.name).await?,
+                false => self.handle_report(request).await?,
             };
             let members = self.server.node.status().members;
-            answer.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();
-            Ok(serde_json::to_vec(&answer).unwrap_or_default().into())
+            response.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();
+            Ok(serde_json::to_vec(&response).unwrap_or_default().into())
         })
     }
 }

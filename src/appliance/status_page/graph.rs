@@ -77,10 +77,11 @@ pub(super) fn fsyncs(graph: &Graph) -> Markup {
 /// whole card.
 pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
     let all = Usage::sum(&graph.bars);
-    let total = |bar: &Usage| bar.datastore_a_day().saturating_add(bar.rest_a_day());
+    let total =
+        |bar: &Usage| bar.datastore_bytes_per_day().saturating_add(bar.other_bytes_per_day());
     let top = graph.bars.iter().map(total).max().unwrap_or(0).max(1 << 20);
-    let of = |a_day: fn(&Usage) -> u64| {
-        strokes(&graph.bars, |bar| (0 < bar.millis).then(|| a_day(bar) / (top / HEIGHT)))
+    let of = |per_day: fn(&Usage) -> u64| {
+        strokes(&graph.bars, |bar| (0 < bar.millis).then(|| per_day(bar) / (top / HEIGHT)))
     };
     html! {
         figure {
@@ -89,11 +90,11 @@ pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
                 @if all.millis == 0 {
                     span { "counted from 2 minutes after startup" }
                 } @else {
-                    span.key.dark { "datastore " b { (size(all.datastore_a_day())) } }
-                    @if has_rest { span.key.light { "other writes " b { (size(all.rest_a_day())) } } }
+                    span.key.dark { "datastore " b { (size(all.datastore_bytes_per_day())) } }
+                    @if has_rest { span.key.light { "other writes " b { (size(all.other_bytes_per_day())) } } }
                 }
             }
-            (drawing(graph, &format!("up to {}", size(top)), &of(total), &of(Usage::datastore_a_day)))
+            (drawing(graph, &format!("up to {}", size(top)), &of(total), &of(Usage::datastore_bytes_per_day)))
         }
     }
 }

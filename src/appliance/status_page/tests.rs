@@ -18,30 +18,31 @@ use crate::rollout::RolloutState;
 fn worst_page(text: &str) -> String {
     let clock = Arc::new(ManualClock::new());
     let monitor = Monitor::new(text, Arc::<ManualClock>::clone(&clock));
-    let said = || text.to_owned();
+    let hostile = || text.to_owned();
     for step in 0..100 {
         let backup =
-            BackupSummary { name: said(), servers: vec![said()], ..BackupSummary::default() };
+            BackupSummary { name: hostile(), servers: vec![hostile()], ..BackupSummary::default() };
         let vitals = BoardMeasurements {
-            release: said(),
-            model: Some(said()),
-            card: Some(said()),
+            release: hostile(),
+            model: Some(hostile()),
+            card: Some(hostile()),
             backup: Some(backup),
             counters: counters(1, step * 900),
             ..BoardMeasurements::default()
         };
         let named = |mut board: ReportedBoard| {
-            (board.member.name, board.member.peer_urls) = (said(), vec![said()]);
+            (board.member.name, board.member.peer_urls) = (hostile(), vec![hostile()]);
             board.with(&vitals)
         };
         let mut overview = Overview::of(&(1..=7).map(board).map(named).collect::<Vec<_>>());
-        let mut stopped = rollout(RolloutState::Stopped(said()));
-        (stopped.name, stopped.steps[1].board) = (said(), said());
-        (overview.shared.rollout, overview.shared.workers) = (Some(stopped), vec![(said(), true)]);
+        let mut stopped = rollout(RolloutState::Stopped(hostile()));
+        (stopped.name, stopped.steps[1].board) = (hostile(), hostile());
+        (overview.shared.rollout, overview.shared.workers) =
+            (Some(stopped), vec![(hostile(), true)]);
         for number in 0..50 {
             let name = format!("{step}-{number}");
             let mut one = condition(Kind::BackupFailed, Some(&name), Severity::Warning, 0);
-            (one.sentence, one.remedy) = (said(), format!("`{text}`"));
+            (one.sentence, one.remedy) = (hostile(), format!("`{text}`"));
             overview.conditions.push(one);
         }
         monitor.show(overview.clone());

@@ -106,7 +106,7 @@ pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Mark
 }
 
 fn summary(overview: &Overview) -> String {
-    let responding = overview.boards.iter().filter(|board| board.answers()).count();
+    let responding = overview.boards.iter().filter(|board| board.is_reachable()).count();
     let mut parts = vec![match (responding, overview.boards.len()) {
         (1, 1) => "1 server".to_owned(),
         (1, all) => format!("1 of {all} servers is responding"),

@@ -76,12 +76,12 @@ pub fn trust_remedy(key: &PublicKey) -> String {
 }
 
 /// Checks that every server would accept this K3s version, and files signed with this key.
-fn judge(
+fn check_servers(
     boards: &[ReportedBoard],
     k3s: Option<K3sVersion>,
     key: Option<&PublicKey>,
 ) -> Result<(), BeginError> {
-    let (mut distrustful, mut has_k3s) = (Vec::new(), false);
+    let (mut lacking_key, mut has_k3s) = (Vec::new(), false);
     for board in boards.iter().filter(|_| k3s.is_some() || key.is_some()) {
         let name = &board.member.name;
         let installed: Installed =
@@ -91,13 +91,13 @@ fn judge(
         }
         has_k3s |= installed.k3s.is_some();
         if !board.is_own && key.is_some_and(|key| !installed.keys.contains(key)) {
-            distrustful.push(name.as_str());
+            lacking_key.push(name.as_str());
         }
     }
     match key {
         _ if k3s.is_some() && !has_k3s => Err(BeginError::NoK3s),
-        Some(key) if !distrustful.is_empty() => {
-            Err(BeginError::Untrusted { boards: distrustful.join(", "), key: key.clone() })
+        Some(key) if !lacking_key.is_empty() => {
+            Err(BeginError::Untrusted { boards: lacking_key.join(", "), key: key.clone() })
         }
         Some(_) | None => Ok(()),
     }
@@ -115,9 +115,9 @@ pub async fn check(
     let mut attempts = 1;
     loop {
         let boards = boards::ask(connection).await.map_err(RolloutError::from)?;
-        match judge(&boards, k3s, key) {
+        match check_servers(&boards, k3s, key) {
             Err(_) if attempts < CHECK_ATTEMPTS => env.clock.sleep(installed::INTERVAL).await,
-            verdict => return verdict.map(|()| boards),
+            result => return result.map(|()| boards),
         }
         attempts += 1;
     }
@@ -177,7 +177,10 @@ mod tests {
             silent(name).with(&Installed { k3s: version(k3s), keys: keys.to_vec() })
         };
         let error_of = |boards: &[ReportedBoard], k3s, key| {
-            judge(boards, version(k3s), key).err().map(|why| why.to_string()).unwrap_or_default()
+            check_servers(boards, version(k3s), key)
+                .err()
+                .map(|why| why.to_string())
+                .unwrap_or_default()
         };
         let trusts = std::slice::from_ref(&key);
         let mixed = [board("a", "1.36.3", &[]), board("b", "1.35.9", trusts), board("c", "", &[])];

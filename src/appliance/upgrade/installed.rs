@@ -47,7 +47,8 @@ impl Installed {
             let file = fs::metadata(path).ok()?;
             Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
         };
-        let look = || Self { k3s: k3s::version_of(&program::path()), keys: keys::trusted() };
+        let read_versions =
+            || Self { k3s: k3s::version_of(&program::path()), keys: keys::trusted() };
         let mut known = [None, None];
         if !blocking(program::is_installed) {
             boards.publish(&Self::default());
@@ -58,7 +59,7 @@ impl Installed {
             let (_, program) = found.get_or_insert_with(|| (clock.now(), blocking(program::path)));
             let stamps = blocking(|| [program.as_path(), Path::new(keys::TRUSTED)].map(stamp));
             if stamps != known
-                && let Ok(installed) = tokio::task::spawn_blocking(look).await
+                && let Ok(installed) = tokio::task::spawn_blocking(read_versions).await
             {
                 boards.publish(&installed);
                 known = stamps;

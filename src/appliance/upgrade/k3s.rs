@@ -43,10 +43,10 @@ fn step(
     to: K3sVersion,
     source: &K3sSource,
     present: Option<K3sVersion>,
-    has_former: bool,
+    has_previous: bool,
 ) -> Result<Step, String> {
     match (source, present) {
-        (_, Some(from)) if from == to => Ok(if has_former { Step::Finish } else { Step::Leave }),
+        (_, Some(from)) if from == to => Ok(if has_previous { Step::Finish } else { Step::Leave }),
         (K3sSource::Patch, Some(from)) if from < to && from.has_minor_of(to) => Ok(Step::Replace),
         (K3sSource::Patch, _) => Ok(Step::Leave),
         (_, Some(from)) => refusal(from, to).map_or(Ok(Step::Replace), Err),
@@ -64,7 +64,7 @@ pub(super) fn refusal(from: K3sVersion, to: K3sVersion) -> Option<String> {
 
 /// Returns whether reverting to the previous version is safe. The API server of a new minor version
 /// may have stored objects that the previous one cannot read; a worker stores none.
-fn may_go_back(previous: K3sVersion, new: K3sVersion, is_worker: bool) -> bool {
+fn can_revert(previous: K3sVersion, new: K3sVersion, is_worker: bool) -> bool {
     is_worker || previous.has_minor_of(new)
 }
 
@@ -129,7 +129,7 @@ fn install(
 pub(super) fn roll_back(context: &JobContext<'_>, new: K3sVersion) -> Result<FollowUp, String> {
     let kept = previous();
     let Some(previous) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
-    if !may_go_back(previous, new, context.is_worker) {
+    if !can_revert(previous, new, context.is_worker) {
         return Err(format!(
             "K3s {new} was not rolled back, because {previous} may be unable to read the data \
              that it stored; the previous binary is kept at {}",
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn upgrade_advances_at_most_one_minor_version_and_auto_upgrade_only_patches() {
         let to = version("1.36.4");
-        for (present, has_former, asked, by_itself) in [
+        for (present, has_previous, requested, by_itself) in [
             (Some("1.36.3"), false, Some(Replace), Replace),
             (Some("1.36.3"), true, Some(Replace), Replace),
             (Some("1.35.9"), false, Some(Replace), Leave),
@@ -178,12 +178,12 @@ mod tests {
         ] {
             let present = present.map(version);
             assert_eq!(
-                step(to, &K3sSource::Release, present, has_former).ok(),
-                asked,
+                step(to, &K3sSource::Release, present, has_previous).ok(),
+                requested,
                 "{present:?}"
             );
             assert_eq!(
-                step(to, &K3sSource::Patch, present, has_former),
+                step(to, &K3sSource::Patch, present, has_previous),
                 Ok(by_itself),
                 "{present:?}"
             );
@@ -193,8 +193,8 @@ mod tests {
     #[test]
     fn server_is_rolled_back_only_within_a_minor_version() {
         let previous = version("1.36.3");
-        assert!(may_go_back(previous, version("1.36.4"), false));
-        assert!(!may_go_back(previous, version("1.37.0"), false));
-        assert!(may_go_back(previous, version("1.37.0"), true));
+        assert!(can_revert(previous, version("1.36.4"), false));
+        assert!(!can_revert(previous, version("1.37.0"), false));
+        assert!(can_revert(previous, version("1.37.0"), true));
     }
 }

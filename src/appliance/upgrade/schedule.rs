@@ -110,7 +110,7 @@ impl UpgradeScheduler {
             {
                 announce!(EventId::AutoUpgradeSkipped, "skipped the upgrade in this window: {why}");
             }
-            match self.look(now).await {
+            match self.start_if_due(now).await {
                 Ok(found) => obstacle = found,
                 Err(error) => task_health::failed(error),
             }
@@ -118,7 +118,7 @@ impl UpgradeScheduler {
     }
 
     /// Starts the upgrade if one is due. Returns the reason if it is due but cannot start yet.
-    async fn look(&self, now: SystemTime) -> Result<Option<String>, RecordError> {
+    async fn start_if_due(&self, now: SystemTime) -> Result<Option<String>, RecordError> {
         let claim = record::get::<Claim>(&self.node)?;
         let claimed = claim.value.map(|claim| claim.opened);
         let (last, view) = (record::get::<Rollout>(&self.node)?.value, self.rollouts.view());
@@ -169,8 +169,8 @@ impl UpgradeScheduler {
     /// known to have it.
     async fn patch(&self) -> Option<Upgrade> {
         let (own, channels) = (self.boards.own::<Installed>()?.k3s?, self.channels.clone());
-        let asked = tokio::task::spawn_blocking(move || newest_patch(&channels, own)).await.ok()?;
-        let newest = asked
+        let call = tokio::task::spawn_blocking(move || newest_patch(&channels, own)).await.ok()?;
+        let newest = call
             .inspect_err(|why| {
                 announce!(EventId::AutoUpgradeSkipped, "K3s is not being upgraded: {why}")
             })

@@ -80,7 +80,7 @@ impl Catalog {
     }
 
     /// Records that a backup of this cluster has this serial number.
-    pub(super) fn saw(&self, serial: u64) {
+    pub(super) fn record_serial(&self, serial: u64) {
         let mut known = self.known();
         known.serial = known.serial.max(serial);
     }
@@ -92,30 +92,32 @@ impl Catalog {
         self.known().serial.saturating_add(1).max(unix_seconds(now))
     }
 
-    /// Drops the cached labels of files in `place` that are no longer listed.
-    pub(super) fn keep(&self, place: &BackupLocation, entries: &[Entry]) {
+    /// Drops the cached labels of files in `location` that are no longer listed.
+    pub(super) fn keep(&self, location: &BackupLocation, entries: &[Entry]) {
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
-        self.known().labels.retain(|(url, name), _| *url != place.url || names.contains(&**name));
+        self.known()
+            .labels
+            .retain(|(url, name), _| *url != location.url || names.contains(&**name));
     }
 
     /// Describes the backup in `entry`, using `read` if its label is not cached. Returns `None` if
     /// the file is not a backup or cannot be read.
     pub(super) fn describe(
         &self,
-        place: &BackupLocation,
+        location: &BackupLocation,
         entry: &Entry,
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupFile> {
-        let file = place.file(entry);
-        match self.label(place, entry, read)? {
+        let file = location.file(entry);
+        match self.label(location, entry, read)? {
             BackupLabel::Cluster { cluster, serial, servers } if cluster == self.cluster => {
                 let series = name::series(&entry.name, &servers);
                 // If the name does not follow our pattern, a number at its end is not a timestamp.
                 let made = if series.is_some() { file.made } else { signed(entry.changed) };
                 let serial = serial.unwrap_or(made.unsigned_abs());
-                self.saw(serial);
-                let original = servers.contains(&place.holder)
-                    && name::series(&entry.name, &[&place.holder]) == series;
+                self.record_serial(serial);
+                let original = servers.contains(&location.holder)
+                    && name::series(&entry.name, &[&location.holder]) == series;
                 let series = series.unwrap_or_default().to_owned();
                 Some(BackupFile { ours: Some(true), made, serial, series, original, ..file })
             }
@@ -126,11 +128,11 @@ impl Catalog {
 
     fn label(
         &self,
-        place: &BackupLocation,
+        location: &BackupLocation,
         entry: &Entry,
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupLabel> {
-        let key = (place.url.clone(), entry.name.clone());
+        let key = (location.url.clone(), entry.name.clone());
         let before = self.known().labels.get(&key).filter(|(was, _)| was == entry).cloned();
         if let Some((_, Some(label))) = before {
             return Some(label);
@@ -180,7 +182,7 @@ pub(super) fn delete(
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub(super) files: Vec<BackupFile>,
-    pub(super) troubles: Vec<String>,
+    pub(super) errors: Vec<String>,
 }
 
 impl Done {
@@ -193,7 +195,7 @@ impl Done {
         for file in files {
             match delete(file) {
                 Ok(()) => done.files.push(file.clone()),
-                Err(error) => done.troubles.push(error.to_string()),
+                Err(error) => done.errors.push(error.to_string()),
             }
         }
         done
@@ -201,14 +203,14 @@ impl Done {
 
     /// Logs the errors, for when no command is waiting for the result.
     pub(super) fn warn(&self) {
-        for trouble in &self.troubles {
-            tracing::warn!("could not delete an old backup: {trouble}");
+        for error in &self.errors {
+            tracing::warn!("could not delete an old backup: {error}");
         }
     }
 }
 
 impl From<Vec<BackupFile>> for Done {
     fn from(files: Vec<BackupFile>) -> Self {
-        Self { files, troubles: Vec::new() }
+        Self { files, errors: Vec::new() }
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Inventory {
     pub(super) files: Vec<BackupFile>,
     /// The size of the largest copy that the server would accept now. Older releases do not report
     /// it.
-    pub(super) room: Option<u64>,
+    pub(super) available_bytes: Option<u64>,
 }
 
 /// The copies that this server should fetch and delete.
@@ -50,7 +50,9 @@ pub(super) fn lone(all: &[Inventory]) -> impl Iterator<Item = (NodeId, &BackupFi
 /// Returns how many servers are ahead of `own` in the order for copying `file`, or `None` if `own`
 /// cannot copy it.
 fn position(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -> Option<usize> {
-    let able = all.iter().filter(|one| one.room.is_none_or(|room| file.bytes <= room));
+    let able = all.iter().filter(|one| {
+        one.available_bytes.is_none_or(|available_bytes| file.bytes <= available_bytes)
+    });
     let mut ring: Vec<NodeId> = able.map(|one| one.server).filter(|id| *id != holder).collect();
     ring.sort_by_key(|id| (*id < holder, *id));
     ring.iter().position(|id| *id == own)
@@ -58,13 +60,13 @@ fn position(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -
 
 /// Plans the copies of the server `own`.
 ///
-/// `all` holds the reachable servers, including `own`, and `room` is the value of `backup-copies`.
+/// `all` holds the reachable servers, including `own`, and `quota_bytes` is the value of `backup-copies`.
 /// `missed` returns how many servers have had their chance to copy a backup since it was first seen
 /// without a copy.
 pub(super) fn plan(
     own: NodeId,
     all: &[Inventory],
-    room: u64,
+    quota_bytes: u64,
     missed: impl Fn(&str) -> usize,
 ) -> Plan<'_> {
     let of = |here: bool| all.iter().filter(move |one| (one.server == own) == here);
@@ -78,7 +80,7 @@ pub(super) fn plan(
     });
     let mut copies: Vec<_> = kept.map(|file| (own, file)).chain(wanted).collect();
     copies.sort_by_key(|(_, file)| std::cmp::Reverse(retention::order(file)));
-    let (mut plan, mut left, mut count) = (Plan::default(), room, 0);
+    let (mut plan, mut left, mut count) = (Plan::default(), quota_bytes, 0);
     for (holder, file) in copies {
         let fits = file.bytes <= left && count < COPIES_MAX;
         if fits {
@@ -113,12 +115,12 @@ mod tests {
             }
         };
         let files = files.split_whitespace().map(file).collect();
-        Inventory { server: NodeId::new(server), files, room: Some(100) }
+        Inventory { server: NodeId::new(server), files, available_bytes: Some(100) }
     }
 
     /// Formats a server's plan, with `+` for a fetch and `-` for a deletion.
-    fn steps(own: u64, all: &[Inventory], room: u64, missed: usize) -> String {
-        let plan = plan(NodeId::new(own), all, room, |_| missed);
+    fn steps(own: u64, all: &[Inventory], quota_bytes: u64, missed: usize) -> String {
+        let plan = plan(NodeId::new(own), all, quota_bytes, |_| missed);
         let fetch = plan.fetch.iter().map(|(_, file)| format!("+{}", file.name));
         fetch.chain(plan.delete.iter().map(|file| format!("-{}", file.name))).collect()
     }
@@ -134,7 +136,7 @@ mod tests {
     fn server_without_space_is_skipped_immediately_and_an_idle_one_after_a_delay() {
         let mut all = [inventory(1, ""), inventory(2, "10"), inventory(3, "")];
         assert_eq!([0, 1].map(|missed| steps(1, &all, 100, missed)), ["", "+10"]);
-        all[2].room = Some(5);
+        all[2].available_bytes = Some(5);
         assert_eq!([1, 3].map(|own| steps(own, &all, 100, 0)), ["+10", ""]);
     }
 

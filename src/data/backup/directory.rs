@@ -12,7 +12,7 @@ use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::Config;
 
 use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
-use super::ledger::Ledger;
+use super::ledger::CopyList;
 use super::write::FREE_BYTES_MIN;
 use super::{name, retention};
 use crate::etcd_file::label::{self, BackupLabel};
@@ -67,14 +67,14 @@ impl Directory {
     }
 
     /// Returns the size of the largest backup that may be written here now.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn available_bytes(&self) -> u64 {
         let free = |path| blocking(|| self.env.disk.free_bytes(path));
         let free = free(&self.path)
             .or_else(|error| if self.is_private() { free(&self.db_dir) } else { Err(error) });
         free.unwrap_or(0).saturating_sub(FREE_BYTES_MIN)
     }
 
-    pub(super) fn place(&self) -> BackupLocation {
+    pub(super) fn location(&self) -> BackupLocation {
         BackupLocation {
             url: format!("file://{}", self.path.join("").display()),
             holder: self.server.clone(),
@@ -107,12 +107,12 @@ impl Directory {
     /// Lists the backups, including those of K3s and of other clusters, oldest first.
     pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
         blocking(|| {
-            let (place, entries) = (self.place(), self.entries()?);
-            let ledger = Ledger::load(&self.env, &self.db_dir);
-            self.catalog.keep(&place, &entries);
+            let (location, entries) = (self.location(), self.entries()?);
+            let copy_list = CopyList::load(&self.env, &self.db_dir);
+            self.catalog.keep(&location, &entries);
             let describe = |entry: &Entry| {
-                let file = self.catalog.describe(&place, entry, || self.label(&entry.name))?;
-                Some(BackupFile { copy: ledger.has(entry), ..file })
+                let file = self.catalog.describe(&location, entry, || self.label(&entry.name))?;
+                Some(BackupFile { copy: copy_list.has(entry), ..file })
             };
             let mut files: Vec<BackupFile> = entries.iter().filter_map(describe).collect();
             files.sort_by(|a, b| retention::order(a).cmp(&retention::order(b)));
@@ -139,7 +139,7 @@ impl Directory {
 
     /// Records that this server wrote the file as a copy of another server's backup.
     pub(super) async fn note_copy(&self, name: &str) -> io::Result<()> {
-        Ledger::add(&self.env, &self.db_dir, name, &self.entries()?).await
+        CopyList::add(&self.env, &self.db_dir, name, &self.entries()?).await
     }
 
     /// Deletes backups that [`Self::list`] returned.
@@ -165,7 +165,7 @@ impl Directory {
             listed.iter().find(|file| file.name == *name).cloned().or_else(|| {
                 let entry = Entry { name: name.clone(), bytes: 0, changed: UNIX_EPOCH };
                 let is_there = self.env.disk.exists(&self.path.join(name)).unwrap_or(false);
-                (name::is_plain(name) && is_there).then(|| self.place().file(&entry))
+                (name::is_plain(name) && is_there).then(|| self.location().file(&entry))
             })
         };
         let files: Vec<BackupFile> = names.iter().filter_map(found).collect();

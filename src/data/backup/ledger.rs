@@ -25,14 +25,14 @@ pub(super) const COPIES_MAX: usize = 200;
 
 /// The list of files that this server wrote as copies.
 #[derive(Debug, Default)]
-pub(super) struct Ledger(String);
+pub(super) struct CopyList(String);
 
 fn line(entry: &Entry) -> String {
     let written = entry.changed.duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("{} {}", written.as_nanos(), entry.name)
 }
 
-impl Ledger {
+impl CopyList {
     pub(super) fn load(env: &Env, db_dir: &Path) -> Self {
         let bytes = small_file::read(&*env.disk, &db_dir.join(FILE)).ok().flatten();
         Self(bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default())

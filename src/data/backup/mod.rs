@@ -45,4 +45,4 @@ pub use upload::{fetch, run as run_upload};
 
 /// The time after which a backup iteration counts as stuck. Even a large backup on a slow card or
 /// link takes less.
-const ROUND_MAX: std::time::Duration = std::time::Duration::from_hours(2);
+const ITERATION_MAX: std::time::Duration = std::time::Duration::from_hours(2);

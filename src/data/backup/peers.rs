@@ -32,18 +32,18 @@ pub(super) fn request(operation: Operation) -> BackupsRequest {
 pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
     let status = service.node().status();
     let names: Vec<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
-    let ask = async |member: &Member| {
+    let query = async |member: &Member| {
         let channel = service.connection().to(&member.client_urls).open().await.ok()?;
         let reply = AdminClient::new(channel).backups(request(Operation::List(Nothing {}))).await;
         let BackupsReply { files, room, .. } = reply.ok()?.into_inner();
         let files = files.into_iter().filter_map(|file| validate(file, &names)).collect();
-        Some(Inventory { server: member.id, files, room })
+        Some(Inventory { server: member.id, files, available_bytes: room })
     };
     let others = status.members.iter().filter(|member| member.id != status.node);
-    let answers = others.map(|member| tokio::time::timeout(LIST_TIMEOUT, ask(member)));
-    let all: Vec<Inventory> = join_all(answers).await.into_iter().flatten().flatten().collect();
+    let responses = others.map(|member| tokio::time::timeout(LIST_TIMEOUT, query(member)));
+    let all: Vec<Inventory> = join_all(responses).await.into_iter().flatten().flatten().collect();
     for file in all.iter().flat_map(|one| &one.files).filter(|file| file.ours()) {
-        service.catalog().saw(file.serial);
+        service.catalog().record_serial(file.serial);
     }
     all
 }
@@ -74,13 +74,13 @@ pub(super) fn fallbacks(service: &BackupService) -> Vec<Member> {
 }
 
 /// Asks the other servers in turn to create a backup, after this server failed with `reason`.
-pub(super) async fn pass_on(
+pub(super) async fn delegate_backup(
     service: &BackupService,
     save: BackupsRequest,
     reason: &io::Error,
 ) -> io::Result<BackupsReply> {
     let save = BackupsRequest { passed_on: true, ..save };
-    let ask = async |member: &Member| {
+    let query = async |member: &Member| {
         let connection = service.connection().to(&member.client_urls);
         let channel =
             connection.open_for(SAVE_TIMEOUT).await.map_err(|_| "the server is not responding")?;
@@ -89,7 +89,7 @@ pub(super) async fn pass_on(
     };
     let mut reasons = vec![reason.to_string()];
     for member in fallbacks(service) {
-        match ask(&member).await {
+        match query(&member).await {
             Ok(reply) => {
                 if let Some(file) = reply.files.first() {
                     tracing::info!("{} created the backup instead: {}", member.name, file.name);

@@ -40,8 +40,8 @@ fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text)
 }
 
-fn series(asked: &str) -> String {
-    if asked.is_empty() { name::ON_DEMAND } else { asked }.to_owned()
+fn series(requested: &str) -> String {
+    if requested.is_empty() { name::ON_DEMAND } else { requested }.to_owned()
 }
 
 async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Result<BackupsReply> {
@@ -57,7 +57,9 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
         return Err(invalid(unused));
     }
     let (here, there) = match &request.operation {
-        Some(Operation::Save(asked)) => return save(service, request, asked, directory).await,
+        Some(Operation::Save(requested)) => {
+            return save(service, request, requested, directory).await;
+        }
         Some(Operation::Read(read)) => {
             let piece = service.directory().read(&read.name, read.offset, READ_BYTES)?;
             return Ok(BackupsReply { piece: piece.into(), ..BackupsReply::default() });
@@ -69,12 +71,12 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
         }
         Some(Operation::Prune(PruneBackups { name, retention })) => {
             let series = series(name);
-            let asked = retention.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
-            let here = prune(&directory, &series, asked.unwrap_or(service.options().retention));
+            let requested = retention.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+            let here = prune(&directory, &series, requested.unwrap_or(service.options().retention));
             // `--s3-retention` takes precedence, because it is the more specific flag.
             let own = request.s3_flags.iter().find(|flag| *flag == "etcd-s3-retention");
             let own = own.and_then(|flag| request.s3.get(flag)?.parse().ok());
-            (here, Task::Prune { series, retention: own.or(asked) })
+            (here, Task::Prune { series, retention: own.or(requested) })
         }
         None => {
             let text = "this release does not support the requested backup operation";
@@ -85,8 +87,7 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
         return Ok(reply(service, here?));
     }
     // Continue with S3 even if the directory cannot be read.
-    let here =
-        here.unwrap_or_else(|error| Done { files: vec![], troubles: vec![error.to_string()] });
+    let here = here.unwrap_or_else(|error| Done { files: vec![], errors: vec![error.to_string()] });
     Ok(reply(service, with_s3(service, here, there, &s3).await))
 }
 
@@ -100,31 +101,31 @@ fn prune(directory: &Directory, series: &str, count: usize) -> io::Result<Done> 
 async fn save(
     service: &BackupService,
     request: &BackupsRequest,
-    asked: &SaveBackup,
+    requested: &SaveBackup,
     directory: Directory,
 ) -> io::Result<BackupsReply> {
     if request.passed_on {
         // A follower that has fallen behind would save an old state under a new name.
         let deadline = service.node().env().clock.now() + CATCH_UP;
         let _caught_up = service.node().read_barrier(deadline).await.map_err(io::Error::other)?;
-        service.catalog().saw(asked.after_serial);
+        service.catalog().record_serial(requested.after_serial);
     }
-    let may_pass = !request.passed_on && request.dir.is_empty();
-    let may_pass = may_pass && !peers::fallbacks(service).is_empty();
+    let can_delegate = !request.passed_on && request.dir.is_empty();
+    let can_delegate = can_delegate && !peers::fallbacks(service).is_empty();
     let job = Job {
         directory: directory.clone(),
-        named: Named::Series(series(&asked.name)),
-        compress: asked.compress.unwrap_or(service.options().compress),
-        has_fallback: may_pass || request.passed_on,
+        named: Named::Series(series(&requested.name)),
+        compress: requested.compress.unwrap_or(service.options().compress),
+        has_fallback: can_delegate || request.passed_on,
     };
     let file = match service.make(job).await {
         Ok(file) => file,
-        Err(error) if may_pass && error.kind() == io::ErrorKind::StorageFull => {
-            return peers::pass_on(service, request.clone(), &error).await;
+        Err(error) if can_delegate && error.kind() == io::ErrorKind::StorageFull => {
+            return peers::delegate_backup(service, request.clone(), &error).await;
         }
         Err(error) => {
             use io::ErrorKind::{InvalidInput, ResourceBusy};
-            if may_pass && ![InvalidInput, ResourceBusy].contains(&error.kind()) {
+            if can_delegate && ![InvalidInput, ResourceBusy].contains(&error.kind()) {
                 service.failed(&directory, &error);
             }
             return Err(error);
@@ -133,24 +134,24 @@ async fn save(
     let task = Task::Put(directory.path().join(&file.name));
     let mut done = Done::from(vec![file]);
     // A scheduled backup is uploaded by the upload task, which retries until it succeeds.
-    if !asked.scheduled {
+    if !requested.scheduled {
         done = with_s3(service, done, task, &S3Texts::given(&request.s3)).await;
     }
     Ok(reply(service, done))
 }
 
-async fn with_s3(service: &BackupService, mut done: Done, task: Task, asked: &S3Texts) -> Done {
-    match upload::carry_out(service, task, asked).await {
+async fn with_s3(service: &BackupService, mut done: Done, task: Task, requested: &S3Texts) -> Done {
+    match upload::carry_out(service, task, requested).await {
         Ok(there) => {
             done.files.extend(there.files);
-            done.troubles.extend(there.troubles);
+            done.errors.extend(there.errors);
         }
-        Err(error) => done.troubles.push(format!("S3: {error}")),
+        Err(error) => done.errors.push(format!("S3: {error}")),
     }
     done
 }
 
-fn reply(service: &BackupService, Done { files, troubles }: Done) -> BackupsReply {
-    let (trouble, room) = (troubles.join("\n"), Some(service.space_for_a_copy()));
+fn reply(service: &BackupService, Done { files, errors }: Done) -> BackupsReply {
+    let (trouble, room) = (errors.join("\n"), Some(service.space_for_a_copy()));
     BackupsReply { files, trouble, room, ..BackupsReply::default() }
 }

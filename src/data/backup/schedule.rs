@@ -37,7 +37,7 @@ const WARN_EVERY: Duration = Duration::from_hours(24);
 /// next one tries.
 const COMPARISONS_PER_SERVER: u32 = 2;
 
-const NO_ROOM: &str =
+const NO_SPACE: &str =
     "newer copies need the space allowed by `backup-copies`, and another server has the original";
 
 /// Returns the interval at which the servers' backup lists are compared.
@@ -69,7 +69,7 @@ pub async fn run(service: BackupService) {
     scheduler.list_all().await;
     task_health::rest(&*clock, settle).await;
     loop {
-        task_health::allow(super::ROUND_MAX);
+        task_health::allow(super::ITERATION_MAX);
         scheduler.check().await;
         task_health::rest(&*clock, CHECK_INTERVAL.min(settle)).await;
     }
@@ -144,7 +144,7 @@ impl Scheduler {
                 let after_serial = self.newest.as_ref().map_or(0, |file| file.serial);
                 let save = SaveBackup { name, compress: None, scheduled: true, after_serial };
                 let request = peers::request(Operation::Save(save));
-                let passed = peers::pass_on(service, request, &error);
+                let passed = peers::delegate_backup(service, request, &error);
                 service.source().unless_stopping(passed).await.map(drop)
             }
             made => made.map(drop),
@@ -168,13 +168,14 @@ impl Scheduler {
             Vec::new()
         });
         let mut all = peers::inventories(&service).await;
-        let (server, room) = (service.node().status().node, Some(service.space_for_a_copy()));
-        all.push(Inventory { server, files: own, room });
+        let (server, available_bytes) =
+            (service.node().status().node, Some(service.space_for_a_copy()));
+        all.push(Inventory { server, files: own, available_bytes });
 
         let series = &service.options().name;
         let newest = retention::newest(files(&all).filter(|file| file.series == *series));
         if newest.map(retention::order) > self.newest.as_ref().map(retention::order) {
-            service.trouble(Step::Make, None);
+            service.record_failure(Step::Make, None);
             self.warned.clear();
         }
         self.newest = newest.cloned();
@@ -210,9 +211,10 @@ impl Scheduler {
             let waited = self.lone.get(name).map_or(0, |since| (now - *since).as_secs());
             usize::try_from(waited / period).unwrap_or(usize::MAX)
         };
-        let (own, room) = (service.node().status().node, service.options().copies_room);
-        let plan = copies::plan(own, all, room, missed);
-        service.directory().delete(plan.delete.into_iter(), NO_ROOM).warn();
+        let (own, quota_bytes) =
+            (service.node().status().node, service.options().copies_quota_bytes);
+        let plan = copies::plan(own, all, quota_bytes, missed);
+        service.directory().delete(plan.delete.into_iter(), NO_SPACE).warn();
         for (holder, file) in plan.fetch {
             let BackupFile { name, server, .. } = file;
             match peers::fetch(&service, holder, file).await {

@@ -37,7 +37,7 @@ struct Inner {
     connection: ClientTarget,
     /// A lock that allows only one backup at a time.
     busy: Arc<tokio::sync::Mutex<()>>,
-    troubles: Mutex<BTreeMap<Step, String>>,
+    errors: Mutex<BTreeMap<Step, String>>,
 }
 
 /// A stage of the backup process whose failure is tracked separately.
@@ -79,7 +79,7 @@ impl BackupService {
             options: config.backups.clone(),
             connection: ClientTarget::of(config),
             busy: Arc::default(),
-            troubles: Mutex::default(),
+            errors: Mutex::default(),
         }))
     }
 
@@ -120,7 +120,7 @@ impl BackupService {
     pub(super) fn space_for_a_copy(&self) -> u64 {
         let options = self.options();
         if options.schedule.is_some() {
-            self.directory().room().min(options.copies_room)
+            self.directory().available_bytes().min(options.copies_quota_bytes)
         } else {
             0
         }
@@ -206,8 +206,8 @@ impl BackupService {
         let target = write::Target { path: &path, is_private: directory.is_private() };
         let written = write::write(self.node(), backup, target, job.compress.then_some(&stamp));
         let bytes = written.await.map_err(|error| directory.error(&name, &error))?;
-        catalog.saw(serial);
-        let file = directory.place().file(&Entry { name, bytes, changed: made });
+        catalog.record_serial(serial);
+        let file = directory.location().file(&Entry { name, bytes, changed: made });
         Ok(BackupFile { ours: Some(true), serial, ..file })
     }
 
@@ -233,7 +233,7 @@ impl BackupService {
             servers: vec![file.server.clone()],
         };
         backups::note(|seen| seen.newest = Some(newest));
-        self.trouble(Step::Make, None);
+        self.record_failure(Step::Make, None);
     }
 
     /// Logs and records that no server could create the backup.
@@ -244,21 +244,21 @@ impl BackupService {
             { fields::REASON } = %error,
             "the backup failed: {error}"
         );
-        self.trouble(Step::Make, Some(error.to_string()));
+        self.record_failure(Step::Make, Some(error.to_string()));
     }
 
     /// Records a failure of `step` for the status and metrics, or clears it if `text` is `None`.
-    pub(super) fn trouble(&self, step: Step, text: Option<String>) {
-        let mut troubles = self.0.troubles.lock().unwrap_or_else(PoisonError::into_inner);
-        let (failed, had_some) = (u64::from(text.is_some()), !troubles.is_empty());
+    pub(super) fn record_failure(&self, step: Step, text: Option<String>) {
+        let mut errors = self.0.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let (failed, had_some) = (u64::from(text.is_some()), !errors.is_empty());
         match text {
-            Some(text) => troubles.insert(step, text),
-            None => troubles.remove(&step),
+            Some(text) => errors.insert(step, text),
+            None => errors.remove(&step),
         };
-        if had_some && troubles.is_empty() {
+        if had_some && errors.is_empty() {
             trouble::end(EventId::BackupFailed);
         }
-        let all = troubles.values().cloned().reduce(|all, next| format!("{all}; {next}"));
+        let all = errors.values().cloned().reduce(|all, next| format!("{all}; {next}"));
         backups::note(|seen| (seen.failed, seen.trouble) = (seen.failed + failed, all));
     }
 }

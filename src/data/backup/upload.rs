@@ -20,7 +20,7 @@ use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
 
 use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
-use super::s3::{Bucket, BucketError, apart};
+use super::s3::{Bucket, BucketError, run_on_thread};
 use super::schedule::{CHECK_INTERVAL, compare_every};
 use super::service::{BackupService, Step};
 use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
@@ -59,7 +59,7 @@ pub async fn run(service: BackupService) {
     let (mut uploaded, mut logged) = (None, None);
     loop {
         task_health::rest(&*clock, check_interval).await;
-        task_health::allow(super::ROUND_MAX);
+        task_health::allow(super::ITERATION_MAX);
         // Ignore errors: the scheduler already warns about a directory that cannot be listed.
         let files = service.directory().list().unwrap_or_default();
         let is_own = |file: &&BackupFile| {
@@ -73,7 +73,7 @@ pub async fn run(service: BackupService) {
         };
         let Err(error) = result else {
             (uploaded, logged) = (newest.map(|file| file.name.clone()), None);
-            service.trouble(Step::Upload, None);
+            service.record_failure(Step::Upload, None);
             continue;
         };
         let text = format!("the newest backup could not be uploaded to S3: {error}");
@@ -81,7 +81,7 @@ pub async fn run(service: BackupService) {
             announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
         }
         logged = Some(text);
-        service.trouble(Step::Upload, logged.clone());
+        service.record_failure(Step::Upload, logged.clone());
         task_health::rest(&*clock, compare_every(&service)).await;
     }
 }
@@ -130,9 +130,9 @@ async fn upload_scheduled(service: &BackupService, file: BackupFile) -> Result<(
 pub(super) async fn carry_out(
     service: &BackupService,
     task: Task,
-    asked: &S3Texts,
+    requested: &S3Texts,
 ) -> Result<Done, BucketError> {
-    let done = in_folder(service, asked, move |folder| match task {
+    let done = in_folder(service, requested, move |folder| match task {
         Task::Put(path) => {
             let entries = match folder.entries() {
                 // The access key may have write permission only.
@@ -143,7 +143,7 @@ pub(super) async fn carry_out(
         }
         Task::List => {
             let entries = folder.entries()?;
-            Ok(entries.iter().map(|entry| folder.place.file(entry)).collect::<Vec<_>>().into())
+            Ok(entries.iter().map(|entry| folder.location.file(entry)).collect::<Vec<_>>().into())
         }
         Task::Delete { names, reason } => {
             let entries = folder.entries()?;
@@ -158,14 +158,14 @@ pub(super) async fn carry_out(
     Ok(done.await?.unwrap_or_default())
 }
 
-/// Runs `work` on the configured S3 folder, with the command's settings in `asked` taking
+/// Runs `work` on the configured S3 folder, with the command's settings in `requested` taking
 /// precedence. Returns `None` if S3 is not enabled.
 async fn in_folder<T: Send + 'static>(
     service: &BackupService,
-    asked: &S3Texts,
+    requested: &S3Texts,
     work: impl FnOnce(&Folder) -> Result<T, BucketError> + Send + 'static,
 ) -> Result<Option<T>, BucketError> {
-    let mut texts = service.options().s3.under(asked);
+    let mut texts = service.options().s3.under(requested);
     if !texts.is_on() {
         return Ok(None);
     }
@@ -176,10 +176,10 @@ async fn in_folder<T: Send + 'static>(
         texts = texts.under(&S3Texts::new(found));
     }
     let (s3, node, catalog) = (texts.read()?, service.node().clone(), service.catalog().clone());
-    let done = apart(move || {
+    let done = run_on_thread(move || {
         let bucket = Bucket::open(&s3)?;
-        let place = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
-        work(&Folder { bucket, place, catalog, node, retention: s3.retention })
+        let location = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
+        work(&Folder { bucket, location, catalog, node, retention: s3.retention })
     });
     done.await.map(Some)
 }
@@ -187,7 +187,7 @@ async fn in_folder<T: Send + 'static>(
 /// The backups in one folder of a bucket. All methods block.
 struct Folder {
     bucket: Bucket,
-    place: BackupLocation,
+    location: BackupLocation,
     catalog: Arc<Catalog>,
     node: Node,
     /// The value of `etcd-s3-retention`.
@@ -197,7 +197,7 @@ struct Folder {
 impl Folder {
     fn entries(&self) -> Result<Vec<Entry>, BucketError> {
         let entries = self.bucket.list()?;
-        self.catalog.keep(&self.place, &entries);
+        self.catalog.keep(&self.location, &entries);
         Ok(entries)
     }
 
@@ -218,10 +218,10 @@ impl Folder {
                 Ok(Box::new(download?))
             };
             let read = || label::read(entry.bytes, &open);
-            let file = self.catalog.describe(&self.place, entry, read);
+            let file = self.catalog.describe(&self.location, entry, read);
             transient_error
                 .take()
-                .map_or_else(|| Ok(file.unwrap_or_else(|| self.place.file(entry))), Err)
+                .map_or_else(|| Ok(file.unwrap_or_else(|| self.location.file(entry))), Err)
         };
         entries.map(describe).collect()
     }
@@ -262,7 +262,7 @@ impl Folder {
         let bytes = file.len()?;
         self.bucket
             .put(&name, bytes, &mut |at, out| read_yielding_to_wal(&self.node, &*file, at, out))?;
-        Ok(self.place.file(&Entry { name, bytes, changed: env.clock.wall() }))
+        Ok(self.location.file(&Entry { name, bytes, changed: env.clock.wall() }))
     }
 }
 
@@ -298,7 +298,7 @@ pub async fn fetch(
     let (path, unfinished) = (into.join(name), into.join(format!("{name}{}", name::UNFINISHED)));
     let (disk, name, out) = (Arc::clone(&env.disk), name.to_owned(), unfinished.clone());
     let fetched = async {
-        let file = apart(move || download(&Bucket::open(&s3)?, &name, &*disk, &out));
+        let file = run_on_thread(move || download(&Bucket::open(&s3)?, &name, &*disk, &out));
         let Some(file) = file.await? else { return Ok(None) };
         file.sync().await?;
         env.disk.rename(&unfinished, &path)?;

@@ -20,7 +20,7 @@ use k3s_server_settings::config::{Config, StartMode};
 pub const EMPTY: &str = "cluster-init-empty";
 
 /// Returns the error for an existing K3s datastore whose import was not requested.
-pub(super) fn not_asked(found: &SourceDatastore) -> ImportRefusal {
+pub(super) fn not_requested(found: &SourceDatastore) -> ImportRefusal {
     ImportRefusal {
         why: format!(
             "K3s has an existing {} in {}, and a new cluster would start without that data",
@@ -42,7 +42,7 @@ pub fn may_bootstrap(config: &Config, env: &Env, dir: &Path) -> Result<(), Impor
         return Ok(());
     }
     let recorded = stage::load(env, dir).map_err(refusal_of)?;
-    decide(recorded, || find::look(&config.data_dir), &config.data_dir)
+    decide(recorded, || find::search(&config.data_dir), &config.data_dir)
 }
 
 /// Describes the data that the unit's first start will use, given that it imports before it
@@ -65,7 +65,7 @@ pub fn describe_first_start(
         // The next import either resumes from this stage or starts over.
         Ok(Some(ImportStage::Refused(_) | ImportStage::Copied(..)) | None) | Err(_) => {}
     }
-    match find::look(&config.data_dir) {
+    match find::search(&config.data_dir) {
         Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Found => {
             Ok(Some(format!(
                 "the first start will import K3s' {} from {}",
@@ -73,7 +73,7 @@ pub fn describe_first_start(
                 found.path.display()
             )))
         }
-        Ok(ImportCandidates::Datastore(found)) => Err(not_asked(&found)),
+        Ok(ImportCandidates::Datastore(found)) => Err(not_requested(&found)),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
         found => decide(None, || found, &config.data_dir).map(|()| None),
     }
@@ -91,13 +91,13 @@ fn refusal_of(error: ImportError) -> ImportRefusal {
     ImportRefusal {
         why: error.to_string(),
         fix: error.remedy().to_owned(),
-        again: error.may_pass(),
+        again: error.is_transient(),
     }
 }
 
 fn decide(
     recorded: Option<ImportStage>,
-    look: impl FnOnce() -> io::Result<ImportCandidates>,
+    search: impl FnOnce() -> io::Result<ImportCandidates>,
     data_dir: &Path,
 ) -> Result<(), ImportRefusal> {
     let manual_fix = || {
@@ -122,11 +122,11 @@ fn decide(
         }
         None => {}
     }
-    match look() {
+    match search() {
         Ok(ImportCandidates::Nothing) => Ok(()),
         Ok(ImportCandidates::Refused(refusal)) => Err(refusal),
         Ok(ImportCandidates::Datastore(found)) => {
-            Err(ImportRefusal { fix: manual_fix(), ..not_asked(&found) })
+            Err(ImportRefusal { fix: manual_fix(), ..not_requested(&found) })
         }
         Ok(ImportCandidates::EtcdMoved(path)) => Err(ImportRefusal {
             why: format!(
@@ -166,8 +166,8 @@ mod tests {
 
     #[test]
     fn bootstrap_is_refused_unless_an_existing_datastore_is_ruled_out() {
-        let decide = |recorded, look: fn() -> io::Result<ImportCandidates>| {
-            decide(recorded, look, Path::new("/k3s"))
+        let decide = |recorded, search: fn() -> io::Result<ImportCandidates>| {
+            decide(recorded, search, Path::new("/k3s"))
         };
         let refusal =
             || ImportRefusal { why: "why".to_owned(), fix: "fix".to_owned(), again: true };

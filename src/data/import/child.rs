@@ -32,7 +32,7 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
             // The parent reports copy progress itself. Ignore write errors: if the parent is gone,
             // the next request fails.
             if !matches!(progress, ImportProgress::Copying { .. }) {
-                protocol::say(&mut io::stdout(), &text).ok();
+                protocol::send_progress(&mut io::stdout(), &text).ok();
             }
             last_report = Some(now);
         }
@@ -40,16 +40,16 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
     let mut importer =
         Importer { env: &env, dir, drain: DrainOn::Thread, quota, progress: &mut progress };
     let mut requests = io::stdout();
-    let mut root_side = RootSide { words: &mut words, asks: &mut requests };
-    let answer = match block_on(importer.take(&mut root_side))? {
+    let mut root_side = RootSide { words: &mut words, request_pipe: &mut requests };
+    let response = match block_on(importer.take(&mut root_side))? {
         Ok(taken) => ChildResult::Done(taken),
         Err(error) => ChildResult::Failed(ImportRefusal {
             why: error.to_string(),
             fix: error.remedy().to_owned(),
-            again: error.may_pass(),
+            again: error.is_transient(),
         }),
     };
-    let mut last = serde_json::to_vec(&answer).map_err(io::Error::from)?;
+    let mut last = serde_json::to_vec(&response).map_err(io::Error::from)?;
     last.push(b'\n');
     Ok(io::stdout().write_all(&last)?)
 }

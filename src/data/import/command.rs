@@ -108,7 +108,7 @@ fn wanted(config: &Config, source: Option<&Path>) -> Result<ImportCandidates, Im
         Some(path) => {
             ImportCandidates::Datastore(find::chosen(path, &ImportPaths::of(&config.data_dir))?)
         }
-        None => find::look(&config.data_dir)?,
+        None => find::search(&config.data_dir)?,
     })
 }
 
@@ -122,7 +122,7 @@ fn measure(
         let LockedSource { offer, mut files, lock } =
             source_locks::hold(datastore, &config.node_name, !runs)?;
         let begin = clock.now();
-        let taken = run_child(config, &ReplyHeader::Look(offer.clone()), &mut files);
+        let taken = run_child(config, &ReplyHeader::DryRun(offer.clone()), &mut files);
         let took = clock.now() - begin;
         drop(lock);
         // SQLite writes to its main file only occasionally. If that file did not change, the copy

@@ -100,7 +100,7 @@ impl ImportPaths {
     }
 
     /// Renames the etcd directory so that K3s no longer uses it, and returns the new path.
-    pub(super) fn move_etcd_away(&self, env: &Env) -> io::Result<PathBuf> {
+    pub(super) fn rename_etcd_directory(&self, env: &Env) -> io::Result<PathBuf> {
         for path in self.moved_etcd_paths() {
             if !fs::exists(&path)? {
                 env.disk.rename(&self.etcd(), &path)?;
@@ -157,7 +157,7 @@ impl ImportPaths {
 
     /// Searches this directory for a datastore. An error usually means that this user lacks
     /// permission.
-    pub fn look(&self) -> io::Result<ImportCandidates> {
+    pub fn search(&self) -> io::Result<ImportCandidates> {
         if let Some(refusal) = self.dangling_link() {
             return Ok(ImportCandidates::Refused(refusal));
         }
@@ -194,7 +194,7 @@ impl ImportPaths {
                 self.dqlite().display()
             ));
         }
-        let stray = with_end(&self.sqlite(), "-wal");
+        let stray = with_suffix(&self.sqlite(), "-wal");
         if self.sqlite().is_symlink()
             && fs::symlink_metadata(&stray).is_ok_and(|log| log.is_file() && 0 < log.len())
         {
@@ -255,11 +255,11 @@ impl ImportPaths {
 }
 
 /// Searches for a K3s datastore in `data_dir`, and in the other directories that K3s may use.
-pub fn look(data_dir: &Path) -> io::Result<ImportCandidates> {
+pub fn search(data_dir: &Path) -> io::Result<ImportCandidates> {
     let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTLESS_DATA_DIR)];
     let places = k3s::K3sPaths::default();
     let effective = Effective::read(&places);
-    let found = look_among(data_dir, others.into_iter().chain(effective.data_dir()))?;
+    let found = search_directories(data_dir, others.into_iter().chain(effective.data_dir()))?;
     // Only root can read K3s' files, so for other users the result would always be uncertain.
     let is_open = found == ImportCandidates::Nothing && nix::unistd::geteuid().is_root();
     let Some(reason) = unseen(&effective, &places, data_dir).filter(|_| is_open) else {
@@ -294,13 +294,13 @@ fn unseen(effective: &Effective, places: &k3s::K3sPaths, data_dir: &Path) -> Opt
     Some(format!("it has run before, but its data directory {} does not exist", missing.display()))
 }
 
-fn look_among(
+fn search_directories(
     data_dir: &Path,
     others: impl Iterator<Item = PathBuf>,
 ) -> io::Result<ImportCandidates> {
-    let mut found = ImportPaths::of(data_dir).look()?;
+    let mut found = ImportPaths::of(data_dir).search()?;
     for other in others.filter(|other| other != data_dir) {
-        let Ok(ImportCandidates::Datastore(elsewhere)) = ImportPaths::of(&other).look() else {
+        let Ok(ImportCandidates::Datastore(elsewhere)) = ImportPaths::of(&other).search() else {
             continue;
         };
         match &mut found {
@@ -332,7 +332,7 @@ fn look_among(
 }
 
 /// Appends a suffix to a path, as SQLite does for the files next to its database.
-pub(super) fn with_end(path: &Path, end: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, end: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(end);
     name.into()
@@ -403,7 +403,7 @@ mod tests {
     }
 
     fn kind(files: &[&str]) -> Option<(DatastoreKind, usize)> {
-        match ImportPaths::of(host(files).path()).look().unwrap() {
+        match ImportPaths::of(host(files).path()).search().unwrap() {
             ImportCandidates::Datastore(found) => Some((found.kind, found.warnings.len())),
             ImportCandidates::Nothing
             | ImportCandidates::EtcdMoved(_)
@@ -416,7 +416,7 @@ mod tests {
     #[test]
     fn finds_the_datastore_that_k3s_would_use() {
         assert_eq!(
-            ImportPaths::of(Path::new("/nowhere")).look().unwrap(),
+            ImportPaths::of(Path::new("/nowhere")).search().unwrap(),
             ImportCandidates::Nothing
         );
         assert_eq!(kind(&["state.db"]), Some((DatastoreKind::Sqlite, 0)));
@@ -442,7 +442,7 @@ mod tests {
     #[test]
     fn dqlite_is_rejected_with_migration_instructions() {
         let dir = host(&["state.db", "state.dqlite/snapshot"]);
-        let found = ImportPaths::of(dir.path()).look().unwrap();
+        let found = ImportPaths::of(dir.path()).search().unwrap();
         refuses(
             dir.path(),
             found,
@@ -490,7 +490,8 @@ mod tests {
     #[test]
     fn datastore_in_another_directory_is_reported() {
         let dir = host(&["state.db"]);
-        let found = look_among(Path::new("/nowhere"), [dir.path().to_owned()].into_iter()).unwrap();
+        let found =
+            search_directories(Path::new("/nowhere"), [dir.path().to_owned()].into_iter()).unwrap();
         refuses(
             dir.path(),
             found,

@@ -171,7 +171,7 @@ pub enum ImportError {
     Identity(#[from] IdentityError),
     /// The old data cannot be quarantined.
     #[error(transparent)]
-    Aside(#[from] AdoptError),
+    Quarantine(#[from] AdoptError),
     /// The backup's CA cannot be stored.
     #[error(transparent)]
     Authority(#[from] PkiError),
@@ -195,7 +195,7 @@ pub enum ImportError {
         "{} has {} MiB free, but the copy and the new state need {} MiB",
         path.display(), free >> 20, needed >> 20
     )]
-    Room {
+    InsufficientSpace {
         /// The data directory.
         path: PathBuf,
         /// The maximum number of bytes needed.
@@ -243,7 +243,7 @@ impl ImportError {
             | Self::Store(_)
             | Self::Log(_)
             | Self::Identity(_)
-            | Self::Aside(_)
+            | Self::Quarantine(_)
             | Self::Authority(_)
             | Self::Token(_) => {
                 "K3s' data was not changed; check that the card is neither full nor read-only, \
@@ -260,7 +260,7 @@ impl ImportError {
                 "nothing was changed, and K3s can still use its datastore; try again, and \
                  report a bug if the error repeats"
             }
-            Self::Room { .. } => {
+            Self::InsufficientSpace { .. } => {
                 "free up space, or set `db-dir` to a directory on a larger card; nothing was \
                  changed"
             }
@@ -275,7 +275,7 @@ impl ImportError {
     }
 
     /// Returns whether the error may be transient, so that a retry may help.
-    pub const fn may_pass(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         matches!(
             self,
             Self::Io { .. } | Self::Running { .. } | Self::Pipe(_) | Self::Store(_) | Self::Log(_)

@@ -25,7 +25,7 @@ use super::ImportProgress;
 /// The prefix of a request for a file.
 const SEND: &str = "send ";
 /// The prefix of a progress report.
-const SAY: &str = "say ";
+const PROGRESS_PREFIX: &str = "say ";
 /// The number of bytes sent between two progress reports.
 const PART_BYTES: u64 = 1 << 20;
 
@@ -117,12 +117,13 @@ pub enum ReplyHeader {
     /// Import this datastore, which the operator has just named.
     Named(Offer),
     /// Perform a dry run with this datastore.
-    Look(Offer),
+    #[serde(rename = "look")]
+    DryRun(Offer),
 }
 
 /// Runs the root side of the protocol: sends the header, and then serves file requests. Returns the
 /// first line that is neither a request nor a progress report.
-pub(super) fn give(
+pub(super) fn serve_files(
     word: &ReplyHeader,
     files: &mut [impl Read],
     to: &mut dyn Write,
@@ -133,7 +134,7 @@ pub(super) fn give(
     first.push(b'\n');
     unless_gone(to.write_all(&first).and_then(|()| to.flush()))?;
     let offered: &[Offered] = match word {
-        ReplyHeader::Import(offer) | ReplyHeader::Named(offer) | ReplyHeader::Look(offer) => {
+        ReplyHeader::Import(offer) | ReplyHeader::Named(offer) | ReplyHeader::DryRun(offer) => {
             &offer.files
         }
         ReplyHeader::Nothing | ReplyHeader::Refused(_) | ReplyHeader::EtcdMoved => &[],
@@ -142,7 +143,7 @@ pub(super) fn give(
     loop {
         line.clear();
         from.read_line(&mut line)?;
-        if let Some(text) = line.strip_prefix(SAY) {
+        if let Some(text) = line.strip_prefix(PROGRESS_PREFIX) {
             report(text.trim_end());
             continue;
         }
@@ -179,8 +180,8 @@ fn send(
 }
 
 /// Sends a progress report.
-pub(super) fn say(to: &mut dyn Write, text: &str) -> io::Result<()> {
-    writeln!(to, "{SAY}{text}")
+pub(super) fn send_progress(to: &mut dyn Write, text: &str) -> io::Result<()> {
+    writeln!(to, "{PROGRESS_PREFIX}{text}")
 }
 
 /// Ignores a broken pipe. A child that stopped reading has written its error, which is read next.
@@ -197,7 +198,7 @@ pub struct RootSide<'a> {
     /// The pipe from the root process.
     pub words: &'a mut dyn BufRead,
     /// The pipe to the root process.
-    pub asks: &'a mut dyn Write,
+    pub request_pipe: &'a mut dyn Write,
 }
 
 impl RootSide<'_> {
@@ -209,9 +210,9 @@ impl RootSide<'_> {
     }
 
     /// Requests file `number`, and returns a reader for its content.
-    pub(super) fn ask(&mut self, number: usize, bytes: u64) -> io::Result<impl Read> {
-        writeln!(self.asks, "{SEND}{number}")?;
-        self.asks.flush()?;
+    pub(super) fn request_file(&mut self, number: usize, bytes: u64) -> io::Result<impl Read> {
+        writeln!(self.request_pipe, "{SEND}{number}")?;
+        self.request_pipe.flush()?;
         Ok((&mut *self.words).take(bytes))
     }
 }

@@ -99,7 +99,7 @@ pub(super) fn import(
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
     let taken = run_child(config, &word(offer), &mut files)?;
     if matches!(taken, ImportOutcome::Ready(_)) && places.has_etcd()? {
-        places.move_etcd_away(&host::env())?;
+        places.rename_etcd_directory(&host::env())?;
     }
     drop((lock, beside));
     Ok(taken)
@@ -145,7 +145,13 @@ pub(super) fn run_child(
         Quota::Unlimited => None,
     };
     let given = writeln!(to, "{}", serde_json::Value::from(quota)).and_then(|()| {
-        protocol::give(word, files, &mut to, &mut BufReader::new(from), &mut progress_reporter())
+        protocol::serve_files(
+            word,
+            files,
+            &mut to,
+            &mut BufReader::new(from),
+            &mut progress_reporter(),
+        )
     });
     drop(to);
     let ended = child.wait()?;

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{FcntlArg, Flock, FlockArg, OFlag, fcntl};
 use nix::libc;
 
-use super::find::{SourceDatastore, with_end};
+use super::find::{SourceDatastore, with_suffix};
 use super::protocol::{DatastoreKind, ETCD_FILE, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
 
 /// The offset of SQLite's lock bytes.
@@ -132,7 +132,7 @@ fn sqlite_files(path: &Path, locked: bool) -> io::Result<Vec<(String, PathBuf)>>
     for (end, name) in
         [("-wal", SQLITE_LOG), ("-journal", "sqlite.db-journal")].into_iter().chain(index)
     {
-        let beside = with_end(path, end);
+        let beside = with_suffix(path, end);
         if fs::exists(&beside)? {
             files.push((name.to_owned(), beside));
         }
@@ -203,11 +203,11 @@ mod tests {
         };
         // In production, K3s is another process. This process loses its locks on a file whenever it
         // closes any descriptor of it.
-        let with_k3s = |look: &dyn Fn()| {
+        let with_k3s = |run_check: &dyn Fn()| {
             let k3s = connect();
             k3s.pragma_update(None, "journal_mode", "WAL").unwrap();
             k3s.execute_batch("CREATE TABLE IF NOT EXISTS kine (id INTEGER)").unwrap();
-            look();
+            run_check();
         };
         let found = SourceDatastore::new(DatastoreKind::Sqlite, path.clone());
         with_k3s(&|| assert!(is_open(&found).unwrap()));

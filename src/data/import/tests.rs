@@ -11,7 +11,7 @@ use expect_test::expect;
 use prost::Message;
 use rusqlite::Connection;
 
-use super::protocol::{DatastoreKind, Offer, Offered, ReplyHeader, RootSide, give};
+use super::protocol::{DatastoreKind, Offer, Offered, ReplyHeader, RootSide, serve_files};
 use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
 use crate::etcd_file::bolt::WriteError;
@@ -66,18 +66,24 @@ fn import_within(
     let word = ReplyHeader::Import(offer(kind, files));
     let mut contents: Vec<_> = files.iter().map(|(_, bytes)| Cursor::new(bytes.clone())).collect();
     let (words, mut to) = std::io::pipe().unwrap();
-    let (asked, mut asks) = std::io::pipe().unwrap();
+    let (request_reader, mut request_pipe) = std::io::pipe().unwrap();
     // Ignore the root side's error: a child that exits early returns its own.
     let root_side = std::thread::spawn(move || {
-        drop(give(&word, &mut contents, &mut to, &mut BufReader::new(asked), &mut |_| {}));
+        drop(serve_files(
+            &word,
+            &mut contents,
+            &mut to,
+            &mut BufReader::new(request_reader),
+            &mut |_| {},
+        ));
     });
     let mut words = BufReader::new(words);
     let taken = testkit::wait(async {
         let mut importer =
             Importer { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
-        importer.take(&mut RootSide { words: &mut words, asks: &mut asks }).await
+        importer.take(&mut RootSide { words: &mut words, request_pipe: &mut request_pipe }).await
     });
-    drop((words, asks));
+    drop((words, request_pipe));
     root_side.join().unwrap();
     taken
 }
@@ -437,7 +443,7 @@ fn import_interrupted_by_a_power_cut_at_any_step_is_completed_by_the_next_start(
     let mut cuts = 0;
     for nth in 1.. {
         let mut cut = false;
-        for fate in 0..3 {
+        for crash_seed in 0..3 {
             let disk = FaultDisk::with_dir(dir);
             let env = testkit::env(&disk, &ManualClock::new(), nth);
             disk.fail(Fault::power_loss(nth));
@@ -446,12 +452,12 @@ fn import_interrupted_by_a_power_cut_at_any_step_is_completed_by_the_next_start(
                 break;
             }
             cut = true;
-            match fate {
+            match crash_seed {
                 0 => disk.power_cut(|_| Fate::KEPT),
                 1 => disk.power_cut(|_| Fate::LOST),
                 _ => disk.power_cut(random(Random::new(nth))),
             }
-            let what = format!("power lost at step {nth}, fate {fate}");
+            let what = format!("power lost at step {nth}, seed {crash_seed}");
             start(&env).unwrap_or_else(|error| panic!("{what}: {error}"));
             check_node(&disk, &env, dir, &what);
         }

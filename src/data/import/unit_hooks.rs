@@ -20,7 +20,7 @@ use std::io::Write;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_no_new_privs;
 
-use super::bootstrap_guard::{EMPTY, not_asked};
+use super::bootstrap_guard::{EMPTY, not_requested};
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::protocol::{DatastoreKind, ImportRefusal, ReplyHeader};
 use super::report;
@@ -60,11 +60,11 @@ pub(super) fn before(
     places.forget_join(&host::env())?;
     // An import also counts as requested if the operator ran it manually without setting
     // `cluster-init`.
-    let is_asked = config.start == StartMode::Found
+    let is_requested = config.start == StartMode::Found
         || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
-    let word = match find::look(&config.data_dir)? {
+    let word = match find::search(&config.data_dir)? {
         _ if config.boolean(EMPTY) => ReplyHeader::Nothing,
-        ImportCandidates::Datastore(found) if is_asked => {
+        ImportCandidates::Datastore(found) if is_requested => {
             let imported = objection.map_or_else(
                 || import(config, &places, &found, ReplyHeader::Import),
                 |refusal| Err(ImportCommandError::Refused(refusal)),
@@ -75,7 +75,7 @@ pub(super) fn before(
                 Err(error) => return Err(error),
             }
         }
-        ImportCandidates::Datastore(found) => ReplyHeader::Refused(not_asked(&found)),
+        ImportCandidates::Datastore(found) => ReplyHeader::Refused(not_requested(&found)),
         ImportCandidates::Nothing => ReplyHeader::Nothing,
         ImportCandidates::EtcdMoved(_) => ReplyHeader::EtcdMoved,
         ImportCandidates::Refused(refusal) => ReplyHeader::Refused(refusal),
@@ -112,7 +112,7 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
             )?;
             return Ok(());
         }
-        let moved = places.move_etcd_away(&env)?;
+        let moved = places.rename_etcd_directory(&env)?;
         writeln!(
             out,
             "K3s will use the cluster's data; its previous data on this server was moved to {}",

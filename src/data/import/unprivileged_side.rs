@@ -15,7 +15,7 @@ use super::bootstrap_guard::give_back;
 use super::convert::{self, Summary, TargetNode};
 use super::etcd::{self, Etcd};
 use super::etcd_log::{self, LogFile};
-use super::find::with_end;
+use super::find::with_suffix;
 use super::kine::Kine;
 use super::protocol::{
     DatastoreKind, ETCD_FILE, ImportRefusal, Offer, Offered, ReplyHeader, RootSide, SQLITE_INDEX,
@@ -113,7 +113,7 @@ impl Importer<'_> {
             (ReplyHeader::Import(offer) | ReplyHeader::Named(offer), before) => {
                 self.import(root_side, offer, before).await
             }
-            (ReplyHeader::Look(offer), before) => self.dry_run(root_side, &offer, before).await,
+            (ReplyHeader::DryRun(offer), before) => self.dry_run(root_side, &offer, before).await,
             // A datastore that the operator named stays imported, whatever is in K3s' directory.
             (word, Some(ImportStage::Converted(converted)))
                 if converted.offer.chosen || word == ReplyHeader::EtcdMoved =>
@@ -232,7 +232,7 @@ impl Importer<'_> {
         let needed = required_space(offer);
         let free = self.env.disk.free_bytes(self.dir).map_err(ImportError::io(self.dir))?;
         if free < needed {
-            return Err(ImportError::Room { path: self.dir.to_owned(), needed, free });
+            return Err(ImportError::InsufficientSpace { path: self.dir.to_owned(), needed, free });
         }
         if offer.kind == DatastoreKind::Etcd {
             return self.copy_etcd(root_side, offer).await;
@@ -289,7 +289,7 @@ impl Importer<'_> {
     ) -> Result<(), ImportError> {
         let path = stage::copy_of(self.dir, &offered.name);
         let file = self.env.disk.open(&path, Open::Create).map_err(ImportError::io(&path))?;
-        let mut from = root_side.ask(number, offered.bytes).map_err(ImportError::Pipe)?;
+        let mut from = root_side.request_file(number, offered.bytes).map_err(ImportError::Pipe)?;
         let (mut chunk, mut offset) = (vec![0; CHUNK_BYTES], 0);
         file.set_len(offered.bytes).map_err(ImportError::io(&path))?;
         while offset < offered.bytes {
@@ -342,7 +342,7 @@ impl Importer<'_> {
                         .transpose()
                 };
                 let (log, index) = (copied(SQLITE_LOG)?, copied(SQLITE_INDEX)?);
-                let path = with_end(&offer.origin, "-wal");
+                let path = with_suffix(&offer.origin, "-wal");
                 let loss_warning = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
                 Box::new(Kine::open(
                     &stage::copy_of(self.dir, &main.name),

@@ -54,10 +54,10 @@ impl RelationQuery {
                 continue;
             }
             let was_here = self.is_here(address);
-            let answer = tokio::time::timeout(RESPONSE_TIMEOUT, dial.connect(address)).await;
-            let Ok(Ok(stranger)) = answer else { continue };
-            if let Some(Ok(shown)) = stranger.chain.first().map(pki::CertificateIdentity::of) {
-                let named = judge(self.own, shown.cluster, shown.node);
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, dial.connect(address)).await;
+            let Ok(Ok(unknown_peer)) = response else { continue };
+            if let Some(Ok(shown)) = unknown_peer.chain.first().map(pki::CertificateIdentity::of) {
+                let named = classify(self.own, shown.cluster, shown.node);
                 let is_itself =
                     named == ServerRelation::Copy && (was_here || self.is_here(address));
                 return Some(if is_itself { ServerRelation::SameCluster } else { named });
@@ -81,7 +81,7 @@ impl RelationQuery {
     }
 }
 
-fn judge(own: pki::CertificateOwner, cluster: ClusterId, node: NodeId) -> ServerRelation {
+fn classify(own: pki::CertificateOwner, cluster: ClusterId, node: NodeId) -> ServerRelation {
     if cluster != own.cluster {
         ServerRelation::OtherCluster(cluster)
     } else if node == own.node {
@@ -98,9 +98,9 @@ mod tests {
     #[test]
     fn certificate_tells_what_the_named_server_is() {
         let own = pki::CertificateOwner { cluster: ClusterId::new(1), node: NodeId::new(7) };
-        let judged = |cluster, node| judge(own, ClusterId::new(cluster), NodeId::new(node));
-        assert_eq!(judged(1, 8), ServerRelation::SameCluster);
-        assert_eq!(judged(1, 7), ServerRelation::Copy);
-        assert_eq!(judged(2, 7), ServerRelation::OtherCluster(ClusterId::new(2)));
+        let relation = |cluster, node| classify(own, ClusterId::new(cluster), NodeId::new(node));
+        assert_eq!(relation(1, 8), ServerRelation::SameCluster);
+        assert_eq!(relation(1, 7), ServerRelation::Copy);
+        assert_eq!(relation(2, 7), ServerRelation::OtherCluster(ClusterId::new(2)));
     }
 }

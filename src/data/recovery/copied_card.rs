@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::configured_server::{RelationQuery, ServerRelation};
-use super::instance_end::HealError;
+use super::instance_end::RecoveryError;
 use super::instance_end::{Next, stopped};
 use super::leave_cluster;
 use crate::data_dir::DataDir;
@@ -27,7 +27,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Advises replacing `cluster-init` with `server` once other voters exist. With a new card, this
 /// server would otherwise bootstrap a second cluster unless the others call it in time.
-pub async fn advise_founder(node: Node) {
+pub async fn advise_first_server(node: Node) {
     let mut status = node.watch_status();
     let has_others = |status: &Status| 1 < status.voters();
     let Ok(others) = status.wait_for(has_others).await.map(|status| status.clone()) else { return };
@@ -60,13 +60,13 @@ pub struct CopiedCardCheck {
 /// Runs the check, and ends the instance if the card is a copy. It also runs while the server waits
 /// for a quorum, because the other servers may be in a new cluster by now.
 pub async fn watch(
-    placed: Option<CopiedCardCheck>,
+    card_check: Option<CopiedCardCheck>,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, HealError> {
+) -> Result<Next, RecoveryError> {
     trouble::notice(None);
     let compared = async {
-        match placed {
-            Some(placed) => placed.compare().await,
+        match card_check {
+            Some(card_check) => card_check.compare().await,
             None => std::future::pending().await,
         }
     };
@@ -91,8 +91,8 @@ impl CopiedCardCheck {
         Some(Self { env, path, question, alone, has_token })
     }
 
-    async fn compare(&self) -> Result<Next, HealError> {
-        let (clock, mut pause, mut told) = (Arc::clone(&self.env.clock), BACKOFF_MIN, false);
+    async fn compare(&self) -> Result<Next, RecoveryError> {
+        let (clock, mut pause, mut has_warned) = (Arc::clone(&self.env.clock), BACKOFF_MIN, false);
         loop {
             match self.question.ask(&NetworkDialer).await {
                 Some(ServerRelation::Copy) if self.alone => return self.leave().await,
@@ -104,9 +104,9 @@ impl CopiedCardCheck {
                     self.warn(&format!("belongs to another cluster ({cluster})"));
                     return std::future::pending().await;
                 }
-                None if self.alone && !told => {
+                None if self.alone && !has_warned => {
                     self.warn("is not a member of it, and does not respond");
-                    told = true;
+                    has_warned = true;
                 }
                 None => {}
             }
@@ -133,20 +133,20 @@ impl CopiedCardCheck {
     }
 
     /// Requests that this copied card leaves its cluster and joins the configured server.
-    async fn leave(&self) -> Result<Next, HealError> {
+    async fn leave(&self) -> Result<Next, RecoveryError> {
         let server = &self.question.server;
         let text = format!(
             "{server} responds with this server's id, so this card is a copy of that \
                  server's card"
         );
         if !self.has_token {
-            return Err(HealError::Duplicate(text));
+            return Err(RecoveryError::Duplicate(text));
         }
         announce!(
             EventId::SetAside,
             "{text}. This server quarantines its data and joins as a new member"
         );
-        leave_cluster::ask(&self.env, &self.path).await?;
-        Ok(Next::BeginAnew)
+        leave_cluster::request(&self.env, &self.path).await?;
+        Ok(Next::RestartWithNewId)
     }
 }

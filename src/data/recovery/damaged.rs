@@ -9,8 +9,8 @@ use std::path::Path;
 use futures_util::FutureExt as _;
 use nix::errno::Errno;
 
-use super::instance_end::HealError;
 use super::instance_end::Next;
+use super::instance_end::RecoveryError;
 use super::quarantine;
 use crate::data_dir::DataDirError;
 use k3s_server_base::announce;
@@ -26,12 +26,12 @@ use k3s_server_store::mvcc::{self, DrainOn, FailureKind, Store, StoreError};
 use k3s_server_store::wal;
 
 /// Begins a resync if the error is caused by damage and there are other voters.
-pub async fn refill(
+pub async fn resync(
     env: &Env,
     path: &Path,
     identity: Identity,
     error: DataDirError,
-) -> Result<Next, HealError> {
+) -> Result<Next, RecoveryError> {
     let known = if is_damage(&error) { members(env, path).await } else { None };
     let votes_elsewhere = |known: &StoredMembership| {
         start_check::members(known).iter().any(|one| one.id != identity.node && !one.learner)
@@ -39,12 +39,12 @@ pub async fn refill(
     let Some(membership) = known.filter(votes_elsewhere) else { return Err(error.into()) };
     announce!(EventId::Quarantined, "{error}; this server resyncs from the other servers");
     quarantine::begin(env, path, identity, &membership).await?;
-    Ok(Next::BeginAnew)
+    Ok(Next::RestartWithNewId)
 }
 
-/// Like [`refill`], for damage that a read found later in the start. `error` is the resulting
+/// Like [`resync`], for damage that a read found later in the start. `error` is the resulting
 /// failure.
-pub async fn refill_after<E: From<HealError>>(
+pub async fn resync_after_error<E: From<RecoveryError>>(
     env: &Env,
     path: &Path,
     identity: Identity,
@@ -57,7 +57,7 @@ pub async fn refill_after<E: From<HealError>>(
     };
     // The store is opened again to read the members.
     drop(store.close().await);
-    Ok(refill(env, path, identity, StoreError::from(failure).into()).await?)
+    Ok(resync(env, path, identity, StoreError::from(failure).into()).await?)
 }
 
 /// Returns whether the error means that data is lost, not just temporarily inaccessible.

@@ -29,13 +29,13 @@ pub const CALL_EVERY: Duration = Duration::from_secs(3);
 
 /// Waits for a call. Returns `None` if none arrives, in which case the server bootstraps.
 pub async fn listen(book: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMember> {
-    let mut former = book.former();
+    let mut existing = book.former();
     let called = async {
-        let found = former.wait_for(Option::is_some).await.ok()?;
+        let found = existing.wait_for(Option::is_some).await.ok()?;
         found.clone()
     };
     tokio::select! {
-        former = called => former,
+        existing = called => existing,
         () = clock.sleep(Timings::of_process().pause(LISTEN)) => None,
     }
 }
@@ -44,7 +44,7 @@ pub async fn listen(book: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMem
 pub async fn call(
     env: &Env,
     dial: &Arc<dyn Dial>,
-    seeker: &DiscoveryRequest,
+    discovery: &DiscoveryRequest,
     password: &Password,
     lost: &Member,
 ) {
@@ -55,7 +55,7 @@ pub async fn call(
             server,
             token: Token { authority: None, password: password.clone() },
             is_own: Box::new(|_| false),
-            seeker: Some(seeker.clone()),
+            seeker: Some(discovery.clone()),
         };
         if let Err(error) = enrolment.attempt().await {
             tracing::debug!(%error, "called a lost member");

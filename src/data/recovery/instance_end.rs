@@ -18,7 +18,7 @@ pub enum Next {
     /// The process has completed its task and exits. The text has the operator's next steps.
     Done(String),
     /// Another instance starts under a new node id.
-    BeginAnew,
+    RestartWithNewId,
     /// Another instance starts without a backoff, because an operator's order has ended this one.
     Restart,
     /// Another instance starts, and joins the server's previous cluster as a new member.
@@ -29,7 +29,7 @@ pub enum Next {
 
 /// The reason why no further instance can start.
 #[derive(Debug, Error)]
-pub enum HealError {
+pub enum RecoveryError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -47,7 +47,7 @@ pub enum HealError {
     Failed(String),
 }
 
-impl From<IdentityError> for HealError {
+impl From<IdentityError> for RecoveryError {
     fn from(error: IdentityError) -> Self {
         Self::DataDir(error.into())
     }

@@ -37,7 +37,7 @@ pub enum JoinCommandError {
     Identity(#[from] IdentityError),
     /// The request could not be written.
     #[error(transparent)]
-    Ask(#[from] AdoptError),
+    WriteRequest(#[from] AdoptError),
     /// The output cannot be written.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -59,7 +59,7 @@ impl JoinCommandError {
             Self::Plan(_) => "correct the listed lines",
             Self::Nothing(_) => "start k3s-server, which then joins the configured server",
             Self::NotConfirmed => "answer with y, or add `--yes`",
-            Self::Identity(_) | Self::Ask(_) | Self::Io(_) => {
+            Self::Identity(_) | Self::WriteRequest(_) | Self::Io(_) => {
                 "run this as root; if it fails again, check the data directory"
             }
         };
@@ -82,7 +82,7 @@ pub fn run(
         return Err(JoinCommandError::NoServer);
     };
     let dir: &Path = &config.db_dir;
-    let Some(former) = Identity::load(env, dir)? else {
+    let Some(previous) = Identity::load(env, dir)? else {
         return Err(JoinCommandError::Nothing(dir.display().to_string()));
     };
     if let Some(why) = refusal() {
@@ -92,13 +92,13 @@ pub fn run(
         "WARNING: This server leaves the cluster {} and replaces its data with the data of \
          {server}.\nThe old data is quarantined in {}. To undo this, run `k3s-server \
          restore NAME` with a name from `k3s-server quarantine list`.\nContinue?",
-        former.cluster,
+        previous.cluster,
         dir.display()
     );
     if !yes && !confirm(&question) {
         return Err(JoinCommandError::NotConfirmed);
     }
-    client::block_on(leave_cluster::ask(env, dir))??;
+    client::block_on(leave_cluster::request(env, dir))??;
     writeln!(out, "the next start joins {server}: systemctl restart k3s-server")?;
     Ok(())
 }
@@ -139,9 +139,9 @@ mod tests {
         let nowhere = config("cluster-init: true\n", dir);
         assert!(matches!(run(&nowhere, true, true), Err(JoinCommandError::NoServer)));
         assert!(matches!(run(&joining, false, false), Err(JoinCommandError::NotConfirmed)));
-        assert!(!leave_cluster::is_asked(&env, dir).unwrap());
-        let said = String::from_utf8(run(&joining, false, true).unwrap()).unwrap();
-        assert!(said.contains("systemctl restart k3s-server"), "{said}");
-        assert!(leave_cluster::is_asked(&env, dir).unwrap());
+        assert!(!leave_cluster::is_requested(&env, dir).unwrap());
+        let output = String::from_utf8(run(&joining, false, true).unwrap()).unwrap();
+        assert!(output.contains("systemctl restart k3s-server"), "{output}");
+        assert!(leave_cluster::is_requested(&env, dir).unwrap());
     }
 }

@@ -69,16 +69,16 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> AdoptError {
 }
 
 /// Requests that the next start leaves the cluster.
-pub async fn ask(env: &Env, dir: &Path) -> Result<(), AdoptError> {
+pub async fn request(env: &Env, dir: &Path) -> Result<(), AdoptError> {
     let path = dir.join(REQUEST);
-    if is_asked(env, dir)? {
+    if is_requested(env, dir)? {
         return Ok(());
     }
     small_file::replace(env, &path, b"").await.map_err(failed(&path))
 }
 
 /// Returns whether leaving has been requested.
-pub fn is_asked(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
+pub fn is_requested(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
     let path = dir.join(REQUEST);
     env.disk.exists(&path).map_err(failed(&path))
 }
@@ -96,10 +96,10 @@ pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBu
     let begun = small_file::read(disk, &request).map_err(failed(&request))?.unwrap_or_default();
     let name = if begun.is_empty() {
         // Data with an unreadable identity can still be quarantined.
-        let former = Identity::load(env, dir).ok().flatten();
-        let name = former.map_or_else(
+        let previous = Identity::load(env, dir).ok().flatten();
+        let name = previous.map_or_else(
             || format!("{FORMER}unknown"),
-            |former| format!("{FORMER}{}-{}", former.node, former.epoch),
+            |previous| format!("{FORMER}{}-{}", previous.node, previous.epoch),
         );
         let name = unused(env, dir, &name)?;
         small_file::replace(env, &request, name.as_bytes()).await.map_err(failed(&request))?;
@@ -178,7 +178,7 @@ mod tests {
         let (cluster, node) = (ClusterId::new(1), NodeId::new(0xa));
         let identity = Identity { cluster, node, epoch: 7, phase: MembershipPhase::Member };
         testkit::wait(identity.store(&env, dir)).unwrap();
-        testkit::wait(ask(&env, dir)).unwrap();
+        testkit::wait(request(&env, dir)).unwrap();
         (disk, env)
     }
 
@@ -232,7 +232,7 @@ mod tests {
                     1 => disk.power_cut(|_| Fate::LOST),
                     _ => disk.power_cut(random(Random::new(seed * 1_000 + nth))),
                 }
-                if is_asked(&env, dir).unwrap() {
+                if is_requested(&env, dir).unwrap() {
                     testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
                 }
                 check(&disk);

@@ -50,7 +50,7 @@ pub async fn begin(
 }
 
 /// Like [`begin`], for a learner that was given up.
-pub async fn begin_given_up(
+pub async fn begin_for_abandoned_learner(
     env: &Env,
     dir: &Path,
     identity: Identity,
@@ -195,7 +195,7 @@ mod tests {
         (disk, env, identity)
     }
 
-    fn told() -> StoredMembership {
+    fn contacts_fixture() -> StoredMembership {
         StoredMembership { log_id: Some(LogId::default()), ..StoredMembership::default() }
     }
 
@@ -232,7 +232,7 @@ mod tests {
     fn only_the_files_of_the_old_id_are_quarantined() {
         let (disk, env, identity) = world(1);
         let dir = Path::new(DIR);
-        let next = testkit::wait(begin(&env, dir, identity, &told())).unwrap();
+        let next = testkit::wait(begin(&env, dir, identity, &contacts_fixture())).unwrap();
         let (next, quarantine_dir) = testkit::wait(finish(&env, dir, next)).unwrap();
         assert_eq!(quarantine_dir, Some(dir.join(format!("quarantine-a-{}", next.node))));
         check_moved(&disk, next);
@@ -244,7 +244,7 @@ mod tests {
     fn server_without_a_membership_still_finds_the_others() {
         let (disk, env, identity) = world(1);
         let dir = Path::new(DIR);
-        testkit::wait(adopt::store_contacts(&env, dir, &told())).unwrap();
+        testkit::wait(adopt::store_contacts(&env, dir, &contacts_fixture())).unwrap();
         let contacts = || disk.content(&dir.join("contacts")).unwrap();
         let before = contacts();
         testkit::wait(begin(&env, dir, identity, &StoredMembership::default())).unwrap();
@@ -255,7 +255,7 @@ mod tests {
     fn only_the_latest_data_of_a_given_up_learner_is_kept() {
         let (disk, env, identity) = world(2);
         let (dir, none) = (Path::new(DIR), StoredMembership::default());
-        let first = testkit::wait(begin_given_up(&env, dir, identity, &none)).unwrap();
+        let first = testkit::wait(begin_for_abandoned_learner(&env, dir, identity, &none)).unwrap();
         let (first, quarantine_dir) = testkit::wait(finish(&env, dir, first)).unwrap();
         assert_eq!(quarantine_dir, Some(dir.join("given-up")));
         assert_eq!(first.phase, MembershipPhase::Joining { replaces: Some(identity.node) });
@@ -264,7 +264,7 @@ mod tests {
             let file = env.disk.open(&dir.join(name), Open::Create).unwrap();
             file.write_at(b"newer", 0).unwrap();
         }
-        let second = testkit::wait(begin_given_up(&env, dir, first, &none)).unwrap();
+        let second = testkit::wait(begin_for_abandoned_learner(&env, dir, first, &none)).unwrap();
         testkit::wait(finish(&env, dir, second)).unwrap();
         let there = contents(&disk);
         assert_eq!(there[&dir.join("given-up/state.redb")], b"newer");
@@ -283,7 +283,7 @@ mod tests {
                 let (disk, env, identity) = world(seed);
                 disk.fail(Fault::power_loss(nth));
                 let result = testkit::wait(async {
-                    let next = begin(&env, dir, identity, &told()).await?;
+                    let next = begin(&env, dir, identity, &contacts_fixture()).await?;
                     finish(&env, dir, next).await
                 });
                 if result.is_ok() && !disk.has_failed() {
@@ -314,7 +314,7 @@ mod tests {
         let dir = Path::new(DIR);
         for round in ["first", "second"] {
             testkit::wait(small_file::replace(&env, &dir.join(STATE), round.as_bytes())).unwrap();
-            testkit::wait(begin(&env, dir, identity, &told())).unwrap();
+            testkit::wait(begin(&env, dir, identity, &contacts_fixture())).unwrap();
             start(&env);
         }
         let states = contents(&disk).into_iter().filter(|(path, _)| path.ends_with(STATE));

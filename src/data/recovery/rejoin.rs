@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 
-use super::instance_end::HealError;
 use super::instance_end::Next;
+use super::instance_end::RecoveryError;
 use super::quarantine;
 use crate::data_dir::DataDir;
 use k3s_server_base::env::Env;
@@ -38,43 +38,48 @@ impl Rejoin {
     }
 
     /// Writes the new id. The caller then ends the instance, and the next one quarantines the data.
-    pub async fn begin(&self) -> Result<Next, HealError> {
+    pub async fn begin(&self) -> Result<Next, RecoveryError> {
         self.write_once(false).await
     }
 
     /// Like [`Rejoin::begin`], for a node whose own membership is outdated. The node rejoins
     /// through `others`.
-    pub async fn begin_among(&self, others: StoredMembership) -> Result<Next, HealError> {
+    pub async fn begin_with_members(
+        &self,
+        others: StoredMembership,
+    ) -> Result<Next, RecoveryError> {
         let Self { env, path, identity, .. } = self;
         // A joining node that has received nothing leaves no quarantine directory.
         let is_empty = self.store.read().is_ok_and(|view| stored::end(&view, &self.wal).is_none());
         let write = async {
             if is_empty {
-                quarantine::begin_given_up(env, path, *identity, &others).await.map(drop)
+                quarantine::begin_for_abandoned_learner(env, path, *identity, &others)
+                    .await
+                    .map(drop)
             } else {
                 quarantine::begin(env, path, *identity, &others).await.map(drop)
             }
         };
         self.written.get_or_try_init(|| write).await?;
-        Ok(Next::BeginAnew)
+        Ok(Next::RestartWithNewId)
     }
 
     /// Handles this node's removal: rejoins if the reason allows it, and fails otherwise.
-    pub async fn retired(&self, reason: String) -> Result<Next, HealError> {
+    pub async fn retired(&self, reason: String) -> Result<Next, RecoveryError> {
         if !Leaving::may_join_again(&reason) {
-            return Err(HealError::Retired(reason));
+            return Err(RecoveryError::Retired(reason));
         }
         self.write_once(reason == Leaving::GivenUp.words()).await
     }
 
     /// Writes the new id only once. The resync and the removal watch both learn of the same
     /// removal, and concurrent writes of the same files would fail.
-    async fn write_once(&self, given_up: bool) -> Result<Next, HealError> {
+    async fn write_once(&self, given_up: bool) -> Result<Next, RecoveryError> {
         self.written.get_or_try_init(|| self.write(given_up)).await?;
-        Ok(Next::BeginAnew)
+        Ok(Next::RestartWithNewId)
     }
 
-    async fn write(&self, given_up: bool) -> Result<(), HealError> {
+    async fn write(&self, given_up: bool) -> Result<(), RecoveryError> {
         let Self { env, path, identity, .. } = self;
         let membership = match self.membership() {
             Some(membership) => membership,
@@ -82,7 +87,7 @@ impl Rejoin {
             None => join::contacts(env, path)?.unwrap_or_default(),
         };
         if given_up {
-            quarantine::begin_given_up(env, path, *identity, &membership).await?;
+            quarantine::begin_for_abandoned_learner(env, path, *identity, &membership).await?;
         } else {
             quarantine::begin(env, path, *identity, &membership).await?;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::instance_end::HealError;
+use super::instance_end::RecoveryError;
 use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
@@ -41,7 +41,7 @@ pub struct RemovalWatch {
 pub async fn leave_when_removed(
     member: RemovalWatch,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, HealError> {
+) -> Result<Next, RecoveryError> {
     tokio::select! {
         reason = member.removed() => {
             announce_retired(&reason);
@@ -57,9 +57,9 @@ impl RemovalWatch {
     /// and has to ask.
     async fn removed(&self) -> String {
         let node = &self.node;
-        let mut told = self.book.removed();
+        let mut removal_notices = self.book.removed();
         loop {
-            if let Some(reason) = told.borrow_and_update().clone() {
+            if let Some(reason) = removal_notices.borrow_and_update().clone() {
                 return reason;
             }
             let status = node.status();
@@ -77,7 +77,7 @@ impl RemovalWatch {
                 }
             }
             tokio::select! {
-                changed = told.changed() => if changed.is_err() { return pending().await },
+                changed = removal_notices.changed() => if changed.is_err() { return pending().await },
                 () = node.env().clock.sleep(Timings::of_process().pause(LEARNER_POLL_INTERVAL)) => {}
             }
         }

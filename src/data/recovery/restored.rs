@@ -16,12 +16,12 @@ use k3s_server_cluster::start_check::Restored;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 
-use super::instance_end::{HealError, Next};
+use super::instance_end::{Next, RecoveryError};
 use super::rejoin::Rejoin;
 use k3s_server_host::root_requests::RootRequest;
 
 /// Gives this node a new id, under which it joins the side that it was ordered to join.
-pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealError> {
+pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, RecoveryError> {
     let Restored { who, membership, resets } = restored;
     announce!(
         EventId::RestoreFollowed,
@@ -30,8 +30,8 @@ pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, HealErr
     );
     let (env, dir) = (&rejoin.env, &rejoin.path);
     let noted = known_resets::note_yield(env, dir).await;
-    noted.map_err(|error| HealError::Failed(format!("{}: {error}", dir.display())))?;
-    rejoin.begin_among(membership).await?;
+    noted.map_err(|error| RecoveryError::Failed(format!("{}: {error}", dir.display())))?;
+    rejoin.begin_with_members(membership).await?;
     // K3s must have stopped before this server responds with different data.
     notify_k3s(env, dir, &resets).await;
     Ok(Next::Restart)
@@ -48,12 +48,12 @@ pub async fn note(env: &Env, dir: &Path, store: &Store) {
 }
 
 async fn notify_k3s(env: &Env, dir: &Path, resets: &[Reset]) {
-    let mut told = known_resets::keep(env, dir, resets).await;
+    let mut notified = known_resets::keep(env, dir, resets).await;
     let has_yielded = env.disk.exists(&dir.join(known_resets::YIELDED)).unwrap_or(false);
     if has_yielded || resets.iter().any(|one| one.restored) {
-        told = told.and_then(|()| RootRequest::Handover.make());
+        notified = notified.and_then(|()| RootRequest::Handover.make());
     }
-    if let Err(error) = told {
+    if let Err(error) = notified {
         tracing::warn!(%error, "cannot record the restore for K3s; the next start retries");
     }
 }

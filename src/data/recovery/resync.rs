@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 
-use super::instance_end::HealError;
+use super::instance_end::RecoveryError;
 use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
 use super::removal;
@@ -67,7 +67,7 @@ struct Situation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     /// Resync, if the leader agrees.
-    Refill,
+    Resync,
     /// Retry later, for the given reason.
     Wait(String),
     /// Do not resync. The text has the reason and the fix.
@@ -101,11 +101,14 @@ fn decide(situation: &Situation) -> Decision {
             free >> 20
         ));
     }
-    Decision::Refill
+    Decision::Resync
 }
 
 /// Waits for damage and acts on it. Returns when the server stops or must start over.
-pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<Next, HealError> {
+pub async fn run(
+    mut resync: Resync,
+    stopping: watch::Receiver<bool>,
+) -> Result<Next, RecoveryError> {
     let (node, rejoin) = (resync.node.clone(), resync.rejoin.clone());
     tokio::select! {
         ended = resync.watch() => ended,
@@ -116,7 +119,7 @@ pub async fn run(mut resync: Resync, stopping: watch::Receiver<bool>) -> Result<
 
 /// Returns whether the peers can replace what the failure has lost, so that only [`run`] needs to
 /// act on it.
-pub fn is_made_good(node: &Node, failure: &BackendFailure) -> bool {
+pub fn is_recoverable_from_peers(node: &Node, failure: &BackendFailure) -> bool {
     let status = node.status();
     let others = status.members.iter().filter(|one| !one.learner && one.id != status.node);
     failure.fault() == FailureKind::Damaged && 0 < others.count()
@@ -125,9 +128,9 @@ pub fn is_made_good(node: &Node, failure: &BackendFailure) -> bool {
 /// Waits until a read hits a damaged block, after which the node cannot continue. The node resyncs
 /// if the others have a quorum without it. Otherwise the process exits, and the next one votes
 /// until the block is read again.
-async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, HealError> {
+async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, RecoveryError> {
     let failure = node.store().failed().await;
-    if !is_made_good(node, &failure) {
+    if !is_recoverable_from_peers(node, &failure) {
         return std::future::pending().await;
     }
     announce!(
@@ -142,7 +145,7 @@ async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, HealEr
             removal::announce_retired(&reason);
             rejoin.retired(reason).await
         }
-        Err(error) => Err(HealError::Failed(format!("{failure}; {error}"))),
+        Err(error) => Err(RecoveryError::Failed(format!("{failure}; {error}"))),
     }
 }
 
@@ -151,16 +154,16 @@ fn record(path: &Path) -> PathBuf {
 }
 
 impl Resync {
-    async fn watch(&mut self) -> Result<Next, HealError> {
+    async fn watch(&mut self) -> Result<Next, RecoveryError> {
         loop {
             if self.damaged.wait_for(|damaged| 0 < *damaged).await.is_err() {
                 return std::future::pending().await;
             }
-            let mut said = None;
+            let mut last_logged = None;
             // Retry until a scrub finds no damage, or this server starts over.
             while 0 < *self.damaged.borrow_and_update() {
                 let (why, again) = match self.situation().map(|now| decide(&now)) {
-                    Ok(Decision::Refill) => match self.refill().await {
+                    Ok(Decision::Resync) => match self.resync().await {
                         Ok(ended) => return ended,
                         Err(why) => (why, true),
                     },
@@ -168,7 +171,7 @@ impl Resync {
                     Ok(Decision::Stay(why)) => (why, false),
                     Err(why) => (why, true),
                 };
-                if said.as_ref() != Some(&why) {
+                if last_logged.as_ref() != Some(&why) {
                     announce!(
                         EventId::StateDamaged,
                         { fields::CODE } = if again { "resync-postponed" } else { "resync-refused" },
@@ -176,7 +179,7 @@ impl Resync {
                         { fields::REASON } = %why,
                         "this server's card is damaged, but stays in use: {why}"
                     );
-                    said = Some(why);
+                    last_logged = Some(why);
                 }
                 tokio::select! {
                     changed = self.damaged.changed() => if changed.is_err() {
@@ -208,7 +211,7 @@ impl Resync {
 
     /// Asks the leader to remove this node, and begins to rejoin. The outer error is the reason for
     /// a refusal.
-    async fn refill(&self) -> Result<Result<Next, HealError>, String> {
+    async fn resync(&self) -> Result<Result<Next, RecoveryError>, String> {
         let env = &self.env;
         // Record the resync first, so that a crash cannot cause a second one.
         let now = env.clock.wall();
@@ -254,7 +257,7 @@ mod tests {
             ("full", Situation { free: 1 << 20, ..usual.clone() }, Some("needs 1024 MiB")),
         ] {
             match (decide(&situation), expected) {
-                (Decision::Refill, None) => {}
+                (Decision::Resync, None) => {}
                 (Decision::Wait(why) | Decision::Stay(why), Some(text)) => {
                     assert!(why.contains(text), "{what}: {why}");
                 }

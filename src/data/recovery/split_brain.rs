@@ -12,7 +12,7 @@ use k3s_server_raft::Node;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Logs a split brain whenever the set of servers on the other side changes.
-pub async fn tell(node: Node, records: Arc<PeerRecords>) {
+pub async fn log_changes(node: Node, records: Arc<PeerRecords>) {
     let (clock, mut logged) = (&node.env().clock, None);
     trouble::end(EventId::SplitCluster);
     loop {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
 use super::diverged_writes;
-use super::instance_end::HealError;
+use super::instance_end::RecoveryError;
 use super::instance_end::{Next, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
@@ -37,7 +37,7 @@ pub struct StaleImageCheck {
 pub async fn leave_when_outdated(
     stale_image_check: StaleImageCheck,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, HealError> {
+) -> Result<Next, RecoveryError> {
     let StaleImageCheck { node, inquirer, rejoin } = stale_image_check;
     let finding = tokio::select! {
         finding = inquirer.run(&node) => finding,
@@ -52,15 +52,15 @@ pub async fn leave_when_outdated(
                 "node {who} shows that this server's card is an old image: {what}. This server \
                  stops serving, quarantines its data, and resyncs"
             );
-            rejoin.begin_among(membership).await
+            rejoin.begin_with_members(membership).await
         }
     }
 }
 
 /// Compares each new quarantine directory with the cluster's data, and logs the writes that the
 /// cluster lacks.
-pub async fn tell_what_only_it_had(env: Env, path: PathBuf, store: Store) {
-    let told = async {
+pub async fn log_diverged_writes(env: Env, path: PathBuf, store: Store) {
+    let reported = async {
         for quarantine_dir in diverged_writes::not_compared(&env, &path)? {
             let (reading, from, store) = (env.clone(), quarantine_dir.clone(), store.clone());
             let compared = tokio::task::spawn_blocking(move || {
@@ -74,7 +74,7 @@ pub async fn tell_what_only_it_had(env: Env, path: PathBuf, store: Store) {
         }
         Ok::<_, diverged_writes::CompareError>(())
     };
-    if let Err(error) = told.await {
+    if let Err(error) = reported.await {
         tracing::warn!(
             %error,
             "cannot read the quarantined data to check whether it has writes that the cluster \

@@ -154,7 +154,7 @@ pub(super) struct Backup {
     /// The number of key changes, including history.
     changes: u64,
     /// Whether the backup's password is neither the given one nor this server's current one.
-    by_former_token: bool,
+    uses_previous_token: bool,
 }
 
 impl Backup {
@@ -170,8 +170,9 @@ impl Backup {
         let (changes, bootstrap) = scan(&mut database)?;
         let (passwords, current) = request.passwords(env, &config.db_dir);
         let secrets = secrets(&database, &bootstrap, &passwords, request.of_k3s.as_ref());
-        let mut backup = Self { path, database, secrets, bytes, changes, by_former_token: false };
-        backup.by_former_token = backup
+        let mut backup =
+            Self { path, database, secrets, bytes, changes, uses_previous_token: false };
+        backup.uses_previous_token = backup
             .password()
             .is_some_and(|found| !passwords[..current].iter().any(|one| one.equals(found)));
         Ok(backup)
@@ -212,7 +213,7 @@ impl Backup {
             (_, None) => {
                 "it needs the token from the time of the backup, which this server does not have"
             }
-            (_, Some(_)) if self.by_former_token => {
+            (_, Some(_)) if self.uses_previous_token => {
                 "it needs a previous token, which this server has kept but a new card would lack"
             }
             (_, Some(_)) => "this server's token decrypts it",

@@ -62,7 +62,7 @@ pub enum RestoreError {
     #[error(
         "{0} cannot join, because the other side has servers of the same names; nothing was changed"
     )]
-    Namesakes(String),
+    DuplicateNames(String),
     /// These servers have restarted, have a full card, or run a release without orders.
     #[error("{0} did not accept the order to resync")]
     OrderRefused(String),
@@ -147,7 +147,7 @@ impl RestoreError {
             | Self::NoSplit
             | Self::WhichSide(_)
             | Self::NoQuorum(_)
-            | Self::Namesakes(_) => return None,
+            | Self::DuplicateNames(_) => return None,
         };
         Some(remedy.to_owned())
     }
@@ -160,7 +160,7 @@ impl RestoreError {
             | Self::Flags(_)
             | Self::NoSpare(_)
             | Self::TrialOverData(_) => true,
-            Self::Import(error) => !error.may_pass(),
+            Self::Import(error) => !error.is_transient(),
             Self::Token(error) => matches!(error, ObtainError::Token { .. }),
             Self::DataDir(DataDirError::NotADirectory { .. } | DataDirError::Foreign { .. }) => {
                 true
@@ -174,7 +174,7 @@ impl RestoreError {
             | Self::NoSplit
             | Self::WhichSide(_)
             | Self::NoQuorum(_)
-            | Self::Namesakes(_)
+            | Self::DuplicateNames(_)
             | Self::OrderRefused(_) => false,
         }
     }

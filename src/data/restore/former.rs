@@ -43,7 +43,7 @@ impl ReplacedHistory {
         let tail = stored::tail(view, wal)?;
         let (state, members) = (wal.hard_state(), start_check::members(&tail.membership));
         let term = state.vote.map(|vote| vote.term).max(state.last.map(|last| last.term));
-        let mut former =
+        let mut history =
             Self { term: term.unwrap_or_default(), revision: view.revision(), ..Self::default() };
         let mut nodes = apply::nodes(view).map_err(|error| error.to_string())?;
         nodes.extend(tail.epochs.keys().map(|node| (*node, NodeRecord::default())));
@@ -51,11 +51,11 @@ impl ReplacedHistory {
             (node, NodeRecord { retired: true, retired_reason, ..NodeRecord::default() })
         }));
         if is_planted(Mutant::RestoreForgetsPast) {
-            former.add_own(&members, Vec::new(), Vec::new());
+            history.add_own(&members, Vec::new(), Vec::new());
         } else {
-            former.add_own(&members, tail.resets, nodes);
+            history.add_own(&members, tail.resets, nodes);
         }
-        Ok((former, members))
+        Ok((history, members))
     }
 
     /// Adds what this server's own files record.
@@ -190,17 +190,17 @@ mod tests {
     fn restored_data_remembers_the_nodes_and_resets_of_all_sources() {
         let server = member(1, "pi-1");
         let first = reset::on(&server, &[member(2, "pi-2")], Reset { id: 70, ..Reset::default() });
-        let mut former = ReplacedHistory::default();
+        let mut history = ReplacedHistory::default();
         let here = vec![retired(2, &reset::reason(&first)), retired(3, Leaving::Removed.words())];
-        former.add(&[server.clone(), member(5, "pi-4")], vec![first], here);
+        history.add(&[server.clone(), member(5, "pi-4")], vec![first], here);
         let in_backup = [member(9, "pi-1"), member(3, "pi-3"), member(4, "pi-4")];
-        former.add(&in_backup, Vec::new(), vec![(NodeId::new(6), NodeRecord::default())]);
+        history.add(&in_backup, Vec::new(), vec![(NodeId::new(6), NodeRecord::default())]);
 
-        let left: Vec<u64> = former.left(&server).iter().map(|one| one.id.get()).collect();
+        let left: Vec<u64> = history.left(&server).iter().map(|one| one.id.get()).collect();
         assert_eq!(left, [5, 2]);
-        let succession = former.succession(&server, Reset { id: 71, ..Reset::default() });
+        let succession = history.succession(&server, Reset { id: 71, ..Reset::default() });
         #[allow(clippy::wildcard_enum_match_arm, reason = "any other command fails the test")]
-        let said = succession.left.into_iter().map(|command| match command {
+        let descriptions = succession.left.into_iter().map(|command| match command {
             Command::Cluster(ClusterChange { change: Some(Change::Retire(one)) }) => {
                 let how = if Leaving::was_reset(&one.reason) { "left" } else { "removed" };
                 format!("{how} {}", one.node)
@@ -211,7 +211,7 @@ mod tests {
             other => panic!("{other:?}"),
         });
         assert_eq!(
-            said.collect::<Vec<_>>().join(", "),
+            descriptions.collect::<Vec<_>>().join(", "),
             "left 2, removed 3, left 4, left 5, left 6, left 9, reset 70, reset 71"
         );
     }

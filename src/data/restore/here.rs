@@ -23,7 +23,7 @@ use k3s_server_k3s::token::take;
 pub(super) struct LocalData {
     pub(super) identity: Option<Identity>,
     pub(super) members: Vec<Member>,
-    pub(super) former: ReplacedHistory,
+    pub(super) history: ReplacedHistory,
     pub(super) authority: Option<Credentials>,
     pub(super) password: Option<Password>,
 }
@@ -33,8 +33,8 @@ impl LocalData {
     pub(super) fn from_small_files(env: &Env, dir: &Path) -> Result<Self, RestoreError> {
         let Some(identity) = Identity::load(env, dir)? else { return Ok(Self::default()) };
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
-        let (members, mut former) = (start_check::members(&contacts), ReplacedHistory::default());
-        former.add_own(&members, known_resets::load(env, dir), Vec::new());
+        let (members, mut history) = (start_check::members(&contacts), ReplacedHistory::default());
+        history.add_own(&members, known_resets::load(env, dir), Vec::new());
         let authority = take::take(dir).ok().map(|taken| Credentials {
             cluster: identity.cluster.get(),
             authority_pem: taken.authority.into(),
@@ -43,7 +43,7 @@ impl LocalData {
         });
         let password = token::load(env, dir).ok().flatten().map(|token| token.password);
         let identity = Some(identity);
-        Ok(Self { identity, members, former, authority, password })
+        Ok(Self { identity, members, history, authority, password })
     }
 
     /// Also reads the log and the state. Does not count as a start, and releases the lock.
@@ -67,7 +67,7 @@ impl LocalData {
         let read = view.and_then(|view| ReplacedHistory::of_data(&view, &dir.wal).ok());
         // Nothing was written, so a failure to close loses nothing.
         let _closed = (dir.wal.close().await, dir.store.close().await);
-        let Some((former, members)) = read else { return Ok(here) };
-        Ok(Self { members, former, ..here })
+        let Some((history, members)) = read else { return Ok(here) };
+        Ok(Self { members, history, ..here })
     }
 }

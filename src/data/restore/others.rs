@@ -72,27 +72,27 @@ impl PeerClient {
         self.peers.learn(node, addresses.into_iter().map(Location::Address));
     }
 
-    /// Queries the members in `former` and those that their responses name, and adds the responses
-    /// to `former`.
-    pub(super) async fn ask(&self, former: &mut ReplacedHistory) -> Responses {
+    /// Queries the members in `history` and those that their responses name, and adds the responses
+    /// to `history`.
+    pub(super) async fn query(&self, history: &mut ReplacedHistory) -> Responses {
         let Self { finder, .. } = self;
-        let (mut asked, mut responses) = (vec![finder.node], Responses::new());
+        let (mut queried, mut responses) = (vec![finder.node], Responses::new());
         loop {
-            let mut next: Vec<Member> = former.members().cloned().collect();
+            let mut next: Vec<Member> = history.members().cloned().collect();
             // A board whose card was replaced responds at the old address under a new id.
             let strangers = finder.transport.strangers().into_iter();
             let strangers = strangers.filter(|id| next.iter().all(|member| member.id != *id));
             let strangers: Vec<_> =
                 strangers.map(|id| Member { id, ..Member::default() }).collect();
             next.extend(strangers);
-            next.retain(|member| !asked.contains(&member.id));
+            next.retain(|member| !queried.contains(&member.id));
             if next.is_empty() {
                 return responses;
             }
-            asked.extend(next.iter().map(|member| member.id));
+            queried.extend(next.iter().map(|member| member.id));
             for _ in 0..ATTEMPTS {
                 for (who, reply) in finder.answers(&next).await {
-                    former.add_answer(finder.node, who, &reply);
+                    history.add_answer(finder.node, who, &reply);
                     responses.insert(who, reply);
                 }
                 next.retain(|member| !responses.contains_key(&member.id));

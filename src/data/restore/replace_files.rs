@@ -74,7 +74,7 @@ pub async fn prepare(
 /// Runs steps 3 and 4. Returns the quarantine directory, if there was old data.
 pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
     if Identity::load(env, dir)?.is_some() {
-        leave_cluster::ask(env, dir).await?;
+        leave_cluster::request(env, dir).await?;
     }
     finish(env, dir).await
 }
@@ -88,7 +88,7 @@ pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportErro
         return Ok(None);
     }
     let mut quarantine_dir = None;
-    if leave_cluster::is_asked(env, dir)? {
+    if leave_cluster::is_requested(env, dir)? {
         quarantine_dir = Some(leave_cluster::leave(env, dir, Successor::Backup).await?);
     }
     stage::install(env, dir).await?;

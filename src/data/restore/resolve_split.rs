@@ -32,7 +32,7 @@ pub async fn resolve(
     choice: Choice<'_>,
     confirm: impl FnOnce(&str) -> bool,
 ) -> Result<Option<String>, RestoreError> {
-    let LocalData { identity, authority, mut former, .. } =
+    let LocalData { identity, authority, mut history, .. } =
         LocalData::from_small_files(env, &config.db_dir)?;
     let (own, authority) = identity.zip(authority).ok_or(RestoreError::NotRunning)?;
     with_scratch_dir(env, async |scratch| {
@@ -40,16 +40,16 @@ pub async fn resolve(
         // The contacts file of a newly restored server may lack that server's own addresses.
         others.add_addresses(own.node, config.peer_listen.addresses(&config.node_ips));
         let this = Member { id: own.node, name: config.node_name.clone(), ..Member::default() };
-        former.add_own(&[this], Vec::new(), Vec::new());
-        let responses = others.ask(&mut former).await;
+        history.add_own(&[this], Vec::new(), Vec::new());
+        let responses = others.query(&mut history).await;
         let reported = responses.into_values().flat_map(|reply| reply.other_sides);
         let reported = reported.flat_map(|side| side.servers).map(raft::member_from_wire);
-        former.add_own(&reported.collect::<Vec<_>>(), Vec::new(), Vec::new());
-        let responses = others.ask(&mut former).await;
+        history.add_own(&reported.collect::<Vec<_>>(), Vec::new(), Vec::new());
+        let responses = others.query(&mut history).await;
         // A copy of this card may respond under the same id.
         let local = responses.get(&own.node).filter(|reply| reply.epoch == own.epoch);
         let local = sides::id(local.ok_or(RestoreError::NotRunning)?);
-        let all = former.members().filter_map(|one| {
+        let all = history.members().filter_map(|one| {
             let reply = responses.get(&one.id)?.clone();
             let current = reply.self_.clone().filter(|current| !current.peer_urls.is_empty());
             Some((current.map_or_else(|| one.clone(), raft::member_from_wire), reply))
@@ -103,9 +103,13 @@ fn divide(
         return Err(RestoreError::NoQuorum(names(&members(&kept))));
     }
     // The cluster would not admit a second server under the name of a running one.
-    let namesakes = names(&members(&replaced));
+    let duplicates = names(&members(&replaced));
     replaced.retain(|(one, _)| kept.iter().all(|(member, _)| member.name != one.name));
-    if replaced.is_empty() { Err(RestoreError::Namesakes(namesakes)) } else { Ok((kept, replaced)) }
+    if replaced.is_empty() {
+        Err(RestoreError::DuplicateNames(duplicates))
+    } else {
+        Ok((kept, replaced))
+    }
 }
 
 #[cfg(test)]

@@ -83,15 +83,15 @@ pub async fn preview(
         check_space(env, &config.db_dir, &backup)?;
         let here = LocalData::from_small_files(env, &config.db_dir)?;
         let server = server(config, here.identity.map(|one| one.node).unwrap_or_default());
-        let (authority, mut former) = choose_authority(config, &here, &backup, &server, reach)?;
+        let (authority, mut history) = choose_authority(config, &here, &backup, &server, reach)?;
         let mut recipients = Vec::new();
         if let Some(authority) = &authority {
             // A random id, because this server is still running and is queried too.
             let others = PeerClient::new(env, scratch, identity::random_node(env), authority).await?;
-            let responses = others.ask(&mut former).await;
-            recipients = find_recipients(&former, &server, responses);
+            let responses = others.query(&mut history).await;
+            recipients = find_recipients(&history, &server, responses);
             // A server on another side may be the real cluster, and this one a spare board.
-            recipients.retain(|(one, _)| former.is_on_same_side(one.id));
+            recipients.retain(|(one, _)| history.is_on_same_side(one.id));
             others.reserve(&server.name, &recipients).await?;
         }
         let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
@@ -102,7 +102,7 @@ pub async fn preview(
         }
         text += &format!(
             "WARNING: This replaces the data on {replaced} with the backup, and restarts K3s there. Every write since the backup is lost.{}\n{}",
-            exceptions(&former.left(&server), &recipients, &backup),
+            exceptions(&history.left(&server), &recipients, &backup),
             super::UNDO
         );
         Ok((text, recipients.iter().map(|(_, reply)| reply.incarnation).collect()))
@@ -112,11 +112,11 @@ pub async fn preview(
 
 /// Returns the other servers that have responded and can take an order, sorted by id.
 fn find_recipients(
-    former: &ReplacedHistory,
+    history: &ReplacedHistory,
     server: &Member,
     mut all: Responses,
 ) -> Vec<Responder> {
-    let mut left = former.left(server);
+    let mut left = history.left(server);
     left.sort_by_key(|one| one.id);
     let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
     // Release 0.2.0 does not report `self_`, and takes no orders.
@@ -153,7 +153,7 @@ fn check_space(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreErro
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let free = env.disk.free_bytes(existing).map_err(RestoreError::io(dir))?;
     if free < needed {
-        return Err(ImportError::Room { path: dir.to_owned(), needed, free }.into());
+        return Err(ImportError::InsufficientSpace { path: dir.to_owned(), needed, free }.into());
     }
     Ok(())
 }
@@ -172,7 +172,7 @@ fn choose_authority(
         if here.identity.is_some() && !replaces_data {
             return Err(RestoreError::TrialOverData(server.name.clone()));
         }
-        return Ok((None, here.former.revision_only()));
+        return Ok((None, here.history.revision_only()));
     }
     let origin = backup.database.origin();
     let of_backup = match &backup.secrets {
@@ -183,18 +183,18 @@ fn choose_authority(
     // A damaged card may have lost the CA that the backup contains.
     let own = here.identity.map(|identity| identity.cluster);
     let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
-    let has_followers = reach == Reach::All && !here.former.left(server).is_empty();
-    let (authority, mut former) = match cluster::choose(own, id(&of_backup), has_followers) {
-        Cluster::Both => (of_backup, here.former.clone()),
-        Cluster::Own => (here.authority.clone(), here.former.clone()),
-        Cluster::OfBackup => (of_backup, here.former.revision_only()),
-        Cluster::New => (None, here.former.revision_only()),
+    let has_followers = reach == Reach::All && !here.history.left(server).is_empty();
+    let (authority, mut history) = match cluster::choose(own, id(&of_backup), has_followers) {
+        Cluster::Both => (of_backup, here.history.clone()),
+        Cluster::Own => (here.authority.clone(), here.history.clone()),
+        Cluster::OfBackup => (of_backup, here.history.revision_only()),
+        Cluster::New => (None, here.history.revision_only()),
     };
     if let Some(origin) = origin.filter(|origin| Some(origin.cluster) == id(&authority)) {
-        former.add_backup(backup.database.members(), &origin.records)?;
+        history.add_backup(backup.database.members(), &origin.records)?;
     }
-    former.own = here.identity.map(|identity| identity.node);
-    Ok((authority, former))
+    history.own = here.identity.map(|identity| identity.node);
+    Ok((authority, history))
 }
 
 fn check_spare(config: &Config, here: &LocalData, server: &Member) -> Result<(), RestoreError> {
@@ -212,7 +212,7 @@ fn check_spare(config: &Config, here: &LocalData, server: &Member) -> Result<(),
 
 /// Returns the command that deletes the shared records of the backup's cluster, such as its
 /// address.
-fn without_records() -> Command {
+fn delete_shared_records() -> Command {
     let (key, range_end) = ("/k3s-server/".into(), "/k3s-server0".into());
     Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
@@ -304,22 +304,23 @@ impl Restore<'_> {
         backup.check(config, reach != Reach::Alone || is_new)?;
         check_space(env, &config.db_dir, &backup)?;
         let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
-        let (authority, mut former) =
+        let (authority, mut history) =
             choose_authority(config, here, &backup, &server(config, node), reach)?;
         let authority = match authority {
             Some(authority) => authority,
             None => new_authority(env, &scratch).await?,
         };
         let others = PeerClient::new(env, &scratch, node, &authority).await?;
-        let responses = others.ask(&mut former).await;
+        let responses = others.query(&mut history).await;
         if reach == Reach::Alone {
-            self.refuse_beside_quorum(here, &scratch, (node, &authority), &responses).await?;
+            self.refuse_if_others_have_quorum(here, &scratch, (node, &authority), &responses)
+                .await?;
         }
         // Always a new id: a copy of this card from before the restore has the old one.
         let (cluster, node) = (ClusterId::new(authority.cluster), identity::random_node(env));
         let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Founding };
         let server = server(config, node);
-        let mut recipients = find_recipients(&former, &server, responses);
+        let mut recipients = find_recipients(&history, &server, responses);
         recipients.retain(|(_, reply)| request.confirmed.contains(&reply.incarnation));
         others.reserve(&server.name, &recipients).await?;
         let password = backup.password().or(here.password.as_ref()).or(request.given.as_ref());
@@ -329,8 +330,8 @@ impl Restore<'_> {
         let (id, token) = (env.entropy.next_u64(), token.into());
         let at_millis = unix_millis(env.clock.wall());
         let record = Reset { id, restored: true, at_millis, token, ..Reset::default() };
-        let mut succession = former.succession(&server, record);
-        succession.left.extend(matches!(reach, Reach::Trial { .. }).then(without_records));
+        let mut succession = history.succession(&server, record);
+        succession.left.extend(matches!(reach, Reach::Trial { .. }).then(delete_shared_records));
         let target_node =
             TargetNode { identity, name: &server.name, succession: Some(&succession) };
         let target_node = (&target_node, stage::Credentials::new(&authority, &password));
@@ -338,7 +339,7 @@ impl Restore<'_> {
         let summary =
             replace_files::prepare(env, &config.db_dir, source, target_node, progress).await?;
         let token = token_note(here, &backup, &password);
-        let (left, target) = (former.left(&server), (id, former.side_after(id)));
+        let (left, target) = (history.left(&server), (id, history.side_after(id)));
         let notes = exceptions(&left, &recipients, &backup);
         let done = Outcome {
             path: backup.path,
@@ -353,7 +354,7 @@ impl Restore<'_> {
 
     /// Refuses a restore with K3s' flags while the other servers have a quorum, because they would
     /// continue as a second cluster.
-    async fn refuse_beside_quorum(
+    async fn refuse_if_others_have_quorum(
         &self,
         here: &LocalData,
         scratch: &Path,
@@ -367,14 +368,14 @@ impl Restore<'_> {
         if own == Some(authority.cluster) && !here.members.is_empty() {
             return Ok(check(&here.members, responses)?);
         }
-        for membership in responses.values().filter_map(|answer| answer.membership.as_ref()) {
+        for membership in responses.values().filter_map(|response| response.membership.as_ref()) {
             check(&start_check::members(membership), responses)?;
         }
         // Also check the cluster that this server leaves for the backup's.
         if let Some(own) = here.authority.as_ref().filter(|own| own.cluster != authority.cluster) {
-            let mut former = here.former.clone();
+            let mut history = here.history.clone();
             let responses =
-                PeerClient::new(self.env, scratch, node, own).await?.ask(&mut former).await;
+                PeerClient::new(self.env, scratch, node, own).await?.query(&mut history).await;
             check(&here.members, &responses)?;
         }
         Ok(())

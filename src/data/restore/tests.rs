@@ -18,14 +18,14 @@ use super::{Reach, RestoreRequest, replace};
 use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::tests::{database, ending_after};
 
-fn config(place: &Path) -> Config {
+fn config(directory: &Path) -> Config {
     let request = config::ConfigSources {
         command_line: Vec::new(),
         environment: Default::default(),
         host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
         paths: ConfigPaths::default(),
     };
-    let text = format!("db-dir: {0}/db\ndata-dir: {0}/k3s\n", place.display());
+    let text = format!("db-dir: {0}/db\ndata-dir: {0}/k3s\n", directory.display());
     let source = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
     config::resolve(&[source], Problems::default(), &request).unwrap().config
 }
@@ -58,10 +58,10 @@ async fn next_start(dir: &Path) -> usize {
 /// previous one, and starts from the same files, because every restore adds steps to the next.
 #[test]
 fn restore_that_ends_at_any_step_is_finished_or_has_not_happened() {
-    let place = tempfile::tempdir().unwrap();
-    let (config, backup) = (config(place.path()), place.path().join("backup"));
+    let directory = tempfile::tempdir().unwrap();
+    let (config, backup) = (config(directory.path()), directory.path().join("backup"));
     std::fs::write(&backup, with_sum(database(9))).unwrap();
-    let restored = place.path().join("restored");
+    let restored = directory.path().join("restored");
     for before in [0, 1] {
         let (mut kept, mut finished) = (0, 0);
         for steps in 0.. {

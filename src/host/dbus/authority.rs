@@ -52,11 +52,11 @@ pub(super) async fn permit(
     let interactive = header.primary().flags().contains(Flags::ALLOW_INTERACTIVE_AUTH);
     let flags = if interactive { ALLOW_INTERACTION } else { 0 };
     let subject = ("system-bus-name", HashMap::from([("name", Variant::from(sender.as_str()))]));
-    let asked = async {
+    let call = async {
         let authority = AuthorityProxy::new(bus).await?;
         authority.check_authorization(&subject, action, &HashMap::new(), flags, "").await
     };
-    match asked.await {
+    match call.await {
         Ok((true, _, _)) => Ok(()),
         Ok((false, _, _)) => Err(denied("polkit denied the request")),
         Err(error) => {

@@ -2,7 +2,7 @@
 //!
 //! `h2` rejects some requests before our code sees them, and has no setting to change that. The
 //! only trace is one of its own log lines, which is either cryptic or filtered out. This module
-//! intercepts those lines and stores their meaning until [`InterceptedProblems::tell`] is called,
+//! intercepts those lines and stores their meaning until [`InterceptedProblems::log_pending`] is called,
 //! because a subscriber cannot log while it is handling another line.
 //!
 //! # Invariants
@@ -69,7 +69,7 @@ impl ClientProblem {
 }
 
 /// The maximum number of distinct problems stored between two calls of
-/// [`InterceptedProblems::tell`].
+/// [`InterceptedProblems::log_pending`].
 const KEPT_MAX: usize = 8;
 
 /// A shared list of the problems that were intercepted but not yet logged.
@@ -98,7 +98,7 @@ impl InterceptedProblems {
     }
 
     /// Logs the stored problems. Must not be called while a subscriber is handling a line.
-    pub(super) fn tell(&self) {
+    pub(super) fn log_pending(&self) {
         let kept = std::mem::take(&mut *self.lock());
         kept.iter().for_each(ClientProblem::log);
     }

@@ -139,7 +139,7 @@ pub struct Logs {
 
 impl Drop for Logs {
     fn drop(&mut self) {
-        self.repeats.tell(true);
+        self.repeats.log_pending(true);
     }
 }
 
@@ -396,8 +396,8 @@ mod tests {
         let sink = Sink::default();
         let writer = sink.clone();
         let text = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
-        let asked = "info,k3s_server::raft=debug,k3s_server::telemetry=debug".to_owned();
-        let filter = filter(&Logging { debug: false, filter: Some(asked) }).unwrap();
+        let requested = "info,k3s_server::raft=debug,k3s_server::telemetry=debug".to_owned();
+        let filter = filter(&Logging { debug: false, filter: Some(requested) }).unwrap();
         let subscriber = tracing_subscriber::registry().with(filter).with(text);
         tracing::subscriber::with_default(subscriber, || {
             tracing::debug!(target: "k3s_server_raft::node", "a step of Raft");

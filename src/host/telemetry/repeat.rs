@@ -8,7 +8,7 @@
 //! # Shape
 //!
 //! [`Window`] decides for one message, without I/O. [`Repeats`] is a layer in front of the writing
-//! layers, and [`Repeats::tell`] logs the counts of suppressed lines. `server` calls it every few
+//! layers, and [`Repeats::log_pending`] logs the counts of suppressed lines. `server` calls it every few
 //! seconds.
 //!
 //! # Invariants
@@ -113,7 +113,7 @@ fn cut(mut text: String) -> String {
 pub struct Repeats {
     clock: Arc<dyn Clock>,
     texts: Arc<Mutex<HashMap<(Level, Text), Window>>>,
-    heard: InterceptedProblems,
+    intercepted: InterceptedProblems,
 }
 
 impl fmt::Debug for Repeats {
@@ -124,7 +124,7 @@ impl fmt::Debug for Repeats {
 
 impl Repeats {
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, texts: Arc::default(), heard: InterceptedProblems::default() }
+        Self { clock, texts: Arc::default(), intercepted: InterceptedProblems::default() }
     }
 
     fn texts(&self) -> MutexGuard<'_, HashMap<(Level, Text), Window>> {
@@ -156,8 +156,8 @@ impl Repeats {
 
     /// Logs the intercepted `h2` problems, and the suppressed counts of all windows that have
     /// ended, or of all windows if `all` is set. Call it every few seconds, and at exit.
-    pub fn tell(&self, all: bool) {
-        self.heard.tell();
+    pub fn log_pending(&self, all: bool) {
+        self.intercepted.log_pending();
         let now = self.clock.now();
         trouble::expire(now);
         let mut over = Vec::new();
@@ -201,7 +201,7 @@ fn log_suppressed(level: Level, text: &Text, count: u32, time: Duration) {
 
 impl<S: Subscriber> Layer<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _context: Context<'_, S>) -> bool {
-        if self.heard.intercept(event) {
+        if self.intercepted.intercept(event) {
             return false;
         }
         let level = *event.metadata().level();
@@ -269,10 +269,10 @@ mod tests {
                 tracing::info!("something else");
                 tracing::debug!("all of it");
             }
-            repeats.tell(false);
+            repeats.log_pending(false);
             clock.advance(WINDOW);
-            repeats.tell(false);
-            repeats.tell(false);
+            repeats.log_pending(false);
+            repeats.log_pending(false);
         });
         let count = |part: &str| lines.iter().filter(|line| line.contains(part)).count();
         assert_eq!(count("pi-2 does not answer peer"), 5);
@@ -293,7 +293,7 @@ mod tests {
             for _ in 0..7 {
                 announce!(EventId::LeaderLost, "no leader");
             }
-            repeats.tell(true);
+            repeats.log_pending(true);
         });
         assert_eq!(lines.iter().filter(|line| line.contains("rare")).count(), 20);
         let summary = lines.last().unwrap();

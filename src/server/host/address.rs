@@ -182,7 +182,7 @@ pub fn is_here(wanted: IpAddr) -> bool {
 }
 
 /// Logs a warning for each configured `node-ip` that this host does not have yet.
-pub(crate) fn tell_absent(config: &Config) {
+pub(crate) fn warn_of_absent_addresses(config: &Config) {
     let written = config.node_ips.iter().filter(|_| !is_found(config));
     for absent in written.filter(|address| !is_here(**address)) {
         announce!(

@@ -81,7 +81,7 @@ impl DbusState {
         self.service().map(|service| service.node().clone())
     }
 
-    fn taking_part(&self) -> Result<BackupService, String> {
+    fn running_backup_service(&self) -> Result<BackupService, String> {
         self.service().ok_or_else(|| "this server has not finished starting".to_owned())
     }
 
@@ -217,7 +217,7 @@ impl Server for DbusState {
 
     fn transfer_leadership<'a>(&'a self, to: &'a str) -> BoxFuture<'a, Result<String, String>> {
         Box::pin(async move {
-            let node = self.taking_part()?.node().clone();
+            let node = self.running_backup_service()?.node().clone();
             let status = node.status();
             if to.is_empty() {
                 if status.role != Role::Leader {
@@ -241,7 +241,7 @@ impl Server for DbusState {
 
     fn checkpoint(&self) -> BoxFuture<'_, Result<u64, String>> {
         Box::pin(async {
-            let node = self.taking_part()?.node().clone();
+            let node = self.running_backup_service()?.node().clone();
             node.checkpoint().await.map_err(|error| error.to_string())?;
             Ok(node.stats().checkpoint_index.get())
         })
@@ -249,7 +249,7 @@ impl Server for DbusState {
 
     fn backup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<String, String>> {
         Box::pin(async move {
-            let path = self.taking_part()?.save_as(name).await?;
+            let path = self.running_backup_service()?.save_as(name).await?;
             Ok(path.display().to_string())
         })
     }

@@ -25,13 +25,13 @@ pub(super) mod status_text;
 pub(super) mod upstream;
 
 /// The delay before reconnecting to a system bus that has gone away.
-const AGAIN: Duration = Duration::from_secs(30);
+const RECONNECT_DELAY: Duration = Duration::from_secs(30);
 
 /// Runs the host integration until the future is dropped.
 pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
     tokio::join!(
         reload_on_hangup(&dbus_state),
-        stay_on_the_bus(&dbus_state, &env),
+        keep_bus_connection(&dbus_state, &env),
         clock::follow(&dbus_state.clock, &dbus_state.names, &*env.clock),
         log_missing_features(&dbus_state)
     );
@@ -41,8 +41,8 @@ pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
 /// only reduce SD card wear.
 async fn log_missing_features(dbus_state: &DbusState) {
     let directory = dbus_state.db_dir.clone();
-    let looked = tokio::task::spawn_blocking(move || hardware::look(Path::new("/"), &directory));
-    for missing in looked.await.unwrap_or_default().missing {
+    let inspected = tokio::task::spawn_blocking(move || hardware::look(Path::new("/"), &directory));
+    for missing in inspected.await.unwrap_or_default().missing {
         let (what, fix) = (missing.what, missing.fix);
         match missing.weight {
             Weight::Needed => announce!(
@@ -67,10 +67,10 @@ async fn reload_on_hangup(dbus_state: &DbusState) {
     }
 }
 
-async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
+async fn keep_bus_connection(dbus_state: &Arc<DbusState>, env: &Env) {
     while let Some(bus) = connect().await {
         let all = async {
-            tokio::join!(answer(&bus, dbus_state), guard(&bus, dbus_state));
+            tokio::join!(serve_bus(&bus, dbus_state), guard(&bus, dbus_state));
             // Both services have failed on this bus, so wait until it closes.
             std::future::pending::<()>().await;
         };
@@ -79,11 +79,11 @@ async fn stay_on_the_bus(dbus_state: &Arc<DbusState>, env: &Env) {
             () = bus.closed() => {}
         }
         tracing::debug!("the connection to the system bus was closed");
-        env.clock.sleep(AGAIN).await;
+        env.clock.sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn answer(bus: &Connection, dbus_state: &Arc<DbusState>) {
+async fn serve_bus(bus: &Connection, dbus_state: &Arc<DbusState>) {
     let error = server1::serve(bus, Arc::<DbusState>::clone(dbus_state)).await;
     if !bus.is_closed() {
         tracing::info!("cannot provide {} on D-Bus: {error}", server1::NAME);

@@ -12,7 +12,7 @@ use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{self, Config, ConfigSources};
 
 /// The keys that affect only the names in this server's certificates.
-const AT_ONCE: [&str; 2] = ["tls-san", "node-external-ip"];
+const CERTIFICATE_NAME_KEYS: [&str; 2] = ["tls-san", "node-external-ip"];
 
 /// The result of a reload.
 pub(crate) struct Reload {
@@ -32,7 +32,8 @@ pub(crate) fn reload(request: &ConfigSources, before: &Config) -> Result<Reload,
     let names = names(&config).map_err(|error| error.to_string())?;
     let changed = KEYS.iter().filter(|key| config.texts(key.name) != before.texts(key.name));
     let changes = changed.map(|key| {
-        let when = if AT_ONCE.contains(&key.name) { "applied" } else { "needs a restart" };
+        let when =
+            if CERTIFICATE_NAME_KEYS.contains(&key.name) { "applied" } else { "needs a restart" };
         format!("{}: {when}", key.name)
     });
     Ok(Reload { changes: changes.collect(), names, config })

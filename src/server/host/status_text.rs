@@ -164,10 +164,10 @@ fn announce_alarms(
 
 /// Periodically logs the number of suppressed log entries, and updates the daily count of written
 /// bytes.
-pub(crate) async fn keep_count(env: Env, repeats: Repeats) {
+pub(crate) async fn update_counts(env: Env, repeats: Repeats) {
     loop {
         task_health::rest(&*env.clock, REFRESH_INTERVAL).await;
-        repeats.tell(false);
+        repeats.log_pending(false);
         let _so_far = written_today(env.clock.wall());
     }
 }

@@ -40,14 +40,14 @@ use k3s_server_store::command::Command;
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_LAST: Duration = Duration::from_secs(5);
 /// The number of attempts between log entries about a step that is still failing.
-const MENTION_EVERY: u32 = 8;
+const LOG_EVERY_ATTEMPTS: u32 = 8;
 /// The time to keep requesting admission before reporting that no leader can be elected. Other
 /// servers may still be starting.
 const STRANDED_AFTER: Duration = Duration::from_secs(5);
 /// The timeout for one proposal.
 const PROPOSAL: Duration = Duration::from_secs(10);
 /// The interval at which a joining server logs its progress.
-const WRITTEN_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node that is running its final startup steps.
 pub(crate) struct Settling {
@@ -105,7 +105,7 @@ impl Settling {
         let stopped = stopped(stopping);
         tokio::pin!(stopped);
         tokio::select! {
-            () = stale_image::tell_what_only_it_had(env, path, store) => stopped.await,
+            () = stale_image::log_diverged_writes(env, path, store) => stopped.await,
             () = &mut stopped => {}
         }
         Ok(Next::Stop)
@@ -124,7 +124,7 @@ impl Settling {
             }
         }
         if joins {
-            filled(&self.node, |progress| self.notifier.status(progress)).await;
+            wait_until_voter(&self.node, |progress| self.notifier.status(progress)).await;
         }
         Ok(ControlFlow::Continue(()))
     }
@@ -147,7 +147,7 @@ impl Settling {
     }
 
     async fn pause(&self, attempt: u32, what: &str, why: &str) {
-        if attempt.is_multiple_of(MENTION_EVERY) && 0 < attempt {
+        if attempt.is_multiple_of(LOG_EVERY_ATTEMPTS) && 0 < attempt {
             tracing::info!("still {what}: {why}");
         }
         let longest = Timings::of_process().pause(PAUSE_LAST);
@@ -180,7 +180,7 @@ impl Settling {
                     request.flags = reply.flags;
                     continue;
                 }
-                AdmissionAttempt::Answered(reply) => match self.judge(reply)? {
+                AdmissionAttempt::Answered(reply) => match self.handle_reply(reply)? {
                     Step::Done => return Ok(()),
                     Step::Backoff(why) => why,
                 },
@@ -213,7 +213,7 @@ impl Settling {
             && matches!(matching::start(&self.flags, &reply.flags), Ok(Some(_outdated)))
     }
 
-    fn judge(&self, reply: AdmitReply) -> Result<Step, Stop> {
+    fn handle_reply(&self, reply: AdmitReply) -> Result<Step, Stop> {
         match reply.result() {
             Answer::Admitted => {
                 announce!(
@@ -335,7 +335,7 @@ impl Settling {
     /// Returns the name to record for this node. If another member already has the configured name,
     /// the previous name is kept. A name conflict never stops a member from serving, because host
     /// names can change by accident.
-    fn name_beside<'a>(&'a self, members: &[Member], known: &'a Member) -> &'a str {
+    fn name_to_record<'a>(&'a self, members: &[Member], known: &'a Member) -> &'a str {
         let wanted = &self.member.name;
         let namesake = members.iter().find(|one| one.name == *wanted && one.id != known.id);
         match namesake {
@@ -361,7 +361,7 @@ impl Settling {
             let Some(known) = members.iter().find(|one| one.id == self.member.id) else {
                 return Ok(());
             };
-            let name = self.name_beside(&members, known);
+            let name = self.name_to_record(&members, known);
             let same = known.name == name
                 && known.peer_urls == self.member.peer_urls
                 && known.client_urls == self.member.client_urls;
@@ -394,9 +394,9 @@ impl Settling {
     }
 }
 
-/// Waits until a joining node has all data and is a voter. Reports the progress through `say`, and
+/// Waits until a joining node has all data and is a voter. Reports the progress through `report`, and
 /// less often to the journal.
-async fn filled(node: &Node, say: impl Fn(&str)) {
+async fn wait_until_voter(node: &Node, report: impl Fn(&str)) {
     let mut status = node.watch_status();
     let mut written: Option<Instant> = None;
     loop {
@@ -414,10 +414,10 @@ async fn filled(node: &Node, say: impl Fn(&str)) {
         if let Some(progress) = node.stats().receiving
             && let Some(left) = progress.remaining()
         {
-            let text = how_far(&progress, left);
-            say(&text);
+            let text = describe_progress(&progress, left);
+            report(&text);
             let now = node.env().clock.now();
-            if written.is_none_or(|before| before + WRITTEN_EVERY <= now) {
+            if written.is_none_or(|before| before + PROGRESS_LOG_INTERVAL <= now) {
                 tracing::info!("{text}");
                 written = Some(now);
             }
@@ -430,7 +430,7 @@ async fn filled(node: &Node, say: impl Fn(&str)) {
     }
 }
 
-fn how_far(progress: &SnapshotProgress, left: Duration) -> String {
+fn describe_progress(progress: &SnapshotProgress, left: Duration) -> String {
     let (percent, rate) = (progress.percent(), progress.bytes_per_second() / 1024);
     format!("joining: {percent} % of the data received, {rate} KiB/s, {} s left", left.as_secs())
 }
@@ -445,7 +445,7 @@ mod tests {
         let progress =
             SnapshotProgress { records: 250, records_estimate: 1_000, bytes: 1 << 20, elapsed };
         assert_eq!(
-            how_far(&progress, progress.remaining().unwrap()),
+            describe_progress(&progress, progress.remaining().unwrap()),
             "joining: 25 % of the data received, 512 KiB/s, 6 s left"
         );
         let nothing_yet = SnapshotProgress { records: 0, ..progress };

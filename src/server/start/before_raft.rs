@@ -86,11 +86,15 @@ pub(crate) struct Entered {
 impl Entered {
     /// Handles a failure to start Raft. If the cause is damage that a resync can repair, another
     /// instance follows.
-    pub(crate) async fn refill_after(self, env: &Env, error: RunError) -> Result<Next, RunError> {
+    pub(crate) async fn resync_after_error(
+        self,
+        env: &Env,
+        error: RunError,
+    ) -> Result<Next, RunError> {
         let Self { dir, mut serving, .. } = self;
         serving.shutdown().await;
         drop(dir.wal.close().await);
-        damaged::refill_after(env, &dir.path, dir.identity, dir.store, error).await
+        damaged::resync_after_error(env, &dir.path, dir.identity, dir.store, error).await
     }
 }
 
@@ -116,7 +120,7 @@ impl Ports {
         let addresses = config.peer_listen.addresses(&config.node_ips);
         let security = Security::ClosedUntilTls;
         let peers = Listeners::bind_at(&addresses, inherited, presence, security, "other servers")?;
-        address::tell_absent(config);
+        address::warn_of_absent_addresses(config);
         let with_cluster_address = |listeners: Listeners, listen: &Listen| match *listen {
             Listen::Port { port, node_addresses: true } => {
                 listeners.also_at(context.cluster_address.watch(), port)
@@ -162,21 +166,21 @@ pub(crate) async fn enter(
     let dir = match locked.open(env, identity, &tuning).await {
         Ok(dir) => dir,
         Err(error) => {
-            return Ok(ControlFlow::Break(damaged::refill(env, &path, identity, error).await?));
+            return Ok(ControlFlow::Break(damaged::resync(env, &path, identity, error).await?));
         }
     };
     dir.announce();
     let hardware_id = HardwareId::of(Path::new("/"), &path);
     hardware_id.tell(env, &path);
     let store = dir.store.clone();
-    match meet(config, context, follower, ports, dir, flags, tuning).await {
+    match connect_and_check(config, context, follower, ports, dir, flags, tuning).await {
         Ok(ControlFlow::Continue(entered)) => {
             hardware_id.keep(env, &path).await;
             Ok(ControlFlow::Continue(entered))
         }
         Ok(next @ ControlFlow::Break(_)) => Ok(next),
         Err(error) => {
-            let next = damaged::refill_after(env, &path, identity, store, error).await;
+            let next = damaged::resync_after_error(env, &path, identity, store, error).await;
             next.map(ControlFlow::Break)
         }
     }
@@ -184,7 +188,7 @@ pub(crate) async fn enter(
 
 /// Loads the certificates, starts serving the peer port, and runs the startup check with the other
 /// members.
-async fn meet(
+async fn connect_and_check(
     config: &Config,
     context: &ProcessContext,
     follower: &Follower,
@@ -213,13 +217,14 @@ async fn meet(
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
     let password = Current::new(token.password);
     let mut serving = links.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
-    let placed = CopiedCardCheck::of(config, env, &dir, alone);
-    serving.spawn(copied_card::watch(placed, follower.stopping.clone()).err_into());
-    context.metrics_server.meets(&links.peers);
-    let doing = "checking with the other servers that this one has lost no data";
-    context.phases.set(StartupPhase::Meeting, doing);
-    let greeted = links.greet(context, follower, &dir, &member, contacts.clone()).await?;
-    let own = match links.unless_former(config, context, &dir.path, greeted).await? {
+    let card_check = CopiedCardCheck::of(config, env, &dir, alone);
+    serving.spawn(copied_card::watch(card_check, follower.stopping.clone()).err_into());
+    context.metrics_server.add_peer_metrics(&links.peers);
+    let activity = "checking with the other servers that this one has lost no data";
+    context.phases.set(StartupPhase::Meeting, activity);
+    let checked =
+        links.run_startup_check(context, follower, &dir, &member, contacts.clone()).await?;
+    let own = match links.check_for_existing_cluster(config, context, &dir.path, checked).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {
             // Close the files, because the next instance opens them again.
@@ -238,7 +243,9 @@ async fn meet(
         transport,
         book,
         dispatch,
-        contacts: contacts.map(|told| start_check::others(&told, member.id)).unwrap_or_default(),
+        contacts: contacts
+            .map(|membership| start_check::others(&membership, member.id))
+            .unwrap_or_default(),
         member,
         flags,
         clients,
@@ -273,7 +280,7 @@ fn secure(config: &Config, pki: &Pki, clients: Listeners) -> Result<Listeners, R
 /// before Raft starts if they differ. With other voters the local record may be out of date, so
 /// `admission` compares them later. Returns whether this node is the only voter.
 fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError> {
-    let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
+    let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::StartupCheck)?;
     let sets = tail.membership.membership.unwrap_or_default().configs;
     let own = dir.identity.node.get();
     let alone = !sets.is_empty() && sets.iter().flat_map(|set| &set.ids).all(|id| *id == own);

@@ -48,7 +48,7 @@ async fn check_token(config: &Config, env: &Env) -> Result<(), RunError> {
 
 /// Installs or discards the data that an import has staged in the data directory. A start does this
 /// first, right after undoing an unfinished join.
-pub(super) async fn take_up_import(
+pub(super) async fn install_staged_import(
     config: &Config,
     env: &Env,
     path: &Path,

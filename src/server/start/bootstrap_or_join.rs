@@ -40,27 +40,28 @@ pub(super) async fn identify(
     } else {
         k3s_server_data::recovery::reset_flag::forget(env, path)?;
     }
-    if let Some(aside) = k3s_server_data::restore::replace_files::finish(env, path).await? {
+    if let Some(quarantine_dir) = k3s_server_data::restore::replace_files::finish(env, path).await?
+    {
         announce!(
             EventId::SetAside,
             "finished an interrupted restore; the old data is in {}",
-            aside.display()
+            quarantine_dir.display()
         );
     }
     if join::undo_unfinished(env, path).await? {
         tracing::info!("rolled back an interrupted join");
     }
-    if leave_cluster::is_asked(env, path)? {
+    if leave_cluster::is_requested(env, path)? {
         leave(config, env, path).await?;
     }
-    bootstrap_checks::take_up_import(config, env, path).await?;
+    bootstrap_checks::install_staged_import(config, env, path).await?;
     let found = locked.identity(env)?;
     let plan = start_plan(found.as_ref(), config)?;
     if let Some(note) = plan.note() {
         tracing::info!("{note}");
     }
     if matches!(plan, StartPlan::Continue { .. }) {
-        early::refuse_early(config, env, flags).await?;
+        early::refuse_differing_flags(config, env, flags).await?;
     }
     let identity = match (found, plan) {
         (Some(identity), _) => identity,
@@ -79,9 +80,9 @@ pub(super) async fn identify(
         }
     };
     let identity = identity.next_epoch(env, path).await?;
-    let (identity, aside) = quarantine::finish(env, path, identity).await?;
-    if let Some(aside) = aside {
-        announce!(EventId::SetAside, "the old data is in {}", aside.display());
+    let (identity, quarantine_dir) = quarantine::finish(env, path, identity).await?;
+    if let Some(quarantine_dir) = quarantine_dir {
+        announce!(EventId::SetAside, "the old data is in {}", quarantine_dir.display());
     }
     Ok(ControlFlow::Continue(identity))
 }
@@ -92,8 +93,12 @@ async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> 
     if !matches!(start_plan(None, config)?, StartPlan::Join(_)) {
         return Err(RunError::NowhereToJoin(path.join(leave_cluster::REQUEST)));
     }
-    let aside = leave_cluster::leave(env, path, leave_cluster::Successor::Cluster).await?;
-    announce!(EventId::SetAside, "the data of the previous cluster is in {}", aside.display());
+    let quarantine_dir = leave_cluster::leave(env, path, leave_cluster::Successor::Cluster).await?;
+    announce!(
+        EventId::SetAside,
+        "the data of the previous cluster is in {}",
+        quarantine_dir.display()
+    );
     Ok(())
 }
 

@@ -22,7 +22,7 @@ use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// Fails if the critical flags would certainly be rejected later. Writes nothing.
-pub(crate) async fn refuse_early(
+pub(crate) async fn refuse_differing_flags(
     config: &Config,
     env: &Env,
     own: &CriticalFlags,
@@ -35,8 +35,8 @@ pub(crate) async fn refuse_early(
     let record = if cluster.client_urls.is_empty() {
         on_disk(&config.db_dir).await
     } else {
-        let asked = ClientTarget::of(config).ask_any_flags(&cluster.client_urls).await;
-        asked.map(|reply| reply.record)
+        let response = ClientTarget::of(config).ask_any_flags(&cluster.client_urls).await;
+        response.map(|reply| reply.record)
     };
     let Some(record) = record.filter(|record| differs(own, record)) else { return Ok(()) };
     matching::start(own, &record).map(drop).inspect_err(FlagsError::announce)

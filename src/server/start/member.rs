@@ -65,8 +65,9 @@ mod tests {
         ] {
             let listens: Vec<_> = listens.split(' ').map(|one| one.parse().unwrap()).collect();
             let node: Vec<_> = node.split_terminator(' ').map(|one| one.parse().unwrap()).collect();
-            let told: Vec<_> = reachable(&listens, &node).iter().map(ToString::to_string).collect();
-            assert_eq!(told.join(" "), reached, "{listens:?} of {node:?}");
+            let advertised: Vec<_> =
+                reachable(&listens, &node).iter().map(ToString::to_string).collect();
+            assert_eq!(advertised.join(" "), reached, "{listens:?} of {node:?}");
         }
     }
 }

@@ -26,10 +26,10 @@ use k3s_server_raft::storage::stored;
 
 /// The delay before missing peers are reported. Servers that boot together find each other within
 /// this time.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The interval at which the peers' reachability is checked.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The voters that a starting server may be waiting for, and its connections to them.
 pub(crate) struct Missed {
@@ -53,9 +53,9 @@ impl Missed {
         let view = dir.store.read().ok();
         let tail = view.and_then(|view| stored::tail(&view, &dir.wal).ok()).unwrap_or_default();
         let mut members = match dir.identity.phase {
-            identity::MembershipPhase::Joining { replaces: Some(former) } => {
-                contacts.map(|told| start_check::others(told, former)).unwrap_or_default()
-            }
+            identity::MembershipPhase::Joining { replaces: Some(previous) } => contacts
+                .map(|membership| start_check::others(membership, previous))
+                .unwrap_or_default(),
             identity::MembershipPhase::Founding | identity::MembershipPhase::Member => {
                 start_check::members(&tail.membership)
             }
@@ -72,14 +72,14 @@ impl Missed {
 
     /// Reports the wait to the journal, systemd, `status`, the health endpoint and the notifier,
     /// until the future is dropped.
-    pub(crate) async fn tell(&self, context: &ProcessContext) -> Infallible {
+    pub(crate) async fn report_wait(&self, context: &ProcessContext) -> Infallible {
         let clock = &context.env.clock;
         let since = clock.now();
-        let (mut said, mut missed) = (String::new(), None);
+        let (mut last_logged, mut missed) = (String::new(), None);
         let mut logged_split = None;
-        let shown = context.outlook.show(ConditionView::Unknown);
+        let shown = context.condition_view.show(ConditionView::Unknown);
         loop {
-            clock.sleep(LOOK).await;
+            clock.sleep(POLL_INTERVAL).await;
             let (Self { members, own, .. }, lack) = (self, self.book.lack());
             if let Some(LackOfSpace { needed, free }) = lack {
                 let (needed, free) = (needed >> 20, free >> 20);
@@ -88,14 +88,14 @@ impl Missed {
                      {free} MiB are free; `k3s-server quarantine list` shows old data that \
                      you can delete"
                 );
-                if said.is_empty() {
+                if last_logged.is_empty() {
                     tracing::warn!("{sentence}");
                 }
                 context.notifier.status(&sentence);
                 context.phases.set(StartupPhase::Meeting, sentence.clone());
-                said = sentence;
+                last_logged = sentence;
             }
-            if clock.now().saturating_duration_since(since) < PATIENCE || members.is_empty() {
+            if clock.now().saturating_duration_since(since) < REPORT_DELAY || members.is_empty() {
                 continue;
             }
             let others = members.iter().filter(|one| one.id != self.own);
@@ -104,7 +104,7 @@ impl Missed {
             let outage = Outage::among(members, since, &silent);
             let (splits, order) = (&self.book.splits.all(clock.now()), self.book.order());
             let order = order.as_ref();
-            context.monitor.waits(&Wait {
+            context.monitor.publish_blocked_startup(&Wait {
                 members,
                 own: *own,
                 outage: &outage,
@@ -121,16 +121,16 @@ impl Missed {
             if let Some(sentence) = describe_blocker(order, split.as_deref()) {
                 context.notifier.status(&sentence);
                 context.phases.set(StartupPhase::Meeting, sentence.clone());
-                said = sentence;
+                last_logged = sentence;
             }
             logged_split = split;
             if lack.is_some() || order.is_some() || logged_split.is_some() {
                 continue;
             }
-            if said != sentence {
+            if last_logged != sentence {
                 context.notifier.status(&sentence);
                 context.phases.set(StartupPhase::Meeting, format!("{sentence}; {remedy}"));
-                said.clone_from(&sentence);
+                last_logged.clone_from(&sentence);
             }
             if missed.as_ref() != Some(&silent) {
                 announce!(EventId::LeaderLost, fix: remedy, "no quorum: {sentence}");

@@ -73,13 +73,13 @@ impl PeerLinks {
             StartMode::Join(server) => Location::new(server.host(), server.join_port()),
             StartMode::Standalone | StartMode::Found | StartMode::Reset { .. } => None,
         };
-        let known = stored::membership(&dir.store.read()?).map_err(RunError::Hello)?;
-        let heard = heard_elsewhere(&start_check::members(&known), contacts);
-        peers.hint(named.into_iter().chain(heard).collect());
+        let known = stored::membership(&dir.store.read()?).map_err(RunError::StartupCheck)?;
+        let seen_at = unrecorded_addresses(&start_check::members(&known), contacts);
+        peers.hint(named.into_iter().chain(seen_at).collect());
         let book = Arc::new(PeerRecords::default());
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&book)));
-        let answerer = CheckResponder::new(start_check::responder::ResponderParts {
+        let responder = CheckResponder::new(start_check::responder::ResponderParts {
             cluster,
             node,
             incarnation,
@@ -93,7 +93,8 @@ impl PeerLinks {
                 config.etcd.election_timeout,
             )),
         });
-        let dispatch = Arc::new(Dispatch::new(Arc::new(answerer.map_err(RunError::Hello)?)));
+        let dispatch =
+            Arc::new(Dispatch::new(Arc::new(responder.map_err(RunError::StartupCheck)?)));
         Ok(Self { peers, book, transport, dispatch, worker_endpoint: DeskSlot::default() })
     }
 
@@ -110,9 +111,9 @@ impl PeerLinks {
         let mut serving = JoinSet::new();
         let cluster = dir.identity.cluster;
         let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.book));
-        let (peers, answer) = (self.peers.clone(), Arc::clone(&self.dispatch));
+        let (peers, handler) = (self.peers.clone(), Arc::clone(&self.dispatch));
         serving.spawn(async move {
-            peers::serve(&peers, answer, Arc::new(classifier), incoming.nodes).await?;
+            peers::serve(&peers, handler, Arc::new(classifier), incoming.nodes).await?;
             Ok(Next::Stop)
         });
         let state = JoinServiceState {
@@ -137,7 +138,7 @@ impl PeerLinks {
 
     /// Refuses a reset if the other members are still reachable.
     pub(super) async fn refuse_needless_reset(&self, dir: &DataDir) -> Result<(), RunError> {
-        let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::Hello)?;
+        let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::StartupCheck)?;
         let members = start_check::members(&tail.membership);
         let finder = Finder {
             cluster: dir.identity.cluster,
@@ -155,28 +156,28 @@ impl PeerLinks {
 
     /// Joins an existing cluster instead of bootstrapping, if that cluster is looking for this
     /// server.
-    pub(super) async fn unless_former(
+    pub(super) async fn check_for_existing_cluster(
         &self,
         config: &Config,
         context: &ProcessContext,
         path: &Path,
-        greeted: ControlFlow<Next, LocalState>,
+        checked: ControlFlow<Next, LocalState>,
     ) -> Result<ControlFlow<Next, LocalState>, RunError> {
-        let ControlFlow::Continue(own) = &greeted else { return Ok(greeted) };
+        let ControlFlow::Continue(own) = &checked else { return Ok(checked) };
         if !bootstraps_with_known_token(config, own) {
-            return Ok(greeted);
+            return Ok(checked);
         }
         context.phases.set(
             StartupPhase::Meeting,
             "checking whether an existing cluster is looking for this server",
         );
-        let joins = join_former(&context.env, path, &self.book).await?;
-        Ok(joins.map_or(greeted, ControlFlow::Break))
+        let joins = join_existing_cluster(&context.env, path, &self.book).await?;
+        Ok(joins.map_or(checked, ControlFlow::Break))
     }
 
     /// Runs the startup check, which compares this node's state with the other members' records of
     /// it.
-    pub(super) async fn greet(
+    pub(super) async fn run_startup_check(
         &self,
         context: &ProcessContext,
         follower: &Follower,
@@ -186,7 +187,7 @@ impl PeerLinks {
     ) -> Result<ControlFlow<Next, LocalState>, RunError> {
         let env = &context.env;
         let missed = Missed::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
-        let asked = StartupCheckParts {
+        let parts = StartupCheckParts {
             env,
             transport: Arc::clone(&self.transport),
             book: Arc::clone(&self.book),
@@ -200,27 +201,27 @@ impl PeerLinks {
             // quorum. See `admission`.
             compare: Arc::new(|_record| None),
         };
-        let hello = StartupCheck::new(asked).map_err(RunError::Hello)?;
-        let own = hello.own().clone();
+        let check = StartupCheck::new(parts).map_err(RunError::StartupCheck)?;
+        let own = check.own().clone();
         let waits = async {
             tokio::select! {
-                verdict = hello.run() => verdict,
-                never = missed.tell(context) => match never {},
+                decision = check.run() => decision,
+                never = missed.report_wait(context) => match never {},
             }
         };
-        let verdict = match follower.unless_moved(waits).await {
-            ControlFlow::Continue(verdict) => verdict,
+        let decision = match follower.unless_moved(waits).await {
+            ControlFlow::Continue(decision) => decision,
             ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
         };
-        verdict.announce();
-        match verdict {
+        decision.announce();
+        match decision {
             StartupDecision::Welcome | StartupDecision::Wait { .. } => {
                 Ok(ControlFlow::Continue(own))
             }
             StartupDecision::Amnesia { .. } => {
                 let rejoin = Rejoin::of(env, dir);
                 let next = match self.book.told() {
-                    Some(others) => rejoin.begin_among(others).await,
+                    Some(others) => rejoin.begin_with_members(others).await,
                     None => rejoin.begin().await,
                 };
                 Ok(ControlFlow::Break(next?))
@@ -233,19 +234,19 @@ impl PeerLinks {
             }
             StartupDecision::Duplicate { found, .. } => Err(RunError::Duplicate(found)),
             StartupDecision::Incompatible { found, .. } => Err(RunError::Incompatible(found)),
-            StartupDecision::FlagsDiffer { found, .. } => Err(RunError::Hello(found)),
+            StartupDecision::FlagsDiffer { found, .. } => Err(RunError::StartupCheck(found)),
         }
     }
 }
 
 /// Returns the addresses at which members were seen but which the cluster has not recorded yet (see
 /// `upkeep::contacts`).
-fn heard_elsewhere(known: &[Member], contacts: Option<&StoredMembership>) -> Vec<Location> {
+fn unrecorded_addresses(known: &[Member], contacts: Option<&StoredMembership>) -> Vec<Location> {
     let urls: BTreeSet<&String> = known.iter().flat_map(|member| &member.peer_urls).collect();
-    let heard =
+    let seen_at =
         contacts.filter(|_| !known.is_empty()).map(start_check::members).unwrap_or_default();
-    let heard = heard.iter().flat_map(|member| &member.peer_urls);
-    heard.filter(|url| !urls.contains(url)).filter_map(|url| Location::of_url(url)).collect()
+    let seen_at = seen_at.iter().flat_map(|member| &member.peer_urls);
+    seen_at.filter(|url| !urls.contains(url)).filter_map(|url| Location::of_url(url)).collect()
 }
 
 /// Returns whether this server is about to bootstrap a cluster with a configured token, which an
@@ -257,17 +258,21 @@ fn bootstraps_with_known_token(config: &Config, own: &LocalState) -> bool {
 
 /// Listens for an existing cluster that is looking for this server. If there is one, this card
 /// replaces that cluster's first server and must join it instead of bootstrapping.
-async fn join_former(env: &Env, path: &Path, book: &PeerRecords) -> Result<Option<Next>, RunError> {
-    let Some(former) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
-    let Some(server) = former.server() else { return Ok(None) };
+async fn join_existing_cluster(
+    env: &Env,
+    path: &Path,
+    book: &PeerRecords,
+) -> Result<Option<Next>, RunError> {
+    let Some(existing) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
+    let Some(server) = existing.server() else { return Ok(None) };
     announce!(
         EventId::Joining,
         "a server of the cluster {} is looking for this server and has the same token, so this \
          card replaces that cluster's first server. Joining through {server} instead of \
          bootstrapping. Replace `cluster-init` with `server: {server}` in the configuration \
          file",
-        former.seeker.cluster
+        existing.seeker.cluster
     );
-    leave_cluster::ask(env, path).await?;
+    leave_cluster::request(env, path).await?;
     Ok(Some(Next::JoinThrough(server)))
 }

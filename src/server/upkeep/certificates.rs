@@ -10,7 +10,7 @@ use k3s_server_cluster::pki::{CertificateRole, IssuedCertificate, Names, Pki};
 
 /// Renews the certificates before they expire, when `names` is notified, and when the cluster
 /// address changes.
-pub(crate) async fn keep_certificates(
+pub(crate) async fn renew_certificates(
     pki: Pki,
     mut names: watch::Receiver<Names>,
     mut address: watch::Receiver<Option<IpAddr>>,

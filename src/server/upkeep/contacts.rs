@@ -57,8 +57,8 @@ fn moved(members: &[Member], seen: Vec<Member>) -> Vec<Member> {
 fn add(stored: &mut StoredMembership, moved: &[Member]) {
     let members = stored.membership.iter_mut().flat_map(|membership| &mut membership.members);
     for member in members {
-        let heard = moved.iter().filter(|one| one.id.get() == member.id);
-        member.peer_urls.extend(heard.flat_map(|one| one.peer_urls.clone()));
+        let seen_at = moved.iter().filter(|one| one.id.get() == member.id);
+        member.peer_urls.extend(seen_at.flat_map(|one| one.peer_urls.clone()));
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
             // Check the store first, because a store failure also stops Raft.
             biased;
             failure = &mut store => {
-                if resync::is_made_good(&node, &failure) {
+                if resync::is_recoverable_from_peers(&node, &failure) {
                     return;
                 }
                 announce_failure(&node, &failure);

@@ -28,10 +28,10 @@ const TICK: Duration = Duration::from_secs(1);
 pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
     let Some(watchdog) = Watchdog::from_environment() else { return Ok(()) };
     tracing::debug!(?watchdog, "notifying the systemd watchdog");
-    let pulse = LoopHeartbeat::new(Arc::clone(&context.env.clock));
-    tokio::spawn(answer(Arc::clone(&context.dbus_state), pulse.clone()));
-    let feeding = watchdog.feed(context.notifier, pulse.clone(), context.shutdown.clone());
-    let moving = move_on(Arc::clone(&context.dbus_state), pulse);
+    let heartbeat = LoopHeartbeat::new(Arc::clone(&context.env.clock));
+    tokio::spawn(record_raft_progress(Arc::clone(&context.dbus_state), heartbeat.clone()));
+    let feeding = watchdog.feed(context.notifier, heartbeat.clone(), context.shutdown.clone());
+    let moving = record_disk_progress(Arc::clone(&context.dbus_state), heartbeat);
     let life = async {
         tokio::select! {
             () = feeding => {}
@@ -48,14 +48,14 @@ pub(crate) fn keep(context: &ProcessContext) -> io::Result<()> {
 
 /// Records progress while the Raft loop responds or, without a node, while the runtime runs this
 /// task.
-async fn answer(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
+async fn record_raft_progress(dbus_state: Arc<DbusState>, heartbeat: LoopHeartbeat) {
     loop {
         let is_alive = match dbus_state.node() {
             Some(node) => node.is_alive().await,
             None => true,
         };
         if is_alive {
-            pulse.tick();
+            heartbeat.tick();
         }
         tokio::time::sleep(TICK).await;
     }
@@ -63,13 +63,13 @@ async fn answer(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
 
 /// Records progress while no node is running and the process does disk I/O, because a startup step
 /// may block every thread of the runtime.
-async fn move_on(dbus_state: Arc<DbusState>, pulse: LoopHeartbeat) {
+async fn record_disk_progress(dbus_state: Arc<DbusState>, heartbeat: LoopHeartbeat) {
     let mut before = moved_bytes();
     loop {
         tokio::time::sleep(TICK).await;
         let now = moved_bytes();
         if now != before && dbus_state.node().is_none() {
-            pulse.tick();
+            heartbeat.tick();
         }
         before = now;
     }
@@ -99,8 +99,8 @@ pub(crate) async fn hang_on_signal(node: Node) {
     if std::env::var_os(TEST_HANG).is_none_or(|value| value != "raft") {
         return;
     }
-    let Ok(mut asked) = signal(SignalKind::user_defined2()) else { return };
-    asked.recv().await;
+    let Ok(mut signals) = signal(SignalKind::user_defined2()) else { return };
+    signals.recv().await;
     tracing::warn!("hanging the Raft loop, as requested by {TEST_HANG} and SIGUSR2");
     node.hang().await;
 }

@@ -46,7 +46,12 @@ pub(crate) async fn forget_removed(node: Node, peers: Peers) {
 /// Contacts members that no longer respond under their old identity, so that one with a new card
 /// joins this cluster instead of bootstrapping a second one. Its configuration may have a token
 /// from before a rotation, so the current and previous tokens are tried in turn.
-pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: PathBuf) {
+pub(crate) async fn contact_lost_members(
+    node: Node,
+    peers: Peers,
+    password: Current,
+    dir: PathBuf,
+) {
     let dial: Arc<dyn Dial> = Arc::new(NetworkDialer);
     for round in 0_usize.. {
         task_health::rest(
@@ -58,12 +63,12 @@ pub(crate) async fn call_lost(node: Node, peers: Peers, password: Current, dir: 
         let (own, others): (Vec<_>, Vec<_>) =
             status.members.iter().partition(|member| member.id == status.node);
         let urls = own.iter().flat_map(|member| member.peer_urls.clone()).collect();
-        let seeker = DiscoveryRequest { cluster: status.cluster, urls };
+        let discovery = DiscoveryRequest { cluster: status.cluster, urls };
         for lost in others.into_iter().filter(|member| peers.is_lost(member.id)) {
-            let former = token::former(node.env(), &dir);
-            let passwords: Vec<_> = [password.password()].into_iter().chain(former).collect();
+            let previous = token::former(node.env(), &dir);
+            let passwords: Vec<_> = [password.password()].into_iter().chain(previous).collect();
             let password = &passwords[round % passwords.len()];
-            former_cluster::call(node.env(), &dial, &seeker, password, lost).await;
+            former_cluster::call(node.env(), &dial, &discovery, password, lost).await;
         }
     }
 }

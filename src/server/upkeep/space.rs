@@ -78,8 +78,8 @@ impl Alarm {
 }
 
 /// Keeps this node's NOSPACE alarm in line with its disk space, for as long as the node runs.
-pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
-    keep_room_for_starts(&node).await;
+pub(crate) async fn maintain_space_alarm(node: Node, quota_bytes: Option<u64>) {
+    reserve_space_for_starts(&node).await;
     // Without a leader it is unknown whether the other servers have space.
     if task_health::idle(node.watch_status().wait_for(|status| status.leader.is_some()))
         .await
@@ -107,7 +107,7 @@ pub(crate) async fn keep_space_alarm(node: Node, quota_bytes: Option<u64>) {
         if space != before {
             log_space(&node, space);
             before = space;
-            keep_room_for_starts(&node).await;
+            reserve_space_for_starts(&node).await;
         }
         if space == SpaceState::Free {
             trouble::end(EventId::DiskFull);
@@ -144,7 +144,7 @@ async fn inherited(node: &Node, quota_bytes: Option<u64>) -> Alarm {
 }
 
 /// Reserves a spare block for `node.json`, which every start rewrites to count itself.
-async fn keep_room_for_starts(node: &Node) {
+async fn reserve_space_for_starts(node: &Node) {
     let path = node.store().path().with_file_name(identity::FILE);
     if let Err(error) = small_file::keep_spare(node.env(), &path).await {
         tracing::debug!(%error, "cannot reserve a spare block for {}; retrying when there is free space", path.display());

@@ -31,7 +31,7 @@ pub(crate) struct RunningNode {
 
 /// Passes each request from another node to the module that handles it.
 pub(crate) struct Dispatch {
-    hello: Arc<CheckResponder>,
+    responder: Arc<CheckResponder>,
     taking: OnceLock<RunningNode>,
     waiting: Arc<admission::PendingReplacements>,
 }
@@ -42,12 +42,12 @@ fn starting() -> Refused {
 
 impl Dispatch {
     /// Creates a dispatcher that serves only the startup check.
-    pub(crate) fn new(hello: Arc<CheckResponder>) -> Self {
-        Self { hello, taking: OnceLock::new(), waiting: Arc::default() }
+    pub(crate) fn new(responder: Arc<CheckResponder>) -> Self {
+        Self { responder, taking: OnceLock::new(), waiting: Arc::default() }
     }
 
     /// Starts serving all requests.
-    pub(crate) fn takes_part(&self, taking: RunningNode) {
+    pub(crate) fn start_serving(&self, taking: RunningNode) {
         // A second call has no effect.
         drop(self.taking.set(taking));
     }
@@ -61,10 +61,10 @@ impl Answer for Dispatch {
         request: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Refused>> {
         if method == Method::Hello {
-            return self.hello.answer(from, &request);
+            return self.responder.answer(from, &request);
         }
         if method != Method::Admit
-            && let Err(refused) = self.hello.hears(from, method, &request)
+            && let Err(refused) = self.responder.hears(from, method, &request)
         {
             return Box::pin(async { Err(refused) });
         }
@@ -76,7 +76,7 @@ impl Answer for Dispatch {
                 let waiting = Arc::clone(&self.waiting);
                 Box::pin(async move { admission::answer(&node, &waiting, from, request).await })
             }
-            Method::Lease => Box::pin(async move { leases::answer(&api, request).await }),
+            Method::Lease => Box::pin(async move { leases::handle_forwarded(&api, request).await }),
             Method::Report => Box::pin(async move { Ok(boards::answer(&boards, from, &request)) }),
             Method::Hello
             | Method::Ping
@@ -96,7 +96,7 @@ impl Answer for Dispatch {
         method: StreamMethod,
         requests: BoxStream<Result<Bytes, CallError>>,
     ) -> BoxStream<Result<Bytes, Refused>> {
-        if let Err(refused) = self.hello.has_met(from) {
+        if let Err(refused) = self.responder.has_met(from) {
             return Box::pin(stream::iter([Err(refused)]));
         }
         match self.taking.get() {

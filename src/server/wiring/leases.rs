@@ -20,7 +20,7 @@ use k3s_server_raft::Node;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 
 /// The longest wait for the leader's response, whatever the client's deadline. Clients retry.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends lease requests to the leader.
 pub(crate) struct LeasesOfLeader {
@@ -29,7 +29,7 @@ pub(crate) struct LeasesOfLeader {
 }
 
 impl LeasesOfLeader {
-    async fn ask(
+    async fn forward(
         &self,
         leader: NodeId,
         request: Request,
@@ -41,12 +41,12 @@ impl LeasesOfLeader {
         };
         let request = LeaseRequest { request: Some(request) }.encode_to_vec();
         let left = deadline.saturating_duration_since(self.node.env().clock.now());
-        let answer = self
+        let response = self
             .transport
-            .call(leader, Method::Lease, request.into(), left.min(ANSWER_TIMEOUT))
+            .call(leader, Method::Lease, request.into(), left.min(RESPONSE_TIMEOUT))
             .await
             .map_err(|error| status_of(&error))?;
-        match LeaseReply::decode(answer).ok().and_then(|answer| answer.reply) {
+        match LeaseReply::decode(response).ok().and_then(|response| response.reply) {
             Some(Reply::Error(error)) => {
                 Err(Status::new(Code::from_i32(error.code), error.message))
             }
@@ -74,7 +74,7 @@ impl LeaderLeases for LeasesOfLeader {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<i64, Status>> {
         Box::pin(async move {
-            match self.ask(leader, Request::Renew(id.get()), deadline).await? {
+            match self.forward(leader, Request::Renew(id.get()), deadline).await? {
                 Reply::Renewed(ttl) => Ok(ttl),
                 Reply::TimeToLive(_) | Reply::Error(_) => Err(EtcdError::LeaderChanged.into()),
             }
@@ -88,7 +88,7 @@ impl LeaderLeases for LeasesOfLeader {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<pb::LeaseTimeToLiveResponse, Status>> {
         Box::pin(async move {
-            match self.ask(leader, Request::TimeToLive(request), deadline).await? {
+            match self.forward(leader, Request::TimeToLive(request), deadline).await? {
                 Reply::TimeToLive(response) => Ok(response),
                 Reply::Renewed(_) | Reply::Error(_) => Err(EtcdError::LeaderChanged.into()),
             }
@@ -97,19 +97,19 @@ impl LeaderLeases for LeasesOfLeader {
 }
 
 /// Handles, on the leader, a lease request that another member has forwarded.
-pub(crate) async fn answer(api: &Api, request: Bytes) -> Result<Bytes, Refused> {
+pub(crate) async fn handle_forwarded(api: &Api, request: Bytes) -> Result<Bytes, Refused> {
     let request = LeaseRequest::decode(request)
         .map_err(|error| Refused::Malformed(error.to_string()))?
         .request
         .ok_or_else(|| Refused::Malformed("the lease request is empty".to_owned()))?;
-    let deadline = api.now() + ANSWER_TIMEOUT;
-    let answer = match request {
+    let deadline = api.now() + RESPONSE_TIMEOUT;
+    let response = match request {
         Request::Renew(id) => api.renew_here(LeaseId::new(id), deadline).await.map(Reply::Renewed),
         Request::TimeToLive(request) => {
             api.time_to_live_here(&request, deadline).await.map(Reply::TimeToLive)
         }
     };
-    let reply = answer.unwrap_or_else(|status| {
+    let reply = response.unwrap_or_else(|status| {
         let (code, message) = (i32::from(status.code()), status.message().to_owned());
         Reply::Error(RpcError { code, message })
     });

@@ -137,7 +137,7 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
 
 /// Writes the leadership metrics for a server that has no running node, because alerts depend on
 /// them.
-pub(crate) fn nobody_leads(page: &mut Page<'_>) -> fmt::Result {
+pub(crate) fn encode_without_node(page: &mut Page<'_>) -> fmt::Result {
     leadership(page, &raft::Status::default())
 }
 

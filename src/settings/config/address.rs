@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn address_is_chosen_as_k3s_chooses_it() {
         use ProblemSeverity::{Error, Note, Warning};
-        for (file, addresses, said) in [
+        for (file, addresses, message) in [
             ("", "192.0.2.10", &[][..]),
             ("flannel-iface: wg0", "10.8.0.1", &[]),
             ("flannel-iface: wg0\nnode-ip: 192.0.2.10", "192.0.2.10", &[]),
@@ -170,7 +170,7 @@ mod tests {
             // is not.
             ("node-ip: fe80::10,192.0.2.10", "", &[Error, Warning]),
         ] {
-            assert_eq!(chosen(file), (addresses.to_owned(), said.to_vec()), "{file}");
+            assert_eq!(chosen(file), (addresses.to_owned(), message.to_vec()), "{file}");
         }
     }
 }

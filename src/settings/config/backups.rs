@@ -29,7 +29,7 @@ pub struct BackupSettings {
     /// Whether backups are compressed (`etcd-snapshot-compress`).
     pub compress: bool,
     /// The disk space in bytes for copies of other servers' backups (`backup-copies`).
-    pub copies_room: u64,
+    pub copies_quota_bytes: u64,
     /// The interval at which servers compare their backups (`etcd-snapshot-reconcile-interval`).
     pub compare_every: Duration,
     /// The S3 settings (`etcd-s3*`).
@@ -67,14 +67,14 @@ impl Check<'_> {
             u64::try_from(number).unwrap_or_default()
         };
         let retention = usize::try_from(number("etcd-snapshot-retention")).unwrap_or(usize::MAX);
-        let copies_room = number("backup-copies") << 20;
+        let copies_quota_bytes = number("backup-copies") << 20;
         let has_dir =
             self.settings.one("etcd-snapshot-dir").is_some_and(|dir| !dir.text.is_empty());
         BackupSettings {
             schedule: schedule.filter(|_| !self.boolean("etcd-disable-snapshots")),
             name,
             retention,
-            copies_room,
+            copies_quota_bytes,
             dir: has_dir.then(|| self.directory("etcd-snapshot-dir")),
             compress: self.boolean("etcd-snapshot-compress"),
             compare_every: kinds::duration(self.text("etcd-snapshot-reconcile-interval"))

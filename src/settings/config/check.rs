@@ -31,7 +31,7 @@ impl Check<'_> {
     }
 
     /// Returns the keys with this prefix that are set to a valid value, with their values.
-    pub(super) fn right(&self, prefix: &str) -> Vec<(&'static str, String)> {
+    pub(super) fn valid_values(&self, prefix: &str) -> Vec<(&'static str, String)> {
         let right = |(key, _): &(&'static ConfigKey, &[Item])| {
             key.name.starts_with(prefix) && !self.wrong.contains(key.name)
         };

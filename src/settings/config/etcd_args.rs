@@ -303,14 +303,14 @@ impl<'a> Reading<'a> {
         limits: RangeInclusive<u64>,
     ) -> Result<u64, ParseProblem> {
         let (min, max) = (*limits.start(), *limits.end());
-        let asked = kinds::integer(value, 1, i64::MAX)
+        let requested = kinds::integer(value, 1, i64::MAX)
             .map_err(|wrong| ParseProblem {
                 expected: format!("a number from {min} to {max}"),
                 ..wrong
             })?
             .unsigned_abs();
-        let holds = asked.clamp(min, max);
-        if holds != asked {
+        let holds = requested.clamp(min, max);
+        if holds != requested {
             let beyond = if holds == max { "at most" } else { "at least" };
             let what = format!(
                 "etcd-arg {name} is outside the range that k3s-server supports, so the \

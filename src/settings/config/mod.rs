@@ -290,7 +290,7 @@ pub fn resolve(
     problems: Problems,
     request: &ConfigSources,
 ) -> Result<Loaded, Problems> {
-    resolve_sparing(sources, problems, request, false)
+    resolve_with_non_fatal(sources, problems, request, false)
 }
 
 /// Loads the configuration like [`load`], but downgrades an invalid value to a warning if its key
@@ -299,10 +299,10 @@ pub fn resolve(
 pub fn load_to_run(request: &ConfigSources) -> Result<Loaded, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
-    resolve_sparing(&sources, problems, request, true)
+    resolve_with_non_fatal(&sources, problems, request, true)
 }
 
-fn resolve_sparing(
+fn resolve_with_non_fatal(
     sources: &[SourceFile],
     mut problems: Problems,
     request: &ConfigSources,
@@ -324,10 +324,13 @@ fn resolve_sparing(
     let mut unread = Vec::new();
     if spares && (problems.has_errors() || found.has_errors()) {
         let written = settings.clone();
-        problems = non_fatal::leave_out(&problems, &written, &mut settings, &mut unread, |_| true);
+        problems =
+            non_fatal::downgrade_harmless(&problems, &written, &mut settings, &mut unread, |_| {
+                true
+            });
         let is_error = |problem: &Problem| problem.severity == ProblemSeverity::Error;
         let mut spared =
-            non_fatal::leave_out(&found, &written, &mut settings, &mut unread, is_error);
+            non_fatal::downgrade_harmless(&found, &written, &mut settings, &mut unread, is_error);
         if !spared.has_errors() {
             (values, found) = validate::validate(&settings, &request.host);
             values.iter_mut().for_each(|it| it.passthrough = validate::passthrough(&written));

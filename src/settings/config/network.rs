@@ -43,8 +43,8 @@ impl Check<'_> {
     /// only the configuration decides, because the cluster's networks must not depend on which
     /// address came up first at boot.
     fn networks_of_ipv6_host(&mut self, host: &Host) {
-        let said = ["node-ip", "cluster-cidr", "service-cidr"];
-        let silent = said.iter().all(|name| self.settings.items(name).is_empty());
+        let names = ["node-ip", "cluster-cidr", "service-cidr"];
+        let silent = names.iter().all(|name| self.settings.items(name).is_empty());
         if let Some(IpAddr::V6(address)) = self.found_address(host)
             && silent
         {

@@ -46,7 +46,7 @@ fn harmless(problem: &Problem, written: &Settings) -> Option<&'static ConfigKey>
 
 /// Returns the `wanted` problems, with errors about harmless keys downgraded to warnings. Those
 /// keys are removed from `settings` and added to `unread`.
-pub(super) fn leave_out(
+pub(super) fn downgrade_harmless(
     problems: &Problems,
     written: &Settings,
     settings: &mut Settings,
@@ -72,7 +72,9 @@ pub(super) fn leave_out(
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ConfigPaths, ConfigSources, Host, SourceFile, Variables, resolve_sparing};
+    use super::super::{
+        ConfigPaths, ConfigSources, Host, SourceFile, Variables, resolve_with_non_fatal,
+    };
     use super::*;
 
     fn unread(line: &str) -> Option<Vec<&'static str>> {
@@ -82,7 +84,7 @@ mod tests {
         let (command_line, environment) = (Vec::new(), Variables::new());
         let request =
             ConfigSources { command_line, environment, host, paths: ConfigPaths::default() };
-        let loaded = resolve_sparing(&[file], Problems::default(), &request, true).ok()?;
+        let loaded = resolve_with_non_fatal(&[file], Problems::default(), &request, true).ok()?;
         Some(loaded.config.unread().to_vec())
     }
 

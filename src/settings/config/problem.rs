@@ -200,9 +200,9 @@ impl Problems {
     #[must_use]
     pub fn sorted(mut self) -> Self {
         self.0.sort_by(|a, b| (a.severity, &a.origin).cmp(&(b.severity, &b.origin)));
-        let mut said = HashSet::new();
+        let mut seen = HashSet::new();
         self.0.retain(|problem| {
-            said.insert((problem.origin.clone(), problem.what.clone(), problem.found.clone()))
+            seen.insert((problem.origin.clone(), problem.what.clone(), problem.found.clone()))
         });
         self
     }

@@ -240,7 +240,7 @@ impl Check<'_> {
     /// Validates the S3 settings. As in K3s, a problem with them never prevents the datastore from
     /// starting.
     pub(super) fn s3(&mut self) -> S3Texts {
-        let mut texts = S3Texts::new(self.right(SWITCH));
+        let mut texts = S3Texts::new(self.valid_values(SWITCH));
         let common = self.settings.one("etcd-snapshot-retention");
         if let Some(common) = common.filter(|_| !texts.0.contains_key(RETENTION)) {
             texts.0.insert(RETENTION.to_owned(), Secret::new(&common.text));

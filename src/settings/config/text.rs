@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn invalid_text_is_reported_with_its_position() {
-        let said = |bytes: &[u8]| {
+        let error_of = |bytes: &[u8]| {
             let wrong = decode(bytes).unwrap_err();
             (wrong.line, wrong.column, wrong.found)
         };
@@ -124,7 +124,7 @@ mod tests {
             (b"a\0:\0 \x001\0", 1, 2, "UTF-16 without a byte order mark"),
             (b"a: 1\nb: \0", 2, 4, "a zero byte"),
         ] {
-            assert_eq!(said(bytes), (line, column, found.to_owned()), "{bytes:?}");
+            assert_eq!(error_of(bytes), (line, column, found.to_owned()), "{bytes:?}");
         }
     }
 }

@@ -53,9 +53,9 @@ fn as_cron(text: &str) -> Option<String> {
 /// Splits a range of days that wraps past Saturday, because cron's ranges cannot wrap.
 fn across_sunday(days: &str) -> String {
     const WEEK: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-    let place = |day: &str| WEEK.iter().position(|name| name.eq_ignore_ascii_case(day));
+    let position = |day: &str| WEEK.iter().position(|name| name.eq_ignore_ascii_case(day));
     match days.split_once('-') {
-        Some((from, to)) if place(to) < place(from) => format!("{from}-sat,sun-{to}"),
+        Some((from, to)) if position(to) < position(from) => format!("{from}-sat,sun-{to}"),
         Some(_) | None => days.to_owned(),
     }
 }

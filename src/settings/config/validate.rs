@@ -34,7 +34,7 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
 /// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
-const OF_A_WORKER: [&str; 9] = [
+const WORKER_KEYS: [&str; 9] = [
     "agent",
     "config",
     "db-dir",
@@ -49,7 +49,7 @@ const OF_A_WORKER: [&str; 9] = [
 /// Runs all checks. The values are `None` exactly if one of the problems is an error.
 pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) {
     let mut check = Check { settings, problems: Problems::default(), wrong: BTreeSet::new() };
-    check.each_alone();
+    check.validate_each_value();
     let network = check.network(host);
     let start = check.start();
     let token = check.token(host);
@@ -114,7 +114,7 @@ impl Check<'_> {
             return;
         }
         let keys = self.settings.set().map(|(key, _)| key);
-        for key in keys.filter(|key| !key.agent && !OF_A_WORKER.contains(&key.name)) {
+        for key in keys.filter(|key| !key.agent && !WORKER_KEYS.contains(&key.name)) {
             let (name, origin) = (key.name, self.settings.origin(key.name));
             let what = format!("{name} has no effect on a worker, which uses the servers' setting");
             self.problems.push(Problem::warning(origin, what).fix(format!("remove `{name}` here")));
@@ -122,7 +122,7 @@ impl Check<'_> {
     }
 
     /// Validates every value against its key's kind.
-    fn each_alone(&mut self) {
+    fn validate_each_value(&mut self) {
         for (key, items) in self.settings.set() {
             for item in items {
                 let result = if item.text.is_empty() {

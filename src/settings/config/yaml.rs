@@ -653,8 +653,11 @@ mod tests {
             ("a: 1\n b: 2\n", 2, "begin every key in the first column"),
             ("a:1\nb: 2\n", 1, "write `a: VALUE`, with a space after the colon"),
         ] {
-            let said = text(wrong.as_bytes());
-            assert!(said.starts_with(&format!("f:{line}:")) && said.contains(fix), "{said}");
+            let message = text(wrong.as_bytes());
+            assert!(
+                message.starts_with(&format!("f:{line}:")) && message.contains(fix),
+                "{message}"
+            );
         }
         assert!(text(b"- a\n- b\n").starts_with("f:1:1: the file is not a mapping: found a list"));
         assert!(
@@ -730,10 +733,10 @@ mod tests {
             ] {
                 let file = |times| format!("a: &a {value}\n{open}{}{close}", alias.repeat(times));
                 assert!(parse("f", file(3).as_bytes()).is_ok(), "{value:.5} {alias}");
-                let said = parse("f", file(20).as_bytes()).unwrap_err().to_string();
+                let message = parse("f", file(20).as_bytes()).unwrap_err().to_string();
                 assert!(
-                    said.contains("write the values out instead of using aliases"),
-                    "{value:.5} {alias}: {said:.300}"
+                    message.contains("write the values out instead of using aliases"),
+                    "{value:.5} {alias}: {message:.300}"
                 );
             }
         }

@@ -46,13 +46,13 @@ pub struct PreviousValues {
 }
 
 /// The maximum number of previous values kept for one flag.
-const FORMER_MAX: usize = 8;
+const PREVIOUS_VALUES_MAX: usize = 8;
 
 /// The replicated record of the cluster's critical flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterFlags {
     pub(super) entries: BTreeMap<Flag, RecordedFlag>,
-    pub(super) former: BTreeMap<Flag, PreviousValues>,
+    pub(super) previous: BTreeMap<Flag, PreviousValues>,
     /// The flags of a newer release, by number, kept as undecoded bytes.
     pub(super) unknown: BTreeMap<u8, Vec<u8>>,
 }
@@ -192,27 +192,27 @@ impl ClusterFlags {
 
     /// Changes a flag at the operator's request, and remembers its previous value.
     pub fn change(&mut self, flag: Flag, value: FlagValue, since: SystemTime, node_name: &str) {
-        let known = self.former.remove(&flag).filter(|former| self.is_known(flag, former));
-        let mut values = known.map(|former| former.values).unwrap_or_default();
+        let known = self.previous.remove(&flag).filter(|previous| self.is_known(flag, previous));
+        let mut values = known.map(|previous| previous.values).unwrap_or_default();
         values.extend(self.value(flag));
-        values.retain(|former| *former != value);
-        values.drain(..values.len().saturating_sub(FORMER_MAX));
+        values.retain(|previous| *previous != value);
+        values.drain(..values.len().saturating_sub(PREVIOUS_VALUES_MAX));
         self.set(flag, value, since, node_name);
         if !values.is_empty() {
             let until = whole_seconds(since);
-            self.former.insert(flag, PreviousValues { until, values });
+            self.previous.insert(flag, PreviousValues { until, values });
         }
     }
 
     /// Returns whether these previous values were replaced by the flag's current value.
-    fn is_known(&self, flag: Flag, former: &PreviousValues) -> bool {
-        self.recorded(flag).is_some_and(|recorded| recorded.since == former.until)
+    fn is_known(&self, flag: Flag, previous: &PreviousValues) -> bool {
+        self.recorded(flag).is_some_and(|recorded| recorded.since == previous.until)
     }
 
     /// Returns whether a flag had this value before an operator changed it.
     fn had(&self, flag: Flag, value: &FlagValue) -> bool {
-        let former = self.former.get(&flag).filter(|former| self.is_known(flag, former));
-        former.is_some_and(|former| former.values.contains(value))
+        let previous = self.previous.get(&flag).filter(|previous| self.is_known(flag, previous));
+        previous.is_some_and(|previous| previous.values.contains(value))
     }
 
     /// Returns a flag's entry, if the record has one.
@@ -425,7 +425,7 @@ mod tests {
             let value = FlagValue::Text(format!("r{number}.example"));
             record.change(Flag::SystemDefaultRegistry, value, UNIX_EPOCH, "pi-1");
         }
-        assert_eq!(record.former[&Flag::SystemDefaultRegistry].values.len(), FORMER_MAX);
+        assert_eq!(record.previous[&Flag::SystemDefaultRegistry].values.len(), PREVIOUS_VALUES_MAX);
         let last = flags("system-default-registry: r18.example\n").matches(&record).unwrap_err();
         assert!(last.are_outdated());
     }

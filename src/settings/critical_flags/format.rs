@@ -44,7 +44,7 @@ const NETWORKS: u8 = 3;
 const ADDRESSES: u8 = 4;
 const SET: u8 = 5;
 /// The offset added to a flag's number for the entry with its previous values.
-const FORMER: u8 = 128;
+const PREVIOUS_OFFSET: u8 = 128;
 const FAMILY_V4: u8 = 4;
 const FAMILY_V6: u8 = 6;
 
@@ -76,12 +76,12 @@ impl ClusterFlags {
     pub fn encode(&self) -> Vec<u8> {
         let known =
             self.entries.iter().map(|(flag, recorded)| (flag.number(), encode_body(recorded)));
-        let former = self
-            .former
+        let previous = self
+            .previous
             .iter()
-            .map(|(flag, former)| (FORMER + flag.number(), encode_former(former)));
+            .map(|(flag, previous)| (PREVIOUS_OFFSET + flag.number(), encode_previous(previous)));
         let unknown = self.unknown.iter().map(|(number, body)| (*number, body.clone()));
-        let mut entries: Vec<(u8, Vec<u8>)> = known.chain(former).chain(unknown).collect();
+        let mut entries: Vec<(u8, Vec<u8>)> = known.chain(previous).chain(unknown).collect();
         entries.sort_by_key(|(number, _)| *number);
         let mut bytes = vec![VERSION];
         bytes.extend(u16::try_from(entries.len()).unwrap_or(u16::MAX).to_le_bytes());
@@ -111,8 +111,9 @@ impl ClusterFlags {
             let body = rest.bytes()?;
             if let Some(flag) = Flag::of_number(number) {
                 flags.entries.insert(flag, decode_body(body)?);
-            } else if let Some(flag) = number.checked_sub(FORMER).and_then(Flag::of_number) {
-                flags.former.insert(flag, decode_former(body)?);
+            } else if let Some(flag) = number.checked_sub(PREVIOUS_OFFSET).and_then(Flag::of_number)
+            {
+                flags.previous.insert(flag, decode_previous(body)?);
             } else {
                 flags.unknown.insert(number, body.to_vec());
             }
@@ -129,10 +130,10 @@ fn encode_body(recorded: &RecordedFlag) -> Vec<u8> {
     bytes
 }
 
-fn encode_former(former: &PreviousValues) -> Vec<u8> {
-    let mut bytes = unix_seconds(former.until).to_le_bytes().to_vec();
-    bytes.push(small_count(former.values.len()));
-    former.values.iter().for_each(|value| put_value(&mut bytes, value));
+fn encode_previous(previous: &PreviousValues) -> Vec<u8> {
+    let mut bytes = unix_seconds(previous.until).to_le_bytes().to_vec();
+    bytes.push(small_count(previous.values.len()));
+    previous.values.iter().for_each(|value| put_value(&mut bytes, value));
     bytes
 }
 
@@ -173,7 +174,7 @@ fn decode_body(bytes: &[u8]) -> Result<RecordedFlag, FlagsDecodeError> {
     Ok(RecordedFlag { value, since, set_by })
 }
 
-fn decode_former(bytes: &[u8]) -> Result<PreviousValues, FlagsDecodeError> {
+fn decode_previous(bytes: &[u8]) -> Result<PreviousValues, FlagsDecodeError> {
     let mut rest = Rest(bytes);
     let (until, count) = (rest.time()?, rest.byte()?);
     if count == 0 {

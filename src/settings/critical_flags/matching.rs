@@ -145,12 +145,12 @@ pub enum NotAdmitted {
 
 /// Compares a joining server's flags with the leader's record.
 pub fn admission(record: &Bytes, joiner: &[u8]) -> Result<MatchedFlags, NotAdmitted> {
-    let answer = |result: Answer, detail: String| {
+    let reject = |result: Answer, detail: String| {
         let flags = record.clone();
         Err(NotAdmitted::Answer(AdmitReply { result: result.into(), flags, detail }))
     };
     if record.is_empty() {
-        return answer(Answer::Later, FlagsError::Unrecorded.to_string());
+        return reject(Answer::Later, FlagsError::Unrecorded.to_string());
     }
     let cluster = ClusterFlags::decode(record).map_err(NotAdmitted::Damaged)?;
     let joiner = ClusterFlags::decode(joiner).map_err(NotAdmitted::Malformed)?;
@@ -158,7 +158,7 @@ pub fn admission(record: &Bytes, joiner: &[u8]) -> Result<MatchedFlags, NotAdmit
         Ok(matched) => Ok(matched),
         Err(differing) => {
             let names: Vec<&str> = differing.into_iter().map(Flag::name).collect();
-            answer(Answer::FlagsDiffer, names.join(", "))
+            reject(Answer::FlagsDiffer, names.join(", "))
         }
     }
 }
@@ -229,18 +229,18 @@ mod tests {
         let joiner = record("cluster-domain: k8s.local\n");
 
         assert!(admission(&ours, &ours).is_ok());
-        let Err(NotAdmitted::Answer(answer)) = admission(&ours, &joiner) else { panic!() };
-        assert_eq!(answer.result(), Answer::FlagsDiffer);
-        assert_eq!(answer.detail, "cluster-domain, disable");
-        assert_eq!(answer.flags, ours);
+        let Err(NotAdmitted::Answer(response)) = admission(&ours, &joiner) else { panic!() };
+        assert_eq!(response.result(), Answer::FlagsDiffer);
+        assert_eq!(response.detail, "cluster-domain, disable");
+        assert_eq!(response.flags, ours);
     }
 
     #[test]
     fn leader_without_a_record_postpones_admission() {
-        let Err(NotAdmitted::Answer(answer)) = admission(&Bytes::new(), &record("")) else {
+        let Err(NotAdmitted::Answer(response)) = admission(&Bytes::new(), &record("")) else {
             panic!()
         };
-        assert_eq!(answer.result(), Answer::Later);
+        assert_eq!(response.result(), Answer::Later);
         assert!(matches!(admission(&record(""), &[7]), Err(NotAdmitted::Malformed(_))));
         assert!(matches!(
             admission(&Bytes::from_static(&[7]), &record("")),

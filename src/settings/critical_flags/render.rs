@@ -26,7 +26,7 @@ impl FlagMismatch {
     /// Describes the mismatch and its fix in one sentence, for the journal.
     pub fn sentence(&self) -> String {
         let Self { flag, here, origin, cluster, .. } = self;
-        let place = self.place_there();
+        let place = self.cluster_location();
         let value = cluster.value();
         let fix = if value.is_empty() {
             format!("remove `{flag}`")
@@ -36,7 +36,7 @@ impl FlagMismatch {
         format!("{flag} is {here} here ({origin}) and {value} in the cluster ({place}); {fix}")
     }
 
-    fn place_there(&self) -> String {
+    fn cluster_location(&self) -> String {
         match &self.cluster {
             ClusterSide::Recorded(recorded) => {
                 format!("since {}, set by {}", date(recorded.since), recorded.set_by)
@@ -112,7 +112,7 @@ impl fmt::Display for Mismatches {
         writeln!(f, "{} {settings} from the cluster; nothing was changed", self.0.len())?;
         for mismatch in &self.0 {
             let here = format!("{} ({})", mismatch.here, mismatch.origin);
-            let there = format!("{} ({})", mismatch.cluster.value(), mismatch.place_there());
+            let there = format!("{} ({})", mismatch.cluster.value(), mismatch.cluster_location());
             writeln!(f, "  {}", mismatch.flag)?;
             writeln!(f, "{}", hanging("    here     ", &here))?;
             writeln!(f, "{}", hanging("    cluster  ", &there))?;

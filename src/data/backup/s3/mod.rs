@@ -1,6 +1,6 @@
 //! A client for S3-compatible storage. Each backup is one object with the same name as its file.
 //!
-//! Every request blocks, so a `Bucket` must be used on its own thread (`apart`).
+//! Every request blocks, so a `Bucket` must be used on its own thread (`run_on_thread`).
 //!
 //! # Invariants
 //!
@@ -168,13 +168,13 @@ pub(super) type Source<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
 #[derive(Debug)]
 pub(super) struct Bucket {
     agent: Agent,
-    place: Place,
+    endpoint_bucket: Place,
     credentials: Credentials,
     folder: String,
 }
 
 /// Runs blocking S3 work on its own thread, which the process does not wait for when it exits.
-pub(super) async fn apart<T: Send + 'static>(
+pub(super) async fn run_on_thread<T: Send + 'static>(
     send: impl FnOnce() -> Result<T, BucketError> + Send + 'static,
 ) -> Result<T, BucketError> {
     k3s_server_base::env::threads::apart("s3", send).await?
@@ -275,7 +275,7 @@ impl Bucket {
             BucketError::Unusable(text)
         };
         let endpoint = s3.endpoint.parse().map_err(|error| wrong(format!("{error}")))?;
-        let place = Place::new(endpoint, style, s3.bucket.clone(), s3.region.clone());
+        let endpoint_bucket = Place::new(endpoint, style, s3.bucket.clone(), s3.region.clone());
         let (key, secret) = (s3.access_key.expose(), s3.secret_key.expose());
         let credentials = match &s3.session_token {
             Some(token) => Credentials::new_with_token(key, secret, token.expose()),
@@ -283,7 +283,7 @@ impl Bucket {
         };
         Ok(Self {
             agent: agent(s3)?,
-            place: place.map_err(|error| wrong(error.to_string()))?,
+            endpoint_bucket: endpoint_bucket.map_err(|error| wrong(error.to_string()))?,
             credentials,
             folder: s3.folder.clone(),
         })
@@ -295,11 +295,11 @@ impl Bucket {
 
     /// Returns the `s3://` URL of a backup, in the form that K3s uses.
     pub(super) fn location(&self, name: &str) -> String {
-        format!("s3://{}/{}", self.place.name(), self.key(name))
+        format!("s3://{}/{}", self.endpoint_bucket.name(), self.key(name))
     }
 
     fn unreachable(&self, source: ureq::Error) -> BucketError {
-        let url = self.place.base_url().origin().ascii_serialization();
+        let url = self.endpoint_bucket.base_url().origin().ascii_serialization();
         BucketError::Unreachable { url, source }
     }
 
@@ -349,11 +349,12 @@ impl Bucket {
 
     /// Lists the objects in the folder.
     pub(super) fn list(&self) -> Result<Vec<Entry>, BucketError> {
-        let invalid_response = || BucketError::InvalidResponse(self.place.base_url().to_string());
+        let invalid_response =
+            || BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string());
         let prefix = self.key("");
         let (mut objects, mut next): (Vec<Entry>, Option<String>) = (Vec::new(), None);
         for _ in 0..LIST_PAGES_MAX {
-            let mut action = self.place.list_objects_v2(Some(&self.credentials));
+            let mut action = self.endpoint_bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
             // Exclude subfolders.
             action.with_delimiter("/");
@@ -398,20 +399,23 @@ impl Bucket {
         if bytes <= PART_BYTES {
             let mut all = vec![0; usize::try_from(bytes).unwrap_or(usize::MAX)];
             source(0, &mut all)?;
-            let action = self.place.put_object(Some(&self.credentials), &key);
+            let action = self.endpoint_bucket.put_object(Some(&self.credentials), &key);
             return self.send(&action, Some(&all), 0).map(drop);
         }
-        let action = self.place.create_multipart_upload(Some(&self.credentials), &key);
+        let action = self.endpoint_bucket.create_multipart_upload(Some(&self.credentials), &key);
         let mut response = self.send(&action, Some(&[]), 0)?;
         let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
-        let created = CreateMultipartUpload::parse_response(&in_namespace(&xml))
-            .map_err(|_error| BucketError::InvalidResponse(self.place.base_url().to_string()))?;
+        let created =
+            CreateMultipartUpload::parse_response(&in_namespace(&xml)).map_err(|_error| {
+                BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string())
+            })?;
         let upload = created.upload_id();
         let done = self.put_parts(&key, upload, bytes, source);
         if done.is_err() {
             // Abort the upload, because its parts use storage. Errors are ignored in favour of the
             // first one.
-            let action = self.place.abort_multipart_upload(Some(&self.credentials), &key, upload);
+            let action =
+                self.endpoint_bucket.abort_multipart_upload(Some(&self.credentials), &key, upload);
             drop(self.send_once(&action, None, 0));
         }
         done
@@ -430,11 +434,11 @@ impl Bucket {
             let length = (bytes - at).min(PART_BYTES);
             part.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
             source(at, &mut part)?;
-            let action = self.place.upload_part(credentials, key, number, upload);
+            let action = self.endpoint_bucket.upload_part(credentials, key, number, upload);
             let response = self.send(&action, Some(&part), 0)?;
             let tag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
             let invalid_response =
-                || BucketError::InvalidResponse(self.place.base_url().to_string());
+                || BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string());
             tags.push(tag.ok_or_else(invalid_response)?.to_owned());
             at += length;
             if at == bytes {
@@ -442,8 +446,10 @@ impl Bucket {
             }
         }
         let tags = || tags.iter().map(String::as_str);
-        let action = self.place.complete_multipart_upload(credentials, key, upload, tags());
-        let body = self.place.complete_multipart_upload(credentials, key, upload, tags()).body();
+        let action =
+            self.endpoint_bucket.complete_multipart_upload(credentials, key, upload, tags());
+        let body =
+            self.endpoint_bucket.complete_multipart_upload(credentials, key, upload, tags()).body();
         let mut response = self.send(&action, Some(body.as_bytes()), 0)?;
         // The body may contain an error despite the success status.
         let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
@@ -455,7 +461,7 @@ impl Bucket {
     pub(super) fn get(&self, name: &str, from: u64) -> Result<Download<'_>, BucketError> {
         let key = self.key(name);
         let response =
-            self.send(&self.place.get_object(Some(&self.credentials), &key), None, from)?;
+            self.send(&self.endpoint_bucket.get_object(Some(&self.credentials), &key), None, from)?;
         // A service may ignore the range and send the whole object.
         let begin = if response.status() == StatusCode::PARTIAL_CONTENT { from } else { 0 };
         let end = response.body().content_length().map(|left| begin + left);
@@ -468,7 +474,8 @@ impl Bucket {
     /// Deletes a backup. Deleting a missing object is not an error.
     pub(super) fn remove(&self, name: &str) -> Result<(), BucketError> {
         let key = self.key(name);
-        self.send(&self.place.delete_object(Some(&self.credentials), &key), None, 0).map(drop)
+        self.send(&self.endpoint_bucket.delete_object(Some(&self.credentials), &key), None, 0)
+            .map(drop)
     }
 }
 

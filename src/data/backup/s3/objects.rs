@@ -23,11 +23,11 @@ impl ObjectFolder {
     /// Returns the name and size of every object whose name starts with a prefix.
     pub fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, BucketError> {
         let Self(bucket) = self;
-        let not_s3 = || BucketError::InvalidResponse(bucket.place.base_url().to_string());
+        let not_s3 = || BucketError::InvalidResponse(bucket.endpoint_bucket.base_url().to_string());
         let (folder, prefix) = (bucket.key(""), bucket.key(prefix));
         let (mut objects, mut next) = (Vec::new(), None::<String>);
         for _ in 0..LIST_PAGES_MAX {
-            let mut action = bucket.place.list_objects_v2(Some(&bucket.credentials));
+            let mut action = bucket.endpoint_bucket.list_objects_v2(Some(&bucket.credentials));
             action.with_prefix(prefix.as_str());
             if let Some(token) = next.take() {
                 action.with_continuation_token(token);

@@ -75,12 +75,12 @@ fn connect(node: Node, metrics: &Arc<Metrics>) -> (DuplexStream, tokio::task::Jo
 }
 
 /// Sends one request, and returns the status and the body.
-async fn ask(node: Node, method: &str, path: &str) -> (u16, String) {
-    let (status, _, body) = ask_counting(node, method, path, &metrics()).await;
+async fn send(node: Node, method: &str, path: &str) -> (u16, String) {
+    let (status, _, body) = send_counting(node, method, path, &metrics()).await;
     (status, body)
 }
 
-async fn ask_counting(
+async fn send_counting(
     node: Node,
     method: &str,
     path: &str,
@@ -99,12 +99,12 @@ async fn ask_counting(
 #[tokio::test]
 async fn healthy_node_responds_like_etcd() {
     let body = r#"{"health":"true","reason":""}"#;
-    assert_eq!(ask(Node::default(), "GET", "/health").await, (200, body.to_owned()));
+    assert_eq!(send(Node::default(), "GET", "/health").await, (200, body.to_owned()));
     let version = r#"{"etcdserver":"3.6.5","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
-    assert_eq!(ask(Node::default(), "GET", "/version").await, (200, version.to_owned()));
-    assert_eq!(ask(Node::default(), "GET", "/livez").await, (200, "ok\n".to_owned()));
-    assert_eq!(ask(Node::default(), "GET", "/readyz").await, (200, "ok\n".to_owned()));
-    assert_eq!(ask(Node::default(), "GET", "/nonsense").await.0, 404);
+    assert_eq!(send(Node::default(), "GET", "/version").await, (200, version.to_owned()));
+    assert_eq!(send(Node::default(), "GET", "/livez").await, (200, "ok\n".to_owned()));
+    assert_eq!(send(Node::default(), "GET", "/readyz").await, (200, "ok\n".to_owned()));
+    assert_eq!(send(Node::default(), "GET", "/nonsense").await.0, 404);
 }
 
 #[tokio::test]
@@ -112,22 +112,22 @@ async fn health_gives_the_first_reason_that_applies() {
     let unhealthy =
         |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
     let alarmed = Node { alarms: vec![Alarm::NoSpace], leader: false, ..Node::default() };
-    assert_eq!(ask(alarmed.clone(), "GET", "/health").await, unhealthy("ALARM NOSPACE"));
-    let excluded = ask(alarmed.clone(), "GET", "/health?exclude=NOSPACE").await;
+    assert_eq!(send(alarmed.clone(), "GET", "/health").await, unhealthy("ALARM NOSPACE"));
+    let excluded = send(alarmed.clone(), "GET", "/health?exclude=NOSPACE").await;
     assert_eq!(excluded, unhealthy("RAFT NO LEADER"));
-    let local = ask(alarmed, "GET", "/health?exclude=NOSPACE&serializable=true").await;
+    let local = send(alarmed, "GET", "/health?exclude=NOSPACE&serializable=true").await;
     assert_eq!(local.0, 200);
 
     let broken =
         Node { linearizable: Err("etcdserver: request timed out".into()), ..Node::default() };
     let reason = "RANGE ERROR:etcdserver: request timed out";
-    assert_eq!(ask(broken, "GET", "/health").await, unhealthy(reason));
+    assert_eq!(send(broken, "GET", "/health").await, unhealthy(reason));
 }
 
 #[tokio::test]
 async fn readyz_names_the_failed_checks_and_verbose_names_all() {
     let learner = Node { learner: true, alarms: vec![Alarm::Corrupt], ..Node::default() };
-    let (status, body) = ask(learner.clone(), "GET", "/readyz").await;
+    let (status, body) = send(learner.clone(), "GET", "/readyz").await;
     assert_eq!(status, 503);
     assert_eq!(
         body,
@@ -135,8 +135,8 @@ async fn readyz_names_the_failed_checks_and_verbose_names_all() {
          [+]linearizable_read ok\n[-]non_learner failed: not supported for learner\n\n"
     );
     let excluded = "/readyz?exclude=data_corruption&exclude=non_learner&exclude=unknown";
-    assert_eq!(ask(learner.clone(), "GET", excluded).await, (200, "ok\n".to_owned()));
-    let verbose = ask(learner, "GET", "/livez?verbose").await;
+    assert_eq!(send(learner.clone(), "GET", excluded).await, (200, "ok\n".to_owned()));
+    let verbose = send(learner, "GET", "/livez?verbose").await;
     assert_eq!(verbose, (200, "[+]serializable_read ok\nok\n".to_owned()));
 }
 
@@ -145,23 +145,23 @@ async fn readyz_names_the_failed_checks_and_verbose_names_all() {
 async fn livez_ignores_what_a_restart_cannot_cure() {
     let node =
         Node { leader: false, alarms: vec![Alarm::NoSpace, Alarm::Corrupt], ..Node::default() };
-    assert_eq!(ask(node, "GET", "/livez").await.0, 200);
+    assert_eq!(send(node, "GET", "/livez").await.0, 200);
     let stuck = Node { serializable: Err("state damaged".into()), ..Node::default() };
-    assert_eq!(ask(stuck, "GET", "/livez").await.0, 503);
+    assert_eq!(send(stuck, "GET", "/livez").await.0, 503);
 }
 
 #[tokio::test]
 async fn single_checks_have_their_own_path() {
     let learner = Node { learner: true, ..Node::default() };
-    assert_eq!(ask(learner.clone(), "GET", "/readyz/linearizable_read").await.0, 200);
-    assert_eq!(ask(learner.clone(), "GET", "/readyz/non_learner").await.0, 503);
-    assert_eq!(ask(learner, "GET", "/livez/non_learner").await.0, 404);
+    assert_eq!(send(learner.clone(), "GET", "/readyz/linearizable_read").await.0, 200);
+    assert_eq!(send(learner.clone(), "GET", "/readyz/non_learner").await.0, 503);
+    assert_eq!(send(learner, "GET", "/livez/non_learner").await.0, 404);
 }
 
 #[tokio::test]
 async fn only_get_is_allowed() {
     for path in ["/health", "/readyz", "/metrics"] {
-        let (status, head, _) = ask_counting(Node::default(), "POST", path, &metrics()).await;
+        let (status, head, _) = send_counting(Node::default(), "POST", path, &metrics()).await;
         assert_eq!(status, 405, "{path}");
         assert!(head.contains("allow: get"), "{head}");
     }
@@ -171,7 +171,7 @@ async fn only_get_is_allowed() {
 async fn check_that_hangs_fails_after_its_timeout() {
     let node = Node { hangs: true, ..Node::default() };
     let started = tokio::time::Instant::now();
-    let (status, body) = ask(node, "GET", "/health").await;
+    let (status, body) = send(node, "GET", "/health").await;
     assert_eq!(status, 503);
     assert!(body.contains("RANGE ERROR:context deadline exceeded"), "{body}");
     assert!(started.elapsed() >= CHECK_TIMEOUT);
@@ -193,9 +193,9 @@ async fn connection_without_headers_is_closed() {
 async fn checks_are_counted_and_shown_on_the_metrics_page() {
     let metrics = metrics();
     let learner = Node { learner: true, ..Node::default() };
-    ask_counting(learner.clone(), "GET", "/readyz", &metrics).await;
-    ask_counting(learner.clone(), "GET", "/health", &metrics).await;
-    let (status, head, page) = ask_counting(learner, "GET", "/metrics", &metrics).await;
+    send_counting(learner.clone(), "GET", "/readyz", &metrics).await;
+    send_counting(learner.clone(), "GET", "/health", &metrics).await;
+    let (status, head, page) = send_counting(learner, "GET", "/metrics", &metrics).await;
     assert_eq!(status, 200);
     assert!(head.contains("content-type: application/openmetrics-text; version=1.0.0"), "{head}");
     for line in [
