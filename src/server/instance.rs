@@ -306,5 +306,5 @@ fn settings(config: &Config) -> ApiSettings {
 }
 
 #[cfg(test)]
-#[path = "cut_tests.rs"]
+#[path = "crash_tests.rs"]
 mod tests;

@@ -4,7 +4,7 @@ use super::error::RunError;
 use super::start::before_raft::Entered;
 use super::wiring::defragment;
 use super::wiring::dispatch::RunningNode;
-use super::wiring::follow::{LeaseClocks, NextStep, Watchers};
+use super::wiring::applied_entries::{LeaseClocks, NextStep, Watchers};
 use super::wiring::leases::LeasesOfLeader;
 use super::wiring::membership::NodeMembership;
 use super::wiring::metrics::NodeMetrics;

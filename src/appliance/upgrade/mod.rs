@@ -5,7 +5,7 @@
 //! A command, or the `auto-upgrade` window (`schedule`), requests an
 //! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] does the preparation: the checks
 //! against what each server has [`Installed`], the backup, and the hold on the data format. In each
-//! node's step, the root unit does the `work` with [`apt`] or `k3s`. [`files`] downloads a file
+//! node's step, the root unit does the `handler` with [`apt`] or `k3s`. [`files`] downloads a file
 //! from the server that it was uploaded to, and [`keys`] determines whose signatures a node
 //! accepts.
 //!
@@ -23,7 +23,7 @@ mod installed;
 mod k3s;
 pub mod keys;
 mod schedule;
-mod work;
+mod handler;
 
 pub use self::installed::Installed;
 

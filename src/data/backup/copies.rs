@@ -16,7 +16,7 @@
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::NodeId;
 
-use super::ledger::COPIES_MAX;
+use super::copy_list::COPIES_MAX;
 use super::retention;
 
 /// The backups that one server has.

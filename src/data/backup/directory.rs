@@ -12,7 +12,7 @@ use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::Config;
 
 use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
-use super::ledger::CopyList;
+use super::copy_list::CopyList;
 use super::write::FREE_BYTES_MIN;
 use super::{name, retention};
 use crate::etcd_file::label::{self, BackupLabel};

@@ -14,7 +14,7 @@
 //!
 //! | | decisions | I/O |
 //! |---|---|---|
-//! | identifying files | `name`, `catalog` | `directory`, `ledger` |
+//! | identifying files | `name`, `catalog` | `directory`, `copy_list` |
 //! | creating a backup | `retention` | `service`, [`source`], `write`, `archive` |
 //! | copies on other servers | `copies` | `peers` |
 //! | S3 | `retention` | `upload`, [`s3`] |
@@ -28,7 +28,7 @@ mod archive;
 mod catalog;
 mod copies;
 mod directory;
-mod ledger;
+mod copy_list;
 mod name;
 mod peers;
 mod requests;

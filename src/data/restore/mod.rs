@@ -3,7 +3,7 @@
 //!
 //! # Modules
 //!
-//! `backup` finds and reads the backup and its token. `here` reads this server's data, and `others`
+//! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and `others`
 //! queries the other servers. [`former`] collects from all three what the restored data must
 //! record, and `cluster` chooses the cluster id and CA. `run` puts these steps in order, and
 //! [`replace_files`] replaces the files. [`unit`] stops and starts the service. `from_quarantine`
@@ -24,7 +24,7 @@ mod cluster;
 mod error;
 pub mod former;
 mod from_quarantine;
-mod here;
+mod local_data;
 mod others;
 pub mod replace_files;
 pub mod resolve_split;

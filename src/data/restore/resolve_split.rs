@@ -12,7 +12,7 @@ use k3s_server_settings::config::Config;
 
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
-use super::here::LocalData;
+use super::local_data::LocalData;
 use super::others::{PeerClient, Responder, names};
 
 /// The operator's choice of the data to keep.

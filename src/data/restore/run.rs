@@ -22,7 +22,7 @@ use super::backup::{self, Backup, RestoreRequest, Secrets};
 use super::cluster::{self, Cluster};
 use super::error::RestoreError;
 use super::former::ReplacedHistory;
-use super::here::LocalData;
+use super::local_data::LocalData;
 use super::others::{PeerClient, Responder, Responses, names};
 use super::replace_files;
 use crate::data_dir::LockedDataDir;

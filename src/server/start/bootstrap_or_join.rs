@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{bootstrap_checks, early};
+use super::{bootstrap_checks, early_flags_check};
 use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
 use crate::server::host::address::Follower;
@@ -61,7 +61,7 @@ pub(super) async fn identify(
         tracing::info!("{note}");
     }
     if matches!(plan, StartPlan::Continue { .. }) {
-        early::refuse_differing_flags(config, env, flags).await?;
+        early_flags_check::refuse_differing_flags(config, env, flags).await?;
     }
     let identity = match (found, plan) {
         (Some(identity), _) => identity,

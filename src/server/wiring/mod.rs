@@ -3,7 +3,7 @@
 
 pub(super) mod defragment;
 pub(super) mod dispatch;
-pub(super) mod follow;
+pub(super) mod applied_entries;
 pub(super) mod health;
 pub(super) mod leases;
 pub(super) mod membership;

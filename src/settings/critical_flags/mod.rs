@@ -37,7 +37,7 @@ mod render;
 mod value;
 
 #[cfg(test)]
-mod ways_tests;
+mod mismatch_tests;
 
 pub use change::{ChangeRefused, Changed, change};
 pub use compare::{

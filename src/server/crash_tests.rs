@@ -8,7 +8,7 @@
 //! Each crash point needs its own bootstrap or join, and there are hundreds. A normal run tests
 //! every third one from a random offset, and `make cuts` tests all of them.
 
-#[path = "cut_owner_tests.rs"]
+#[path = "crash_operator_tests.rs"]
 mod owners;
 
 use std::collections::BTreeMap;
