@@ -7,8 +7,8 @@ use tokio::sync::watch;
 
 use super::context::ProcessContext;
 use super::host::status_text;
-use super::live::Live;
-use super::start::before_raft::Entered;
+use super::live::LiveNode;
+use super::start::before_raft::CheckedNode;
 use super::tasks::Tasks;
 use super::upkeep::{certificates, contacts, failures, liveness, lost_peers, space};
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
@@ -16,7 +16,7 @@ use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
 use k3s_server_appliance::conditions::{self, IoCheckInputs};
 use k3s_server_appliance::rollout::{BoardAgent, Coordinator, WorkerEndpoint};
-use k3s_server_appliance::upgrade::{self, Installed};
+use k3s_server_appliance::upgrade::{self, InstalledSoftware};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::flags;
@@ -31,16 +31,16 @@ use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
 
 /// The components that the background tasks need.
-pub(super) struct Background<'a> {
+pub(super) struct BackgroundTaskInputs<'a> {
     pub(super) config: &'a Config,
     pub(super) context: &'a ProcessContext,
-    pub(super) entered: &'a Entered,
-    pub(super) live: &'a Live,
+    pub(super) entered: &'a CheckedNode,
+    pub(super) live: &'a LiveNode,
     pub(super) api: &'a Api,
     pub(super) settings: ApiSettings,
 }
 
-impl Background<'_> {
+impl BackgroundTaskInputs<'_> {
     /// Starts all background tasks. The scrub task reports the damage that it finds through
     /// `damaged`.
     pub(super) fn start(
@@ -64,7 +64,7 @@ impl Background<'_> {
     /// Starts the tasks that track the other servers and follow cluster-wide changes to flags,
     /// token and certificates.
     fn start_peer_tasks(&self, tasks: &mut Tasks) {
-        let Entered { dir, peers, password, book, pki, transport, flags, .. } = self.entered;
+        let CheckedNode { dir, peers, password, book, pki, transport, flags, .. } = self.entered;
         let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
         let incarnation = peers.call_metadata().incarnation;
         let finder = Finder { cluster, node, incarnation, transport: Arc::clone(transport) };
@@ -94,8 +94,8 @@ impl Background<'_> {
 
     /// Starts the tasks with which the servers jointly manage K3s and the boards.
     fn start_cluster_tasks(&self, tasks: &mut Tasks) {
-        let (config, Live { node, boards, lifecycle, .. }) = (self.config, self.live);
-        let Entered { transport, password, worker_endpoint, .. } = self.entered;
+        let (config, LiveNode { node, boards, lifecycle, .. }) = (self.config, self.live);
+        let CheckedNode { transport, password, worker_endpoint, .. } = self.entered;
         let rollouts = Coordinator::new(self.node(), boards.clone());
         worker_endpoint.get_or_init(|| {
             Box::new(WorkerEndpoint { server: rollouts.clone(), password: password.clone() })
@@ -114,7 +114,7 @@ impl Background<'_> {
         tasks.spawn("track the cluster address", keeper.follow());
         tasks.spawn("hold the cluster address", keeper.run());
         let clock = Arc::clone(&node.env().clock);
-        tasks.spawn("report installed versions", Installed::publish(boards.clone(), clock));
+        tasks.spawn("report installed versions", InstalledSoftware::publish(boards.clone(), clock));
         tasks.spawn("finalize upgrades", upgrade::release_format(self.node(), boards.changes()));
         if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
             tasks.spawn("schedule automatic upgrades", schedule.run());
@@ -130,7 +130,7 @@ impl Background<'_> {
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) {
-        let (dir, Live { leases, backups, .. }) = (&self.entered.dir, self.live);
+        let (dir, LiveNode { leases, backups, .. }) = (&self.entered.dir, self.live);
         let stop = stopped(stopping);
         tasks.spawn("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
         let retention = match self.config.etcd.auto_compaction {

@@ -7,13 +7,13 @@ use super::error::RunError;
 use super::host::dbus::DbusState;
 use super::metrics_server::MetricsServer;
 use k3s_server_appliance::cluster_address;
-use k3s_server_appliance::conditions::Monitor;
+use k3s_server_appliance::conditions::ConditionMonitor;
 use k3s_server_appliance::notify::SharedConditionView;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_base::task_health::TaskHealth;
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_host::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_settings::config::Loaded;
 
 /// The state that all node instances in one server process share.
@@ -24,8 +24,8 @@ pub(super) struct ProcessContext {
     pub(super) phases: Phases,
     pub(super) dbus_state: Arc<DbusState>,
     pub(super) metrics_server: MetricsServer,
-    pub(super) monitor: Monitor,
-    pub(super) repeats: Repeats,
+    pub(super) monitor: ConditionMonitor,
+    pub(super) repeats: RepeatFilter,
     pub(super) task_status: TaskHealth,
     /// The active conditions, from which notifications are generated.
     pub(super) condition_view: SharedConditionView,
@@ -33,15 +33,15 @@ pub(super) struct ProcessContext {
     /// The sockets inherited from the previous process, for the first instance to use.
     pub(super) inherited: Inherited,
     /// The sockets to pass on to the next process.
-    pub(super) sockets: Sockets,
+    pub(super) sockets: HeldSockets,
 }
 
 /// Duplicates of the client listening sockets, kept so that systemd can hold them open across a
 /// restart.
 #[derive(Default)]
-pub(super) struct Sockets(Mutex<Vec<OwnedFd>>);
+pub(super) struct HeldSockets(Mutex<Vec<OwnedFd>>);
 
-impl Sockets {
+impl HeldSockets {
     pub(super) fn hold(&self, sockets: Vec<OwnedFd>) {
         *self.held() = sockets;
     }
@@ -61,13 +61,13 @@ impl ProcessContext {
         env: Env,
         notifier: Notifier,
         phases: Phases,
-        repeats: Repeats,
+        repeats: RepeatFilter,
     ) -> Result<Self, RunError> {
-        let monitor = Monitor::new(&loaded.config.node_name, Arc::clone(&env.clock));
+        let monitor = ConditionMonitor::new(&loaded.config.node_name, Arc::clone(&env.clock));
         let dbus_state = Arc::new(DbusState::new(loaded, &env, &phases, &monitor)?);
         let metrics_server = MetricsServer::new(&env, &phases, &monitor);
         let shutdown = Shutdown::new();
-        let (inherited, sockets) = (Inherited::default(), Sockets::default());
+        let (inherited, sockets) = (Inherited::default(), HeldSockets::default());
         Ok(Self {
             env,
             notifier,

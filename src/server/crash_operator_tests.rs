@@ -83,7 +83,7 @@ impl Process {
     fn start(server: &mut Server) -> Self {
         let env = server.env();
         let (notifier, phases) = (Notifier::silent(), Phases::new(None));
-        let repeats = Repeats::new(Arc::clone(&env.clock));
+        let repeats = RepeatFilter::new(Arc::clone(&env.clock));
         let context =
             Arc::new(ProcessContext::new(&server.loaded, env, notifier, phases, repeats).unwrap());
         let (lived, config) = (Arc::clone(&context), server.loaded.config.clone());

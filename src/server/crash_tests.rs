@@ -33,7 +33,7 @@ use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy, WatchedDisk};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::token::{self, AuthorityHash};
-use k3s_server_host::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_settings::config::{
     ConfigPaths, ConfigSources, Host, Loaded, Problems, SourceFile, resolve,
 };
@@ -191,10 +191,10 @@ impl Server {
     }
 
     /// Runs as many instances as the server requests, until its startup is complete.
-    async fn settled(&self, env: &Env) -> Result<Running, RunError> {
+    async fn settled(&self, env: &Env) -> Result<RunningInstance, RunError> {
         loop {
             let (notifier, phases) = (Notifier::silent(), Phases::new(None));
-            let repeats = Repeats::new(Arc::clone(&env.clock));
+            let repeats = RepeatFilter::new(Arc::clone(&env.clock));
             let context =
                 ProcessContext::new(&self.loaded, env.clone(), notifier, phases, repeats)?;
             let begun = begin(&self.loaded.config, &context, Duration::ZERO).await;
@@ -400,7 +400,7 @@ fn crash_bootstrap(subnet: [u8; 2], cut: Cut, crash_seed: u64) -> bool {
 /// Starts a single-server cluster from an already bootstrapped disk.
 struct FirstServer {
     runtime: Option<Runtime>,
-    running: Running,
+    running: RunningInstance,
 }
 
 impl FirstServer {

@@ -19,7 +19,7 @@ use k3s_server_data::import::protocol::ImportRefusal;
 use k3s_server_data::recovery::instance_end::RecoveryError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 use k3s_server_data::restore::RestoreError;
-use k3s_server_host::telemetry::logging::{self, Logging, LoggingError, Output};
+use k3s_server_host::telemetry::logging::{self, LogOutput, Logging, LoggingError};
 use k3s_server_raft::reset::ResetError;
 use k3s_server_raft::{StartError, StopError};
 use k3s_server_settings::critical_flags::FlagsError;
@@ -280,7 +280,7 @@ pub struct Ended {
 /// journal, in which case the caller must print them.
 pub fn refuse(problems: &str) -> bool {
     let Ok(logs) = logging::init(&Logging::default()) else { return false };
-    let is_journal = logs.output == Output::Journal;
+    let is_journal = logs.output == LogOutput::Journal;
     if is_journal {
         announce!(EventId::ConfigurationError, "the configuration has errors\n{problems}");
     }

@@ -8,14 +8,14 @@ use futures_util::TryFutureExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::background::Background;
+use super::background::BackgroundTaskInputs;
 use super::context::ProcessContext;
 use super::error::RunError;
-use super::host::address::Follower;
-use super::live::Live;
+use super::host::address::AddressWatcher;
+use super::live::LiveNode;
 use super::metrics_server::MetricsServer;
-use super::start::admission::Settling;
-use super::start::before_raft::{Entered, enter};
+use super::start::admission::FinalStartup;
+use super::start::before_raft::{CheckedNode, enter};
 use super::start::ready;
 use super::tasks::Tasks;
 use super::upkeep::certificates;
@@ -30,9 +30,9 @@ use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::start_check::RunningCheck;
 use k3s_server_data::data_dir::DataDirLock;
 use k3s_server_data::data_dir::scrub::{self, ScrubMetrics};
-use k3s_server_data::recovery::instance_end::{Next, stopped};
+use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
-use k3s_server_data::recovery::resync::{self, Resync};
+use k3s_server_data::recovery::resync::{self, ResyncTask};
 use k3s_server_data::recovery::{removal, stale_image};
 use k3s_server_host::telemetry::grpc;
 use k3s_server_raft::Node;
@@ -46,14 +46,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const SAVING_MAX: Duration = Duration::from_secs(10);
 
 /// A running node instance, with everything needed to stop it.
-pub(super) struct Running {
+pub(super) struct RunningInstance {
     pub(super) node: Node,
     pub(super) lifecycle: NodeFailureController,
     pub(super) boards: Boards,
     shutdown: Shutdown,
     stop_serving: watch::Sender<bool>,
     hub: Hub,
-    pub(super) serving: JoinSet<Result<Next, RunError>>,
+    pub(super) serving: JoinSet<Result<AfterInstance, RunError>>,
     background: Tasks,
     store: k3s_server_store::mvcc::Store,
     lock: DataDirLock,
@@ -61,10 +61,10 @@ pub(super) struct Running {
 
 /// The remaining startup steps of a node whose Raft is running, and the latch that is set when they
 /// finish.
-pub(super) struct Unsettled {
-    pub(super) settling: Settling,
+pub(super) struct PendingStartup {
+    pub(super) settling: FinalStartup,
     pub(super) settled: Latch,
-    pub(super) follower: Follower,
+    pub(super) follower: AddressWatcher,
     pub(super) stopping: watch::Receiver<bool>,
 }
 
@@ -74,20 +74,20 @@ pub(super) async fn begin(
     config: &Config,
     context: &ProcessContext,
     pause: Duration,
-) -> Result<ControlFlow<Next, (Running, Unsettled)>, RunError> {
+) -> Result<ControlFlow<AfterInstance, (RunningInstance, PendingStartup)>, RunError> {
     let ProcessContext { env, notifier, phases, dbus_state, metrics_server, .. } = context;
     metrics_server.open(config, context.cluster_address.watch()).await?;
     let (readiness, [settled, serving_latch]) =
         Readiness::new(*notifier, ["membership", "client port"]);
     let (stop_serving, stopping) = watch::channel(false);
     let (clock, stops) = (Arc::clone(&env.clock), stopping.clone());
-    let follower = Follower { config: config.clone(), clock, pause, stopping: stops };
+    let follower = AddressWatcher { config: config.clone(), clock, pause, stopping: stops };
     let mut entered = match enter(config, context, &follower).await? {
         ControlFlow::Continue(entered) => entered,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
     certificates::announce_client_files(&entered.pki);
-    let live = match Live::start(config, env, &entered, stopping.clone()).await {
+    let live = match LiveNode::start(config, env, &entered, stopping.clone()).await {
         Ok(live) => live,
         Err(error) => return entered.resync_after_error(env, error).await.map(ControlFlow::Break),
     };
@@ -100,21 +100,28 @@ pub(super) async fn begin(
     entered.dispatch.start_serving(live.running(&api));
 
     let settling = settling(env, &live.node, &entered, *notifier);
-    let unsettled = Unsettled { settling, settled, follower, stopping: stopping.clone() };
+    let unsettled = PendingStartup { settling, settled, follower, stopping: stopping.clone() };
     let damaged = watch::Sender::default();
     let resync = resync(env, &live.node, &entered, damaged.subscribe());
     watch_for_reasons_to_leave(env, &live.node, &mut entered, &stopping);
-    let parts = Background { config, context, entered: &entered, live: &live, api: &api, settings };
+    let parts = BackgroundTaskInputs {
+        config,
+        context,
+        entered: &entered,
+        live: &live,
+        api: &api,
+        settings,
+    };
     let mut background = parts.start(&scrubbing, damaged, stopping.clone());
     let addresses = entered.member.client_urls.join(", ");
-    let Entered { dir, clients, peers, mut serving, .. } = entered;
+    let CheckedNode { dir, clients, peers, mut serving, .. } = entered;
     let incoming = clients.accept(Caps::CLIENTS, metrics_server.metrics.connections.clone());
     let serves = serve(api, incoming, metrics_server, stopping.clone());
     serving.spawn(close_peers_after_drain(serves, peers));
     serving_latch.set();
     serving.spawn(resync::run(resync, stopping).err_into());
 
-    let Live { node, hub, boards, lifecycle, .. } = live;
+    let LiveNode { node, hub, boards, lifecycle, .. } = live;
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
     background.spawn_idle("announce readiness", ready);
@@ -122,7 +129,7 @@ pub(super) async fn begin(
     // The thread ends with the store. Its effects are visible in the store and in the alarm.
     drop(dir.space.spawn_thread(store.clone())?);
     let shutdown = context.shutdown.clone();
-    let running = Running {
+    let running = RunningInstance {
         node,
         lifecycle,
         boards,
@@ -141,7 +148,7 @@ pub(super) async fn begin(
 fn watch_for_reasons_to_leave(
     env: &Env,
     node: &Node,
-    entered: &mut Entered,
+    entered: &mut CheckedNode,
     stopping: &watch::Receiver<bool>,
 ) {
     let member = removable(env, node, entered);
@@ -152,7 +159,7 @@ fn watch_for_reasons_to_leave(
         .spawn(stale_image::leave_when_outdated(stale_image_check, stopping.clone()).err_into());
 }
 
-fn removable(env: &Env, node: &Node, entered: &Entered) -> removal::RemovalWatch {
+fn removable(env: &Env, node: &Node, entered: &CheckedNode) -> removal::RemovalWatch {
     removal::RemovalWatch {
         node: node.clone(),
         book: Arc::clone(&entered.book),
@@ -162,7 +169,11 @@ fn removable(env: &Env, node: &Node, entered: &Entered) -> removal::RemovalWatch
     }
 }
 
-fn stale_image_check(env: &Env, node: &Node, entered: &Entered) -> stale_image::StaleImageCheck {
+fn stale_image_check(
+    env: &Env,
+    node: &Node,
+    entered: &CheckedNode,
+) -> stale_image::StaleImageCheck {
     let inquirer = RunningCheck {
         cluster: entered.dir.identity.cluster,
         incarnation: entered.peers.call_metadata().incarnation,
@@ -177,16 +188,21 @@ fn stale_image_check(env: &Env, node: &Node, entered: &Entered) -> stale_image::
     }
 }
 
-fn resync(env: &Env, node: &Node, entered: &Entered, damaged: watch::Receiver<u64>) -> Resync {
+fn resync(
+    env: &Env,
+    node: &Node,
+    entered: &CheckedNode,
+    damaged: watch::Receiver<u64>,
+) -> ResyncTask {
     let dir = &entered.dir;
     let rejoin = Rejoin::of(env, dir);
     let (env, node, path) = (env.clone(), node.clone(), dir.path.clone());
-    Resync { env, node, rejoin, path, timings: Timings::of_process(), damaged }
+    ResyncTask { env, node, rejoin, path, timings: Timings::of_process(), damaged }
 }
 
-fn settling(env: &Env, node: &Node, entered: &Entered, notifier: Notifier) -> Settling {
-    let Entered { dir, member, contacts, transport, flags, .. } = entered;
-    Settling {
+fn settling(env: &Env, node: &Node, entered: &CheckedNode, notifier: Notifier) -> FinalStartup {
+    let CheckedNode { dir, member, contacts, transport, flags, .. } = entered;
+    FinalStartup {
         node: node.clone(),
         identity: dir.identity,
         member: member.clone(),
@@ -202,9 +218,9 @@ fn settling(env: &Env, node: &Node, entered: &Entered, notifier: Notifier) -> Se
 /// Closes the peer connections after the client requests have finished, because those requests
 /// depend on messages from the leader.
 async fn close_peers_after_drain(
-    serves: impl Future<Output = Result<Next, RunError>>,
+    serves: impl Future<Output = Result<AfterInstance, RunError>>,
     peers: Peers,
-) -> Result<Next, RunError> {
+) -> Result<AfterInstance, RunError> {
     let served = serves.await;
     peers.close();
     served
@@ -216,7 +232,7 @@ fn serve(
     incoming: IncomingConnections,
     metrics_server: &MetricsServer,
     stopping: watch::Receiver<bool>,
-) -> impl Future<Output = Result<Next, RunError>> + use<> {
+) -> impl Future<Output = Result<AfterInstance, RunError>> + use<> {
     let (counted, pages) = (grpc::CountCalls::new(&metrics_server.metrics), metrics_server.pages());
     async move {
         let listener = incoming.door();
@@ -225,14 +241,14 @@ fn serve(
             listener.close().await
         };
         etcd::serve(api, pages, counted, incoming, closed).await?;
-        Ok(Next::Stop)
+        Ok(AfterInstance::Stop)
     }
 }
 
 /// The reason why an instance ends.
-pub(super) enum End {
+pub(super) enum EndReason {
     /// Another instance follows.
-    Next(Next),
+    Next(AfterInstance),
     /// The operator or a monitoring task requested a shutdown.
     Requested(StopReason),
     /// A service failed.
@@ -240,39 +256,41 @@ pub(super) enum End {
 }
 
 /// Waits until something ends this instance. A service that exits on its own counts as a failure.
-pub(super) async fn wait(running: &mut Running) -> End {
+pub(super) async fn wait(running: &mut RunningInstance) -> EndReason {
     let ended = tokio::select! {
-        reason = running.shutdown.begun() => return End::Requested(reason),
+        reason = running.shutdown.begun() => return EndReason::Requested(reason),
         ended = running.serving.join_next() => ended,
     };
     let (what, end) = match ended {
         Some(Ok(Ok(
-            next
-            @ (Next::RestartWithNewId | Next::Restart | Next::JoinThrough(_) | Next::MoveTo(_)),
+            next @ (AfterInstance::RestartWithNewId
+            | AfterInstance::Restart
+            | AfterInstance::JoinThrough(_)
+            | AfterInstance::MoveTo(_)),
         ))) => {
-            return End::Next(next);
+            return EndReason::Next(next);
         }
-        Some(Ok(Ok(Next::Stop | Next::Done(_)))) | None => {
+        Some(Ok(Ok(AfterInstance::Stop | AfterInstance::Done(_)))) | None => {
             ("a service exited unexpectedly".to_owned(), None)
         }
-        Some(Ok(Err(error))) => (error.to_string(), Some(End::Failed(error))),
+        Some(Ok(Err(error))) => (error.to_string(), Some(EndReason::Failed(error))),
         Some(Err(error)) => (error.to_string(), None),
     };
     let reason = StopReason::Failed(what);
     running.shutdown.begin(reason.clone());
-    end.unwrap_or(End::Requested(reason))
+    end.unwrap_or(EndReason::Requested(reason))
 }
 
 /// Writes a checkpoint while clients are still served. Used for the graceful shutdown of a healthy
 /// server.
-pub(super) async fn save(running: &Running) {
+pub(super) async fn save(running: &RunningInstance) {
     // A failure here recurs when the server stops, and is reported then.
     drop(tokio::time::timeout(SAVING_MAX, running.node.checkpoint()).await);
 }
 
 /// Stops the instance. Leadership is transferred while this server still serves, so that no client
 /// has to wait. Then the listeners stop, then Raft, and finally the store and the log.
-pub(super) async fn stop(mut running: Running) -> Result<(), RunError> {
+pub(super) async fn stop(mut running: RunningInstance) -> Result<(), RunError> {
     running.node.leave_leadership().await;
     running.stop_serving.send_replace(true);
     running.hub.close();

@@ -1,10 +1,10 @@
 //! Starts the Raft node and the components that follow its store, and passes them to the services.
 
 use super::error::RunError;
-use super::start::before_raft::Entered;
+use super::start::before_raft::CheckedNode;
+use super::wiring::applied_entries::{LeaseClocks, NextStep, WatchPublisher};
 use super::wiring::defragment;
 use super::wiring::dispatch::RunningNode;
-use super::wiring::applied_entries::{LeaseClocks, NextStep, Watchers};
 use super::wiring::leases::LeasesOfLeader;
 use super::wiring::membership::NodeMembership;
 use super::wiring::metrics::NodeMetrics;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// A running Raft node, with the watch hub, the leases and the other components built on it.
-pub(super) struct Live {
+pub(super) struct LiveNode {
     pub(super) node: Node,
     pub(super) hub: Hub,
     pub(super) leases: Arc<Leases>,
@@ -33,11 +33,11 @@ pub(super) struct Live {
     pub(super) lifecycle: NodeFailureController,
 }
 
-impl Live {
+impl LiveNode {
     pub(super) async fn start(
         config: &Config,
         env: &Env,
-        entered: &Entered,
+        entered: &CheckedNode,
         stopping: watch::Receiver<bool>,
     ) -> Result<Self, RunError> {
         let dir = &entered.dir;
@@ -73,7 +73,7 @@ impl Live {
         config: &Config,
         env: &Env,
         settings: ApiSettings,
-        entered: &Entered,
+        entered: &CheckedNode,
     ) -> etcd::ApiParts {
         let (node, boards) = (&self.node, self.boards.clone());
         let (transport, config) = (Arc::clone(&entered.transport), config.clone());
@@ -100,11 +100,11 @@ impl Live {
 async fn start_node(
     config: &Config,
     env: &Env,
-    entered: &Entered,
+    entered: &CheckedNode,
     hub: &Hub,
     leases: &Arc<Leases>,
 ) -> Result<Node, RunError> {
-    let Entered { dir, member, .. } = entered;
+    let CheckedNode { dir, member, .. } = entered;
     let parts = NodeParts {
         env: env.clone(),
         cluster: dir.identity.cluster,
@@ -112,7 +112,7 @@ async fn start_node(
         wal: dir.wal.clone(),
         store: dir.store.clone(),
         followers: vec![
-            Arc::new(Watchers(hub.clone())),
+            Arc::new(WatchPublisher(hub.clone())),
             Arc::new(LeaseClocks { leases: Arc::clone(leases), store: dir.store.clone() }),
             Arc::new(NextStep { store: dir.store.clone(), clock: Arc::clone(&env.clock) }),
         ],

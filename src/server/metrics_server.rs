@@ -19,10 +19,10 @@ use prometheus_client::encoding::DescriptorEncoder;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::wiring::health::Health;
+use super::wiring::health::NodeHealth;
 use super::wiring::metrics::{NodeMetrics, encode_without_node};
 use k3s_server_api::etcd;
-use k3s_server_appliance::conditions::Monitor;
+use k3s_server_appliance::conditions::ConditionMonitor;
 use k3s_server_appliance::status_page;
 use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
@@ -119,14 +119,14 @@ pub(super) struct MetricsServer {
     node: Slot<NodeMetrics>,
     peers: Slot<Peers>,
     scrub: Slot<ScrubMetrics>,
-    health: Arc<Health>,
-    monitor: Monitor,
+    health: Arc<NodeHealth>,
+    monitor: ConditionMonitor,
     phase: watch::Receiver<PhaseReport>,
     open: tokio::sync::Mutex<Option<Open>>,
 }
 
 impl MetricsServer {
-    pub(super) fn new(env: &Env, phases: &Phases, monitor: &Monitor) -> Self {
+    pub(super) fn new(env: &Env, phases: &Phases, monitor: &ConditionMonitor) -> Self {
         let versions =
             Versions { server: etcd::VERSION, cluster: "3.6", daemon: env!("CARGO_PKG_VERSION") };
         let mut metrics = Metrics::new(versions, env.clock.wall());
@@ -136,7 +136,7 @@ impl MetricsServer {
         metrics.collect(scrub.clone());
         metrics.collect(monitor.clone());
         let (monitor, phase) = (monitor.clone(), phases.watch());
-        let health = Arc::new(Health::new(phases.watch()));
+        let health = Arc::new(NodeHealth::new(phases.watch()));
         let (metrics, open) = (Arc::new(metrics), tokio::sync::Mutex::default());
         Self { metrics, node, peers, scrub, health, monitor, phase, open }
     }
@@ -193,7 +193,7 @@ impl MetricsServer {
             cluster: etcd::CLUSTER_VERSION,
             storage: etcd::CLUSTER_VERSION,
         };
-        let health = Arc::<Health>::clone(&self.health);
+        let health = Arc::<NodeHealth>::clone(&self.health);
         http::router(health, Arc::clone(&self.metrics), version)
     }
 

@@ -16,8 +16,8 @@ use k3s_server_base::run_dir;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::systemd::{Exit, Notifier, Phases, StartupPhase};
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_host::telemetry::logging::{self, Logging, Logs, Output};
-use k3s_server_host::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::logging::{self, LogGuard, LogOutput, Logging};
+use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_host::undervoltage;
 use k3s_server_k3s::node_sync::members;
 use k3s_server_k3s::own_address;
@@ -34,18 +34,18 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     logging::announce_warnings(&loaded.problems);
     let ended = run_until_exit(loaded, inherited, &logs);
     // Outside the journal the error is printed as plain text, which has no fields.
-    if logs.output != Output::Journal
+    if logs.output != LogOutput::Journal
         && let Some(code) = ended.as_ref().err().and_then(RunError::code)
     {
         tracing::error!({ fields::CODE } = code, "the server exits because of the following error");
     }
     ended.map_err(|error| Ended {
-        logged: logs.output == Output::Journal && log_error(&error),
+        logged: logs.output == LogOutput::Journal && log_error(&error),
         error,
     })
 }
 
-fn run_until_exit(loaded: &Loaded, inherited: Inherited, logs: &Logs) -> Result<(), RunError> {
+fn run_until_exit(loaded: &Loaded, inherited: Inherited, logs: &LogGuard) -> Result<(), RunError> {
     threads::runtime()?.block_on(serve(loaded, inherited, host::env(), logs.repeats.clone()))
 }
 
@@ -53,7 +53,7 @@ async fn serve(
     loaded: &Loaded,
     inherited: Inherited,
     env: Env,
-    repeats: Repeats,
+    repeats: RepeatFilter,
 ) -> Result<(), RunError> {
     let config = &loaded.config;
     let is_boot = run_dir::own().is_some_and(|own| PhaseReport::read(own).is_none());

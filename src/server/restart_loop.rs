@@ -12,7 +12,7 @@ use super::context::ProcessContext;
 use super::error::RunError;
 use super::host::address;
 use super::host::upstream;
-use super::instance::{End, Running, begin, save, stop, wait};
+use super::instance::{EndReason, RunningInstance, begin, save, stop, wait};
 use super::upkeep::backoff::Backoff;
 use k3s_server_appliance::conditions;
 use k3s_server_base::announce;
@@ -20,7 +20,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{StartupPhase, StopReason, extend_while_moving};
 use k3s_server_cluster::listen::ListenError;
-use k3s_server_data::recovery::instance_end::Next;
+use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_settings::config::Config;
 
 /// The time that the previous instance's tasks may take to release its ports.
@@ -89,16 +89,19 @@ impl<'a> RestartLoop<'a> {
 
     /// Handles the end of an instance. Returns the process's result, or `None` to start another
     /// instance.
-    async fn next(&mut self, lived: Result<Next, RunError>) -> Option<Result<(), RunError>> {
+    async fn next(
+        &mut self,
+        lived: Result<AfterInstance, RunError>,
+    ) -> Option<Result<(), RunError>> {
         let clock = Arc::clone(&self.context.env.clock);
         let closing = self.closing_until.is_some_and(|until| clock.now() < until);
         match lived {
-            Ok(Next::Stop) => return Some(Ok(())),
-            Ok(Next::Done(guidance)) => {
+            Ok(AfterInstance::Stop) => return Some(Ok(())),
+            Ok(AfterInstance::Done(guidance)) => {
                 tracing::info!("{guidance}");
                 return Some(Ok(()));
             }
-            Ok(Next::RestartWithNewId) => {
+            Ok(AfterInstance::RestartWithNewId) => {
                 let pause = self.rejoins.pause(clock.now());
                 if !pause.is_zero() {
                     tracing::info!("restarting the node in {} s", pause.as_secs());
@@ -106,12 +109,12 @@ impl<'a> RestartLoop<'a> {
                 }
                 self.rejoins.count(clock.now());
             }
-            Ok(Next::Restart) => {}
-            Ok(Next::JoinThrough(server)) => {
+            Ok(AfterInstance::Restart) => {}
+            Ok(AfterInstance::JoinThrough(server)) => {
                 self.config = self.config.joining(server);
                 self.rejoins.count(clock.now());
             }
-            Ok(Next::MoveTo(address)) => {
+            Ok(AfterInstance::MoveTo(address)) => {
                 if let Err(error) = self.move_to(Some(address)) {
                     return Some(Err(error));
                 }
@@ -139,7 +142,7 @@ impl<'a> RestartLoop<'a> {
 }
 
 /// Runs one node instance, from binding its ports until it has stopped.
-async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
+async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
     let context = lives.context;
     let mut running = tokio::select! {
         started = start(lives) => match started? {
@@ -156,7 +159,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
             if reason.is_asked() {
                 context.notifier.keep(&context.sockets.take());
             }
-            return Ok(Next::Stop);
+            return Ok(AfterInstance::Stop);
         }
         () = extend_while_moving(context.notifier, &*context.env.clock, host::written_bytes) => {
             unreachable!("extends the systemd timeout until it is dropped")
@@ -169,9 +172,9 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
         never = conditions::publish_task_conditions(&context.task_status, &boards, name) => match never {},
     };
     let reason = match &end {
-        End::Next(_) => None,
-        End::Requested(reason) => Some(reason.clone()),
-        End::Failed(error) => Some(StopReason::Failed(error.to_string())),
+        EndReason::Next(_) => None,
+        EndReason::Requested(reason) => Some(reason.clone()),
+        EndReason::Failed(error) => Some(StopReason::Failed(error.to_string())),
     };
     if let Some(reason) = reason {
         context.notifier.stopping();
@@ -183,7 +186,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
     // Close the duplicates before the port closes, so that no client waits for a process that will
     // not start.
     let sockets = context.sockets.take();
-    if matches!(&end, End::Requested(reason) if reason.is_asked()) {
+    if matches!(&end, EndReason::Requested(reason) if reason.is_asked()) {
         context.notifier.keep(&sockets);
         running.lifecycle.announce_shutdown().await;
         save(&running).await;
@@ -198,18 +201,20 @@ async fn live(lives: &RestartLoop<'_>) -> Result<Next, RunError> {
         }
     };
     match end {
-        End::Next(next) => Ok(next),
-        End::Failed(error) => Err(error),
-        End::Requested(StopReason::Failed(what)) => Err(RunError::Failed(what)),
-        End::Requested(_) => {
+        EndReason::Next(next) => Ok(next),
+        EndReason::Failed(error) => Err(error),
+        EndReason::Requested(StopReason::Failed(what)) => Err(RunError::Failed(what)),
+        EndReason::Requested(_) => {
             stopped?;
             announce!(EventId::Stopped, "stopped; all data is on disk");
-            Ok(Next::Stop)
+            Ok(AfterInstance::Stop)
         }
     }
 }
 
-async fn start(lives: &RestartLoop<'_>) -> Result<ControlFlow<Next, Running>, RunError> {
+async fn start(
+    lives: &RestartLoop<'_>,
+) -> Result<ControlFlow<AfterInstance, RunningInstance>, RunError> {
     let pause = lives.moves.pause(lives.context.env.clock.now());
     let (mut running, unsettled) = match begin(&lives.config, lives.context, pause).await? {
         ControlFlow::Continue(begun) => begun,

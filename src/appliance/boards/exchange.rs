@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::record::RecordError;
-use super::reports::{Boards, Report, ReportedBoard};
+use super::reports::{Boards, ReportedBoard, ServerReport};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::task_health;
@@ -63,11 +63,11 @@ async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId 
     let response = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
     match tokio::time::timeout(CALL_TIMEOUT, response).await {
         Ok(Ok(response)) => {
-            boards.record_report(to.id, Report::decode(&response).unwrap_or_default())
+            boards.record_report(to.id, ServerReport::decode(&response).unwrap_or_default())
         }
         // The peer runs an older release without reports. Record that it is reachable.
         Ok(Err(CallError::Refused(Refused::Malformed(_)))) => {
-            boards.record_report(to.id, Report::default())
+            boards.record_report(to.id, ServerReport::default())
         }
         Ok(Err(_)) | Err(_) => {}
     }
@@ -76,7 +76,7 @@ async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId 
 
 /// Handles a peer's exchange request: stores its report and returns the local one.
 pub fn answer(boards: &Boards, from: NodeId, request: &[u8]) -> Bytes {
-    boards.record_report(from, Report::decode(request).unwrap_or_default());
+    boards.record_report(from, ServerReport::decode(request).unwrap_or_default());
     boards.own_report().encode().into()
 }
 
@@ -101,7 +101,7 @@ pub async fn ask(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, Record
         is_own: one.own,
         silent_for: Duration::from_millis(one.silent_millis),
         was_heard: one.heard,
-        report: Arc::new(Report::decode(&one.report).unwrap_or_default()),
+        report: Arc::new(ServerReport::decode(&one.report).unwrap_or_default()),
     };
     Ok(reply.into_inner().boards.into_iter().map(board).collect())
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::k3s_probe::Probe;
+use super::k3s_probe::ReadinessProbe;
 use super::reports::{Boards, ReportSection};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
@@ -94,7 +94,7 @@ pub fn api_address(config: &Config) -> SocketAddr {
 /// A health monitor for the local K3s, on a server or a worker.
 pub struct K3sWatch {
     is_worker: bool,
-    probe: Probe,
+    probe: ReadinessProbe,
     has_accepted: bool,
     /// The time and result of the last lookup of K3s' installation.
     installed: Option<(Instant, Option<Installation>)>,
@@ -103,7 +103,8 @@ pub struct K3sWatch {
 
 impl K3sWatch {
     pub fn new(config: &Config) -> Self {
-        let (is_worker, probe) = (config.boolean("agent"), Probe::new(api_address(config)));
+        let (is_worker, probe) =
+            (config.boolean("agent"), ReadinessProbe::new(api_address(config)));
         Self {
             is_worker,
             probe,

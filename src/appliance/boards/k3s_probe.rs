@@ -21,12 +21,12 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// A probe that reuses its connection. A TLS handshake every second would cost a Pi more CPU than
 /// all other idle work together.
-pub(super) struct Probe {
+pub(super) struct ReadinessProbe {
     address: SocketAddr,
     open: Option<SendRequest<String>>,
 }
 
-impl Probe {
+impl ReadinessProbe {
     pub(super) const fn new(address: SocketAddr) -> Self {
         Self { address, open: None }
     }

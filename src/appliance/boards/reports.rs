@@ -21,7 +21,7 @@ pub trait ReportSection: Serialize + DeserializeOwned {
 
 /// The sections that one server has published.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Report {
+pub(super) struct ServerReport {
     /// A random id that changes at every start of the server.
     run: u64,
     /// The number of changes during this run. It orders reports, because requests and responses may
@@ -30,7 +30,7 @@ pub(super) struct Report {
     sections: BTreeMap<String, Value>,
 }
 
-impl Report {
+impl ServerReport {
     pub(super) fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
@@ -55,7 +55,7 @@ pub struct ReportedBoard {
     pub silent_for: Duration,
     /// Whether any report has arrived since the observing server started.
     pub was_heard: bool,
-    pub(super) report: Arc<Report>,
+    pub(super) report: Arc<ServerReport>,
 }
 
 impl ReportedBoard {
@@ -80,10 +80,10 @@ impl ReportedBoard {
 }
 
 #[derive(Debug)]
-struct Received {
+struct ReceivedReport {
     at: Instant,
     /// The latest report, or `None` if none has arrived yet.
-    report: Option<Arc<Report>>,
+    report: Option<Arc<ServerReport>>,
 }
 
 /// A shared handle to the newest report of every server.
@@ -91,9 +91,9 @@ struct Received {
 pub struct Boards {
     status: watch::Receiver<Status>,
     clock: Arc<dyn Clock>,
-    own: watch::Sender<Arc<Report>>,
+    own: watch::Sender<Arc<ServerReport>>,
     /// The other servers' reports. Subscribers are also notified when the local report changes.
-    others: watch::Sender<BTreeMap<NodeId, Received>>,
+    others: watch::Sender<BTreeMap<NodeId, ReceivedReport>>,
 }
 
 impl std::fmt::Debug for Boards {
@@ -104,7 +104,7 @@ impl std::fmt::Debug for Boards {
 
 /// A subscription to changes of any report.
 #[derive(Debug)]
-pub struct ReportChanges(watch::Receiver<BTreeMap<NodeId, Received>>);
+pub struct ReportChanges(watch::Receiver<BTreeMap<NodeId, ReceivedReport>>);
 
 impl ReportChanges {
     /// Waits until a report has changed since the last call. A server that stops reporting causes
@@ -120,7 +120,7 @@ impl Boards {
     /// Creates an empty set of reports for the node with this status. `run` must be a random
     /// number.
     pub fn new(status: watch::Receiver<Status>, clock: Arc<dyn Clock>, run: u64) -> Self {
-        let own = watch::Sender::new(Arc::new(Report { run, ..Report::default() }));
+        let own = watch::Sender::new(Arc::new(ServerReport { run, ..ServerReport::default() }));
         Self { status, clock, own, others: watch::Sender::default() }
     }
 
@@ -185,11 +185,11 @@ impl Boards {
         &*self.clock
     }
 
-    pub(super) fn own_report(&self) -> Arc<Report> {
+    pub(super) fn own_report(&self) -> Arc<ServerReport> {
         Arc::clone(&self.own.borrow())
     }
 
-    pub(super) fn own_changes(&self) -> watch::Receiver<Arc<Report>> {
+    pub(super) fn own_changes(&self) -> watch::Receiver<Arc<ServerReport>> {
         self.own.subscribe()
     }
 
@@ -200,16 +200,16 @@ impl Boards {
         self.others.send_if_modified(|received| {
             received.retain(|id, _| others.contains(id));
             for id in others {
-                received.entry(*id).or_insert(Received { at, report: None });
+                received.entry(*id).or_insert(ReceivedReport { at, report: None });
             }
             false
         });
     }
 
-    pub(super) fn record_report(&self, from: NodeId, report: Report) {
+    pub(super) fn record_report(&self, from: NodeId, report: ServerReport) {
         let at = self.clock.now();
         self.others.send_if_modified(|received| {
-            let one = received.entry(from).or_insert(Received { at, report: None });
+            let one = received.entry(from).or_insert(ReceivedReport { at, report: None });
             one.at = at;
             let is_new = one.report.as_ref().is_none_or(|known| report.replaces(known));
             if is_new {
@@ -240,8 +240,8 @@ mod tests {
         Boards::new(watch::channel(status).1, Arc::<ManualClock>::clone(clock), run)
     }
 
-    fn sent(from: &Boards) -> Report {
-        Report::decode(&from.own_report().encode()).unwrap()
+    fn sent(from: &Boards) -> ServerReport {
+        ServerReport::decode(&from.own_report().encode()).unwrap()
     }
 
     #[test]
@@ -270,7 +270,7 @@ mod tests {
         clock.advance(Duration::from_secs(5));
         assert_eq!(seen(), [(true, 0), (false, 5)]);
 
-        first.record_report(other, Report::default());
+        first.record_report(other, ServerReport::default());
         clock.advance(Duration::from_secs(2));
         first.expect(&[other]);
         assert_eq!(seen(), [(true, 0), (true, 2)]);

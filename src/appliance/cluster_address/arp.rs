@@ -32,13 +32,13 @@ const CLAIMS_MAX: usize = 8;
 
 /// An ARP request, which is broadcast, or an ARP reply, which is sent to its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Packet {
+pub(super) struct ArpPacket {
     is_reply: bool,
     pub(super) sender: (Mac, Ipv4Addr),
     target: (Mac, Ipv4Addr),
 }
 
-impl Packet {
+impl ArpPacket {
     /// Builds a request. It is an announcement if the sender's address is `wanted`, and a probe if
     /// the sender's address is unspecified.
     pub(super) const fn request(sender: (Mac, Ipv4Addr), wanted: Ipv4Addr) -> Self {
@@ -105,15 +105,15 @@ impl ArpSocket {
     }
 
     /// Sends a packet. Errors are treated like packet loss, because every packet is repeated.
-    pub(super) fn send(&self, packet: &Packet) {
+    pub(super) fn send(&self, packet: &ArpPacket) {
         drop(SockRef::from(&self.0).send(&packet.encode()));
     }
 
     /// Receives one frame. Returns `None` if it is not IPv4 ARP, or if the interface goes down.
-    pub(super) async fn receive(&self) -> Option<Packet> {
+    pub(super) async fn receive(&self) -> Option<ArpPacket> {
         let mut frame = [0; FRAME_BYTES];
         let length = self.0.recv(&mut frame).await.ok()?;
-        Packet::decode(&frame[..length])
+        ArpPacket::decode(&frame[..length])
     }
 }
 
@@ -127,17 +127,17 @@ mod tests {
 
     #[test]
     fn only_announcements_and_replies_claim_the_address() {
-        let request = Packet::request((UNKNOWN, OTHER), ADDRESS);
+        let request = ArpPacket::request((UNKNOWN, OTHER), ADDRESS);
         for (packet, is_claim, is_demand, is_answered) in [
-            (Packet::request((MAC, ADDRESS), ADDRESS), true, false, false),
+            (ArpPacket::request((MAC, ADDRESS), ADDRESS), true, false, false),
             (request.reply_from((MAC, ADDRESS)).unwrap(), true, false, false),
-            (Packet::request((MAC, ADDRESS), OTHER), false, false, false),
-            (Packet::request((MAC, Ipv4Addr::UNSPECIFIED), ADDRESS), false, false, true),
-            (Packet::demand(MAC, ADDRESS), false, true, true),
-            (Packet::demand(MAC, OTHER), false, false, false),
+            (ArpPacket::request((MAC, ADDRESS), OTHER), false, false, false),
+            (ArpPacket::request((MAC, Ipv4Addr::UNSPECIFIED), ADDRESS), false, false, true),
+            (ArpPacket::demand(MAC, ADDRESS), false, true, true),
+            (ArpPacket::demand(MAC, OTHER), false, false, false),
         ] {
             let (packet, mut heard) =
-                (Packet::decode(&packet.encode()).unwrap(), ArpObservations::default());
+                (ArpPacket::decode(&packet.encode()).unwrap(), ArpObservations::default());
             packet.note(ADDRESS, &mut heard);
             let found =
                 (heard.claims == [MAC], heard.demand, packet.reply_from((MAC, ADDRESS)).is_some());
@@ -147,13 +147,13 @@ mod tests {
 
     #[test]
     fn truncated_or_non_arp_frames_are_rejected() {
-        let frame = Packet::demand(MAC, ADDRESS).encode();
-        assert!((0..42).all(|length| Packet::decode(&frame[..length]).is_none()));
-        assert!(Packet::decode(&frame[..42]).is_some());
+        let frame = ArpPacket::demand(MAC, ADDRESS).encode();
+        assert!((0..42).all(|length| ArpPacket::decode(&frame[..length]).is_none()));
+        assert!(ArpPacket::decode(&frame[..42]).is_some());
         for at in 12..22 {
             let mut other = frame.clone();
             other[at] ^= 0x40;
-            assert_eq!(Packet::decode(&other), None, "byte {at}");
+            assert_eq!(ArpPacket::decode(&other), None, "byte {at}");
         }
     }
 }

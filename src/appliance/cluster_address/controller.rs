@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::election::{AddressReport, Election, ElectionView, Fitness, OtherServer};
 use super::protocol::{Obstacle, UnitRequest, UnitResponse};
-use super::session::Session;
+use super::session::UnitSession;
 use super::setting;
 use crate::boards::{Boards, K3sHealth, K3sState, ReportSection, ReportedBoard};
 use k3s_server_base::announce;
@@ -138,7 +138,7 @@ struct AddressTask<'a> {
     address: Ipv4Addr,
     election: Election,
     stops: watch::Receiver<bool>,
-    session: Option<Session>,
+    session: Option<UnitSession>,
     /// The time at which the address unit was last started, and its last error.
     started: Option<(Instant, String)>,
     k3s_stops: Option<Instant>,
@@ -246,7 +246,7 @@ impl<'a> AddressTask<'a> {
             }
             (None, _) => {
                 self.started = Some((now, String::new()));
-                Session::open(self.address).await
+                UnitSession::open(self.address).await
             }
         };
         let call = async {

@@ -12,7 +12,7 @@ use super::protocol::{Mac, NetworkLink, Obstacle};
 
 /// One IPv4 address of this host, with its interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Attachment {
+struct HostAddress {
     interface: String,
     own: Ipv4Addr,
     mask: Ipv4Addr,
@@ -20,7 +20,7 @@ struct Attachment {
     has_carrier: bool,
 }
 
-impl Attachment {
+impl HostAddress {
     fn network(&self) -> String {
         format!("{}/{}", self.own & self.mask, self.mask.to_bits().count_ones())
     }
@@ -28,7 +28,7 @@ impl Attachment {
 
 /// The interface on which ARP packets for the cluster address are sent and received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Port {
+pub(super) struct ArpInterface {
     /// The link-layer address to bind a packet socket to.
     pub(super) hardware: LinkAddr,
     /// The host's own address on this interface.
@@ -42,13 +42,13 @@ pub(super) struct Port {
 
 /// Chooses the first working interface in the network of `address`. On a Pi, Ethernet comes before
 /// Wi-Fi.
-fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, NetworkLink), Obstacle> {
+fn choose(address: Ipv4Addr, all: &[HostAddress]) -> Result<(&HostAddress, NetworkLink), Obstacle> {
     if let Some(own) = all.iter().find(|one| one.own == address) {
         return Err(Obstacle::Own(own.interface.clone()));
     }
     let inside = || all.iter().filter(|one| one.own & one.mask == address & one.mask);
     let Some(best) = inside().min_by_key(|one| (one.mac.is_none(), !one.has_carrier)) else {
-        return Err(Obstacle::Outside(all.iter().map(Attachment::network).collect()));
+        return Err(Obstacle::Outside(all.iter().map(HostAddress::network).collect()));
     };
     let Some(mac) = best.mac else { return Err(Obstacle::NoArp(best.interface.clone())) };
     if address == address & best.mask || address == address | !best.mask {
@@ -62,7 +62,7 @@ fn choose(address: Ipv4Addr, all: &[Attachment]) -> Result<(&Attachment, Network
 
 /// Inspects the current interfaces, and returns the one to use for `address` or the reason why
 /// there is none.
-pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<Port, Obstacle>> {
+pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<ArpInterface, Obstacle>> {
     let counts = |one: &InterfaceAddress| {
         one.interface_name != INTERFACE && !one.flags.contains(InterfaceFlags::IFF_LOOPBACK)
     };
@@ -81,9 +81,9 @@ pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<Port, Obstacle>> {
         };
         let mac = hardware_of(&interface).filter(has_arp).and_then(|at| at.addr()).map(Mac);
         let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
-        Some(Attachment { interface, own, mask, mac, has_carrier })
+        Some(HostAddress { interface, own, mask, mac, has_carrier })
     };
-    let attachments: Vec<Attachment> = all.iter().filter_map(attachment).collect();
+    let attachments: Vec<HostAddress> = all.iter().filter_map(attachment).collect();
     let own_macs = all.iter().filter_map(|one| hardware(one)?.addr()).map(Mac).collect();
     Ok(choose(address, &attachments).and_then(|(chosen, link)| {
         let interface = &chosen.interface;
@@ -92,7 +92,7 @@ pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<Port, Obstacle>> {
             return Err(Obstacle::Gateway);
         }
         let hardware = hardware_of(interface).ok_or(Obstacle::NoArp(interface.clone()))?;
-        Ok(Port { hardware, own: chosen.own, gateway, link, own_macs })
+        Ok(ArpInterface { hardware, own: chosen.own, gateway, link, own_macs })
     }))
 }
 
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn address_needs_a_working_interface_with_arp_in_its_network() {
-        let one = |interface: &str, own: &str, mac: Option<u8>, has_carrier| Attachment {
+        let one = |interface: &str, own: &str, mac: Option<u8>, has_carrier| HostAddress {
             interface: interface.to_owned(),
             own: own.parse().unwrap(),
             mask: Ipv4Addr::new(255, 255, 255, 0),

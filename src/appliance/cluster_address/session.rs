@@ -21,12 +21,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(15);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A connection to one instance of the unit, which exits when this is dropped.
-pub(super) struct Session {
+pub(super) struct UnitSession {
     stream: BufReader<UnixStream>,
     time_limit: Duration,
 }
 
-impl Session {
+impl UnitSession {
     pub(super) async fn open(address: Ipv4Addr) -> io::Result<Self> {
         let mut stream = UnixStream::connect(SOCKET).await?;
         stream.write_all(format!("\"{address}\"\n").as_bytes()).await?;
@@ -54,7 +54,7 @@ impl Session {
 /// is using it, if any.
 pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
     let failed = |error: io::Error| Obstacle::Unit(error.to_string());
-    let mut session = Session::open(address).await.map_err(failed)?;
+    let mut session = UnitSession::open(address).await.map_err(failed)?;
     let (request, mut began) =
         (UnitRequest { want: DesiredState::Unchanged, send: vec![ArpRequest::Probe] }, None);
     loop {

@@ -14,9 +14,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
 
-use super::arp::{ArpSocket, Packet};
+use super::arp::{ArpPacket, ArpSocket};
 use super::interface;
-use super::link::{self, Port};
+use super::link::{self, ArpInterface};
 use super::protocol::{
     ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, UnitRequest, UnitResponse,
 };
@@ -42,7 +42,7 @@ pub async fn run() -> io::Result<()> {
 
 struct Unit {
     address: Ipv4Addr,
-    wire: Option<(Port, ArpSocket)>,
+    wire: Option<(ArpInterface, ArpSocket)>,
     heard: ArpObservations,
     /// The time at which the address was last added or renewed, while it is held.
     renewed: Option<Instant>,
@@ -127,19 +127,19 @@ impl Unit {
         let Some((port, socket)) = &self.wire else { return };
         let (mac, address) = (port.link.mac, self.address);
         let packet = match request {
-            ArpRequest::Probe => Some(Packet::request((mac, Ipv4Addr::UNSPECIFIED), address)),
-            ArpRequest::Demand => Some(Packet::demand(mac, address)),
+            ArpRequest::Probe => Some(ArpPacket::request((mac, Ipv4Addr::UNSPECIFIED), address)),
+            ArpRequest::Demand => Some(ArpPacket::demand(mac, address)),
             ArpRequest::Announcement => {
-                self.renewed.map(|_| Packet::request((mac, address), address))
+                self.renewed.map(|_| ArpPacket::request((mac, address), address))
             }
             ArpRequest::Gateway => {
-                port.gateway.map(|gateway| Packet::request((mac, port.own), gateway))
+                port.gateway.map(|gateway| ArpPacket::request((mac, port.own), gateway))
             }
         };
         packet.inspect(|packet| socket.send(packet));
     }
 
-    fn handle_packet(&mut self, packet: &Packet) {
+    fn handle_packet(&mut self, packet: &ArpPacket) {
         let Some((port, socket)) = &self.wire else { return };
         if port.own_macs.contains(&packet.sender.0) {
             return;
@@ -163,7 +163,7 @@ impl Unit {
     }
 }
 
-async fn receive(wire: Option<&(Port, ArpSocket)>) -> Option<Packet> {
+async fn receive(wire: Option<&(ArpInterface, ArpSocket)>) -> Option<ArpPacket> {
     match wire {
         Some((_, socket)) => socket.receive().await,
         None => std::future::pending().await,

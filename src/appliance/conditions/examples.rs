@@ -5,8 +5,8 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::Member;
 
 use super::condition::{Condition, Kind, Severity};
-use super::history::{History, Usage};
-use super::sections::{BoardMeasurements, ConditionsSection, Counters};
+use super::history::{CardHistory, CardUsage};
+use super::sections::{BoardMeasurements, ConditionsSection, IoCounters};
 use crate::boards::ReportedBoard;
 use crate::rollout::{Action, PlannedStep, Rollout, RolloutState, StepStage};
 
@@ -39,10 +39,10 @@ pub(crate) fn condition(
 
 /// Returns the counters of a card that, every second, writes one datastore block in 3 ms and 1,000
 /// other bytes.
-pub(crate) fn counters(run: u64, seconds: u64) -> Counters {
+pub(crate) fn counters(run: u64, seconds: u64) -> IoCounters {
     let mut fsyncs = vec![0; MICROS.len() + 1];
     fsyncs[MICROS.partition_point(|bound| *bound < 3_000)] = seconds;
-    Counters {
+    IoCounters {
         run,
         millis: seconds * 1_000,
         fsyncs,
@@ -53,15 +53,15 @@ pub(crate) fn counters(run: u64, seconds: u64) -> Counters {
 }
 
 /// Returns the usage of a minute with `fast` fsyncs of 3 ms and one fsync of `micros`.
-pub(crate) fn minute_with(fast: u64, micros: u64) -> Usage {
+pub(crate) fn minute_with(fast: u64, micros: u64) -> CardUsage {
     let histogram = Histogram::new(&MICROS);
     (0..fast).for_each(|_| histogram.observe(3_000));
     histogram.observe(micros);
-    let (seen, mut history) = (histogram.snapshot(), History::default());
+    let (seen, mut history) = (histogram.snapshot(), CardHistory::default());
     history.record(0, &counters(1, 0));
     history
-        .record(0, &Counters { fsyncs: seen.buckets, fsync_micros: seen.sum, ..counters(1, 60) });
-    Usage::sum(&history.graph(0).bars)
+        .record(0, &IoCounters { fsyncs: seen.buckets, fsync_micros: seen.sum, ..counters(1, 60) });
+    CardUsage::sum(&history.graph(0).bars)
 }
 
 /// Returns a rollout that reboots three servers and has reached the second.

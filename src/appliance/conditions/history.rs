@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use k3s_server_base::metrics::MICROS;
 
-use super::sections::Counters;
+use super::sections::IoCounters;
 
 const DAY_MINUTES: u64 = 24 * 60;
 
@@ -22,7 +22,7 @@ const SCALES: [(u64, u64); 3] = [(60, 1), (6 * 60, 5), (DAY_MINUTES, 15)];
 
 /// The I/O statistics of a card over one period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct CardUsage {
     /// The time during which bytes were counted. Zero if the server sent no report or had just
     /// started.
     pub millis: u64,
@@ -35,10 +35,10 @@ pub struct Usage {
     card_bytes: u64,
 }
 
-impl Usage {
+impl CardUsage {
     /// Returns the difference between two counter readings, or `None` if the node restarted in
     /// between.
-    fn between(before: &Counters, now: &Counters) -> Option<Self> {
+    fn between(before: &IoCounters, now: &IoCounters) -> Option<Self> {
         if before.run != now.run {
             return None;
         }
@@ -102,29 +102,29 @@ impl Usage {
 
 /// A card's history, divided into bars of equal duration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Graph {
+pub struct UsageGraph {
     /// The total time that the bars cover.
     pub hours: u64,
     /// The bars, oldest first. The last bar ends now.
-    pub bars: Vec<Usage>,
+    pub bars: Vec<CardUsage>,
 }
 
 /// The per-minute statistics of one card for the last 24 hours.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    last: Option<Counters>,
-    minutes: VecDeque<(u64, Usage)>,
+pub(super) struct CardHistory {
+    last: Option<IoCounters>,
+    minutes: VecDeque<(u64, CardUsage)>,
 }
 
-impl History {
+impl CardHistory {
     /// Adds the change since the previous counter reading to `minute`. Repeated readings are
     /// ignored.
-    pub(super) fn record(&mut self, minute: u64, counters: &Counters) {
+    pub(super) fn record(&mut self, minute: u64, counters: &IoCounters) {
         if self.last.as_ref() == Some(counters) {
             return;
         }
         let before = self.last.replace(counters.clone());
-        let Some(usage) = before.and_then(|before| Usage::between(&before, counters)) else {
+        let Some(usage) = before.and_then(|before| CardUsage::between(&before, counters)) else {
             return;
         };
         while self.minutes.front().is_some_and(|(old, _)| old + DAY_MINUTES <= minute) {
@@ -137,7 +137,7 @@ impl History {
     }
 
     /// Returns the last `count` minutes up to `minute`, newest first, each with its age in minutes.
-    pub(super) fn last(&self, minute: u64, count: u64) -> impl Iterator<Item = (u64, &Usage)> {
+    pub(super) fn last(&self, minute: u64, count: u64) -> impl Iterator<Item = (u64, &CardUsage)> {
         let aged = self.minutes.iter().rev();
         aged.map(move |(at, usage)| (minute.saturating_sub(*at), usage))
             .take_while(move |(age, _)| *age < count)
@@ -145,17 +145,17 @@ impl History {
 
     /// Builds the graph that ends at `minute`. The scale depends only on `minute`, so all servers'
     /// graphs share it.
-    pub(super) fn graph(&self, minute: u64) -> Graph {
+    pub(super) fn graph(&self, minute: u64) -> UsageGraph {
         let fitting = SCALES.into_iter().find(|(span, _)| minute < *span);
         let (span, width) = fitting.unwrap_or(SCALES[SCALES.len() - 1]);
-        let mut bars: Vec<Usage> = (0..span / width).map(|_| Usage::default()).collect();
+        let mut bars: Vec<CardUsage> = (0..span / width).map(|_| CardUsage::default()).collect();
         for (age, usage) in self.last(minute, span) {
             if let Some(bar) = usize::try_from(age / width).ok().and_then(|at| bars.get_mut(at)) {
                 bar.add(usage);
             }
         }
         bars.reverse();
-        Graph { hours: span / 60, bars }
+        UsageGraph { hours: span / 60, bars }
     }
 }
 
@@ -166,18 +166,18 @@ mod tests {
 
     #[test]
     fn keeps_only_the_last_day_and_computes_daily_rates() {
-        let mut history = History::default();
+        let mut history = CardHistory::default();
         for third in 0..3 * 3 * DAY_MINUTES {
             history.record(third / 3, &counters(1, third * 20));
             history.record(third / 3, &counters(1, third * 20));
         }
         assert_eq!(history.minutes.len(), 1_440);
-        assert!(history.minutes.capacity() * size_of::<(u64, Usage)>() < 128 << 10);
+        assert!(history.minutes.capacity() * size_of::<(u64, CardUsage)>() < 128 << 10);
 
         let graph = history.graph(3 * DAY_MINUTES - 1);
         assert_eq!((graph.hours, graph.bars.len()), (24, 96));
         assert!(graph.bars.iter().all(|bar| bar.millis == 900_000));
-        let day = Usage::sum(&graph.bars);
+        let day = CardUsage::sum(&graph.bars);
         assert_eq!((day.fsyncs, day.average_micros(), day.slowest_micros), (86_400, 3_000, 4_000));
         assert_eq!(
             (day.datastore_bytes_per_day(), day.other_bytes_per_day()),
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn restarts_and_missing_reports_leave_gaps_rather_than_peaks() {
-        let mut history = History::default();
+        let mut history = CardHistory::default();
         for (minute, run, seconds) in [(0, 1, 0), (1, 1, 60), (5, 2, 900), (6, 2, 960)] {
             history.record(minute, &counters(run, seconds));
         }
@@ -195,10 +195,10 @@ mod tests {
         let fsyncs: Vec<u64> = graph.bars[52..].iter().map(|bar| bar.fsyncs).collect();
         assert_eq!((graph.hours, fsyncs), (1, vec![0, 60, 0, 0, 0, 0, 60, 0]));
         assert_eq!(
-            Usage::sum(&graph.bars).millis,
+            CardUsage::sum(&graph.bars).millis,
             60_000,
             "bytes written during startup are not counted"
         );
-        assert_eq!(Usage::sum(&history.graph(2 * DAY_MINUTES).bars), Usage::default());
+        assert_eq!(CardUsage::sum(&history.graph(2 * DAY_MINUTES).bars), CardUsage::default());
     }
 }

@@ -11,9 +11,9 @@ use k3s_server_base::hardware::THROTTLING_CELSIUS;
 
 use super::condition::{Kind, Severity};
 use super::formatting::{micros, size, span, to_the_minute};
-use super::history::Usage;
+use super::history::CardUsage;
 use super::sections::BoardMeasurements;
-use super::tracker::{Finding, Tracker};
+use super::tracker::{Finding, FindingTracker};
 use crate::boards::K3sState;
 use k3s_server_host::undervoltage;
 
@@ -69,7 +69,7 @@ pub(super) struct BoardFacts {
     /// The time for which the current fsync has been running.
     pub(super) stalled: Duration,
     /// The card's statistics for each of the last [`PACE_MINUTES`] minutes.
-    pub(super) minutes: Vec<Usage>,
+    pub(super) minutes: Vec<CardUsage>,
     /// The number of corrupt locations that the last scrub found.
     pub(super) damaged: u64,
     /// The card's own end-of-life warning, if it reports one.
@@ -95,7 +95,7 @@ pub(super) struct BoardFacts {
 }
 
 /// Returns the local server's problems. `before` holds the previous findings, for hysteresis.
-pub(super) fn evaluate(facts: &BoardFacts, before: &Tracker, now: Instant) -> Vec<Finding> {
+pub(super) fn evaluate(facts: &BoardFacts, before: &FindingTracker, now: Instant) -> Vec<Finding> {
     let was_active = |kind| before.open(kind).is_some();
     let link = facts.link.clone();
     let found = [
@@ -139,7 +139,7 @@ fn latency(
     BoardFacts { name, stalled, minutes, .. }: &BoardFacts,
     was_active: bool,
 ) -> Option<Finding> {
-    let all = Usage::sum(minutes);
+    let all = CardUsage::sum(minutes);
     let paused = minutes.iter().filter(|minute| PAUSE_MICROS < minute.slowest_micros).count();
     let (slow, pauses) =
         if was_active { (SLOW_MICROS / 2, 1) } else { (SLOW_MICROS, PAUSED_MINUTES) };
@@ -199,7 +199,7 @@ fn heat(BoardFacts { name, vitals, .. }: &BoardFacts, was_active: bool) -> Optio
 
 fn k3s(
     BoardFacts { name, k3s, .. }: &BoardFacts,
-    before: &Tracker,
+    before: &FindingTracker,
     now: Instant,
 ) -> Option<Finding> {
     let (how, allowed) = match (*k3s)? {
@@ -292,7 +292,7 @@ mod tests {
     /// Applies each change to a healthy server and runs the checks, `seconds` apart. Returns the
     /// conditions after each run.
     fn run_checks(seconds: u64, changes: &[Change]) -> Vec<String> {
-        let (mut tracker, mut now) = (Tracker::default(), Instant::now());
+        let (mut tracker, mut now) = (FindingTracker::default(), Instant::now());
         let vitals =
             BoardMeasurements { total_bytes: Some(30 << 30), ..BoardMeasurements::default() };
         let mut facts =

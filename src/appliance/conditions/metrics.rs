@@ -10,12 +10,12 @@ use prometheus_client::encoding::DescriptorEncoder;
 use k3s_server_base::metrics::{Labelled, Page};
 
 use super::condition::Severity;
-use super::monitor::Monitor;
+use super::monitor::ConditionMonitor;
 use super::overview::Overview;
 use super::servers::BoardOverview;
 use crate::boards::K3sState;
 
-impl Collector for Monitor {
+impl Collector for ConditionMonitor {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let Some(overview) = self.overview() else { return Ok(()) };
         let mut page = Page::new(encoder);

@@ -7,7 +7,7 @@
 //! (`local_checks`) and the cluster (`cluster_checks`, `cluster_feature_checks`, `kubernetes`,
 //! `resets`), assigns each finding its start time (`tracker`), and publishes the result in this
 //! server's report (`sections`). [`Overview::of`] combines the reports of all servers; both the
-//! server and the commands use it. The [`Monitor`] keeps the latest overview, 24 hours of
+//! server and the commands use it. The [`ConditionMonitor`] keeps the latest overview, 24 hours of
 //! statistics for each card (`history`) and the recent events (`recent`).
 //!
 //! # Invariants
@@ -47,11 +47,11 @@ pub(crate) mod examples;
 
 pub use cluster_feature_checks::ClusterOverview;
 pub use condition::{Condition, Kind, Severity};
-pub use history::{Graph, Usage};
+pub use history::{CardUsage, UsageGraph};
 pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
-pub use monitor::{Monitor, Snapshot, Wait};
+pub use monitor::{BlockedStartup, ConditionMonitor, MonitorSnapshot};
 pub use overview::Overview;
-pub use recent::Event;
+pub use recent::RecentEvent;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
 pub use task::run;

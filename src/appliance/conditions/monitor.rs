@@ -10,11 +10,11 @@ use k3s_server_cluster::status::Outage;
 use k3s_server_raft::Member;
 
 use super::formatting::unix;
-use super::history::{Graph, History, Usage};
+use super::history::{CardHistory, CardUsage, UsageGraph};
 use super::overview::Overview;
-use super::recent::{self, Event};
+use super::recent::{self, RecentEvent};
 use super::sections::ConditionsSection;
-use super::tracker::Tracker;
+use super::tracker::FindingTracker;
 use super::{cluster_checks, resets};
 use crate::boards::ReportedBoard;
 use k3s_server_base::proto::node::Order;
@@ -30,7 +30,7 @@ const MAX_OVERVIEW_AGE: Duration = Duration::from_secs(15);
 
 /// The information available to a server whose startup is blocked.
 #[derive(Debug)]
-pub struct Wait<'a> {
+pub struct BlockedStartup<'a> {
     /// The voters, and the local server.
     pub members: &'a [Member],
     /// The local server's id.
@@ -47,7 +47,7 @@ pub struct Wait<'a> {
 
 /// A shared handle to the latest overview, the cards' histories and the recent events.
 #[derive(Clone)]
-pub struct Monitor {
+pub struct ConditionMonitor {
     clock: Arc<dyn Clock>,
     started: Instant,
     state: Arc<Mutex<MonitorState>>,
@@ -59,38 +59,38 @@ struct MonitorState {
     overview: Arc<Overview>,
     /// The time at which `overview` was computed, or `None` if it is no longer valid.
     shown: Option<Instant>,
-    histories: BTreeMap<NodeId, History>,
+    histories: BTreeMap<NodeId, CardHistory>,
     /// The recent events, newest first.
-    events: VecDeque<Event>,
+    events: VecDeque<RecentEvent>,
 }
 
 /// A copy of the monitor's data at one point in time.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct MonitorSnapshot {
     /// The cluster overview, or `None` while this server has no information about its cluster.
     pub overview: Option<Arc<Overview>>,
     /// The I/O history of each server's card.
-    pub graphs: BTreeMap<NodeId, Graph>,
+    pub graphs: BTreeMap<NodeId, UsageGraph>,
     /// The recent events, newest first.
-    pub events: Vec<Event>,
+    pub events: Vec<RecentEvent>,
     /// The time at which the snapshot was taken.
     pub now: Instant,
     /// The time at which the snapshot was taken, in Unix seconds.
     pub wall: i64,
 }
 
-impl std::fmt::Debug for Monitor {
+impl std::fmt::Debug for ConditionMonitor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Monitor").finish_non_exhaustive()
     }
 }
 
-impl Monitor {
+impl ConditionMonitor {
     /// Creates the monitor of the server `name`, and records the server's start as the first event.
     pub fn new(name: &str, clock: Arc<dyn Clock>) -> Self {
         let started = clock.now();
         let sentence = format!("k3s-server {} has started on {name}", env!("CARGO_PKG_VERSION"));
-        let events = [Event { at: started, severity: None, sentence }].into();
+        let events = [RecentEvent { at: started, severity: None, sentence }].into();
         Self {
             clock,
             started,
@@ -115,10 +115,10 @@ impl Monitor {
     }
 
     /// Returns a copy of everything that the status page shows.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> MonitorSnapshot {
         let (overview, minute) = (self.overview(), self.minute());
         let state = self.state();
-        Snapshot {
+        MonitorSnapshot {
             overview,
             graphs: state.histories.iter().map(|(id, one)| (*id, one.graph(minute))).collect(),
             events: state.events.iter().cloned().collect(),
@@ -135,7 +135,7 @@ impl Monitor {
     /// Publishes an overview that explains why this server cannot start yet.
     pub fn publish_blocked_startup(
         &self,
-        &Wait { members, own, outage, lack, splits, order }: &Wait<'_>,
+        &BlockedStartup { members, own, outage, lack, splits, order }: &BlockedStartup<'_>,
     ) {
         let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
         let board = |member: &Member| {
@@ -156,7 +156,7 @@ impl Monitor {
         let lacking = members.iter().find(|one| one.id == own).zip(lack);
         found.extend(lacking.map(|(own, lack)| resets::insufficient_space(&own.name, lack)));
         found.extend(order.map(resets::ordered).or_else(|| resets::split(splits)));
-        let mut cluster = Tracker::default().update(found, now, wall);
+        let mut cluster = FindingTracker::default().update(found, now, wall);
         // Keep the previous start time. A recomputed one may differ by a second, which would emit a
         // D-Bus change signal.
         if let Some(before) = self.overview() {
@@ -194,7 +194,7 @@ impl Monitor {
     }
 
     /// Returns the statistics of a server's card for the last `count` minutes, newest first.
-    pub(super) fn minutes(&self, id: NodeId, count: u64) -> Vec<Usage> {
+    pub(super) fn minutes(&self, id: NodeId, count: u64) -> Vec<CardUsage> {
         let (minute, state) = (self.minute(), self.state());
         let last = state.histories.get(&id).into_iter().flat_map(|one| one.last(minute, count));
         last.map(|(_, usage)| *usage).collect()

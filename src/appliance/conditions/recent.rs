@@ -10,7 +10,7 @@ use super::servers::BoardOverview;
 
 /// A change in the cluster that this server observed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct RecentEvent {
     /// The time at which this server observed the change.
     pub at: Instant,
     /// The severity, if the event is the start of a condition.
@@ -20,8 +20,8 @@ pub struct Event {
 }
 
 /// Returns the events that lead from `before` to `now`, in the order in which they are listed.
-pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<Event> {
-    let plain = |sentence| Event { at, severity: None, sentence };
+pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<RecentEvent> {
+    let plain = |sentence| RecentEvent { at, severity: None, sentence };
     let began = now.conditions.iter().rev().filter(|new| {
         !is_transient(new)
             && !before
@@ -29,8 +29,11 @@ pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<Eve
                 .iter()
                 .any(|old| old.key() == new.key() && new.severity <= old.severity)
     });
-    let began =
-        began.map(|new| Event { at, severity: Some(new.severity), sentence: new.sentence.clone() });
+    let began = began.map(|new| RecentEvent {
+        at,
+        severity: Some(new.severity),
+        sentence: new.sentence.clone(),
+    });
     let ended = before
         .conditions
         .iter()

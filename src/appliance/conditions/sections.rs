@@ -27,7 +27,7 @@ pub struct BoardMeasurements {
     /// The size of the datastore's file system.
     pub total_bytes: Option<u64>,
     /// The card's I/O counters.
-    pub counters: Counters,
+    pub counters: IoCounters,
     /// The cluster's newest backup, as far as this server knows.
     pub backup: Option<BackupSummary>,
     /// The name of the newest backup that this server has uploaded to S3.
@@ -41,7 +41,7 @@ impl ReportSection for BoardMeasurements {
 /// Cumulative I/O counters, which only increase while `run` stays the same.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Counters {
+pub struct IoCounters {
     /// A random id that changes at every start of the node.
     pub run: u64,
     /// The time since the node started.

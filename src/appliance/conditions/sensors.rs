@@ -12,7 +12,7 @@ use k3s_server_raft::Node;
 use nix::sys::statvfs::statvfs;
 
 use super::formatting::{one_line, unix};
-use super::sections::{BackupSummary, BoardMeasurements, Counters};
+use super::sections::{BackupSummary, BoardMeasurements, IoCounters};
 use k3s_server_base::run_dir;
 use k3s_server_host::undervoltage::PowerSupply;
 
@@ -71,7 +71,7 @@ impl Sensors {
                 .map(|file_system| file_system.blocks_available() * file_system.fragment_size()),
             total_bytes: file_system
                 .map(|file_system| file_system.blocks() * file_system.fragment_size()),
-            counters: Counters {
+            counters: IoCounters {
                 run: self.run,
                 millis: running.as_millis().try_into().unwrap_or(u64::MAX),
                 fsyncs: fsyncs.buckets,

@@ -14,14 +14,14 @@ use k3s_server_settings::config::keys::KEYS;
 use super::cluster_checks::{self, CopySettings};
 use super::formatting::{one_line, unix};
 use super::io_checks::{IoCheckInputs, SlowFacts};
-use super::monitor::Monitor;
+use super::monitor::ConditionMonitor;
 use super::overview::Overview;
 use super::sections::ConditionsSection;
 use super::sections::MissingServers;
 use super::sensors::Sensors;
 use super::servers::BoardOverview;
 use super::setup_checks;
-use super::tracker::Tracker;
+use super::tracker::FindingTracker;
 use super::{cluster_feature_checks, kubernetes, local_checks, resets};
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
@@ -37,7 +37,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 const COPY_INTERVALS: u32 = 6;
 
 /// Keeps `monitor` and this server's report up to date, for as long as the node runs.
-pub async fn run(inputs: IoCheckInputs, monitor: Monitor) {
+pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
     let node = inputs.node.clone();
     let sensors = Sensors::find(&node, inputs.path.clone());
     inputs.boards.publish(&sensors.vitals(&node));
@@ -55,8 +55,8 @@ pub async fn run(inputs: IoCheckInputs, monitor: Monitor) {
         measured: None,
         restarts: Restarts::default(),
         certificates: BTreeMap::new(),
-        own: Tracker::default(),
-        cluster: Tracker::default(),
+        own: FindingTracker::default(),
+        cluster: FindingTracker::default(),
     };
     loop {
         let slow = checker.inputs.io_results.0.borrow().clone();
@@ -127,15 +127,15 @@ fn clock(overview: &Overview, board: Option<&str>, own: i64) -> i64 {
 
 struct Checker {
     inputs: IoCheckInputs,
-    monitor: Monitor,
+    monitor: ConditionMonitor,
     sensors: Sensors,
     measured: Option<Instant>,
     facts: local_checks::BoardFacts,
     restarts: Restarts,
     /// The last certificate expiry that each node reported.
     certificates: BTreeMap<String, i64>,
-    own: Tracker,
-    cluster: Tracker,
+    own: FindingTracker,
+    cluster: FindingTracker,
 }
 
 impl Drop for Checker {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{Condition, Kind};
 use super::formatting::{one_line, unix};
-use super::tracker::{Finding, Tracker};
+use super::tracker::{Finding, FindingTracker};
 use crate::boards::{Boards, ReportSection};
 use k3s_server_base::task_health::{TaskFailure, TaskHealth};
 use k3s_server_base::timings::Timings;
@@ -29,7 +29,7 @@ pub async fn publish_task_conditions(
     boards: &Boards,
     name: &str,
 ) -> Infallible {
-    let (mut tracker, clock) = (Tracker::default(), boards.clock());
+    let (mut tracker, clock) = (FindingTracker::default(), boards.clock());
     loop {
         let found = finding(name, &task_health.ailing()).into_iter().collect();
         boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
@@ -37,12 +37,12 @@ pub async fn publish_task_conditions(
     }
 }
 
-fn finding(name: &str, ailing: &[TaskFailure]) -> Option<Finding> {
-    let words = |TaskFailure { duty, why }: &TaskFailure| match why {
+fn finding(name: &str, failures: &[TaskFailure]) -> Option<Finding> {
+    let describe = |TaskFailure { duty, why }: &TaskFailure| match why {
         Some(why) => format!("\"{duty}\" keeps failing: {why}"),
         None => format!("\"{duty}\" is stuck"),
     };
-    let all = ailing.iter().map(words).reduce(|all, one| format!("{all}; {one}"))?;
+    let all = failures.iter().map(describe).reduce(|all, one| format!("{all}; {one}"))?;
     let remedy = "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \
          on that server";
     let finding = Finding::new(

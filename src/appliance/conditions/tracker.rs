@@ -58,7 +58,7 @@ impl Finding {
 
 /// The tracked state of a finding that is still present.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Open {
+pub(super) struct OpenFinding {
     pub(super) began: Instant,
     pub(super) severity: Severity,
     since: i64,
@@ -66,11 +66,11 @@ pub(super) struct Open {
 
 /// The findings that are still present, each with its start time.
 #[derive(Debug, Default)]
-pub(super) struct Tracker(BTreeMap<(Kind, Option<String>), Open>);
+pub(super) struct FindingTracker(BTreeMap<(Kind, Option<String>), OpenFinding>);
 
-impl Tracker {
+impl FindingTracker {
     /// Returns the first finding of this kind from the previous update.
-    pub(super) fn open(&self, kind: Kind) -> Option<Open> {
+    pub(super) fn open(&self, kind: Kind) -> Option<OpenFinding> {
         self.0.iter().find(|((known, _), _)| *known == kind).map(|(_, open)| *open)
     }
 
@@ -108,7 +108,7 @@ impl Tracker {
             let since = previous
                 .filter(|previous| previous.abs_diff(computed) <= CLOCK_STEP_SECONDS)
                 .unwrap_or(computed);
-            self.0.insert(key, Open { began, severity, since });
+            self.0.insert(key, OpenFinding { began, severity, since });
             if grace_period <= age {
                 let id = kind.id().to_owned();
                 conditions.push(Condition { id, board, severity, since, sentence, remedy });
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn start_time_is_stable_follows_clock_steps_and_resets_after_a_gap() {
-        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let (mut tracker, start) = (FindingTracker::default(), Instant::now());
         let finding = Finding {
             grace_period: Duration::from_secs(10),
             ..Finding::new(Kind::TooHot, "hot".to_owned(), "cool")

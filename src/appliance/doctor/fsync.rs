@@ -45,14 +45,14 @@ const PROFILES: [Profile; 4] = [
 
 /// The latency statistics of one kind of write.
 #[derive(Clone, Copy, Debug)]
-struct Times {
+struct LatencyStats {
     count: usize,
     median: Duration,
     p99: Duration,
     slowest: Duration,
 }
 
-impl Times {
+impl LatencyStats {
     fn of(mut times: Vec<Duration>) -> Self {
         times.sort_unstable();
         let at =
@@ -85,7 +85,7 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
     }
 }
 
-fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[Times; 3]> {
+fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[LatencyStats; 3]> {
     let mut options = OpenOptions::new();
     options.write(true).mode(0o600).custom_flags(OFlag::O_TMPFILE.bits());
     let file = options.open(directory)?;
@@ -107,12 +107,12 @@ fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[Times; 
     let series = |offset: &dyn Fn(u64) -> u64| {
         let end = env.clock.now() + length / 4;
         let numbers = (0..WRITES_MAX).take_while(|number| *number == 0 || env.clock.now() < end);
-        numbers.map(|number| write(offset(number))).collect::<io::Result<_>>().map(Times::of)
+        numbers.map(|number| write(offset(number))).collect::<io::Result<_>>().map(LatencyStats::of)
     };
     let in_order = |at| at % WRITES_MAX * BLOCK_BYTES as u64;
     let quiet = (series(&in_order)?, series(&|at| at % UNITS * UNIT_BYTES)?);
     let beside = beside_writer(env, &options.open(directory)?, length, |at| write(in_order(at)))?;
-    Ok([quiet.0, quiet.1, Times::of(beside)])
+    Ok([quiet.0, quiet.1, LatencyStats::of(beside)])
 }
 
 fn ms(time: Duration) -> String {
@@ -120,15 +120,16 @@ fn ms(time: Duration) -> String {
 }
 
 /// Reports the latency beside a writer as information only. The card settings are checked directly.
-fn shared(Times { count, median, slowest, .. }: Times) -> DoctorFinding {
+fn shared(LatencyStats { count, median, slowest, .. }: LatencyStats) -> DoctorFinding {
     let (median, slowest) = (ms(median), ms(slowest));
     let found = format!("{count} fsyncs beside a writer: median {median} ms, slowest {slowest} ms");
     DoctorFinding::new("shared card", TestResult::Info, found)
 }
 
-fn judge(in_order: Times, scattered: Times) -> DoctorFinding {
+fn judge(in_order: LatencyStats, scattered: LatencyStats) -> DoctorFinding {
     let row = |name: &str, left: &str, right: &str| format!("\n  {name:<18}{left:>9}{right:>11}");
-    let own = |name, of: fn(Times) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
+    let own =
+        |name, of: fn(LatencyStats) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
     let mut table = row("ms for 4 KiB", "in order", "scattered")
         + &own("here, median", |times| times.median)
         + &own("here, 99 %", |times| times.p99)
@@ -159,8 +160,8 @@ fn judge(in_order: Times, scattered: Times) -> DoctorFinding {
 mod tests {
     use super::*;
 
-    fn steady(micros: u64) -> Times {
-        Times::of(vec![Duration::from_micros(micros); 10])
+    fn steady(micros: u64) -> LatencyStats {
+        LatencyStats::of(vec![Duration::from_micros(micros); 10])
     }
 
     /// The expected values follow the model in `bench/src/card/latency.rs`.
@@ -188,7 +189,7 @@ mod tests {
 
         let mut times: Vec<_> = (1..200).rev().map(|at| Duration::from_micros(at * 10)).collect();
         times.insert(7, Duration::from_secs(3));
-        let found = judge(Times::of(times), steady(1_700));
+        let found = judge(LatencyStats::of(times), steady(1_700));
         expect_test::expect![[r#"
             the card paused for 3000.0 ms
               ms for 4 KiB       in order  scattered

@@ -10,11 +10,12 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::decision::{
-    Action, FailureDetector, Lease, NodeStatus, Observation, Reachability, Report, Server,
+    ClusterObservation, ControllerLease, FailoverAction, FailoverSection, FailureDetector,
+    MemberState, ObservedNode, Reachability,
 };
 use super::probe::{ProbeTarget, Prober};
 use super::readability;
-use super::writes::{CONTROLLERS, KUBELETS, Writer, each_pod, mark_of};
+use super::writes::{CONTROLLERS, FailoverWriter, KUBELETS, each_pod, mark_of};
 use crate::boards::{Boards, ReportSection, ReportedBoard, silence};
 use crate::rollout::RolloutView;
 use k3s_server_base::run_dir;
@@ -41,7 +42,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most waiting pods that are named for one Node.
 const NAMES_MAX: usize = 8;
 
-impl ReportSection for Report {
+impl ReportSection for FailoverSection {
     const NAME: &'static str = "failover";
 }
 
@@ -68,8 +69,8 @@ impl ReportSection for NodesSeen {
 
 /// The objects in the local store that the decisions depend on.
 #[derive(Default)]
-struct Stored {
-    leases: BTreeMap<String, Lease>,
+struct StoredObjects {
+    leases: BTreeMap<String, ControllerLease>,
     /// Each Node with the revision of its kubelet's lease.
     nodes: Vec<(NodeObject, i64)>,
     fence: Option<i64>,
@@ -79,7 +80,7 @@ struct Stored {
 #[derive(Clone, Debug)]
 pub struct NodeFailureController {
     node: raft::Node,
-    store: Writer,
+    store: FailoverWriter,
     boards: Boards,
     prober: Arc<Prober>,
     /// The handover's runtime directory, or `None` without systemd.
@@ -89,7 +90,7 @@ pub struct NodeFailureController {
 impl NodeFailureController {
     /// Creates the controller, and publishes its first report.
     pub fn new(node: raft::Node, boards: Boards) -> Self {
-        let (store, directory) = (Writer(node.clone()), run_dir::of_handover());
+        let (store, directory) = (FailoverWriter(node.clone()), run_dir::of_handover());
         let controller = Self { node, store, boards, prober: Arc::default(), directory };
         controller.report(BTreeSet::new());
         controller
@@ -112,7 +113,9 @@ impl NodeFailureController {
                 if let Some(unreadable) = check.await {
                     self.boards.publish(&unreadable);
                 }
-                if (Observation { servers, ..Observation::default() }).resets_tolerations() {
+                if (ClusterObservation { servers, ..ClusterObservation::default() })
+                    .resets_tolerations()
+                {
                     revision = self.store.reset_tolerations(revision).await.unwrap_or(revision);
                 }
             }
@@ -126,7 +129,8 @@ impl NodeFailureController {
         let all = async {
             while let Some(observation) = self.observe().await {
                 let actions = observation.shutdown_actions();
-                let releases = actions.iter().any(|it| matches!(it, Action::Release { .. }));
+                let releases =
+                    actions.iter().any(|it| matches!(it, FailoverAction::Release { .. }));
                 for action in actions {
                     self.execute(action, &mut FailureDetector::default()).await;
                 }
@@ -148,7 +152,11 @@ impl NodeFailureController {
 
     fn report(&self, down: BTreeSet<String>) {
         let policy = self.directory.as_deref().and_then(lease_policy::read);
-        self.boards.publish(&Report { policy, down, is_shutting_down: self.is_shutting_down() });
+        self.boards.publish(&FailoverSection {
+            policy,
+            down,
+            is_shutting_down: self.is_shutting_down(),
+        });
     }
 
     async fn watch(&self) {
@@ -171,13 +179,13 @@ impl NodeFailureController {
         }
     }
 
-    async fn stored(&self) -> Option<Stored> {
+    async fn stored(&self) -> Option<StoredObjects> {
         let own = self.node.status().node;
         self.store.read(move |view| stored(view, own)).await
     }
 
-    async fn observe(&self) -> Option<Observation> {
-        let Stored { leases, nodes, fence } = self.stored().await?;
+    async fn observe(&self) -> Option<ClusterObservation> {
+        let StoredObjects { leases, nodes, fence } = self.stored().await?;
         let run = self.directory.as_deref().map_or(Ok(String::new()), runs::current).ok()?;
         let boards = self.boards.all();
         let servers = boards.iter().map(|board| self.with_reachability(server(board)));
@@ -201,7 +209,7 @@ impl NodeFailureController {
             };
             (
                 name,
-                NodeStatus {
+                ObservedNode {
                     kubelet: *kubelet,
                     mark: mark_of(node),
                     reachability,
@@ -211,33 +219,35 @@ impl NodeFailureController {
         };
         let (leads, nodes) =
             (self.node.status().role == Role::Leader, nodes.iter().map(status).collect());
-        Some(Observation { leads, servers, nodes, leases, fence, run })
+        Some(ClusterObservation { leads, servers, nodes, leases, fence, run })
     }
 
-    async fn with_reachability(&self, server: Server) -> Server {
+    async fn with_reachability(&self, server: MemberState) -> MemberState {
         let reachability = match server.is_reporting {
             true => Reachability::Responding,
             false if server.has_reported && self.node.is_off(server.id).await => Reachability::Down,
             false => Reachability::Unknown,
         };
-        Server { reachability, ..server }
+        MemberState { reachability, ..server }
     }
 
-    async fn execute(&self, action: Action, detector: &mut FailureDetector) -> Option<()> {
+    async fn execute(&self, action: FailoverAction, detector: &mut FailureDetector) -> Option<()> {
         match action {
-            Action::Release { board, leases, fence } => {
+            FailoverAction::Release { board, leases, fence } => {
                 self.store.release(&board, leases, fence).await
             }
-            Action::Mark { node, kubelet, mark } => self.store.mark(&node, kubelet, mark).await,
-            Action::Evict { node, kubelet } => {
+            FailoverAction::Mark { node, kubelet, mark } => {
+                self.store.mark(&node, kubelet, mark).await
+            }
+            FailoverAction::Evict { node, kubelet } => {
                 self.store.evict(&node, kubelet).await.map(|()| detector.evicted(&node))
             }
-            Action::Lift { fence } => self.store.lift_fence(fence).await,
+            FailoverAction::Lift { fence } => self.store.lift_fence(fence).await,
         }
     }
 
     /// Publishes [`NodesSeen`].
-    async fn publish_nodes(&self, stored: &Stored) {
+    async fn publish_nodes(&self, stored: &StoredObjects) {
         let seen = |(node, _): &(NodeObject, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
             let must_report = k3s_server_k3s::worker::must_report(node);
@@ -250,8 +260,8 @@ impl NodeFailureController {
     }
 }
 
-fn server(board: &ReportedBoard) -> Server {
-    Server {
+fn server(board: &ReportedBoard) -> MemberState {
+    MemberState {
         id: board.member.id,
         name: board.member.name.clone(),
         is_own: board.is_own,
@@ -263,17 +273,20 @@ fn server(board: &ReportedBoard) -> Server {
     }
 }
 
-fn server_of<'a>(servers: &'a [Server], node: &str) -> Option<&'a Server> {
+fn server_of<'a>(servers: &'a [MemberState], node: &str) -> Option<&'a MemberState> {
     servers.iter().find(|server| server.node() == node)
 }
 
 /// Returns whether k3s-server configures K3s on any server. Otherwise it leaves Nodes alone.
-fn has_k3s(servers: &[Server]) -> bool {
+fn has_k3s(servers: &[MemberState]) -> bool {
     servers.iter().any(|it| it.report.as_ref().is_some_and(|it| it.policy.is_some()))
 }
 
 /// Selects the Nodes to probe: all workers, and the servers whose reports are missing.
-fn probe_targets(nodes: &[(NodeObject, i64)], servers: &[Server]) -> BTreeMap<String, ProbeTarget> {
+fn probe_targets(
+    nodes: &[(NodeObject, i64)],
+    servers: &[MemberState],
+) -> BTreeMap<String, ProbeTarget> {
     // An address that several Nodes share, such as that of their router, identifies no board.
     let is_unique = |address: &IpAddr| {
         nodes.iter().filter(|(node, _)| node.addresses().contains(address)).count() == 1
@@ -291,15 +304,18 @@ fn probe_targets(nodes: &[(NodeObject, i64)], servers: &[Server]) -> BTreeMap<St
     nodes.iter().filter(|_| has_k3s(servers)).filter_map(target).collect()
 }
 
-fn stored(view: &ReadTxn, own: NodeId) -> Result<Stored, StoreError> {
+fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
     let lease = |path: String| view.get(&schema::KubernetesLease::key(&path), None);
-    let mut stored = Stored::default();
+    let mut stored = StoredObjects::default();
     for (_, name) in ELECTED {
         let Some(found) = lease(format!("{CONTROLLERS}{name}"))? else { continue };
         if let Some(schema::KubernetesLease { spec }) = schema::KubernetesLease::read(&found.value)
         {
-            let lease =
-                Lease { revision: found.mod_revision, holder: spec.holder, seconds: spec.seconds };
+            let lease = ControllerLease {
+                revision: found.mod_revision,
+                holder: spec.holder,
+                seconds: spec.seconds,
+            };
             stored.leases.insert(name.to_owned(), lease);
         }
     }

@@ -1,8 +1,8 @@
 //! Decides which leases are released, which Nodes are marked, and whose pods are deleted. Performs
 //! no I/O.
 //!
-//! Every server passes each [`Observation`] to its detector, so a new leader has the same history
-//! as the previous one.
+//! Every server passes each [`ClusterObservation`] to its detector, so a new leader has the same
+//! history as the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ const BLACKOUT: Duration = Duration::from_secs(3);
 /// The failover section of a server's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Report {
+pub(super) struct FailoverSection {
     /// The lease policy of the server's K3s, or `None` if k3s-server does not configure a K3s
     /// there.
     #[serde(rename = "terms")]
@@ -65,7 +65,7 @@ impl Reachability {
 
 /// The state of one cluster member.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Server {
+pub(super) struct MemberState {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) is_own: bool,
@@ -78,10 +78,10 @@ pub(super) struct Server {
     pub(super) reachability: Reachability,
     /// The latest report, or `None` if there was none or the member's release does not support
     /// fences.
-    pub(super) report: Option<Report>,
+    pub(super) report: Option<FailoverSection>,
 }
 
-impl Server {
+impl MemberState {
     fn policy(&self) -> Option<&LeasePolicy> {
         self.report.as_ref()?.policy.as_ref()
     }
@@ -97,7 +97,7 @@ impl Server {
 
 /// The leader election lease of a Kubernetes controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Lease {
+pub(super) struct ControllerLease {
     pub(super) revision: i64,
     /// The holder as `HOST_UUID`, unique to each process. Empty if the lease is released.
     pub(super) holder: String,
@@ -106,18 +106,18 @@ pub(super) struct Lease {
 
 /// The reason why a Node is tainted and its pods are set to not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mark {
+pub(super) enum TaintReason {
     Off,
     ShutDown,
 }
 
 /// The state of one Node and its board.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct NodeStatus {
+pub(super) struct ObservedNode {
     /// The revision of the kubelet's lease.
     pub(super) kubelet: i64,
     /// The Node's mark, with the revision that the kubelet's lease had when it was set.
-    pub(super) mark: Option<(Mark, i64)>,
+    pub(super) mark: Option<(TaintReason, i64)>,
     pub(super) reachability: Reachability,
     /// Whether the board's last report announced a shutdown.
     pub(super) is_shutting_down: bool,
@@ -125,12 +125,12 @@ pub(super) struct NodeStatus {
 
 /// Everything that a server knows at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Observation {
+pub(super) struct ClusterObservation {
     pub(super) leads: bool,
-    pub(super) servers: Vec<Server>,
+    pub(super) servers: Vec<MemberState>,
     /// The Nodes by name.
-    pub(super) nodes: BTreeMap<String, NodeStatus>,
-    pub(super) leases: BTreeMap<String, Lease>,
+    pub(super) nodes: BTreeMap<String, ObservedNode>,
+    pub(super) leases: BTreeMap<String, ControllerLease>,
     /// The revision of this server's fence.
     pub(super) fence: Option<i64>,
     /// The id of the current K3s run on this board. It is read after the store, so everything in
@@ -138,11 +138,11 @@ pub(super) struct Observation {
     pub(super) run: String,
 }
 
-impl Observation {
+impl ClusterObservation {
     /// Returns whether at least one server has a lease policy, and `holds` is true for every
     /// policy.
     fn all_policies(&self, holds: impl Fn(&LeasePolicy) -> bool) -> bool {
-        let mut policy = self.servers.iter().filter_map(Server::policy).peekable();
+        let mut policy = self.servers.iter().filter_map(MemberState::policy).peekable();
         policy.peek().is_some() && policy.all(holds)
     }
 
@@ -151,23 +151,26 @@ impl Observation {
         self.all_policies(|policy| !policy.sets_tolerations)
     }
 
-    fn own(&self) -> Option<&Server> {
+    fn own(&self) -> Option<&MemberState> {
         self.servers.iter().find(|server| server.is_own)
     }
 
     /// Returns the leases of a server that may be released on its behalf, with their revisions.
-    fn held_by<'a>(&'a self, server: &'a Server) -> impl Iterator<Item = (String, i64)> + 'a {
+    fn held_by<'a>(&'a self, server: &'a MemberState) -> impl Iterator<Item = (String, i64)> + 'a {
         // A server that never reported can hold a lease of our duration only if it has our policy.
-        let policy =
-            if server.has_reported { server.policy() } else { self.own().and_then(Server::policy) };
+        let policy = if server.has_reported {
+            server.policy()
+        } else {
+            self.own().and_then(MemberState::policy)
+        };
         // Any other server may lead next, so each must support fences and have a different host
         // name.
-        let is_distinct = |other: &Server| {
+        let is_distinct = |other: &MemberState| {
             let knows_fences = other.report.is_some() || !other.has_reported;
             other.id == server.id || (knows_fences && other.host() != server.host())
         };
         let policy = policy.filter(|_| self.servers.iter().all(is_distinct));
-        let is_its = move |(name, lease): &(&String, &Lease)| {
+        let is_its = move |(name, lease): &(&String, &ControllerLease)| {
             policy.is_some_and(|policy| policy.leases.contains(*name))
                 && lease.seconds == LEASE_SECONDS
                 && lease.holder.rsplit_once('_').is_some_and(|(host, _)| host == server.host())
@@ -176,33 +179,37 @@ impl Observation {
     }
 
     /// Returns the actions that a server takes when its board shuts down.
-    pub(super) fn shutdown_actions(&self) -> Vec<Action> {
+    pub(super) fn shutdown_actions(&self) -> Vec<FailoverAction> {
         let Some(own) = self.own() else { return Vec::new() };
         let leases: Vec<_> = self.held_by(own).filter(|_| self.run.is_empty()).collect();
-        let release =
-            Action::Release { board: own.name.clone(), leases: leases.clone(), fence: None };
+        let release = FailoverAction::Release {
+            board: own.name.clone(),
+            leases: leases.clone(),
+            fence: None,
+        };
         let status = self.nodes.get(own.node()).filter(|_| self.all_policies(|it| it.marks_boards));
-        let mark = status.map(|status| Action::mark(own.node(), status, Some(Mark::ShutDown)));
+        let mark = status
+            .map(|status| FailoverAction::mark(own.node(), status, Some(TaintReason::ShutDown)));
         mark.into_iter().chain((!leases.is_empty()).then_some(release)).collect()
     }
 }
 
 /// A change to make in the datastore. Each carries the revisions that it depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum FailoverAction {
     /// Releases these leases of a board. Also fences the board, unless its K3s is known to have
     /// exited.
     Release { board: String, leases: Vec<(String, i64)>, fence: Option<NodeId> },
     /// Marks a Node and its pods, or removes the Node's mark.
-    Mark { node: String, kubelet: i64, mark: Option<Mark> },
+    Mark { node: String, kubelet: i64, mark: Option<TaintReason> },
     /// Deletes those pods of a Node that can safely run elsewhere.
     Evict { node: String, kubelet: i64 },
     /// Removes this server's fence, because the fenced K3s has exited.
     Lift { fence: i64 },
 }
 
-impl Action {
-    fn mark(node: &str, status: &NodeStatus, mark: Option<Mark>) -> Self {
+impl FailoverAction {
+    fn mark(node: &str, status: &ObservedNode, mark: Option<TaintReason>) -> Self {
         Self::Mark { node: node.to_owned(), kubelet: status.kubelet, mark }
     }
 }
@@ -258,11 +265,15 @@ pub(super) struct FailureDetector {
 
 impl FailureDetector {
     /// Returns the actions to take now. An action is returned again until it has taken effect.
-    pub(super) fn decide(&mut self, now: Instant, observation: &Observation) -> Vec<Action> {
+    pub(super) fn decide(
+        &mut self,
+        now: Instant,
+        observation: &ClusterObservation,
+    ) -> Vec<FailoverAction> {
         self.record(now, observation);
         let mut actions = Vec::new();
         if let Some((fence, _)) = self.fence.as_ref().filter(|(_, run)| *run != observation.run) {
-            actions.push(Action::Lift { fence: *fence });
+            actions.push(FailoverAction::Lift { fence: *fence });
         }
         actions.extend(
             observation.servers.iter().filter_map(|server| self.release(now, observation, server)),
@@ -293,8 +304,8 @@ impl FailureDetector {
         self.nodes_down.0.values().any(|(_, since)| now < *since + DELETE_AFTER)
     }
 
-    fn record(&mut self, now: Instant, observation: &Observation) {
-        let Observation { servers, nodes, run, .. } = observation;
+    fn record(&mut self, now: Instant, observation: &ClusterObservation) {
+        let ClusterObservation { servers, nodes, run, .. } = observation;
         let leases = || observation.leases.iter().map(|(name, lease)| (name.clone(), lease));
         self.renewed.record(leases().map(|(name, lease)| (name, lease.revision)), &now);
         self.holders.record(leases().map(|(name, lease)| (name, lease.holder.clone())), run);
@@ -306,7 +317,7 @@ impl FailureDetector {
             majority(voters().count()) <= voters().filter(|it| it.is_reporting).count();
         // A single server is its own quorum even when its cable is out, so it needs another Node to
         // respond.
-        let own_node = observation.own().map(Server::node);
+        let own_node = observation.own().map(MemberState::node);
         let responding =
             || nodes.iter().filter(|(_, status)| status.reachability == Reachability::Responding);
         let is_connected = has_quorum
@@ -327,7 +338,12 @@ impl FailureDetector {
         }
     }
 
-    fn release(&self, now: Instant, observation: &Observation, server: &Server) -> Option<Action> {
+    fn release(
+        &self,
+        now: Instant,
+        observation: &ClusterObservation,
+        server: &MemberState,
+    ) -> Option<FailoverAction> {
         let is_lost =
             observation.leads && self.servers_down.has_lasted(&server.name, CONFIRM_AFTER, now);
         let is_due = |(name, _): &(String, i64)| {
@@ -337,25 +353,25 @@ impl FailureDetector {
         };
         let leases: Vec<_> = observation.held_by(server).filter(is_due).collect();
         let (board, fence) = (server.name.clone(), is_lost.then_some(server.id));
-        (!leases.is_empty()).then_some(Action::Release { board, leases, fence })
+        (!leases.is_empty()).then_some(FailoverAction::Release { board, leases, fence })
     }
 
     fn decide_node(
         &self,
         now: Instant,
-        observation: &Observation,
+        observation: &ClusterObservation,
         node: &str,
-        status: &NodeStatus,
-    ) -> Option<Action> {
+        status: &ObservedNode,
+    ) -> Option<FailoverAction> {
         let current = status.mark.filter(|(_, at)| *at == status.kubelet).map(|(mark, _)| mark);
-        let agrees = |server: &Server| {
+        let agrees = |server: &MemberState| {
             let has_confirmed =
                 server.report.as_ref().is_some_and(|report| report.down.contains(node));
             server.is_own || !server.is_reporting || has_confirmed
         };
         let is_down = self.nodes_down.has_lasted(node, CONFIRM_AFTER, now)
             && observation.servers.iter().all(agrees);
-        let mark = |mark| Some(Action::mark(node, status, mark));
+        let mark = |mark| Some(FailoverAction::mark(node, status, mark));
         if !observation.all_policies(|policy| policy.marks_boards)
             || !(is_down || status.is_shutting_down)
         {
@@ -367,14 +383,19 @@ impl FailureDetector {
             _ if !observation.leads => None,
             // A kubelet that is still running sets its pods to ready again.
             _ if status.is_shutting_down && status.reachability == Reachability::Responding => {
-                mark(Some(Mark::ShutDown))
+                mark(Some(TaintReason::ShutDown))
             }
-            None => mark(Some(if status.is_shutting_down { Mark::ShutDown } else { Mark::Off })),
-            Some(Mark::Off) if is_minority && self.seen.contains(node) => {
-                let evict = || Action::Evict { node: node.to_owned(), kubelet: status.kubelet };
+            None => mark(Some(if status.is_shutting_down {
+                TaintReason::ShutDown
+            } else {
+                TaintReason::Off
+            })),
+            Some(TaintReason::Off) if is_minority && self.seen.contains(node) => {
+                let evict =
+                    || FailoverAction::Evict { node: node.to_owned(), kubelet: status.kubelet };
                 self.nodes_down.has_lasted(node, DELETE_AFTER, now).then(evict)
             }
-            Some(Mark::Off | Mark::ShutDown) => None,
+            Some(TaintReason::Off | TaintReason::ShutDown) => None,
         }
     }
 }

@@ -7,7 +7,7 @@ use k3s_server_k3s::handover::lease_policy::{CONTROLLER_MANAGER_LEASE as LEASE, 
 const NODES: [&str; 4] = ["pi-1", "pi-2", "pi-3", "worker"];
 
 struct World {
-    observation: Observation,
+    observation: ClusterObservation,
     detector: FailureDetector,
     began: Instant,
     second: u64,
@@ -21,18 +21,27 @@ struct World {
 fn booted(holder: &str) -> World {
     let server = |number: u64| {
         let name = format!("pi-{number}");
-        let report = Some(Report {
+        let report = Some(FailoverSection {
             policy: Some(Owners::default().terms(&name, &name)),
-            ..Report::default()
+            ..FailoverSection::default()
         });
         let (id, is_own) = (NodeId::new(number), number == 1);
-        Server { id, name, is_own, is_voter: true, has_reported: true, report, ..Server::default() }
+        MemberState {
+            id,
+            name,
+            is_own,
+            is_voter: true,
+            has_reported: true,
+            report,
+            ..MemberState::default()
+        }
     };
-    let lease = Lease { revision: 0, holder: format!("{holder}_a"), seconds: LEASE_SECONDS };
-    let observation = Observation {
+    let lease =
+        ControllerLease { revision: 0, holder: format!("{holder}_a"), seconds: LEASE_SECONDS };
+    let observation = ClusterObservation {
         leads: true,
         servers: (1..=3).map(server).collect(),
-        nodes: NODES.map(|node| (node.to_owned(), NodeStatus::default())).into(),
+        nodes: NODES.map(|node| (node.to_owned(), ObservedNode::default())).into(),
         leases: [(LEASE.to_owned(), lease)].into(),
         fence: None,
         run: "a".into(),
@@ -98,23 +107,23 @@ impl World {
         }
     }
 
-    fn execute(&mut self, action: Action) -> String {
+    fn execute(&mut self, action: FailoverAction) -> String {
         match action {
-            Action::Release { board, leases, fence } => {
+            FailoverAction::Release { board, leases, fence } => {
                 let lease = self.observation.leases.get_mut(LEASE).unwrap();
                 assert_eq!(leases, [(LEASE.to_owned(), lease.revision)]);
                 lease.holder.clear();
                 format!("{} {board}", if fence.is_some() { "fence" } else { "release" })
             }
-            Action::Mark { node, kubelet, mark } => {
+            FailoverAction::Mark { node, kubelet, mark } => {
                 self.node(&node).mark = mark.map(|mark| (mark, kubelet));
                 format!("{} {node}", mark.map_or("Back".to_owned(), |mark| format!("{mark:?}")))
             }
-            Action::Evict { node, .. } => {
+            FailoverAction::Evict { node, .. } => {
                 self.detector.evicted(&node);
                 format!("evict {node}")
             }
-            Action::Lift { fence } => {
+            FailoverAction::Lift { fence } => {
                 assert_eq!(self.observation.fence.take(), Some(fence));
                 "lift".to_owned()
             }
@@ -131,11 +140,11 @@ impl World {
         self.writers.retain(|writer| !writers.contains(writer));
     }
 
-    fn node(&mut self, name: &str) -> &mut NodeStatus {
+    fn node(&mut self, name: &str) -> &mut ObservedNode {
         self.observation.nodes.get_mut(name).unwrap()
     }
 
-    fn report(&mut self, number: usize) -> &mut Report {
+    fn report(&mut self, number: usize) -> &mut FailoverSection {
         self.observation.servers[number - 1].report.as_mut().unwrap()
     }
 
@@ -320,7 +329,8 @@ fn flapping_link_deletes_no_pod_if_no_outage_lasts_long_enough() {
 
 #[test]
 fn report_keeps_the_field_names_of_earlier_releases() {
-    let report = Report { down: ["pi-2".to_owned()].into(), is_shutting_down: true, policy: None };
+    let report =
+        FailoverSection { down: ["pi-2".to_owned()].into(), is_shutting_down: true, policy: None };
     let json = serde_json::to_string(&report).unwrap();
     assert_eq!(json, r#"{"terms":null,"off":["pi-2"],"goes_down":true}"#);
 }

@@ -18,9 +18,9 @@ const DEFAULT_SECONDS: i64 = 300;
 const LEGACY_SECONDS: i64 = 12;
 
 /// A lookup of stored values by key.
-pub(super) struct Objects<'a>(pub(super) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
+pub(super) struct ObjectLookup<'a>(pub(super) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
 
-impl Objects<'_> {
+impl ObjectLookup<'_> {
     fn get<T: Object>(&self, path: &str) -> Option<T> {
         T::read(&(self.0)(&T::key(path))?)
     }
@@ -183,7 +183,7 @@ mod tests {
                 let found = stored.iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()));
                 Some(found?.1.to_vec().into())
             };
-            let objects = Objects(&get);
+            let objects = ObjectLookup(&get);
             (
                 objects.is_deleted_early(&case.pod, &case.nodes, &case.neighbours),
                 objects.waits_for_node(&case.pod),
@@ -296,8 +296,8 @@ mod tests {
     #[test]
     fn legacy_tolerations_are_reset_and_custom_ones_are_kept() {
         let seconds = |pod: &[u8], set: &'static [u8]| {
-            let reset = Objects(&|_| Some(set.into())).with_default_tolerations(pod)?;
-            assert_eq!(Objects(&|_| Some(set.into())).with_default_tolerations(&reset), None);
+            let reset = ObjectLookup(&|_| Some(set.into())).with_default_tolerations(pod)?;
+            assert_eq!(ObjectLookup(&|_| Some(set.into())).with_default_tolerations(&reset), None);
             Some(read::<Pod>(&reset).spec.tolerations.iter().flat_map(|it| it.seconds).collect())
         };
         assert_eq!(seconds(POD, REPLICA_SET), Some(vec![300, 300]));

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
-use super::decision::Mark;
-use super::pods::Objects;
+use super::decision::TaintReason;
+use super::pods::ObjectLookup;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
@@ -42,10 +42,11 @@ pub(super) const KUBELETS: &str = "kube-node-lease/";
 /// The key prefix of the `NoSchedule` taint that marks a Node. Its value is the revision of the
 /// kubelet's lease.
 const MARKS: &str = "board.k3s-server.io/";
-const KINDS: [(Mark, &str); 2] = [(Mark::Off, "off"), (Mark::ShutDown, "shut-down")];
+const KINDS: [(TaintReason, &str); 2] =
+    [(TaintReason::Off, "off"), (TaintReason::ShutDown, "shut-down")];
 
 /// Returns the mark of a Node, with its lease revision.
-pub(super) fn mark_of(node: &NodeObject) -> Option<(Mark, i64)> {
+pub(super) fn mark_of(node: &NodeObject) -> Option<(TaintReason, i64)> {
     node.spec.taints.iter().find_map(|taint| {
         let kind = taint.key.strip_prefix(MARKS)?;
         let (mark, _) = KINDS.into_iter().find(|(_, name)| *name == kind)?;
@@ -53,7 +54,7 @@ pub(super) fn mark_of(node: &NodeObject) -> Option<(Mark, i64)> {
     })
 }
 
-fn taint(mark: Mark, kubelet: i64) -> Option<Taint> {
+fn taint(mark: TaintReason, kubelet: i64) -> Option<Taint> {
     let (_, kind) = KINDS.into_iter().find(|(known, _)| *known == mark)?;
     let (key, value) = (format!("{MARKS}{kind}"), kubelet.to_string());
     Some(Taint { key, value, effect: "NoSchedule".to_owned() })
@@ -63,12 +64,12 @@ fn taint(mark: Mark, kubelet: i64) -> Option<Taint> {
 pub(super) fn each_pod(
     view: &ReadTxn,
     since: i64,
-    see: &mut dyn FnMut(&Objects<'_>, Pod, KeyValue),
+    see: &mut dyn FnMut(&ObjectLookup<'_>, Pod, KeyValue),
 ) -> Result<(), StoreError> {
     let get = |key: &[u8]| Some(view.get(key, None).ok()??.value);
     each_stored(view, Pod::PREFIX, since, &mut |stored| {
         if let Some(pod) = Pod::read(&stored.value) {
-            see(&Objects(&get), pod, stored);
+            see(&ObjectLookup(&get), pod, stored);
         }
     })
 }
@@ -76,9 +77,9 @@ pub(super) fn each_pod(
 /// Access to this server's datastore. A method returns `None` if an object has changed in the
 /// meantime, or if the outcome is unknown.
 #[derive(Clone, Debug)]
-pub(super) struct Writer(pub(super) raft::Node);
+pub(super) struct FailoverWriter(pub(super) raft::Node);
 
-impl Writer {
+impl FailoverWriter {
     /// Reads on a blocking thread, because the data may have to come from the card. Errors are
     /// dropped here: a store that cannot be read stops the node by itself.
     pub(super) async fn read<T: Send + 'static>(
@@ -131,7 +132,12 @@ impl Writer {
 
     /// Sets or removes the mark of a Node. The pods are written first, because a marked Node is not
     /// processed again.
-    pub(super) async fn mark(&self, name: &str, kubelet: i64, mark: Option<Mark>) -> Option<()> {
+    pub(super) async fn mark(
+        &self,
+        name: &str,
+        kubelet: i64,
+        mark: Option<TaintReason>,
+    ) -> Option<()> {
         let (here, now) = (name.to_owned(), self.now());
         let (pods, stored) = self
             .read(move |view| {
@@ -152,8 +158,8 @@ impl Writer {
             node::tainted(&stored.value, MARKS, mark.and_then(|it| taint(it, kubelet)).as_ref());
         self.replace(vec![(stored, tainted?)], Some((name, kubelet))).await?;
         let why = match mark {
-            Some(Mark::Off) => "is not responding",
-            Some(Mark::ShutDown) => "is shutting down",
+            Some(TaintReason::Off) => "is not responding",
+            Some(TaintReason::ShutDown) => "is shutting down",
             None => {
                 tracing::info!("the kubelet of {name} is reporting again; its Node accepts pods");
                 return Some(());

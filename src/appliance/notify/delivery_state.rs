@@ -61,7 +61,7 @@ impl Observation {
 
 /// The state machine that compares the active conditions with the notifications already sent.
 #[derive(Debug)]
-pub(super) struct Notifier {
+pub(super) struct ConditionNotifier {
     delay: Duration,
     seen: BTreeMap<String, Observation>,
     pub(super) delivery_state: DeliveryState,
@@ -77,7 +77,7 @@ fn key(condition: &Condition) -> String {
     format!("{}/{}", condition.id, about.map_or("", String::as_str))
 }
 
-impl Notifier {
+impl ConditionNotifier {
     /// Creates a notifier that reports a condition once it has lasted for `delay`, and reports it
     /// as resolved once it has been absent for `delay`.
     pub(super) fn new(delay: Duration) -> Self {
@@ -229,11 +229,11 @@ mod tests {
     }
 
     /// A notifier whose receiver accepts every notification.
-    struct Run(Notifier, Instant);
+    struct Run(ConditionNotifier, Instant);
 
     impl Run {
         fn new() -> Self {
-            Self(Notifier::new(Duration::from_secs(DELAY)), Instant::now())
+            Self(ConditionNotifier::new(Duration::from_secs(DELAY)), Instant::now())
         }
 
         fn lasts(&mut self, seconds: u64, conditions: &[Condition]) -> Vec<String> {

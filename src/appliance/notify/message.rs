@@ -17,7 +17,7 @@ const TEXT_BYTES_MAX: usize = 3_700;
 const DISCORD_CHARACTERS_MAX: usize = 2_000;
 
 #[derive(Clone, Debug)]
-enum About {
+enum NotificationSubject {
     Begin(Condition),
     End(Condition),
     Test,
@@ -26,7 +26,7 @@ enum About {
 /// One notification to the operator.
 #[derive(Clone, Debug)]
 pub struct Notification {
-    about: About,
+    about: NotificationSubject,
     /// The name of the sending server.
     server: String,
 }
@@ -41,11 +41,15 @@ pub(super) struct FormattedRequest {
 impl Notification {
     /// Creates the notification that `k3s-server notify test` sends.
     pub fn test(server: &str) -> Self {
-        Self { about: About::Test, server: server.to_owned() }
+        Self { about: NotificationSubject::Test, server: server.to_owned() }
     }
 
     pub(super) fn of(sent_notification: &SentNotification, server: &str) -> Self {
-        let about = if sent_notification.is_over { About::End } else { About::Begin };
+        let about = if sent_notification.is_over {
+            NotificationSubject::End
+        } else {
+            NotificationSubject::Begin
+        };
         Self { about: about(sent_notification.condition.clone()), server: server.to_owned() }
     }
 
@@ -53,17 +57,21 @@ impl Notification {
         let subject =
             |one: &Condition| one.board.clone().unwrap_or_else(|| "the cluster".to_owned());
         match &self.about {
-            About::Begin(one) => format!("K3s {}: {}", one.severity.word(), subject(one)),
-            About::End(one) => format!("K3s resolved: {}", subject(one)),
-            About::Test => format!("K3s test: {}", self.server),
+            NotificationSubject::Begin(one) => {
+                format!("K3s {}: {}", one.severity.word(), subject(one))
+            }
+            NotificationSubject::End(one) => format!("K3s resolved: {}", subject(one)),
+            NotificationSubject::Test => format!("K3s test: {}", self.server),
         }
     }
 
     fn text(&self) -> String {
         let mut text = match &self.about {
-            About::Begin(one) => format!("{}.\nFix: {}", one.sentence, one.remedy),
-            About::End(one) => format!("Resolved: {}.", one.sentence),
-            About::Test => format!("This is a test notification from {}.", self.server),
+            NotificationSubject::Begin(one) => format!("{}.\nFix: {}", one.sentence, one.remedy),
+            NotificationSubject::End(one) => format!("Resolved: {}.", one.sentence),
+            NotificationSubject::Test => {
+                format!("This is a test notification from {}.", self.server)
+            }
         };
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         text
@@ -73,15 +81,15 @@ impl Notification {
         // The tuple holds ntfy's priority, the tag that ntfy shows as an emoji, and Gotify's
         // priority.
         let (state, condition, (ntfy, tag, gotify)) = match &self.about {
-            About::Begin(one) if one.severity == Severity::Critical => {
+            NotificationSubject::Begin(one) if one.severity == Severity::Critical => {
                 ("begin", Some(one), (5, "rotating_light", 8))
             }
-            About::Begin(one) if one.is_past_event() => {
+            NotificationSubject::Begin(one) if one.is_past_event() => {
                 ("begin", Some(one), (3, "information_source", 4))
             }
-            About::Begin(one) => ("begin", Some(one), (4, "warning", 5)),
-            About::End(one) => ("end", Some(one), (3, "white_check_mark", 4)),
-            About::Test => ("test", None, (3, "wave", 4)),
+            NotificationSubject::Begin(one) => ("begin", Some(one), (4, "warning", 5)),
+            NotificationSubject::End(one) => ("end", Some(one), (3, "white_check_mark", 4)),
+            NotificationSubject::Test => ("test", None, (3, "wave", 4)),
         };
         let chat = |body: Value| FormattedRequest {
             headers: vec![("Content-Type", "application/json".to_owned())],
@@ -156,7 +164,10 @@ mod tests {
             sentence: format!("{}{}", "x".repeat(1_001), "ü".repeat(3_000)),
             remedy: String::new(),
         };
-        let message = Notification { about: About::Begin(condition), server: "pi-1".to_owned() };
+        let message = Notification {
+            about: NotificationSubject::Begin(condition),
+            server: "pi-1".to_owned(),
+        };
 
         let FormattedRequest { headers, body } = message.formatted(MessageFormat::Ntfy, "");
         let title = headers[1].1.strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();

@@ -20,14 +20,14 @@ const RESPONSE_BYTES_MAX: u64 = 16 * 1024;
 
 /// The result of a request that the receiver accepted.
 #[derive(Clone, Copy, Debug)]
-pub struct Delivered {
+pub struct DeliveryReceipt {
     /// Whether the response came from an ntfy server.
     pub by_ntfy: bool,
 }
 
 /// The reason why the receiver did not confirm a request.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum Undelivered {
+pub enum DeliveryError {
     /// The receiver is rate limiting requests, and may have said how long to wait.
     #[error("the receiver responded with 429 Too Many Requests")]
     TooMany(Option<Duration>),
@@ -43,7 +43,7 @@ pub enum Undelivered {
     Unreached(String),
 }
 
-impl From<ureq::Error> for Undelivered {
+impl From<ureq::Error> for DeliveryError {
     #[allow(
         clippy::wildcard_enum_match_arm,
         reason = "the messages of the other errors may contain the URL"
@@ -86,7 +86,7 @@ fn client(url: &Secret) -> Agent {
 }
 
 /// Sends a notification. Blocks for up to 15 s.
-pub fn send(receiver: &Receiver, message: &Notification) -> Result<Delivered, Undelivered> {
+pub fn send(receiver: &Receiver, message: &Notification) -> Result<DeliveryReceipt, DeliveryError> {
     let formatted = message.formatted(receiver.format, receiver.url.expose());
     let mut request = with_credentials(client(&receiver.url).post(receiver.url.expose()));
     for (name, value) in formatted.headers {
@@ -96,7 +96,7 @@ pub fn send(receiver: &Receiver, message: &Notification) -> Result<Delivered, Un
 }
 
 /// Calls the heartbeat URL with GET, which all services accept and Uptime Kuma before 2.0 requires.
-pub fn ping_heartbeat_url(url: &Secret) -> Result<Delivered, Undelivered> {
+pub fn ping_heartbeat_url(url: &Secret) -> Result<DeliveryReceipt, DeliveryError> {
     check_response(with_credentials(client(url).get(url.expose())).call()?)
 }
 
@@ -112,26 +112,26 @@ fn with_credentials<B>(request: RequestBuilder<B>) -> RequestBuilder<B> {
     request.header(http::header::AUTHORIZATION, format!("Basic {}", BASE64_STANDARD.encode(plain)))
 }
 
-fn check_response(mut response: Response<Body>) -> Result<Delivered, Undelivered> {
+fn check_response(mut response: Response<Body>) -> Result<DeliveryReceipt, DeliveryError> {
     let status = response.status();
     if status == StatusCode::TOO_MANY_REQUESTS {
         let retry_after = response.headers().get(http::header::RETRY_AFTER);
         let seconds =
             retry_after.and_then(|retry_after| retry_after.to_str().ok()?.trim().parse().ok());
-        return Err(Undelivered::TooMany(seconds.map(Duration::from_secs)));
+        return Err(DeliveryError::TooMany(seconds.map(Duration::from_secs)));
     }
     if !status.is_success() {
-        return Err(Undelivered::Refused(status));
+        return Err(DeliveryError::Refused(status));
     }
     let text = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
     let text = text.unwrap_or_default();
     match text.trim_ascii() {
-        b"OK (not found)" => return Err(Undelivered::UnknownCheck),
-        b"OK (rate limited)" => return Err(Undelivered::TooMany(None)),
+        b"OK (not found)" => return Err(DeliveryError::UnknownCheck),
+        b"OK (rate limited)" => return Err(DeliveryError::TooMany(None)),
         _ => {}
     }
     let json: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    Ok(Delivered { by_ntfy: json["event"] == "message" && json["topic"].is_string() })
+    Ok(DeliveryReceipt { by_ntfy: json["event"] == "message" && json["topic"].is_string() })
 }
 
 #[cfg(test)]

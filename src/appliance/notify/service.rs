@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::delivery_state::{DeliveryState, Notifier};
+use super::delivery_state::{ConditionNotifier, DeliveryState};
 use super::message::Notification;
-use super::post::{self, Delivered, Undelivered};
+use super::post::{self, DeliveryError, DeliveryReceipt};
 use crate::boards::{Boards, K3sHealth, ReportSection, ReportedBoard};
-use crate::conditions::{self, Condition, Kind, Monitor};
+use crate::conditions::{self, Condition, ConditionMonitor, Kind};
 use k3s_server_base::announce;
 use k3s_server_base::env::{Clock, threads};
 use k3s_server_base::events::EventId;
@@ -59,7 +59,7 @@ pub enum ConditionView {
 impl ConditionView {
     /// Builds the view of a server whose startup is blocked. It omits `server-away`, because such a
     /// server cannot reliably tell which peers are down.
-    pub fn waiting(monitor: &Monitor) -> Self {
+    pub fn waiting(monitor: &ConditionMonitor) -> Self {
         let mut all =
             monitor.overview().map(|overview| overview.conditions.clone()).unwrap_or_default();
         all.retain(|one| !one.is(Kind::ServerAway));
@@ -173,7 +173,7 @@ impl NotifyService {
 
     /// Sends notifications as they become due, for as long as the process runs.
     pub async fn send_messages(self, receiver: Receiver) {
-        let mut notifier = Notifier::new(self.timings.pause(DELAY));
+        let mut notifier = ConditionNotifier::new(self.timings.pause(DELAY));
         let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
         let (mut missing_url, mut leaderless_since) = (MissingUrlWarning::default(), None);
         loop {
@@ -211,7 +211,7 @@ impl NotifyService {
                     retries = retries.saturating_add(1);
                     // A rate limit applies to all servers, so it is no reason to let another server
                     // try.
-                    failures += u32::from(!matches!(why, Undelivered::TooMany(_)));
+                    failures += u32::from(!matches!(why, DeliveryError::TooMany(_)));
                 }
             }
         }
@@ -221,7 +221,7 @@ impl NotifyService {
     /// servers have sent. Returns whether this server should send.
     fn observe(
         &self,
-        notifier: &mut Notifier,
+        notifier: &mut ConditionNotifier,
         failures: u32,
         missing_url: &mut MissingUrlWarning,
         leaderless_since: &mut Option<Instant>,
@@ -271,10 +271,10 @@ impl NotifyService {
         })
     }
 
-    fn backoff(&self, why: &Undelivered, retries: u32) -> Duration {
+    fn backoff(&self, why: &DeliveryError, retries: u32) -> Duration {
         let doubled = self.timings.pause((RETRY_MIN * (1 << retries.min(8))).min(RETRY_MAX));
         let retry_after =
-            if let Undelivered::TooMany(retry_after) = why { *retry_after } else { None };
+            if let DeliveryError::TooMany(retry_after) = why { *retry_after } else { None };
         doubled.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX))
     }
 
@@ -335,7 +335,7 @@ impl MissingUrlWarning {
 }
 
 async fn run_on_thread(
-    call: impl FnOnce() -> Result<Delivered, Undelivered> + Send + 'static,
-) -> Result<Delivered, Undelivered> {
-    threads::apart("notify", call).await.map_err(|why| Undelivered::Unreached(why.to_string()))?
+    call: impl FnOnce() -> Result<DeliveryReceipt, DeliveryError> + Send + 'static,
+) -> Result<DeliveryReceipt, DeliveryError> {
+    threads::apart("notify", call).await.map_err(|why| DeliveryError::Unreached(why.to_string()))?
 }

@@ -23,11 +23,11 @@ pub fn send(config: &Config) -> TestMessagesReply {
         .receiver()
         .map(|receiver| post::send(&receiver, &Notification::test(&config.node_name)));
     let called = config.heartbeat_url().map(|url| post::ping_heartbeat_url(&url));
-    let why = |done: &Option<Result<_, post::Undelivered>>| {
+    let why = |done: &Option<Result<_, post::DeliveryError>>| {
         done.as_ref().and_then(|done| Some(done.as_ref().err()?.to_string())).unwrap_or_default()
     };
     let (message_error, heartbeat_error) = (why(&sent), why(&called));
-    let by_ntfy = matches!(sent, Some(Ok(post::Delivered { by_ntfy: true })));
+    let by_ntfy = matches!(sent, Some(Ok(post::DeliveryReceipt { by_ntfy: true })));
     TestMessagesReply { tried: true, message_error, heartbeat_error, by_ntfy }
 }
 

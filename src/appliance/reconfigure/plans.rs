@@ -1,6 +1,6 @@
 //! Builds the rollout plan for a changed flag or token.
 
-use crate::rollout::{Action, EncryptStep, Pass, RolloutPlan, RolloutView, Scope};
+use crate::rollout::{Action, EncryptStep, RolloutPass, RolloutPlan, RolloutView, Scope};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 /// The message that a command prints before it follows its rollout.
@@ -33,7 +33,8 @@ pub const LOSES_SECRETS: &str = "with several servers, K3s can lose Secrets whil
 /// K3s deletes the old key as soon as one server has rewritten all Secrets. Secrets that the other
 /// servers write with that key before they restart could never be read again.
 pub fn may_replace_a_key(plan: &RolloutPlan, view: &RolloutView) -> bool {
-    let rotates = |pass: &Pass| pass.action == Action::SecretsEncrypt(EncryptStep::RotateKeys);
+    let rotates =
+        |pass: &RolloutPass| pass.action == Action::SecretsEncrypt(EncryptStep::RotateKeys);
     let servers = view.boards.iter().filter(|board| !board.is_worker);
     1 < servers.count() && plan.passes.iter().any(rotates)
 }
@@ -41,15 +42,15 @@ pub fn may_replace_a_key(plan: &RolloutPlan, view: &RolloutView) -> bool {
 /// Returns the plan that applies the value of `flag` in `wanted`.
 pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> RolloutPlan {
     use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};
-    let once = |step| Pass { action: Action::SecretsEncrypt(step), on: Scope::OneServer };
-    let restart = |on| Pass { action: Action::RestartK3s, on };
-    let apply = Pass { action: Action::ApplyFlags, on: Scope::Servers };
+    let once = |step| RolloutPass { action: Action::SecretsEncrypt(step), on: Scope::OneServer };
+    let restart = |on| RolloutPass { action: Action::RestartK3s, on };
+    let apply = RolloutPass { action: Action::ApplyFlags, on: Scope::Servers };
     // The other servers load a new key only when they start, and cannot read Secrets until then. So
     // the key is created on the server that restarts last, which in every pass is the leader.
     let servers = view.boards.iter().filter(|board| !board.is_worker);
     let last = servers.max_by_key(|board| board.leads);
     let on = last.map_or(Scope::OneServer, |board| Scope::Boards(vec![board.name.clone()]));
-    let new_key = [Pass { on, ..once(RotateKeys) }, restart(Scope::Servers), once(Encrypt)];
+    let new_key = [RolloutPass { on, ..once(RotateKeys) }, restart(Scope::Servers), once(Encrypt)];
     let is_provider = flag == Flag::SecretsEncryptionProvider;
     let passes = match (records_itself(flag), is_provider, encrypts(wanted)) {
         (true, _, true) => [once(Enable), apply].into_iter().chain(new_key).collect(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::action::Action;
 use super::certificates;
 use super::job::{BoardState, JobOrder, JobTask, RootState};
-use super::mailbox::{Files, Mailbox};
+use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -66,7 +66,7 @@ impl BoardAgent {
 
     /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
-        let (mailbox, renews) = (Files::of_daemon(), config.boolean("renew-certificates"));
+        let (mailbox, renews) = (FileMailbox::of_daemon(), config.boolean("renew-certificates"));
         Self { inventory: Inventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
     }
 

@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::action::Action;
 use super::board_agent::{BoardAgent, DAILY};
 use super::error::RolloutError;
-use super::job::{BoardState, Job, JobOrder};
+use super::job::{BoardState, JobOrder, RolloutJob};
 use super::plan::{Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
 use super::sequencing::{self, Stopwatch};
 use super::view::{RolloutReport, RolloutView};
@@ -52,7 +52,7 @@ struct LoopState {
 
 /// The data that one iteration reads from the store. It is read in one go, because each blocking
 /// read moves the other tasks to another thread.
-struct Stored {
+struct StoredRecords {
     rollout: Result<RevisedRecord<Rollout>, RecordError>,
     workers: RevisedRecord<Workers>,
     last_reset: Vec<u8>,
@@ -135,7 +135,7 @@ impl Coordinator {
     }
 
     async fn iterate(&self, loop_state: &mut LoopState) -> Result<(), RolloutError> {
-        let Stored { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
+        let StoredRecords { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
         // Reporting and urgent certificate renewal continue even if the record cannot be parsed.
         let (RevisedRecord { value, revision }, is_readable) = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {
@@ -228,7 +228,7 @@ impl Coordinator {
         }
     }
 
-    fn stored(&self) -> Result<Stored, RecordError> {
+    fn stored(&self) -> Result<StoredRecords, RecordError> {
         let resets = apply::resets(&self.node.store().read()?)?;
         let workers = record::get(&self.node).unwrap_or_else(|error| {
             task_health::failed(format_args!(
@@ -237,7 +237,7 @@ impl Coordinator {
             RevisedRecord { value: None, revision: 0 }
         });
         let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
-        Ok(Stored { rollout: record::get(&self.node), workers, last_reset })
+        Ok(StoredRecords { rollout: record::get(&self.node), workers, last_reset })
     }
 
     /// Removes workers that have become servers from the worker record, so that they are not
@@ -262,7 +262,7 @@ impl Coordinator {
     /// Transfers leadership if necessary, and then passes the job to the root unit. The cluster
     /// address moves because of [`RolloutReport::is_leaving`], and no unit stops before it has
     /// moved.
-    async fn take(&self, loop_state: &LoopState, job: &Job) {
+    async fn take(&self, loop_state: &LoopState, job: &RolloutJob) {
         if !job.task.runs_on_any_server() && self.node.status().role == Role::Leader {
             self.node.leave_leadership().await;
         }

@@ -43,7 +43,7 @@ impl fmt::Display for JobTask {
 
 /// A task assigned to one node. A retry gets a new id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Job {
+pub struct RolloutJob {
     /// The id under which the job's outcome is reported.
     pub id: u64,
     /// The name of the node that runs the job.
@@ -73,8 +73,8 @@ impl JobOrder {
     }
 }
 
-impl From<&Job> for JobOrder {
-    fn from(job: &Job) -> Self {
+impl From<&RolloutJob> for JobOrder {
+    fn from(job: &RolloutJob) -> Self {
         Self::new(job.id, job.task.clone())
     }
 }

@@ -22,7 +22,7 @@ use super::action::{Action, ActionHandler, FollowUp, JobContext, NodeName};
 use super::certificates;
 use super::cordon::{cordon, uncordon};
 use super::job::{JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
-use super::mailbox::Files;
+use super::mailbox::FileMailbox;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
@@ -61,7 +61,7 @@ const TEXT_CHARACTERS_MAX: usize = 500;
 
 /// The stored progress of a job.
 #[derive(Serialize, Deserialize)]
-struct Unfinished {
+struct UnfinishedJob {
     order: JobOrder,
     /// The id of the boot in which the job started.
     boot: String,
@@ -89,7 +89,7 @@ pub struct JobRunner<'a> {
     config: &'a Config,
     env: &'a Env,
     work_of: &'a dyn Fn(&Action) -> Box<dyn ActionHandler>,
-    files: Files,
+    files: FileMailbox,
     state: RefCell<RootState>,
 }
 
@@ -113,7 +113,7 @@ impl<'a> JobRunner<'a> {
         env: &'a Env,
         work_of: &'a dyn Fn(&Action) -> Box<dyn ActionHandler>,
     ) -> Self {
-        Self { config, env, work_of, files: Files::of_root(), state: RefCell::default() }
+        Self { config, env, work_of, files: FileMailbox::of_root(), state: RefCell::default() }
     }
 
     /// Publishes the facts from K3s' files, and runs the pending job if there is one. Must be run
@@ -122,7 +122,7 @@ impl<'a> JobRunner<'a> {
         RootRequest::ReadCertificates.take()?;
         let last: Option<JobState> = read(LAST);
         let has_ended = |order: &JobOrder| last.as_ref().is_some_and(|last| last.id == order.id);
-        let unfinished = read::<Unfinished>(UNFINISHED)
+        let unfinished = read::<UnfinishedJob>(UNFINISHED)
             .filter(|job| !has_ended(&job.order))
             .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
         let order = match self.files.waiting() {
@@ -141,7 +141,7 @@ impl<'a> JobRunner<'a> {
         };
         let new = |order: JobOrder| {
             let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
-            Unfinished { order, boot: boot(), performed: None, failed: None, was_node_ready }
+            UnfinishedJob { order, boot: boot(), performed: None, failed: None, was_node_ready }
         };
         let job = unfinished.or_else(|| order.map(new));
         if let Some(job) = &job {
@@ -164,7 +164,7 @@ impl<'a> JobRunner<'a> {
         self.files.remove_order()
     }
 
-    fn resume(&self, job: Option<Unfinished>) -> io::Result<()> {
+    fn resume(&self, job: Option<UnfinishedJob>) -> io::Result<()> {
         let mut last = read(LAST);
         if let Some(mut job) = job {
             self.publish_started(&job)?;
@@ -196,7 +196,7 @@ impl<'a> JobRunner<'a> {
         block_on(small_file::replace(self.env, &dir.join(name), &bytes))?
     }
 
-    fn publish_started(&self, Unfinished { order, .. }: &Unfinished) -> io::Result<()> {
+    fn publish_started(&self, UnfinishedJob { order, .. }: &UnfinishedJob) -> io::Result<()> {
         let job = JobState { id: order.id, doing: order.task.to_string(), outcome: None };
         self.state.replace(RootState { facts: self.facts(), job: Some(job) });
         self.files.show(&self.state.borrow())
@@ -229,7 +229,7 @@ impl<'a> JobRunner<'a> {
     }
 
     /// Runs a job. The outer error concerns root's own files; the inner one fails the job.
-    fn execute(&self, job: &mut Unfinished) -> io::Result<Result<JobOutcome, String>> {
+    fn execute(&self, job: &mut UnfinishedJob) -> io::Result<Result<JobOutcome, String>> {
         self.progress(&job.order.task.to_string());
         let done = match job.order.task.clone() {
             JobTask::Act(action) => return self.act(job, &*(self.work_of)(&action)),
@@ -243,7 +243,7 @@ impl<'a> JobRunner<'a> {
 
     fn act(
         &self,
-        job: &mut Unfinished,
+        job: &mut UnfinishedJob,
         work: &dyn ActionHandler,
     ) -> io::Result<Result<JobOutcome, String>> {
         let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());

@@ -45,13 +45,13 @@ pub trait Mailbox: Send + Sync {
 
 /// The file-based mailbox, used by both the daemon and the root unit.
 #[derive(Clone, Debug)]
-pub(super) struct Files {
+pub(super) struct FileMailbox {
     /// The daemon's runtime directory, or `None` if systemd did not start the daemon.
     daemon: Option<PathBuf>,
     root: PathBuf,
 }
 
-impl Files {
+impl FileMailbox {
     /// Returns the daemon's end of the mailbox.
     pub(super) fn of_daemon() -> Self {
         Self { daemon: run_dir::own().map(PathBuf::from), root: run_dir::TURN.into() }
@@ -91,7 +91,7 @@ impl Files {
     }
 }
 
-impl Mailbox for Files {
+impl Mailbox for FileMailbox {
     fn state(&self) -> Option<RootState> {
         self.daemon.as_ref()?;
         let waiting = self.waiting().ok();

@@ -45,8 +45,12 @@ pub use action::{Action, ActionHandler, EncryptStep, FollowUp, JobContext, NodeN
 pub use board_agent::BoardAgent;
 pub use coordinator::Coordinator;
 pub use error::{RolloutError, STOPPED_REMEDY};
-pub use job::{BoardState, Job, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
+pub use job::{
+    BoardState, JobOrder, JobOutcome, JobState, JobTask, RolloutJob, RootFacts, RootState,
+};
 pub use mailbox::Mailbox;
-pub use plan::{Pass, PlannedStep, Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
+pub use plan::{
+    PlannedStep, Rollout, RolloutPass, RolloutPlan, RolloutState, Scope, StepStage, Workers,
+};
 pub use view::{RolloutBoard, RolloutReport, RolloutView};
 pub use worker_endpoint::WorkerEndpoint;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::action::{Action, NodeName};
-use super::job::Job;
+use super::job::RolloutJob;
 use crate::boards::record::ClusterRecord;
 
 /// The description of a rollout before it starts.
@@ -15,7 +15,7 @@ pub struct RolloutPlan {
     /// The display name, usually the command that requested the rollout.
     pub name: String,
     /// The passes, which run in order.
-    pub passes: Vec<Pass>,
+    pub passes: Vec<RolloutPass>,
     /// Whether the operator allowed drains to ignore PodDisruptionBudgets.
     pub ignores_budgets: bool,
 }
@@ -23,11 +23,11 @@ pub struct RolloutPlan {
 impl RolloutPlan {
     /// Creates a plan with a single pass.
     pub fn one(name: &str, action: Action, on: Scope) -> Self {
-        Self::of(name, vec![Pass { action, on }])
+        Self::of(name, vec![RolloutPass { action, on }])
     }
 
     /// Creates a plan from several passes.
-    pub fn of(name: &str, passes: Vec<Pass>) -> Self {
+    pub fn of(name: &str, passes: Vec<RolloutPass>) -> Self {
         Self { name: name.to_owned(), passes, ignores_budgets: false }
     }
 }
@@ -35,7 +35,7 @@ impl RolloutPlan {
 /// One action applied to a set of nodes. Servers go before workers, and the leader is the last
 /// server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pass {
+pub struct RolloutPass {
     pub action: Action,
     /// The nodes to apply the action to.
     pub on: Scope,
@@ -113,10 +113,10 @@ pub struct Rollout {
     /// The progress of the first unfinished step.
     pub stage: StepStage,
     /// The job that the current step's node has to run now.
-    pub job: Option<Job>,
+    pub job: Option<RolloutJob>,
     /// The drain or uncordon that a server has to run on behalf of a node.
     #[serde(rename = "errand")]
-    pub delegated_job: Option<Job>,
+    pub delegated_job: Option<RolloutJob>,
     /// The node that a delegated job may have cordoned.
     pub cordoned: Option<NodeName>,
     /// The id of the latest job, delegated or not.

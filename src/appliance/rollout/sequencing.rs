@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::action::Action;
 use super::error::RolloutError;
-use super::job::{Job, JobOutcome, JobTask};
+use super::job::{JobOutcome, JobTask, RolloutJob};
 use super::plan::{PlannedStep, Rollout, RolloutPlan, RolloutState, Scope, StepStage};
 use super::view::{RolloutBoard, RolloutView};
 use crate::boards::K3sState;
@@ -130,7 +130,7 @@ pub(super) fn cancel(rollout: &mut Rollout, why: &str) {
 ///
 /// Such a drain is still delivered to its server, which aborts it immediately. The reported outcome
 /// proves that the server will not cordon the node later.
-pub fn wanted_delegated_job(rollout: &Rollout) -> Option<&Job> {
+pub fn wanted_delegated_job(rollout: &Rollout) -> Option<&RolloutJob> {
     let drains = rollout.is_active() && rollout.stage == StepStage::Draining;
     rollout
         .delegated_job
@@ -139,9 +139,9 @@ pub fn wanted_delegated_job(rollout: &Rollout) -> Option<&Job> {
 }
 
 /// Returns the job, delegated or not, that the node `name` may start now.
-pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&'r Job> {
+pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&'r RolloutJob> {
     let own = view.state(name).filter(|own| own.busy_reason().is_none())?;
-    let is_new = |job: &&Job| job.board == name && !own.has_begun(job.id);
+    let is_new = |job: &&RolloutJob| job.board == name && !own.has_begun(job.id);
     let job = rollout.job.as_ref().filter(is_new).filter(|job| {
         let knows_job = |board: &RolloutBoard| board.is_worker || board.known_job == Some(job.id);
         let is_safe =
@@ -180,7 +180,8 @@ pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
 /// Returns whether the node has been assigned its job but has not started it, because that is not
 /// safe yet.
 fn is_held_back(rollout: &Rollout, view: &RolloutView) -> bool {
-    let is_new = |job: &Job| view.state(&job.board).is_some_and(|own| !own.has_begun(job.id));
+    let is_new =
+        |job: &RolloutJob| view.state(&job.board).is_some_and(|own| !own.has_begun(job.id));
     rollout.job.as_ref().is_some_and(is_new)
 }
 
@@ -273,9 +274,9 @@ pub fn step(
     (next != *rollout).then_some(next)
 }
 
-fn new_job(rollout: &mut Rollout, board: &str, task: JobTask) -> Option<Job> {
+fn new_job(rollout: &mut Rollout, board: &str, task: JobTask) -> Option<RolloutJob> {
     rollout.last_job = rollout.last_job.wrapping_add(1);
-    Some(Job { id: rollout.last_job, board: board.to_owned(), task })
+    Some(RolloutJob { id: rollout.last_job, board: board.to_owned(), task })
 }
 
 fn stop(rollout: &mut Rollout, why: String) {

@@ -2,7 +2,7 @@
 
 use super::super::action::NodeName;
 use super::super::job::{BoardState, JobState, RootFacts};
-use super::super::plan::Pass;
+use super::super::plan::RolloutPass;
 use super::*;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -65,7 +65,7 @@ impl Scenario {
     }
 
     /// Returns the job that may start now, and asserts that there is at most one.
-    fn due(&self) -> Option<Job> {
+    fn due(&self) -> Option<RolloutJob> {
         let mut all =
             self.view.boards.iter().filter_map(|one| due(&self.rollout, &self.view, &one.name));
         let first = all.next().cloned();
@@ -98,7 +98,7 @@ impl Scenario {
 
 #[test]
 fn passes_go_through_followers_then_the_leader_then_workers() {
-    let pass = |on| Pass { action: Action::RestartK3s, on };
+    let pass = |on| RolloutPass { action: Action::RestartK3s, on };
     let named = Scope::Boards(vec!["w".into(), "c".into(), "c".into()]);
     let scopes = [Scope::OneServer, Scope::All, Scope::Servers, Scope::Workers, named];
     let plan = RolloutPlan::of("test", scopes.map(pass).into());

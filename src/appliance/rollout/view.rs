@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::job::{BoardState, Job, JobOutcome};
+use super::job::{BoardState, JobOutcome, RolloutJob};
 use super::plan::Rollout;
 use crate::boards::silence;
 use crate::boards::{ReportSection, ReportedBoard};
@@ -150,7 +150,7 @@ impl RolloutView {
     }
 
     /// Returns the outcome of a job, if its node has reported one.
-    pub fn outcome(&self, job: &Job) -> Option<&JobOutcome> {
+    pub fn outcome(&self, job: &RolloutJob) -> Option<&JobOutcome> {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()
     }
 

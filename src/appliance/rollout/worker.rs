@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::board_agent::BoardAgent;
 use super::job::BoardState;
-use super::worker_endpoint::{Answer, Question};
+use super::worker_endpoint::{WorkerRequest, WorkerResponse};
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use crate::boards::volume_jobs::AgentRequest;
@@ -123,7 +123,7 @@ fn addresses() -> Vec<IpAddr> {
     if all.len() <= ADDRESSES_MAX { all } else { Vec::new() }
 }
 
-fn encode(request: &Question) -> Bytes {
+fn encode(request: &WorkerRequest) -> Bytes {
     serde_json::to_vec(request).unwrap_or_default().into()
 }
 
@@ -144,7 +144,7 @@ impl<'a> Worker<'a> {
 
     /// Sends a report to the server that responded last, else to the configured one, else to any
     /// other.
-    async fn report(&mut self, state: &BoardState) -> Result<Answer, String> {
+    async fn report(&mut self, state: &BoardState) -> Result<WorkerResponse, String> {
         if let Some(address) = self.last.take()
             && let Ok(response) = self.visit(address, state).await
         {
@@ -176,12 +176,17 @@ impl<'a> Worker<'a> {
         })
     }
 
-    async fn visit(&mut self, address: SocketAddr, state: &BoardState) -> Result<Answer, String> {
+    async fn visit(
+        &mut self,
+        address: SocketAddr,
+        state: &BoardState,
+    ) -> Result<WorkerResponse, String> {
         let visit =
             tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address)).await;
         let visit = visit.map_err(|_| "the connection timed out")?.map_err(text)?;
         let response = tokio::time::timeout(REPORT_TIMEOUT, self.send_report(&visit, state)).await;
-        let response: Answer = serde_json::from_slice(&response.map_err(text)??).map_err(text)?;
+        let response: WorkerResponse =
+            serde_json::from_slice(&response.map_err(text)??).map_err(text)?;
         let key = if response.key.is_empty() { &self.known.key } else { &response.key };
         let (authority, servers) = (visit.authority().to_string(), response.servers.clone());
         let configured = self.config.text("server").to_owned();
@@ -209,7 +214,8 @@ impl<'a> Worker<'a> {
         let is_known = self.known.authority == visit.authority().to_string();
         let own = || (self.known.key.clone(), state.clone(), addresses());
         let (key, state, addresses) = if is_known { own() } else { Default::default() };
-        match visit.send(encode(&Question { name: name.clone(), key, state, addresses })).await {
+        match visit.send(encode(&WorkerRequest { name: name.clone(), key, state, addresses })).await
+        {
             Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
             Err(VisitError::Refused(status)) if status.code() == Code::Unauthenticated => {}
@@ -224,7 +230,7 @@ impl<'a> Worker<'a> {
         }
         self.proof_after = now + self.proof_backoff;
         self.proof_backoff = (self.proof_backoff * 2).min(PROOF_BACKOFF_MAX);
-        let request = encode(&Question { name, ..Question::default() });
+        let request = encode(&WorkerRequest { name, ..WorkerRequest::default() });
         visit.prove(self.env, &self.token()?.password, request).await.map_err(text)
     }
 

@@ -28,7 +28,7 @@ const WORKERS_MAX: usize = 64;
 /// A worker's request. When it registers with the token, only the name is set.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Question {
+pub(super) struct WorkerRequest {
     pub(super) name: String,
     pub(super) key: String,
     pub(super) state: BoardState,
@@ -39,7 +39,7 @@ pub(super) struct Question {
 /// A server's response to a worker.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Answer {
+pub(super) struct WorkerResponse {
     /// The worker's new key, if it has just registered with the token.
     pub(super) key: String,
     /// The peer URLs of all servers.
@@ -69,7 +69,7 @@ fn unavailable(error: RecordError) -> Status {
 impl WorkerEndpoint {
     /// Registers a worker and returns its new key. A reinstalled worker replaces the previous one
     /// of the same name.
-    async fn enrol(&self, name: &str) -> Result<Answer, Status> {
+    async fn enrol(&self, name: &str) -> Result<WorkerResponse, Status> {
         name.parse::<NodeName>().map_err(Status::invalid_argument)?;
         let node = &self.server.node;
         if node.status().members.iter().any(|member| member.name == name) {
@@ -96,13 +96,13 @@ impl WorkerEndpoint {
         tracing::info!(
             "the worker {name} has authenticated with the token and now takes part in rollouts"
         );
-        Ok(Answer { key, ..Answer::default() })
+        Ok(WorkerResponse { key, ..WorkerResponse::default() })
     }
 
     async fn handle_report(
         &self,
-        Question { name, key, state, addresses }: Question,
-    ) -> Result<Answer, Status> {
+        WorkerRequest { name, key, state, addresses }: WorkerRequest,
+    ) -> Result<WorkerResponse, Status> {
         let workers = record::get::<Workers>(&self.server.node).map_err(unavailable)?;
         if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
             return Err(Status::unauthenticated("no worker is registered with this name and key"));
@@ -124,14 +124,19 @@ impl WorkerEndpoint {
         });
         let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
         let has_volume_jobs = volume_jobs.boards.contains(&name);
-        Ok(Answer { order, has_volume_jobs, is_busy: view.rollout.is_some(), ..Answer::default() })
+        Ok(WorkerResponse {
+            order,
+            has_volume_jobs,
+            is_busy: view.rollout.is_some(),
+            ..WorkerResponse::default()
+        })
     }
 }
 
 impl WorkerHandler for WorkerEndpoint {
     fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
         Box::pin(async move {
-            let request: Question = serde_json::from_slice(&message).map_err(|_| {
+            let request: WorkerRequest = serde_json::from_slice(&message).map_err(|_| {
                 Status::invalid_argument("the request is not a valid worker report")
             })?;
             let mut response = match knows_token {

@@ -4,13 +4,17 @@ use maud::{Markup, html};
 
 use super::graph;
 use crate::conditions::formatting::{size, span};
-use crate::conditions::{BoardMeasurements, BoardOverview, Graph, Overview};
+use crate::conditions::{BoardMeasurements, BoardOverview, Overview, UsageGraph};
 use crate::rollout::certificates::day;
 
 /// The placeholder for a value that the server does not report.
 const UNKNOWN: &str = "–";
 
-pub(super) fn board(board: &BoardOverview, overview: &Overview, graph: Option<&Graph>) -> Markup {
+pub(super) fn board(
+    board: &BoardOverview,
+    overview: &Overview,
+    graph: Option<&UsageGraph>,
+) -> Markup {
     let own = overview.conditions.iter().find(|one| one.board.as_ref() == Some(&board.name));
     let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
     let vitals = board.vitals.as_ref();

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 
 use crate::conditions::formatting::{micros, size};
-use crate::conditions::{Graph, Usage};
+use crate::conditions::{CardUsage, UsageGraph};
 
 /// The height of a graph in SVG units. The width is the number of bars.
 const HEIGHT: u64 = 100;
@@ -32,12 +32,12 @@ fn fsync_height(micros: u64) -> u64 {
 }
 
 /// Builds an SVG path with one vertical stroke for each bar that has a height.
-fn strokes(bars: &[Usage], height: impl Fn(&Usage) -> Option<u64>) -> String {
+fn strokes(bars: &[CardUsage], height: impl Fn(&CardUsage) -> Option<u64>) -> String {
     let stroke = |(at, bar)| Some(format!("M{at}.5 {HEIGHT}v-{}", height(bar)?.max(LOWEST)));
     bars.iter().enumerate().filter_map(stroke).collect()
 }
 
-fn drawing(graph: &Graph, top: &str, light: &str, dark: &str) -> Markup {
+fn drawing(graph: &UsageGraph, top: &str, light: &str, dark: &str) -> Markup {
     html! {
         div.plot {
             svg viewBox={ "0 0 " (graph.bars.len()) " " (HEIGHT) } preserveAspectRatio="none"
@@ -52,9 +52,9 @@ fn drawing(graph: &Graph, top: &str, light: &str, dark: &str) -> Markup {
 }
 
 /// Renders the graph of WAL fsync latencies.
-pub(super) fn fsyncs(graph: &Graph) -> Markup {
-    let all = Usage::sum(&graph.bars);
-    let of = |time: fn(&Usage) -> u64| {
+pub(super) fn fsyncs(graph: &UsageGraph) -> Markup {
+    let all = CardUsage::sum(&graph.bars);
+    let of = |time: fn(&CardUsage) -> u64| {
         strokes(&graph.bars, |bar| (0 < bar.fsyncs).then(|| fsync_height(time(bar))))
     };
     html! {
@@ -68,19 +68,19 @@ pub(super) fn fsyncs(graph: &Graph) -> Markup {
                     span.key.light { "slowest " b { (micros(all.slowest_micros)) } }
                 }
             }
-            (drawing(graph, "up to 10 s, logarithmic", &of(|bar| bar.slowest_micros), &of(Usage::average_micros)))
+            (drawing(graph, "up to 10 s, logarithmic", &of(|bar| bar.slowest_micros), &of(CardUsage::average_micros)))
         }
     }
 }
 
 /// Renders the graph of bytes written. `has_rest` is true if the kernel reports the writes to the
 /// whole card.
-pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
-    let all = Usage::sum(&graph.bars);
+pub(super) fn bytes(graph: &UsageGraph, has_rest: bool) -> Markup {
+    let all = CardUsage::sum(&graph.bars);
     let total =
-        |bar: &Usage| bar.datastore_bytes_per_day().saturating_add(bar.other_bytes_per_day());
+        |bar: &CardUsage| bar.datastore_bytes_per_day().saturating_add(bar.other_bytes_per_day());
     let top = graph.bars.iter().map(total).max().unwrap_or(0).max(1 << 20);
-    let of = |per_day: fn(&Usage) -> u64| {
+    let of = |per_day: fn(&CardUsage) -> u64| {
         strokes(&graph.bars, |bar| (0 < bar.millis).then(|| per_day(bar) / (top / HEIGHT)))
     };
     html! {
@@ -94,7 +94,7 @@ pub(super) fn bytes(graph: &Graph, has_rest: bool) -> Markup {
                     @if has_rest { span.key.light { "other writes " b { (size(all.other_bytes_per_day())) } } }
                 }
             }
-            (drawing(graph, &format!("up to {}", size(top)), &of(total), &of(Usage::datastore_bytes_per_day)))
+            (drawing(graph, &format!("up to {}", size(top)), &of(total), &of(CardUsage::datastore_bytes_per_day)))
         }
     }
 }

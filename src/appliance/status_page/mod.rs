@@ -3,8 +3,8 @@
 //!
 //! # Shape
 //!
-//! `view` renders the page from a [`crate::conditions::Snapshot`], `board` renders one server's
-//! panel, and `graph` draws the history of its card.
+//! `view` renders the page from a [`crate::conditions::MonitorSnapshot`], `board` renders one
+//! server's panel, and `graph` draws the history of its card.
 //!
 //! # Invariants
 //!
@@ -29,19 +29,23 @@ use tokio::sync::watch;
 
 use k3s_server_base::systemd::phase::PhaseReport;
 
-use crate::conditions::Monitor;
+use crate::conditions::ConditionMonitor;
 
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; \
                       form-action 'none'";
 
 /// Returns the router that serves `/`. Until `monitor` has an overview, the page shows the startup
 /// progress.
-pub fn router(name: String, monitor: Monitor, phase: watch::Receiver<PhaseReport>) -> Router {
+pub fn router(
+    name: String,
+    monitor: ConditionMonitor,
+    phase: watch::Receiver<PhaseReport>,
+) -> Router {
     Router::new()
         .route("/", get(move || show(name.clone(), monitor.clone(), phase.borrow().clone())))
 }
 
-async fn show(name: String, monitor: Monitor, phase: PhaseReport) -> Response {
+async fn show(name: String, monitor: ConditionMonitor, phase: PhaseReport) -> Response {
     let page = move || view::page(&name, &monitor.snapshot(), &phase).into_string();
     let Ok(page) = tokio::task::spawn_blocking(page).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();

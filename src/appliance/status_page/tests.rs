@@ -10,14 +10,16 @@ use super::view::page;
 use crate::boards::ReportedBoard;
 use crate::conditions::examples::{board, condition, counters, rollout};
 use crate::conditions::formatting::one_line;
-use crate::conditions::{BackupSummary, BoardMeasurements, Kind, Monitor, Overview, Severity};
+use crate::conditions::{
+    BackupSummary, BoardMeasurements, ConditionMonitor, Kind, Overview, Severity,
+};
 use crate::rollout::RolloutState;
 
 /// Renders the largest possible page: seven servers with `text` in every text field, and a full day
 /// of history and conditions.
 fn worst_page(text: &str) -> String {
     let clock = Arc::new(ManualClock::new());
-    let monitor = Monitor::new(text, Arc::<ManualClock>::clone(&clock));
+    let monitor = ConditionMonitor::new(text, Arc::<ManualClock>::clone(&clock));
     let hostile = || text.to_owned();
     for step in 0..100 {
         let backup =
@@ -63,7 +65,7 @@ fn untrusted_text_is_escaped_everywhere() {
     assert!(50 < expected.matches(harmless).count());
     assert_eq!(page, expected.replace(harmless, escaped));
 
-    let monitor = Monitor::new("pi-1", Arc::new(ManualClock::new()));
+    let monitor = ConditionMonitor::new("pi-1", Arc::new(ManualClock::new()));
     let phase = PhaseReport { detail: hostile.to_owned(), ..PhaseReport::default() };
     let starting = super::view::page("pi-1", &monitor.snapshot(), &phase).into_string();
     assert!(starting.contains("<span>pi-1 has not finished starting.</span></h1>"), "{starting}");

@@ -7,7 +7,7 @@ use k3s_server_base::systemd::phase::PhaseReport;
 
 use super::board::board;
 use crate::conditions::formatting::{one_line, size, span, to_the_minute};
-use crate::conditions::{ClusterOverview, Condition, Overview, Severity, Snapshot};
+use crate::conditions::{ClusterOverview, Condition, MonitorSnapshot, Overview, Severity};
 use crate::rollout::Rollout;
 use crate::rollout::certificates::day;
 
@@ -22,14 +22,14 @@ const CONDITIONS_MAX: usize = 10;
 /// The appearance of a severity: its CSS class, the SVG path of its symbol, and the colour of its
 /// favicon.
 #[derive(Clone, Copy)]
-struct Tone(&'static str, &'static str, &'static str);
+struct SeverityStyle(&'static str, &'static str, &'static str);
 
-const WELL: Tone = Tone("well", "M7 12.5l3.5 3.5L17 8.5", "1a7f4b");
-const NOTICE: Tone = Tone("notice", "M12 7v.1M12 11v6", "4a6785");
-const WARNING: Tone = Tone("warning", "M12 6.5v7M12 17.4v.1", "b26a00");
-const CRITICAL: Tone = Tone("critical", "M8 8l8 8M16 8l-8 8", "c0292b");
+const WELL: SeverityStyle = SeverityStyle("well", "M7 12.5l3.5 3.5L17 8.5", "1a7f4b");
+const NOTICE: SeverityStyle = SeverityStyle("notice", "M12 7v.1M12 11v6", "4a6785");
+const WARNING: SeverityStyle = SeverityStyle("warning", "M12 6.5v7M12 17.4v.1", "b26a00");
+const CRITICAL: SeverityStyle = SeverityStyle("critical", "M8 8l8 8M16 8l-8 8", "c0292b");
 
-impl Tone {
+impl SeverityStyle {
     const fn of(severity: Option<Severity>) -> Self {
         match severity {
             None => WELL,
@@ -61,10 +61,12 @@ impl Tone {
 }
 
 /// Renders the status page of the server `name`.
-pub(super) fn page(name: &str, snapshot: &Snapshot, phase: &PhaseReport) -> Markup {
+pub(super) fn page(name: &str, snapshot: &MonitorSnapshot, phase: &PhaseReport) -> Markup {
     let overview = snapshot.overview.as_deref();
     let (tone, headline, below) = match overview {
-        Some(overview) => (Tone::of(overview.severity()), overview.headline(), summary(overview)),
+        Some(overview) => {
+            (SeverityStyle::of(overview.severity()), overview.headline(), summary(overview))
+        }
         None => {
             let detail = format!("{}: {}", phase.phase.word(), one_line(&phase.detail));
             (NOTICE, format!("{name} has not finished starting."), detail)
@@ -118,7 +120,7 @@ fn summary(overview: &Overview) -> String {
     parts.join(" · ")
 }
 
-fn cluster(overview: &Overview, snapshot: &Snapshot) -> Markup {
+fn cluster(overview: &Overview, snapshot: &MonitorSnapshot) -> Markup {
     let unshown = overview.conditions.len().saturating_sub(CONDITIONS_MAX);
     // List servers with problems first, because a phone shows only one panel at a time.
     let mut boards: Vec<_> = overview.boards.iter().collect();
@@ -178,7 +180,7 @@ fn prose(text: &str) -> Markup {
 }
 
 fn condition(condition: &Condition, wall: i64) -> Markup {
-    let tone = Tone::of(Some(condition.severity));
+    let tone = SeverityStyle::of(Some(condition.severity));
     html! {
         li class={ "panel " (tone.0) } {
             (tone.sign())
@@ -235,14 +237,14 @@ fn backups(overview: &Overview, wall: i64) -> Markup {
     }
 }
 
-fn events(snapshot: &Snapshot) -> Markup {
+fn events(snapshot: &MonitorSnapshot) -> Markup {
     html! {
         section {
             h2 { "Recent events" }
             ol.panel.events {
                 @for event in &snapshot.events {
                     @let age = snapshot.now.saturating_duration_since(event.at).as_secs();
-                    @let tone = event.severity.map(|severity| Tone::of(Some(severity)));
+                    @let tone = event.severity.map(|severity| SeverityStyle::of(Some(severity)));
                     li class=[tone.map(|tone| tone.0)] {
                         span.quiet { (ago(snapshot.wall.saturating_sub_unsigned(age), snapshot.wall)) }
                         span { @if let Some(tone) = tone { (tone.sign()) } (event.sentence) }

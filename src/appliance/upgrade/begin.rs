@@ -11,11 +11,11 @@ use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, SaveBackup};
 use k3s_server_cluster::client::ClientTarget;
 
-use super::installed::{self, Installed};
+use super::installed::{self, InstalledSoftware};
 use super::{hold, k3s};
 use crate::boards::{self, ReportedBoard};
 use crate::rollout::upgrade::{PublicKey, Upgrade};
-use crate::rollout::{Action, Pass, RolloutError, RolloutPlan, Scope, command};
+use crate::rollout::{Action, RolloutError, RolloutPass, RolloutPlan, Scope, command};
 use k3s_server_k3s::install::release::K3sVersion;
 
 /// The name prefix of the backups taken before an upgrade.
@@ -84,7 +84,7 @@ fn check_servers(
     let (mut lacking_key, mut has_k3s) = (Vec::new(), false);
     for board in boards.iter().filter(|_| k3s.is_some() || key.is_some()) {
         let name = &board.member.name;
-        let installed: Installed =
+        let installed: InstalledSoftware =
             board.section().ok_or_else(|| BeginError::Unknown(name.clone()))?;
         if let Some(why) = installed.k3s.zip(k3s).and_then(|(from, to)| k3s::refusal(from, to)) {
             return Err(BeginError::Step(name.clone(), why));
@@ -141,7 +141,7 @@ pub async fn prepare(
     if upgrades.iter().any(Upgrade::uses_apt) {
         hold::hold_format(connection).await.map_err(RolloutError::from)?;
     }
-    let pass = |upgrade| Pass { action: Action::Upgrade(upgrade), on: Scope::All };
+    let pass = |upgrade| RolloutPass { action: Action::Upgrade(upgrade), on: Scope::All };
     Ok((RolloutPlan::of(name, upgrades.into_iter().map(pass).collect()), backup))
 }
 
@@ -174,7 +174,7 @@ mod tests {
     fn upgrade_is_refused_if_any_server_would_refuse_it() {
         let key = KeyPair::of_seed(&[1; 32]).unwrap().public();
         let board = |name, k3s, keys: &[PublicKey]| {
-            silent(name).with(&Installed { k3s: version(k3s), keys: keys.to_vec() })
+            silent(name).with(&InstalledSoftware { k3s: version(k3s), keys: keys.to_vec() })
         };
         let error_of = |boards: &[ReportedBoard], k3s, key| {
             check_servers(boards, version(k3s), key)

@@ -29,18 +29,18 @@ const SEARCH: Duration = Duration::from_secs(30);
 /// root unit checks again in the node's step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Installed {
+pub struct InstalledSoftware {
     /// The version of the K3s binary, if it reports one.
     pub k3s: Option<K3sVersion>,
     /// The signing keys that root trusts.
     pub keys: Vec<PublicKey>,
 }
 
-impl ReportSection for Installed {
+impl ReportSection for InstalledSoftware {
     const NAME: &'static str = "installed";
 }
 
-impl Installed {
+impl InstalledSoftware {
     /// Keeps this section up to date, for as long as the node runs.
     pub async fn publish(boards: Boards, clock: Arc<dyn Clock>) {
         let stamp = |path: &Path| {

@@ -4,10 +4,10 @@
 //!
 //! A command, or the `auto-upgrade` window (`schedule`), requests an
 //! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] does the preparation: the checks
-//! against what each server has [`Installed`], the backup, and the hold on the data format. In each
-//! node's step, the root unit does the `handler` with [`apt`] or `k3s`. [`files`] downloads a file
-//! from the server that it was uploaded to, and [`keys`] determines whose signatures a node
-//! accepts.
+//! against each server's [`InstalledSoftware`], the backup, and the hold on the data format. In
+//! each node's step, the root unit runs the `handler`, which uses [`apt`] or `k3s`. [`files`]
+//! downloads a file from the server that it was uploaded to, and [`keys`] determines whose
+//! signatures a node accepts.
 //!
 //! # Invariants
 //!
@@ -18,14 +18,14 @@
 pub mod apt;
 pub mod begin;
 pub mod files;
+mod handler;
 mod hold;
 mod installed;
 mod k3s;
 pub mod keys;
 mod schedule;
-mod handler;
 
-pub use self::installed::Installed;
+pub use self::installed::InstalledSoftware;
 
 pub use hold::release_format;
 pub use schedule::UpgradeScheduler;

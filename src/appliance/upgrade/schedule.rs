@@ -16,10 +16,10 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Node;
-use k3s_server_settings::config::{Config, Window};
+use k3s_server_settings::config::{Config, UpgradeWindow};
 
 use super::begin::{self, BeginError};
-use super::installed::Installed;
+use super::installed::InstalledSoftware;
 use crate::boards::Boards;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::rollout::upgrade::{K3sSource, Upgrade};
@@ -57,14 +57,14 @@ fn is_clock_trusted(wall: SystemTime, is_synchronized: Option<bool>, has_waited:
 /// Returns the start of the open window, unless it has been attempted. Overlapping windows of
 /// different servers count as one. A claim further in the future came from a wrong clock and is
 /// ignored.
-fn due(window: &Window, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
+fn due(window: &UpgradeWindow, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
     let opened = unix_seconds(window.opened(now, LENGTH)?);
     claimed.is_none_or(|claimed| LENGTH.as_secs() <= claimed.abs_diff(opened)).then_some(opened)
 }
 
 /// The task that starts an upgrade when its window opens.
 pub struct UpgradeScheduler {
-    window: Window,
+    window: UpgradeWindow,
     channels: String,
     connection: ClientTarget,
     node: Node,
@@ -82,7 +82,7 @@ impl UpgradeScheduler {
     ) -> Option<Self> {
         let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
         Some(Self {
-            window: Window::parse(config.text(NAME)).ok()?,
+            window: UpgradeWindow::parse(config.text(NAME)).ok()?,
             channels: mirror.unwrap_or(CHANNELS).to_owned(),
             connection: ClientTarget::of(config),
             node: node.clone(),
@@ -136,7 +136,7 @@ impl UpgradeScheduler {
             );
         }
         let Some(opened) = due(&self.window, now, claimed) else { return Ok(None) };
-        if self.boards.own::<Installed>().is_none() {
+        if self.boards.own::<InstalledSoftware>().is_none() {
             return Ok(Some("the installed K3s version is not known yet".to_owned()));
         }
         let refusal =
@@ -168,7 +168,7 @@ impl UpgradeScheduler {
     /// Returns the upgrade to the newest patch release of this server's K3s, unless every node is
     /// known to have it.
     async fn patch(&self) -> Option<Upgrade> {
-        let (own, channels) = (self.boards.own::<Installed>()?.k3s?, self.channels.clone());
+        let (own, channels) = (self.boards.own::<InstalledSoftware>()?.k3s?, self.channels.clone());
         let call = tokio::task::spawn_blocking(move || newest_patch(&channels, own)).await.ok()?;
         let newest = call
             .inspect_err(|why| {
@@ -176,7 +176,8 @@ impl UpgradeScheduler {
             })
             .ok()?;
         let boards = self.boards.all();
-        let mut versions = boards.iter().filter_map(|board| board.section::<Installed>()?.k3s);
+        let mut versions =
+            boards.iter().filter_map(|board| board.section::<InstalledSoftware>()?.k3s);
         let has_workers = self.rollouts.view().boards.iter().any(|board| board.is_worker);
         // Workers do not report their K3s version.
         let may_lack = has_workers || versions.any(|version| version < newest);
@@ -202,7 +203,7 @@ mod tests {
 
     #[test]
     fn window_is_attempted_once_regardless_of_the_outcome() {
-        let window = Window::parse("Sun 03:00 UTC").unwrap();
+        let window = UpgradeWindow::parse("Sun 03:00 UTC").unwrap();
         for (now, claimed, expected) in [
             (OPENS - 1, None, None),
             (OPENS, None, Some(OPENS)),

@@ -13,15 +13,15 @@ const MODE: u32 = 0o600;
 
 /// A shared buffer for compressed bytes that have not been taken yet.
 #[derive(Clone, Default)]
-struct Ready(Arc<Mutex<Vec<u8>>>);
+struct OutputBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Ready {
+impl OutputBuffer {
     fn take(&self) -> Vec<u8> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Write for Ready {
+impl Write for OutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
         Ok(bytes.len())
@@ -33,15 +33,15 @@ impl Write for Ready {
 }
 
 /// An archive that is being written.
-pub(super) struct Archive {
-    writer: ZipWriter<StreamWriter<Ready>>,
-    ready: Ready,
+pub(super) struct ArchiveWriter {
+    writer: ZipWriter<StreamWriter<OutputBuffer>>,
+    ready: OutputBuffer,
 }
 
-impl Archive {
+impl ArchiveWriter {
     /// Starts an archive that contains one file called `name`.
     pub(super) fn new(name: &str, comment: &str) -> io::Result<Self> {
-        let ready = Ready::default();
+        let ready = OutputBuffer::default();
         let mut writer = ZipWriter::new_stream(ready.clone());
         let options = SimpleFileOptions::default()
             .compression_method(CompressionMethod::Deflated)
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     #[ignore = "needs python3: make test-system"]
     fn archive_can_be_extracted_by_another_zip_implementation() {
-        let mut archive = Archive::new("etcd-snapshot-pi-1-1800000000", "a comment").unwrap();
+        let mut archive = ArchiveWriter::new("etcd-snapshot-pi-1-1800000000", "a comment").unwrap();
         let data: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         let mut file = Vec::new();
         for piece in data.chunks(70_000) {

@@ -17,7 +17,7 @@ use k3s_server_base::types::unix_seconds;
 
 /// One file or S3 object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct ListedFile {
     pub(super) name: String,
     pub(super) bytes: u64,
     pub(super) changed: SystemTime,
@@ -34,7 +34,7 @@ pub(super) struct BackupLocation {
 
 impl BackupLocation {
     /// Describes a file from its listing alone, as one that does not belong to this cluster.
-    pub(super) fn file(&self, entry: &Entry) -> BackupFile {
+    pub(super) fn file(&self, entry: &ListedFile) -> BackupFile {
         BackupFile {
             name: entry.name.clone(),
             server: self.holder.clone(),
@@ -53,20 +53,20 @@ fn signed(time: SystemTime) -> i64 {
 
 /// A cache of the labels of backup files, and the highest serial number seen.
 #[derive(Debug)]
-pub(super) struct Catalog {
+pub(super) struct BackupCatalog {
     cluster: ClusterId,
-    known: Mutex<Known>,
+    known: Mutex<CachedLabel>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct CachedLabel {
     /// The labels by location and file name. `None` means that reading failed and was logged.
-    labels: BTreeMap<(String, String), (Entry, Option<BackupLabel>)>,
+    labels: BTreeMap<(String, String), (ListedFile, Option<BackupLabel>)>,
     /// The highest serial number of this cluster's backups seen anywhere.
     serial: u64,
 }
 
-impl Catalog {
+impl BackupCatalog {
     pub(super) fn new(cluster: ClusterId) -> Self {
         Self { cluster, known: Mutex::default() }
     }
@@ -75,7 +75,7 @@ impl Catalog {
         self.cluster
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, CachedLabel> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -93,7 +93,7 @@ impl Catalog {
     }
 
     /// Drops the cached labels of files in `location` that are no longer listed.
-    pub(super) fn keep(&self, location: &BackupLocation, entries: &[Entry]) {
+    pub(super) fn keep(&self, location: &BackupLocation, entries: &[ListedFile]) {
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         self.known()
             .labels
@@ -105,7 +105,7 @@ impl Catalog {
     pub(super) fn describe(
         &self,
         location: &BackupLocation,
-        entry: &Entry,
+        entry: &ListedFile,
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupFile> {
         let file = location.file(entry);
@@ -129,7 +129,7 @@ impl Catalog {
     fn label(
         &self,
         location: &BackupLocation,
-        entry: &Entry,
+        entry: &ListedFile,
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupLabel> {
         let key = (location.url.clone(), entry.name.clone());
@@ -180,12 +180,12 @@ pub(super) fn delete(
 
 /// The files that a backup operation processed, and the errors that occurred.
 #[derive(Debug, Default)]
-pub(super) struct Done {
+pub(super) struct OperationResult {
     pub(super) files: Vec<BackupFile>,
     pub(super) errors: Vec<String>,
 }
 
-impl Done {
+impl OperationResult {
     /// Deletes each of `files`, and continues after errors.
     pub(super) fn deleting<'a>(
         files: impl Iterator<Item = &'a BackupFile>,
@@ -209,7 +209,7 @@ impl Done {
     }
 }
 
-impl From<Vec<BackupFile>> for Done {
+impl From<Vec<BackupFile>> for OperationResult {
     fn from(files: Vec<BackupFile>) -> Self {
         Self { files, errors: Vec::new() }
     }

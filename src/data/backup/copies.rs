@@ -21,7 +21,7 @@ use super::retention;
 
 /// The backups that one server has.
 #[derive(Clone, Debug)]
-pub(super) struct Inventory {
+pub(super) struct ServerBackups {
     pub(super) server: NodeId,
     pub(super) files: Vec<BackupFile>,
     /// The size of the largest copy that the server would accept now. Older releases do not report
@@ -31,7 +31,7 @@ pub(super) struct Inventory {
 
 /// The copies that this server should fetch and delete.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Plan<'a> {
+pub(super) struct CopyPlan<'a> {
     /// The backups to fetch, each with the server that has it.
     pub(super) fetch: Vec<(NodeId, &'a BackupFile)>,
     /// The local copies to delete.
@@ -39,7 +39,7 @@ pub(super) struct Plan<'a> {
 }
 
 /// Returns this cluster's backups that exist on only one server.
-pub(super) fn lone(all: &[Inventory]) -> impl Iterator<Item = (NodeId, &BackupFile)> {
+pub(super) fn lone(all: &[ServerBackups]) -> impl Iterator<Item = (NodeId, &BackupFile)> {
     let holders = |name: &str| {
         all.iter().filter(|one| one.files.iter().any(|file| file.name == name)).count()
     };
@@ -49,7 +49,12 @@ pub(super) fn lone(all: &[Inventory]) -> impl Iterator<Item = (NodeId, &BackupFi
 
 /// Returns how many servers are ahead of `own` in the order for copying `file`, or `None` if `own`
 /// cannot copy it.
-fn position(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -> Option<usize> {
+fn position(
+    own: NodeId,
+    holder: NodeId,
+    file: &BackupFile,
+    all: &[ServerBackups],
+) -> Option<usize> {
     let able = all.iter().filter(|one| {
         one.available_bytes.is_none_or(|available_bytes| file.bytes <= available_bytes)
     });
@@ -60,15 +65,15 @@ fn position(own: NodeId, holder: NodeId, file: &BackupFile, all: &[Inventory]) -
 
 /// Plans the copies of the server `own`.
 ///
-/// `all` holds the reachable servers, including `own`, and `quota_bytes` is the value of `backup-copies`.
-/// `missed` returns how many servers have had their chance to copy a backup since it was first seen
-/// without a copy.
+/// `all` holds the reachable servers, including `own`, and `quota_bytes` is the value of
+/// `backup-copies`. `missed` returns how many servers have had their chance to copy a backup since
+/// it was first seen without a copy.
 pub(super) fn plan(
     own: NodeId,
-    all: &[Inventory],
+    all: &[ServerBackups],
     quota_bytes: u64,
     missed: impl Fn(&str) -> usize,
-) -> Plan<'_> {
+) -> CopyPlan<'_> {
     let of = |here: bool| all.iter().filter(move |one| (one.server == own) == here);
     let has_original = |copy: &BackupFile| {
         let mut files = of(false).flat_map(|one| &one.files);
@@ -80,7 +85,7 @@ pub(super) fn plan(
     });
     let mut copies: Vec<_> = kept.map(|file| (own, file)).chain(wanted).collect();
     copies.sort_by_key(|(_, file)| std::cmp::Reverse(retention::order(file)));
-    let (mut plan, mut left, mut count) = (Plan::default(), quota_bytes, 0);
+    let (mut plan, mut left, mut count) = (CopyPlan::default(), quota_bytes, 0);
     for (holder, file) in copies {
         let fits = file.bytes <= left && count < COPIES_MAX;
         if fits {
@@ -101,7 +106,7 @@ mod tests {
 
     /// Builds an inventory of 6-byte files named by their serial. The suffix `c` marks a copy, `f`
     /// a foreign file, and `s` a file that another server wrote to a shared directory.
-    fn inventory(server: u64, files: &str) -> Inventory {
+    fn inventory(server: u64, files: &str) -> ServerBackups {
         let file = |word: &str| {
             let name = word.trim_end_matches(['c', 'f', 's']);
             BackupFile {
@@ -115,11 +120,11 @@ mod tests {
             }
         };
         let files = files.split_whitespace().map(file).collect();
-        Inventory { server: NodeId::new(server), files, available_bytes: Some(100) }
+        ServerBackups { server: NodeId::new(server), files, available_bytes: Some(100) }
     }
 
     /// Formats a server's plan, with `+` for a fetch and `-` for a deletion.
-    fn steps(own: u64, all: &[Inventory], quota_bytes: u64, missed: usize) -> String {
+    fn steps(own: u64, all: &[ServerBackups], quota_bytes: u64, missed: usize) -> String {
         let plan = plan(NodeId::new(own), all, quota_bytes, |_| missed);
         let fetch = plan.fetch.iter().map(|(_, file)| format!("+{}", file.name));
         fetch.chain(plan.delete.iter().map(|file| format!("-{}", file.name))).collect()

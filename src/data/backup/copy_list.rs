@@ -16,7 +16,7 @@ use std::time::UNIX_EPOCH;
 
 use k3s_server_base::env::{Env, small_file};
 
-use super::catalog::Entry;
+use super::catalog::ListedFile;
 
 const FILE: &str = "backup-copies";
 
@@ -27,7 +27,7 @@ pub(super) const COPIES_MAX: usize = 200;
 #[derive(Debug, Default)]
 pub(super) struct CopyList(String);
 
-fn line(entry: &Entry) -> String {
+fn line(entry: &ListedFile) -> String {
     let written = entry.changed.duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("{} {}", written.as_nanos(), entry.name)
 }
@@ -38,7 +38,7 @@ impl CopyList {
         Self(bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default())
     }
 
-    pub(super) fn has(&self, entry: &Entry) -> bool {
+    pub(super) fn has(&self, entry: &ListedFile) -> bool {
         let wanted = line(entry);
         self.0.lines().any(|line| line == wanted)
     }
@@ -48,7 +48,7 @@ impl CopyList {
         env: &Env,
         db_dir: &Path,
         name: &str,
-        entries: &[Entry],
+        entries: &[ListedFile],
     ) -> io::Result<()> {
         let before = Self::load(env, db_dir);
         let copies = entries.iter().filter(|entry| entry.name == name || before.has(entry));

@@ -11,12 +11,12 @@ use k3s_server_base::layout::BACKUPS;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::Config;
 
-use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
+use super::catalog::{self, BackupCatalog, BackupLocation, ListedFile, OperationResult};
 use super::copy_list::CopyList;
 use super::write::FREE_BYTES_MIN;
 use super::{name, retention};
 use crate::etcd_file::label::{self, BackupLabel};
-use crate::etcd_file::snapshot::Part;
+use crate::etcd_file::snapshot::RangeReader;
 
 /// Returns the backup directory of a server with this configuration.
 pub fn directory(config: &Config) -> PathBuf {
@@ -25,17 +25,17 @@ pub fn directory(config: &Config) -> PathBuf {
 
 /// A directory of backups.
 #[derive(Clone, Debug)]
-pub(super) struct Directory {
+pub(super) struct BackupDirectory {
     env: Env,
-    catalog: Arc<Catalog>,
+    catalog: Arc<BackupCatalog>,
     server: String,
     db_dir: PathBuf,
     path: PathBuf,
 }
 
-impl Directory {
+impl BackupDirectory {
     /// Returns the configured backup directory.
-    pub(super) fn of(config: &Config, env: &Env, catalog: Arc<Catalog>) -> Self {
+    pub(super) fn of(config: &Config, env: &Env, catalog: Arc<BackupCatalog>) -> Self {
         let (server, db_dir) = (config.node_name.clone(), config.db_dir.clone());
         Self { env: env.clone(), catalog, server, db_dir, path: directory(config) }
     }
@@ -82,7 +82,7 @@ impl Directory {
     }
 
     /// Lists the files that are not hidden. A file that cannot be opened has length 0.
-    fn entries(&self) -> io::Result<Vec<Entry>> {
+    fn entries(&self) -> io::Result<Vec<ListedFile>> {
         let disk = &*self.env.disk;
         let paths = match disk.list(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -93,7 +93,7 @@ impl Directory {
             // Check the file type first, because opening a named pipe would block forever.
             let changed = disk.changed(path).ok()??;
             let bytes = disk.open(path, Open::Read).and_then(|file| file.len());
-            Some(Entry { name: name.to_owned(), bytes: bytes.unwrap_or(0), changed })
+            Some(ListedFile { name: name.to_owned(), bytes: bytes.unwrap_or(0), changed })
         };
         Ok(paths.iter().filter_map(entry).collect())
     }
@@ -101,7 +101,7 @@ impl Directory {
     fn label(&self, name: &str) -> io::Result<BackupLabel> {
         let file = self.env.disk.open(&self.path.join(name), Open::Read)?;
         let bytes = file.len()?;
-        label::read(bytes, &|from| Ok(Box::new(Part::new(Arc::clone(&file), from..bytes))))
+        label::read(bytes, &|from| Ok(Box::new(RangeReader::new(Arc::clone(&file), from..bytes))))
     }
 
     /// Lists the backups, including those of K3s and of other clusters, oldest first.
@@ -110,7 +110,7 @@ impl Directory {
             let (location, entries) = (self.location(), self.entries()?);
             let copy_list = CopyList::load(&self.env, &self.db_dir);
             self.catalog.keep(&location, &entries);
-            let describe = |entry: &Entry| {
+            let describe = |entry: &ListedFile| {
                 let file = self.catalog.describe(&location, entry, || self.label(&entry.name))?;
                 Some(BackupFile { copy: copy_list.has(entry), ..file })
             };
@@ -133,7 +133,7 @@ impl Directory {
         }
         let file = self.env.disk.open(&path, Open::Read)?;
         let (end, mut piece) = (file.len()?.min(from.saturating_add(bytes)), Vec::new());
-        blocking(|| Part::new(file, from..end).read_to_end(&mut piece))?;
+        blocking(|| RangeReader::new(file, from..end).read_to_end(&mut piece))?;
         Ok(piece)
     }
 
@@ -147,23 +147,27 @@ impl Directory {
         &self,
         files: impl Iterator<Item = &'a BackupFile>,
         reason: &str,
-    ) -> Done {
+    ) -> OperationResult {
         let disk = &*self.env.disk;
         let remove = |file: &BackupFile| match disk.remove(&self.path.join(&file.name)) {
             // Another server that shares the directory deleted it first.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             removed => removed.and_then(|()| disk.sync_dir(&self.path)).map(|()| true),
         };
-        Done::deleting(files, |file| catalog::delete(file, reason, || remove(file)))
+        OperationResult::deleting(files, |file| catalog::delete(file, reason, || remove(file)))
     }
 
     /// Deletes the backups with these names. Reports an error for a file that is not one of this
     /// cluster's backups.
-    pub(super) fn delete_named(&self, names: &[String], reason: &str) -> io::Result<Done> {
+    pub(super) fn delete_named(
+        &self,
+        names: &[String],
+        reason: &str,
+    ) -> io::Result<OperationResult> {
         let listed = self.list()?;
         let found = |name: &String| {
             listed.iter().find(|file| file.name == *name).cloned().or_else(|| {
-                let entry = Entry { name: name.clone(), bytes: 0, changed: UNIX_EPOCH };
+                let entry = ListedFile { name: name.clone(), bytes: 0, changed: UNIX_EPOCH };
                 let is_there = self.env.disk.exists(&self.path.join(name)).unwrap_or(false);
                 (name::is_plain(name) && is_there).then(|| self.location().file(&entry))
             })

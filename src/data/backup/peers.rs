@@ -12,10 +12,10 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::Member;
 use tonic::transport::Channel;
 
-use super::copies::Inventory;
+use super::copies::ServerBackups;
 use super::name;
 use super::service::BackupService;
-use super::write::{self, Out, Target};
+use super::write::{self, BackupDestination, PacedWriter};
 
 /// The timeout for listing another server's backups.
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -29,7 +29,7 @@ pub(super) fn request(operation: Operation) -> BackupsRequest {
 }
 
 /// Lists the backups of every other server that responds.
-pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
+pub(super) async fn inventories(service: &BackupService) -> Vec<ServerBackups> {
     let status = service.node().status();
     let names: Vec<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
     let query = async |member: &Member| {
@@ -37,11 +37,12 @@ pub(super) async fn inventories(service: &BackupService) -> Vec<Inventory> {
         let reply = AdminClient::new(channel).backups(request(Operation::List(Nothing {}))).await;
         let BackupsReply { files, room, .. } = reply.ok()?.into_inner();
         let files = files.into_iter().filter_map(|file| validate(file, &names)).collect();
-        Some(Inventory { server: member.id, files, available_bytes: room })
+        Some(ServerBackups { server: member.id, files, available_bytes: room })
     };
     let others = status.members.iter().filter(|member| member.id != status.node);
     let responses = others.map(|member| tokio::time::timeout(LIST_TIMEOUT, query(member)));
-    let all: Vec<Inventory> = join_all(responses).await.into_iter().flatten().flatten().collect();
+    let all: Vec<ServerBackups> =
+        join_all(responses).await.into_iter().flatten().flatten().collect();
     for file in all.iter().flat_map(|one| &one.files).filter(|file| file.ours()) {
         service.catalog().record_serial(file.serial);
     }
@@ -128,7 +129,7 @@ pub(super) async fn fetch(
 }
 
 async fn copy(service: &BackupService, channel: Channel, file: &BackupFile) -> io::Result<()> {
-    let fill = async |out: &mut Out<'_>| {
+    let fill = async |out: &mut PacedWriter<'_>| {
         let (mut server, mut offset) = (AdminClient::new(channel), 0);
         loop {
             let read = request(Operation::Read(ReadBackup { name: file.name.clone(), offset }));
@@ -144,7 +145,7 @@ async fn copy(service: &BackupService, channel: Channel, file: &BackupFile) -> i
     let directory = service.directory();
     directory.prepare()?;
     let path = directory.path().join(&file.name);
-    let target = Target { path: &path, is_private: directory.is_private() };
+    let target = BackupDestination { path: &path, is_private: directory.is_private() };
     write::into_file(service.node(), target, file.bytes, fill).await?;
     directory.note_copy(&file.name).await
 }

@@ -12,10 +12,10 @@ use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, S
 use k3s_server_settings::config::S3Texts;
 use tonic::Status;
 
-use super::catalog::Done;
-use super::directory::Directory;
-use super::service::{BackupService, Job, Named};
-use super::upload::{self, Task};
+use super::catalog::OperationResult;
+use super::directory::BackupDirectory;
+use super::service::{BackupJob, BackupService, FileNaming};
+use super::upload::{self, S3Operation};
 use super::{name, peers, retention};
 
 /// The size of one piece when another server reads a backup. gRPC clients accept messages of up to
@@ -64,10 +64,12 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
             let piece = service.directory().read(&read.name, read.offset, READ_BYTES)?;
             return Ok(BackupsReply { piece: piece.into(), ..BackupsReply::default() });
         }
-        Some(Operation::List(_)) => (directory.list().map(Done::from), Task::List),
+        Some(Operation::List(_)) => {
+            (directory.list().map(OperationResult::from), S3Operation::List)
+        }
         Some(Operation::Delete(delete)) => {
             let names = delete.names.clone();
-            (directory.delete_named(&names, DELETE), Task::Delete { names, reason: DELETE })
+            (directory.delete_named(&names, DELETE), S3Operation::Delete { names, reason: DELETE })
         }
         Some(Operation::Prune(PruneBackups { name, retention })) => {
             let series = series(name);
@@ -76,7 +78,7 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
             // `--s3-retention` takes precedence, because it is the more specific flag.
             let own = request.s3_flags.iter().find(|flag| *flag == "etcd-s3-retention");
             let own = own.and_then(|flag| request.s3.get(flag)?.parse().ok());
-            (here, Task::Prune { series, retention: own.or(requested) })
+            (here, S3Operation::Prune { series, retention: own.or(requested) })
         }
         None => {
             let text = "this release does not support the requested backup operation";
@@ -87,11 +89,12 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
         return Ok(reply(service, here?));
     }
     // Continue with S3 even if the directory cannot be read.
-    let here = here.unwrap_or_else(|error| Done { files: vec![], errors: vec![error.to_string()] });
+    let here = here
+        .unwrap_or_else(|error| OperationResult { files: vec![], errors: vec![error.to_string()] });
     Ok(reply(service, with_s3(service, here, there, &s3).await))
 }
 
-fn prune(directory: &Directory, series: &str, count: usize) -> io::Result<Done> {
+fn prune(directory: &BackupDirectory, series: &str, count: usize) -> io::Result<OperationResult> {
     let files = directory.list()?;
     let surplus = retention::surplus(files.iter(), series, count);
     let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
@@ -102,7 +105,7 @@ async fn save(
     service: &BackupService,
     request: &BackupsRequest,
     requested: &SaveBackup,
-    directory: Directory,
+    directory: BackupDirectory,
 ) -> io::Result<BackupsReply> {
     if request.passed_on {
         // A follower that has fallen behind would save an old state under a new name.
@@ -112,9 +115,9 @@ async fn save(
     }
     let can_delegate = !request.passed_on && request.dir.is_empty();
     let can_delegate = can_delegate && !peers::fallbacks(service).is_empty();
-    let job = Job {
+    let job = BackupJob {
         directory: directory.clone(),
-        named: Named::Series(series(&requested.name)),
+        named: FileNaming::Series(series(&requested.name)),
         compress: requested.compress.unwrap_or(service.options().compress),
         has_fallback: can_delegate || request.passed_on,
     };
@@ -131,8 +134,8 @@ async fn save(
             return Err(error);
         }
     };
-    let task = Task::Put(directory.path().join(&file.name));
-    let mut done = Done::from(vec![file]);
+    let task = S3Operation::Put(directory.path().join(&file.name));
+    let mut done = OperationResult::from(vec![file]);
     // A scheduled backup is uploaded by the upload task, which retries until it succeeds.
     if !requested.scheduled {
         done = with_s3(service, done, task, &S3Texts::given(&request.s3)).await;
@@ -140,7 +143,12 @@ async fn save(
     Ok(reply(service, done))
 }
 
-async fn with_s3(service: &BackupService, mut done: Done, task: Task, requested: &S3Texts) -> Done {
+async fn with_s3(
+    service: &BackupService,
+    mut done: OperationResult,
+    task: S3Operation,
+    requested: &S3Texts,
+) -> OperationResult {
     match upload::carry_out(service, task, requested).await {
         Ok(there) => {
             done.files.extend(there.files);
@@ -151,7 +159,10 @@ async fn with_s3(service: &BackupService, mut done: Done, task: Task, requested:
     done
 }
 
-fn reply(service: &BackupService, Done { files, errors }: Done) -> BackupsReply {
+fn reply(
+    service: &BackupService,
+    OperationResult { files, errors }: OperationResult,
+) -> BackupsReply {
     let (trouble, room) = (errors.join("\n"), Some(service.space_for_a_copy()));
     BackupsReply { files, trouble, room, ..BackupsReply::default() }
 }

@@ -19,8 +19,8 @@ use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Role;
 use k3s_server_settings::config::CronSchedule;
 
-use super::copies::{self, Inventory};
-use super::service::{BackupService, Job, Named, Step};
+use super::copies::{self, ServerBackups};
+use super::service::{BackupJob, BackupService, BackupStage, FileNaming};
 use super::{peers, retention};
 use k3s_server_base::task_health;
 
@@ -101,7 +101,7 @@ fn is_within(since: Option<Instant>, pause: Duration, now: Instant) -> bool {
     since.is_some_and(|since| now.saturating_duration_since(since) < pause)
 }
 
-fn files(all: &[Inventory]) -> impl Iterator<Item = &BackupFile> {
+fn files(all: &[ServerBackups]) -> impl Iterator<Item = &BackupFile> {
     all.iter().flat_map(|one| &one.files)
 }
 
@@ -138,7 +138,7 @@ impl Scheduler {
     async fn make(&self) -> io::Result<()> {
         let (service, name) = (&self.service, self.service.options().name.clone());
         let has_fallback = !peers::fallbacks(service).is_empty();
-        let job = Job { has_fallback, ..service.job(Named::Series(name.clone())) };
+        let job = BackupJob { has_fallback, ..service.job(FileNaming::Series(name.clone())) };
         match service.make(job).await {
             Err(error) if has_fallback && error.kind() != io::ErrorKind::ResourceBusy => {
                 let after_serial = self.newest.as_ref().map_or(0, |file| file.serial);
@@ -159,7 +159,7 @@ impl Scheduler {
     }
 
     /// Lists the backups of all servers. This server's inventory is the last one.
-    async fn list_all(&mut self) -> Vec<Inventory> {
+    async fn list_all(&mut self) -> Vec<ServerBackups> {
         let service = self.service.clone();
         // List the local directory first. In a shared directory, a backup that appears in between
         // is then seen on the other servers, rather than as one that only this server has.
@@ -170,12 +170,12 @@ impl Scheduler {
         let mut all = peers::inventories(&service).await;
         let (server, available_bytes) =
             (service.node().status().node, Some(service.space_for_a_copy()));
-        all.push(Inventory { server, files: own, available_bytes });
+        all.push(ServerBackups { server, files: own, available_bytes });
 
         let series = &service.options().name;
         let newest = retention::newest(files(&all).filter(|file| file.series == *series));
         if newest.map(retention::order) > self.newest.as_ref().map(retention::order) {
-            service.record_failure(Step::Make, None);
+            service.record_failure(BackupStage::Make, None);
             self.warned.clear();
         }
         self.newest = newest.cloned();
@@ -201,7 +201,7 @@ impl Scheduler {
         self.copy(&all, now).await;
     }
 
-    async fn copy(&mut self, all: &[Inventory], now: Instant) {
+    async fn copy(&mut self, all: &[ServerBackups], now: Instant) {
         let service = self.service.clone();
         let since = |name: &String| self.lone.get(name).copied().unwrap_or(now);
         self.lone =
@@ -248,7 +248,7 @@ impl Scheduler {
 }
 
 /// Returns the newest backup of any series, with the servers that have it.
-fn newest_overall(all: &[Inventory]) -> Option<Newest> {
+fn newest_overall(all: &[ServerBackups]) -> Option<Newest> {
     let newest = retention::newest(files(all))?;
     let holders = files(all).filter(|file| file.name == newest.name);
     Some(Newest {

@@ -15,8 +15,8 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{self, Config, is_file_name};
 
-use super::catalog::{Catalog, Entry};
-use super::directory::Directory;
+use super::catalog::{BackupCatalog, ListedFile};
+use super::directory::BackupDirectory;
 use super::source::BackupProducer;
 use super::{name, write};
 use crate::etcd_file::label::BackupStamp;
@@ -30,26 +30,26 @@ struct Inner {
     source: BackupProducer,
     /// This server's name.
     server: String,
-    catalog: Arc<Catalog>,
-    directory: Directory,
+    catalog: Arc<BackupCatalog>,
+    directory: BackupDirectory,
     options: config::BackupSettings,
     /// The connection settings for calling the other servers.
     connection: ClientTarget,
     /// A lock that allows only one backup at a time.
     busy: Arc<tokio::sync::Mutex<()>>,
-    errors: Mutex<BTreeMap<Step, String>>,
+    errors: Mutex<BTreeMap<BackupStage, String>>,
 }
 
 /// A stage of the backup process whose failure is tracked separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(super) enum BackupStage {
     Make,
     Upload,
 }
 
 /// The way in which a backup's file name is chosen.
 #[derive(Clone, Debug)]
-pub(super) enum Named {
+pub(super) enum FileNaming {
     /// The series name, followed by the server and the time.
     Series(String),
     /// Exactly this name.
@@ -58,9 +58,9 @@ pub(super) enum Named {
 
 /// The parameters of a backup to create.
 #[derive(Clone, Debug)]
-pub(super) struct Job {
-    pub(super) directory: Directory,
-    pub(super) named: Named,
+pub(super) struct BackupJob {
+    pub(super) directory: BackupDirectory,
+    pub(super) named: FileNaming,
     pub(super) compress: bool,
     /// Whether another server may still create the backup, so that a local failure is only a
     /// warning.
@@ -69,12 +69,12 @@ pub(super) struct Job {
 
 impl BackupService {
     pub fn new(config: &Config, env: &Env, source: BackupProducer) -> Self {
-        let catalog = Arc::new(Catalog::new(source.node().status().cluster));
+        let catalog = Arc::new(BackupCatalog::new(source.node().status().cluster));
         Self(Arc::new(Inner {
             env: env.clone(),
             source,
             server: config.node_name.clone(),
-            directory: Directory::of(config, env, Arc::clone(&catalog)),
+            directory: BackupDirectory::of(config, env, Arc::clone(&catalog)),
             catalog,
             options: config.backups.clone(),
             connection: ClientTarget::of(config),
@@ -102,12 +102,12 @@ impl BackupService {
         &self.0.options
     }
 
-    pub(super) fn catalog(&self) -> &Arc<Catalog> {
+    pub(super) fn catalog(&self) -> &Arc<BackupCatalog> {
         &self.0.catalog
     }
 
     /// Returns the configured backup directory.
-    pub(super) fn directory(&self) -> &Directory {
+    pub(super) fn directory(&self) -> &BackupDirectory {
         &self.0.directory
     }
 
@@ -127,17 +127,17 @@ impl BackupService {
     }
 
     /// Returns a job with the configured directory and compression.
-    pub(super) fn job(&self, named: Named) -> Job {
+    pub(super) fn job(&self, named: FileNaming) -> BackupJob {
         let (directory, compress) = (self.directory().clone(), self.options().compress);
-        Job { directory, named, compress, has_fallback: false }
+        BackupJob { directory, named, compress, has_fallback: false }
     }
 
     /// Creates a backup for a D-Bus caller, with exactly this file name, or with a generated one if
     /// `name` is empty.
     pub async fn save_as(&self, name: &str) -> Result<PathBuf, String> {
         let named = match name {
-            "" => Named::Series(name::ON_DEMAND.to_owned()),
-            name => Named::File(name.to_owned()),
+            "" => FileNaming::Series(name::ON_DEMAND.to_owned()),
+            name => FileNaming::File(name.to_owned()),
         };
         let file = self.make(self.job(named)).await.map_err(|error| error.to_string())?;
         Ok(self.directory().path().join(file.name))
@@ -145,8 +145,8 @@ impl BackupService {
 
     /// Creates a backup on this server. It runs to completion even if the caller goes away, unless
     /// the server stops.
-    pub(super) async fn make(&self, job: Job) -> io::Result<BackupFile> {
-        let (Named::Series(wanted) | Named::File(wanted)) = &job.named;
+    pub(super) async fn make(&self, job: BackupJob) -> io::Result<BackupFile> {
+        let (FileNaming::Series(wanted) | FileNaming::File(wanted)) = &job.named;
         if !is_file_name(wanted) || !name::is_plain(wanted) {
             let text = format!(
                 "{wanted:?} is not a valid backup name: expected letters, digits, `.`, `-` and \
@@ -176,12 +176,14 @@ impl BackupService {
 
     /// Returns the file name for a job, and the time in that name. The time is advanced until the
     /// name is unused.
-    fn free_name(&self, job: &Job) -> io::Result<(String, SystemTime)> {
+    fn free_name(&self, job: &BackupJob) -> io::Result<(String, SystemTime)> {
         let mut made = self.0.env.clock.wall();
         let series = match &job.named {
-            Named::File(name) if job.compress => return Ok((format!("{name}{}", name::ZIP), made)),
-            Named::File(name) => return Ok((name.clone(), made)),
-            Named::Series(series) => series,
+            FileNaming::File(name) if job.compress => {
+                return Ok((format!("{name}{}", name::ZIP), made));
+            }
+            FileNaming::File(name) => return Ok((name.clone(), made)),
+            FileNaming::Series(series) => series,
         };
         loop {
             let name = name::of(series, self.server(), made, job.compress);
@@ -192,7 +194,7 @@ impl BackupService {
         }
     }
 
-    async fn write(&self, job: &Job) -> io::Result<BackupFile> {
+    async fn write(&self, job: &BackupJob) -> io::Result<BackupFile> {
         let (directory, catalog) = (&job.directory, self.catalog());
         directory.prepare().map_err(|error| directory.error("", &error))?;
         // List the existing backups, so that the new serial number exceeds theirs.
@@ -203,15 +205,15 @@ impl BackupService {
             BackupStamp { cluster: catalog.cluster(), serial, server: self.server().to_owned() };
         let backup = self.source().stream(Some(&stamp))?;
         let path = directory.path().join(&name);
-        let target = write::Target { path: &path, is_private: directory.is_private() };
+        let target = write::BackupDestination { path: &path, is_private: directory.is_private() };
         let written = write::write(self.node(), backup, target, job.compress.then_some(&stamp));
         let bytes = written.await.map_err(|error| directory.error(&name, &error))?;
         catalog.record_serial(serial);
-        let file = directory.location().file(&Entry { name, bytes, changed: made });
+        let file = directory.location().file(&ListedFile { name, bytes, changed: made });
         Ok(BackupFile { ours: Some(true), serial, ..file })
     }
 
-    fn written(&self, directory: &Directory, file: &BackupFile) {
+    fn written(&self, directory: &BackupDirectory, file: &BackupFile) {
         let (path, bytes) = (directory.path().join(&file.name), file.bytes);
         announce!(
             EventId::BackupWritten,
@@ -233,22 +235,22 @@ impl BackupService {
             servers: vec![file.server.clone()],
         };
         backups::note(|seen| seen.newest = Some(newest));
-        self.record_failure(Step::Make, None);
+        self.record_failure(BackupStage::Make, None);
     }
 
     /// Logs and records that no server could create the backup.
-    pub(super) fn failed(&self, directory: &Directory, error: &io::Error) {
+    pub(super) fn failed(&self, directory: &BackupDirectory, error: &io::Error) {
         announce!(
             EventId::BackupFailed,
             { fields::PATH } = %directory.path().display(),
             { fields::REASON } = %error,
             "the backup failed: {error}"
         );
-        self.record_failure(Step::Make, Some(error.to_string()));
+        self.record_failure(BackupStage::Make, Some(error.to_string()));
     }
 
     /// Records a failure of `step` for the status and metrics, or clears it if `text` is `None`.
-    pub(super) fn record_failure(&self, step: Step, text: Option<String>) {
+    pub(super) fn record_failure(&self, step: BackupStage, text: Option<String>) {
         let mut errors = self.0.errors.lock().unwrap_or_else(PoisonError::into_inner);
         let (failed, had_some) = (u64::from(text.is_some()), !errors.is_empty());
         match text {

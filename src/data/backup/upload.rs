@@ -19,10 +19,10 @@ use k3s_server_base::timings::Timings;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
 
-use super::catalog::{self, BackupLocation, Catalog, Done, Entry};
-use super::s3::{Bucket, BucketError, run_on_thread};
+use super::catalog::{self, BackupCatalog, BackupLocation, ListedFile, OperationResult};
+use super::s3::{BucketClient, BucketError, run_on_thread};
 use super::schedule::{CHECK_INTERVAL, compare_every};
-use super::service::{BackupService, Step};
+use super::service::{BackupService, BackupStage};
 use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
 use super::{name, retention};
 use crate::etcd_file::label;
@@ -34,7 +34,7 @@ const S3_HOLDER: &str = "s3";
 
 /// An S3 operation that a command requested.
 #[derive(Debug)]
-pub(super) enum Task {
+pub(super) enum S3Operation {
     Put(PathBuf),
     List,
     Delete {
@@ -73,7 +73,7 @@ pub async fn run(service: BackupService) {
         };
         let Err(error) = result else {
             (uploaded, logged) = (newest.map(|file| file.name.clone()), None);
-            service.record_failure(Step::Upload, None);
+            service.record_failure(BackupStage::Upload, None);
             continue;
         };
         let text = format!("the newest backup could not be uploaded to S3: {error}");
@@ -81,7 +81,7 @@ pub async fn run(service: BackupService) {
             announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
         }
         logged = Some(text);
-        service.record_failure(Step::Upload, logged.clone());
+        service.record_failure(BackupStage::Upload, logged.clone());
         task_health::rest(&*clock, compare_every(&service)).await;
     }
 }
@@ -129,11 +129,11 @@ async fn upload_scheduled(service: &BackupService, file: BackupFile) -> Result<(
 /// Performs a command's operation in S3, if S3 is enabled.
 pub(super) async fn carry_out(
     service: &BackupService,
-    task: Task,
+    task: S3Operation,
     requested: &S3Texts,
-) -> Result<Done, BucketError> {
+) -> Result<OperationResult, BucketError> {
     let done = in_folder(service, requested, move |folder| match task {
-        Task::Put(path) => {
+        S3Operation::Put(path) => {
             let entries = match folder.entries() {
                 // The access key may have write permission only.
                 Err(BucketError::Refused { code, .. }) if code == "AccessDenied" => Vec::new(),
@@ -141,16 +141,16 @@ pub(super) async fn carry_out(
             };
             Ok(vec![folder.put(&path, &entries)?].into())
         }
-        Task::List => {
+        S3Operation::List => {
             let entries = folder.entries()?;
             Ok(entries.iter().map(|entry| folder.location.file(entry)).collect::<Vec<_>>().into())
         }
-        Task::Delete { names, reason } => {
+        S3Operation::Delete { names, reason } => {
             let entries = folder.entries()?;
             let files = folder.describe(entries.iter().filter(|one| names.contains(&one.name)))?;
             Ok(folder.delete(files.iter(), reason))
         }
-        Task::Prune { series, retention } => {
+        S3Operation::Prune { series, retention } => {
             let files = folder.series(&folder.entries()?, &series)?;
             Ok(folder.prune(&files, &series, retention.unwrap_or(folder.retention), ""))
         }
@@ -177,7 +177,7 @@ async fn in_folder<T: Send + 'static>(
     }
     let (s3, node, catalog) = (texts.read()?, service.node().clone(), service.catalog().clone());
     let done = run_on_thread(move || {
-        let bucket = Bucket::open(&s3)?;
+        let bucket = BucketClient::open(&s3)?;
         let location = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
         work(&Folder { bucket, location, catalog, node, retention: s3.retention })
     });
@@ -186,16 +186,16 @@ async fn in_folder<T: Send + 'static>(
 
 /// The backups in one folder of a bucket. All methods block.
 struct Folder {
-    bucket: Bucket,
+    bucket: BucketClient,
     location: BackupLocation,
-    catalog: Arc<Catalog>,
+    catalog: Arc<BackupCatalog>,
     node: Node,
     /// The value of `etcd-s3-retention`.
     retention: usize,
 }
 
 impl Folder {
-    fn entries(&self) -> Result<Vec<Entry>, BucketError> {
+    fn entries(&self) -> Result<Vec<ListedFile>, BucketError> {
         let entries = self.bucket.list()?;
         self.catalog.keep(&self.location, &entries);
         Ok(entries)
@@ -204,9 +204,9 @@ impl Folder {
     /// Reads the label of each entry to find out which cluster made it.
     fn describe<'a>(
         &self,
-        entries: impl Iterator<Item = &'a Entry>,
+        entries: impl Iterator<Item = &'a ListedFile>,
     ) -> Result<Vec<BackupFile>, BucketError> {
-        let describe = |entry: &Entry| {
+        let describe = |entry: &ListedFile| {
             // Stop at a transient error, because every further object would time out as well.
             let transient_error = Cell::new(None);
             let open = |from| -> io::Result<Box<dyn io::Read>> {
@@ -227,20 +227,33 @@ impl Folder {
     }
 
     /// Returns this cluster's backups in `series`.
-    fn series(&self, entries: &[Entry], series: &str) -> Result<Vec<BackupFile>, BucketError> {
-        let may_be = |one: &&Entry| one.name.starts_with(series) && name::made(&one.name).is_some();
+    fn series(&self, entries: &[ListedFile], series: &str) -> Result<Vec<BackupFile>, BucketError> {
+        let may_be =
+            |one: &&ListedFile| one.name.starts_with(series) && name::made(&one.name).is_some();
         let mut files = self.describe(entries.iter().filter(may_be))?;
         files.retain(|file| file.series == series);
         Ok(files)
     }
 
-    fn delete<'a>(&self, files: impl Iterator<Item = &'a BackupFile>, reason: &str) -> Done {
+    fn delete<'a>(
+        &self,
+        files: impl Iterator<Item = &'a BackupFile>,
+        reason: &str,
+    ) -> OperationResult {
         let remove = |name: &str| self.bucket.remove(name).map(|()| true).map_err(io::Error::other);
-        Done::deleting(files, |file| catalog::delete(file, reason, || remove(&file.name)))
+        OperationResult::deleting(files, |file| {
+            catalog::delete(file, reason, || remove(&file.name))
+        })
     }
 
     /// Deletes all but the newest `count` backups of a series, and never deletes `just_made`.
-    fn prune(&self, files: &[BackupFile], series: &str, count: usize, just_made: &str) -> Done {
+    fn prune(
+        &self,
+        files: &[BackupFile],
+        series: &str,
+        count: usize,
+        just_made: &str,
+    ) -> OperationResult {
         let mut surplus = retention::surplus(files.iter(), series, count);
         surplus.remove(just_made);
         let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
@@ -248,7 +261,7 @@ impl Folder {
     }
 
     /// Uploads a file, unless one of `entries` already has its name.
-    fn put(&self, path: &Path, entries: &[Entry]) -> Result<BackupFile, BucketError> {
+    fn put(&self, path: &Path, entries: &[ListedFile]) -> Result<BackupFile, BucketError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if entries.iter().any(|entry| entry.name == name) {
             return Err(BucketError::Unusable(format!(
@@ -262,7 +275,7 @@ impl Folder {
         let bytes = file.len()?;
         self.bucket
             .put(&name, bytes, &mut |at, out| read_yielding_to_wal(&self.node, &*file, at, out))?;
-        Ok(self.location.file(&Entry { name, bytes, changed: env.clock.wall() }))
+        Ok(self.location.file(&ListedFile { name, bytes, changed: env.clock.wall() }))
     }
 }
 
@@ -298,7 +311,7 @@ pub async fn fetch(
     let (path, unfinished) = (into.join(name), into.join(format!("{name}{}", name::UNFINISHED)));
     let (disk, name, out) = (Arc::clone(&env.disk), name.to_owned(), unfinished.clone());
     let fetched = async {
-        let file = run_on_thread(move || download(&Bucket::open(&s3)?, &name, &*disk, &out));
+        let file = run_on_thread(move || download(&BucketClient::open(&s3)?, &name, &*disk, &out));
         let Some(file) = file.await? else { return Ok(None) };
         file.sync().await?;
         env.disk.rename(&unfinished, &path)?;
@@ -310,7 +323,7 @@ pub async fn fetch(
 }
 
 fn download(
-    bucket: &Bucket,
+    bucket: &BucketClient,
     name: &str,
     disk: &dyn Disk,
     out: &Path,

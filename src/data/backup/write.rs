@@ -21,7 +21,7 @@ use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_raft::Node;
 use sha2::{Digest as _, Sha256};
 
-use super::archive::Archive;
+use super::archive::ArchiveWriter;
 use super::name::{self, UNFINISHED};
 use crate::etcd_file::label::BackupStamp;
 
@@ -52,7 +52,7 @@ fn pause(took: Duration, is_log_written: bool) -> Duration {
 /// The encoding of the backup file: plain or zip.
 enum Packing {
     Plain(Vec<u8>),
-    Zip(Box<Archive>),
+    Zip(Box<ArchiveWriter>),
 }
 
 impl Packing {
@@ -81,12 +81,12 @@ impl Packing {
 
 /// The temporary path of a file that is being written. Dropping it deletes the file, unless it has
 /// been renamed.
-struct Unfinished<'a> {
+struct TemporaryPath<'a> {
     env: &'a Env,
     path: PathBuf,
 }
 
-impl<'a> Unfinished<'a> {
+impl<'a> TemporaryPath<'a> {
     fn of(node: &'a Node, path: &Path) -> Self {
         let (status, mut name) = (node.status(), path.as_os_str().to_owned());
         name.push(format!(".{}.{}{UNFINISHED}", status.cluster, status.node));
@@ -94,7 +94,7 @@ impl<'a> Unfinished<'a> {
     }
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for TemporaryPath<'_> {
     fn drop(&mut self) {
         // Ignore errors: either the file was renamed, or the card has a fault that the caller
         // reports.
@@ -104,7 +104,7 @@ impl Drop for Unfinished<'_> {
 
 /// The destination of a backup.
 #[derive(Clone, Copy)]
-pub(super) struct Target<'a> {
+pub(super) struct BackupDestination<'a> {
     pub(super) path: &'a Path,
     /// Whether only this server writes to the directory.
     pub(super) is_private: bool,
@@ -137,13 +137,13 @@ fn remove_abandoned(node: &Node, directory: &Path, is_private: bool) -> io::Resu
 pub(super) async fn write(
     node: &Node,
     mut backup: BackupStream,
-    target: Target<'_>,
+    target: BackupDestination<'_>,
     packed: Option<&BackupStamp>,
 ) -> io::Result<u64> {
     let inner = target.path.file_stem().unwrap_or_default().to_string_lossy();
     let packing = match packed {
         None => Packing::Plain(Vec::with_capacity(PIECE_BYTES)),
-        Some(stamp) => Packing::Zip(Box::new(Archive::new(&inner, &stamp.comment())?)),
+        Some(stamp) => Packing::Zip(Box::new(ArchiveWriter::new(&inner, &stamp.comment())?)),
     };
     let bytes = backup.bytes;
     into_file(node, target, bytes, async |out| fill(out, &mut backup, packing).await).await
@@ -162,9 +162,9 @@ fn ensure_free(env: &Env, path: &Path) -> io::Result<()> {
 /// Creates a new file of at most `bytes` bytes, whose content `fill` writes. Returns its length.
 pub(super) async fn into_file(
     node: &Node,
-    Target { path, is_private }: Target<'_>,
+    BackupDestination { path, is_private }: BackupDestination<'_>,
     bytes: u64,
-    fill: impl AsyncFnOnce(&mut Out<'_>) -> io::Result<()>,
+    fill: impl AsyncFnOnce(&mut PacedWriter<'_>) -> io::Result<()>,
 ) -> io::Result<u64> {
     let (env, directory) = (node.env(), path.parent().unwrap_or(Path::new(".")));
     ensure_free(env, path)?;
@@ -182,13 +182,13 @@ pub(super) async fn into_file(
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    let unfinished = Unfinished::of(node, path);
+    let unfinished = TemporaryPath::of(node, path);
     if env.disk.exists(&unfinished.path)? {
         env.disk.remove(&unfinished.path)?;
     }
     let file = env.disk.open(&unfinished.path, Open::Create)?;
     let (pending, sum, logged) = (Vec::new(), Sha256::new(), node.wal().bytes_written());
-    let mut out = Out { env, node, file: &*file, at: 0, pending, sum, logged };
+    let mut out = PacedWriter { env, node, file: &*file, at: 0, pending, sum, logged };
     fill(&mut out).await?;
     out.flush().await?;
     file.sync().await?;
@@ -202,7 +202,7 @@ pub(super) async fn into_file(
 
 /// Writes the database file followed by its SHA-256, as etcd's tools expect.
 async fn fill(
-    out: &mut Out<'_>,
+    out: &mut PacedWriter<'_>,
     backup: &mut BackupStream,
     mut packing: Packing,
 ) -> io::Result<()> {
@@ -225,7 +225,7 @@ async fn fill(
 }
 
 /// A writer for a backup file that gives the WAL priority on the card.
-pub(super) struct Out<'a> {
+pub(super) struct PacedWriter<'a> {
     env: &'a Env,
     node: &'a Node,
     file: &'a dyn DiskFile,
@@ -238,7 +238,7 @@ pub(super) struct Out<'a> {
     logged: u64,
 }
 
-impl Out<'_> {
+impl PacedWriter<'_> {
     pub(super) async fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.pending.extend_from_slice(bytes);
         while PIECE_BYTES <= self.pending.len() {

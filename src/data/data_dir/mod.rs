@@ -27,4 +27,4 @@ pub use inspect::{ToolError, dump, recorded_flags, verify};
 pub use open::{DataDir, DataDirError, DataDirLock, LockedDataDir};
 pub use repair::{RepairError, repair};
 pub use start_over::NoStartOver;
-pub use tuning::{DetectedMedium, Tuning, medium_of, tuning};
+pub use tuning::{BatchTuning, DetectedMedium, medium_of, tuning};

@@ -9,7 +9,7 @@ use tokio::sync::OnceCell;
 
 use super::consistency::{self, CheckError, Inconsistency};
 use super::start_over::{self, CarryOutError, NoStartOver};
-use super::tuning::Tuning;
+use super::tuning::BatchTuning;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
@@ -278,7 +278,7 @@ impl LockedDataDir {
         self,
         env: &Env,
         identity: Identity,
-        tuning: &Tuning,
+        tuning: &BatchTuning,
     ) -> Result<DataDir, DataDirError> {
         let Self { path, lock, space } = self;
         let created =
@@ -290,7 +290,7 @@ impl LockedDataDir {
         store.set_room_low(*space.space().borrow() == SpaceState::Low);
         consistency::check(env, &path, &store, identity)
             .map_err(|error| check_error(&path, error))?;
-        let Tuning { linger, fill_pause, .. } = *tuning;
+        let BatchTuning { linger, fill_pause, .. } = *tuning;
         let slots_min = Timings::of_process().wal_slots_min;
         let options =
             wal::WalOptions { linger, slots_min, fill_pause, ..wal::WalOptions::default() };

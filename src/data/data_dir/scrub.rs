@@ -59,7 +59,7 @@ const STEP_BYTES: u64 = SCRUB_BLOCKS as u64 * limits::WAL_BLOCK_BYTES;
 
 /// The time at which the last scrub completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Last {
+enum LastScrub {
     /// No scrub is on record.
     Never,
     /// The last scrub ran before this process started, at this wall-clock time.
@@ -72,7 +72,7 @@ enum Last {
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
     started: Instant,
-    last: Last,
+    last: LastScrub,
     timings: Timings,
 }
 
@@ -83,9 +83,11 @@ impl Schedule {
         let up = now.saturating_duration_since(self.started);
         let settled = settle.saturating_sub(up);
         match self.last {
-            Last::Never => settled,
-            Last::InThisProcess(at) => interval.saturating_sub(now.saturating_duration_since(at)),
-            Last::At(at) => match wall.duration_since(at) {
+            LastScrub::Never => settled,
+            LastScrub::InThisProcess(at) => {
+                interval.saturating_sub(now.saturating_duration_since(at))
+            }
+            LastScrub::At(at) => match wall.duration_since(at) {
                 Ok(age) => interval.saturating_sub(age).max(settled),
                 // The wall clock is unset or was wrong at the last scrub, so use only the uptime.
                 Err(_) => interval.saturating_sub(up),
@@ -180,11 +182,11 @@ struct ScrubResult {
 pub async fn run(scrubber: Scrubber) {
     let clock = Arc::clone(&scrubber.env.clock);
     let last = match stamp::read(&scrubber.env, &record(&scrubber.path)) {
-        Ok(Some(at)) => Last::At(at),
+        Ok(Some(at)) => LastScrub::At(at),
         // An unreadable record only causes one extra scrub.
-        Ok(None) | Err(_) => Last::Never,
+        Ok(None) | Err(_) => LastScrub::Never,
     };
-    if let Last::At(at) = last {
+    if let LastScrub::At(at) = last {
         scrubber.progress.last.store(unix_seconds(at), Ordering::Relaxed);
     }
     let line = stamp::read_line(&scrubber.env, &record(&scrubber.path)).unwrap_or_default();
@@ -198,7 +200,7 @@ pub async fn run(scrubber: Scrubber) {
             continue;
         }
         let result = scrubber.scrub().await;
-        schedule.last = Last::InThisProcess(clock.now());
+        schedule.last = LastScrub::InThisProcess(clock.now());
         match result {
             Ok(found) => scrubber.complete(&found).await,
             // The store is closed or has failed, and has reported the reason itself.
@@ -353,17 +355,17 @@ mod tests {
         let wait =
             |last, up: Duration, wall| Schedule { started, last, timings }.wait(started + up, wall);
         for (last, up, wall, expected) in [
-            (Last::Never, Duration::ZERO, now, SETTLE),
-            (Last::Never, SETTLE, now, Duration::ZERO),
-            (Last::At(now - HOUR), SETTLE, now, WEEK - HOUR),
-            (Last::At(now - 2 * WEEK), Duration::ZERO, now, SETTLE),
-            (Last::At(now - 2 * WEEK), SETTLE * 2, now, Duration::ZERO),
+            (LastScrub::Never, Duration::ZERO, now, SETTLE),
+            (LastScrub::Never, SETTLE, now, Duration::ZERO),
+            (LastScrub::At(now - HOUR), SETTLE, now, WEEK - HOUR),
+            (LastScrub::At(now - 2 * WEEK), Duration::ZERO, now, SETTLE),
+            (LastScrub::At(now - 2 * WEEK), SETTLE * 2, now, Duration::ZERO),
             // A Pi has no real-time clock, so it is 1970 again until the time is set.
-            (Last::At(now - 2 * WEEK), HOUR, wall(5), WEEK - HOUR),
-            (Last::At(now - 2 * WEEK), WEEK, wall(5), Duration::ZERO),
+            (LastScrub::At(now - 2 * WEEK), HOUR, wall(5), WEEK - HOUR),
+            (LastScrub::At(now - 2 * WEEK), WEEK, wall(5), Duration::ZERO),
             // Within one process only monotonic time counts, however the wall clock jumps.
-            (Last::InThisProcess(started + HOUR), HOUR * 2, wall(5), WEEK - HOUR),
-            (Last::InThisProcess(started + HOUR), HOUR + WEEK, now + 9 * WEEK, Duration::ZERO),
+            (LastScrub::InThisProcess(started + HOUR), HOUR * 2, wall(5), WEEK - HOUR),
+            (LastScrub::InThisProcess(started + HOUR), HOUR + WEEK, now + 9 * WEEK, Duration::ZERO),
         ] {
             assert_eq!(wait(last, up, wall), expected, "{last:?} {up:?}");
         }

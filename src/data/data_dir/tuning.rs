@@ -35,7 +35,7 @@ pub enum DetectedMedium {
 
 /// The times for which writes may be delayed so that they can be batched.
 #[derive(Clone, Copy, Debug)]
-pub struct Tuning {
+pub struct BatchTuning {
     /// The time for which a lease renewal waits to share an fsync with other writes.
     pub linger: Duration,
     /// The pause between pieces when new log segments are zero-filled while clients write.
@@ -50,7 +50,7 @@ pub fn tuning(
     configured: StorageMedium,
     found: DetectedMedium,
     linger: Option<Duration>,
-) -> Tuning {
+) -> BatchTuning {
     let medium = match configured {
         StorageMedium::Auto => found,
         StorageMedium::Sd => DetectedMedium::Card,
@@ -62,7 +62,7 @@ pub fn tuning(
         DetectedMedium::Drive => (Duration::from_millis(50), 5),
         DetectedMedium::Unknown => (Duration::from_millis(250), 500),
     };
-    Tuning {
+    BatchTuning {
         linger: linger.unwrap_or(default_linger),
         fill_pause: Duration::from_millis(fill_pause_ms),
         checkpoint: CheckpointPolicy {

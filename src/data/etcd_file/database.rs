@@ -19,7 +19,7 @@ use bytes::Bytes;
 use prost::Message;
 use thiserror::Error;
 
-use super::bolt::{self, Bucket, Cursor, Reader};
+use super::bolt::{self, BoltBucket, BucketCursor, Reader};
 use super::buckets::StoredLease;
 use super::origin::BackupOrigin;
 use k3s_server_base::env::DiskFile;
@@ -81,16 +81,16 @@ pub struct DatabaseFacts {
 
 /// An etcd database in a bbolt file, opened for reading.
 #[derive(Debug)]
-pub struct Database {
+pub struct EtcdDatabase {
     path: PathBuf,
-    keys: Bucket,
-    cursor: Cursor,
+    keys: BoltBucket,
+    cursor: BucketCursor,
     facts: DatabaseFacts,
     origin: Option<BackupOrigin>,
     members: Vec<Member>,
 }
 
-impl Database {
+impl EtcdDatabase {
     /// Opens a database file. `path` is used only in error messages.
     pub fn open(path: &Path, file: Arc<dyn DiskFile>) -> Result<Self, DatabaseReadError> {
         let bolt = |source| DatabaseReadError::Bolt { path: path.to_owned(), source };
@@ -203,7 +203,7 @@ fn signed(number: u64) -> i64 {
 }
 
 fn rows<T>(
-    bucket: Option<Bucket>,
+    bucket: Option<BoltBucket>,
     read: impl Fn(Bytes, Bytes) -> Option<T>,
 ) -> Result<Vec<T>, bolt::BoltReadError> {
     let mut found = Vec::new();

@@ -122,7 +122,7 @@ pub fn read(bytes: u64, content: &ContentReader<'_>) -> io::Result<BackupLabel> 
         return Ok(label);
     }
     for length in [TAIL_BYTES, TAIL_BYTES_MAX as u64] {
-        if let Ok(label) = (Ends { head: head.clone(), tail: end(length)?, bytes }).label() {
+        if let Ok(label) = (HeadAndTail { head: head.clone(), tail: end(length)?, bytes }).label() {
             return Ok(label);
         }
     }
@@ -157,7 +157,7 @@ fn unpack(mut archive: impl Read) -> io::Result<BackupLabel> {
     if let Some(label) = of_head(&head) {
         return Ok(label);
     }
-    let mut ends = Ends { tail: head.clone(), bytes: head.len() as u64, head };
+    let mut ends = HeadAndTail { tail: head.clone(), bytes: head.len() as u64, head };
     loop {
         ends.tail.drain(..ends.tail.len().saturating_sub(TAIL_BYTES_MAX));
         let length = (&mut file).take(1 << 20).read_to_end(&mut ends.tail)?;
@@ -170,13 +170,13 @@ fn unpack(mut archive: impl Read) -> io::Result<BackupLabel> {
 
 /// A file of which only the beginning and the end can be read.
 #[derive(Debug)]
-struct Ends {
+struct HeadAndTail {
     head: Vec<u8>,
     tail: Vec<u8>,
     bytes: u64,
 }
 
-impl Ends {
+impl HeadAndTail {
     fn label(self) -> Result<BackupLabel, bolt::BoltReadError> {
         let file = Reader::open(Arc::new(self))?;
         let (Some(BackupOrigin { cluster, .. }), Some(rows)) =
@@ -193,7 +193,7 @@ impl Ends {
     }
 }
 
-impl DiskFile for Ends {
+impl DiskFile for HeadAndTail {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let tail_at = self.bytes.saturating_sub(self.tail.len() as u64);
         let found = [(0, &self.head), (tail_at, &self.tail)].into_iter().find_map(|(at, part)| {

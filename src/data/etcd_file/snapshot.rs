@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use zip::ZipArchive;
 use zip::result::ZipError;
 
-use super::database::{Database, DatabaseReadError};
+use super::database::{DatabaseReadError, EtcdDatabase};
 use k3s_server_base::env::{DiskFile, Env, Open};
 
 /// A database file's length is a multiple of this, so any remainder is its checksum.
@@ -42,14 +42,14 @@ pub fn open(
     path: &Path,
     file: Arc<dyn DiskFile>,
     unpacked: &Path,
-) -> Result<Database, DatabaseReadError> {
+) -> Result<EtcdDatabase, DatabaseReadError> {
     let mut start = [0; 4];
     if SUM < file.len().map_err(DatabaseReadError::io(path))? {
         file.read_at(&mut start, 0).map_err(DatabaseReadError::io(path))?;
     }
     let file = if start == ZIP { unpack(env, path, file, unpacked)? } else { file };
     check_sum(path, &file)?;
-    Database::open(path, file)
+    EtcdDatabase::open(path, file)
 }
 
 fn foreign(path: &Path, found: impl Into<String>) -> DatabaseReadError {
@@ -64,7 +64,7 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadEr
         SUM if SUM < length => {}
         _ => return Err(foreign(path, format!("a truncated or invalid file of {length} bytes"))),
     }
-    let mut from = Part::new(Arc::clone(file), 0..length - SUM);
+    let mut from = RangeReader::new(Arc::clone(file), 0..length - SUM);
     let (mut sum, mut chunk) = (Sha256::new(), vec![0; CHUNK_BYTES]);
     loop {
         let count = from.read(&mut chunk).map_err(DatabaseReadError::io(path))?;
@@ -98,7 +98,7 @@ fn unpack(
         foreign(path, found)
     };
     let length = file.len().map_err(DatabaseReadError::io(path))?;
-    let mut archive = ZipArchive::new(Part::new(file, 0..length)).map_err(damaged)?;
+    let mut archive = ZipArchive::new(RangeReader::new(file, 0..length)).map_err(damaged)?;
     if archive.len() != 1 {
         return Err(foreign(path, format!("a zip archive with {} files", archive.len())));
     }
@@ -134,19 +134,19 @@ fn unpack(
 }
 
 /// A reader for a byte range of a file. Seek positions are relative to the whole file.
-pub(crate) struct Part {
+pub(crate) struct RangeReader {
     file: Arc<dyn DiskFile>,
     offset: u64,
     end: u64,
 }
 
-impl Part {
+impl RangeReader {
     pub(crate) const fn new(file: Arc<dyn DiskFile>, range: Range<u64>) -> Self {
         Self { file, offset: range.start, end: range.end }
     }
 }
 
-impl Read for Part {
+impl Read for RangeReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let left = usize::try_from(self.end.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         let count = left.min(buffer.len());
@@ -156,7 +156,7 @@ impl Read for Part {
     }
 }
 
-impl Seek for Part {
+impl Seek for RangeReader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let offset = match to {
             SeekFrom::Start(offset) => Some(offset),

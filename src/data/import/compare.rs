@@ -19,8 +19,11 @@ pub(super) fn compare(
     at: &mut dyn FnMut(i64),
 ) -> Result<(), ImportError> {
     let view = store.read()?;
-    let mut stored =
-        Stored { view: &view, changes: Vec::new().into_iter(), from: Some(Revision::new(0)) };
+    let mut stored = StoredChanges {
+        view: &view,
+        changes: Vec::new().into_iter(),
+        from: Some(Revision::new(0)),
+    };
     let mut here = stored.next()?;
     source.rewind();
     loop {
@@ -63,14 +66,14 @@ fn different(change: &KeyChange) -> ImportError {
 }
 
 /// An iterator over the store's changes.
-struct Stored<'a> {
+struct StoredChanges<'a> {
     view: &'a ReadTxn,
     changes: std::vec::IntoIter<KeyChange>,
     /// The revision at which to continue reading, or `None` at the end.
     from: Option<Revision>,
 }
 
-impl Stored<'_> {
+impl StoredChanges<'_> {
     fn next(&mut self) -> Result<Option<KeyChange>, ImportError> {
         loop {
             if let Some(change) = self.changes.next() {

@@ -41,7 +41,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Statistics about the imported data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
+pub struct ImportSummary {
     /// The number of existing keys.
     pub keys: u64,
     /// The number of changes in the history, including the newest of each key.
@@ -71,7 +71,7 @@ pub struct Summary {
 
 /// The adjustments for restoring a backup into a cluster that has advanced since.
 #[derive(Debug, Default)]
-pub struct Succession {
+pub struct RestoreAdjustments {
     /// The highest term that a server may have seen.
     pub term: Term,
     /// The highest revision that clients may have seen.
@@ -87,7 +87,7 @@ pub struct TargetNode<'a> {
     /// The member's name until the server publishes its own details.
     pub name: &'a str,
     /// The adjustments to apply if a backup replaces newer data.
-    pub succession: Option<&'a Succession>,
+    pub succession: Option<&'a RestoreAdjustments>,
 }
 
 /// The number of revisions by which a restored datastore is advanced, like `etcdutl snapshot
@@ -103,7 +103,7 @@ pub async fn convert(
     source: &mut dyn ImportSource,
     target: &TargetNode<'_>,
     progress: &mut dyn FnMut(ImportProgress),
-) -> Result<(LogId, Summary), ImportError> {
+) -> Result<(LogId, ImportSummary), ImportError> {
     let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let filled = fill(env, &store, source, target, progress).await;
     let closed = store.close().await;
@@ -124,8 +124,8 @@ pub(super) async fn shrink(
     path: &Path,
     drain: DrainOn,
     quota: u64,
-    before: Summary,
-) -> Result<Summary, ImportError> {
+    before: ImportSummary,
+) -> Result<ImportSummary, ImportError> {
     let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let shrunk = async {
         compact_to(&store, Revision::new(before.revision))?;
@@ -141,7 +141,7 @@ pub(super) async fn shrink(
     if !fits(shrunk.bytes, Some(quota)) {
         return Err(ImportError::Quota { bytes: shrunk.bytes, quota });
     }
-    Ok(Summary { loss_warning: before.loss_warning, shrunk_for: Some(quota), ..shrunk })
+    Ok(ImportSummary { loss_warning: before.loss_warning, shrunk_for: Some(quota), ..shrunk })
 }
 
 async fn fill(
@@ -150,7 +150,7 @@ async fn fill(
     source: &mut dyn ImportSource,
     target: &TargetNode<'_>,
     progress: &mut dyn FnMut(ImportProgress),
-) -> Result<(LogId, Summary), ImportError> {
+) -> Result<(LogId, ImportSummary), ImportError> {
     let TargetNode { identity, name, succession } = *target;
     let facts = source.facts().clone();
     let mut last_report = env.clock.now();
@@ -178,8 +178,10 @@ async fn fill(
         applied.term = applied.term.max(succession.term);
         bump_revision(store, applied, succession).await?;
     }
-    let summary =
-        Summary { loss_warning: source.loss_warning(), ..summary(store, from_log, facts.members)? };
+    let summary = ImportSummary {
+        loss_warning: source.loss_warning(),
+        ..summary(store, from_log, facts.members)?
+    };
     store.write(|txn| {
         for (member, kind) in txn.alarms().to_vec() {
             txn.clear_alarm(member, kind)?;
@@ -249,7 +251,7 @@ fn compact_to(store: &Store, upto: Revision) -> Result<(), StoreError> {
 async fn bump_revision(
     store: &Store,
     applied: LogId,
-    succession: &Succession,
+    succession: &RestoreAdjustments,
 ) -> Result<(), ImportError> {
     let reached = store.read()?.revision().max(succession.revision);
     let ahead = Revision::new(reached.get().saturating_add(AHEAD));
@@ -321,7 +323,11 @@ async fn replay(
     Ok((applied, count))
 }
 
-fn summary(store: &Store, from_log: u64, members: Vec<String>) -> Result<Summary, StoreError> {
+fn summary(
+    store: &Store,
+    from_log: u64,
+    members: Vec<String>,
+) -> Result<ImportSummary, StoreError> {
     let view = store.read()?;
     let mut keys = 0;
     view.visit(&KeyRange::From(Bytes::new()), view.revision(), &mut |_, _| {
@@ -332,7 +338,7 @@ fn summary(store: &Store, from_log: u64, members: Vec<String>) -> Result<Summary
     let known: BTreeSet<i64> = view.leases()?.iter().map(|lease| lease.id.get()).collect();
     let orphans = used.iter().filter(|(lease, _)| !known.contains(lease)).map(|(_, keys)| keys);
     let compacted = view.compacted_raw();
-    Ok(Summary {
+    Ok(ImportSummary {
         keys,
         changes: view.counts()?.changes,
         revision: view.revision().get(),
@@ -342,7 +348,7 @@ fn summary(store: &Store, from_log: u64, members: Vec<String>) -> Result<Summary
         from_log,
         bytes: store.size()?.total,
         members,
-        ..Summary::default()
+        ..ImportSummary::default()
     })
 }
 

@@ -12,9 +12,9 @@
 
 use prost::Message;
 
-use super::etcd_log::{Entry, LogFile, Tail};
+use super::etcd_log::{EtcdLogEntry, EtcdLogTail, LogFile};
 use super::source::{ImportSource, LoggedEntry, SourceReadError};
-use crate::etcd_file::database::{Database, DatabaseFacts};
+use crate::etcd_file::database::{DatabaseFacts, EtcdDatabase};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::{LogIndex, Term};
 use k3s_server_store::command::Command;
@@ -60,25 +60,25 @@ impl Request {
 
 /// K3s' embedded etcd, as a source of an import.
 #[derive(Debug)]
-pub struct Etcd {
-    database: Database,
-    log: Tail,
+pub struct EtcdSource {
+    database: EtcdDatabase,
+    log: EtcdLogTail,
 }
 
-impl Etcd {
+impl EtcdSource {
     /// Combines a database file with its log files.
-    pub(super) fn new(database: Database, log: Vec<LogFile>) -> Result<Self, SourceReadError> {
-        let log = Tail::open(log, applied(&database))?;
+    pub(super) fn new(database: EtcdDatabase, log: Vec<LogFile>) -> Result<Self, SourceReadError> {
+        let log = EtcdLogTail::open(log, applied(&database))?;
         Ok(Self { database, log })
     }
 }
 
 /// Returns the index of the last entry that a database file includes.
-pub(super) fn applied(database: &Database) -> u64 {
+pub(super) fn applied(database: &EtcdDatabase) -> u64 {
     database.facts().applied.map_or(0, |(_, index)| index.get())
 }
 
-impl ImportSource for Etcd {
+impl ImportSource for EtcdSource {
     fn facts(&self) -> &DatabaseFacts {
         self.database.facts()
     }
@@ -97,7 +97,7 @@ impl ImportSource for Etcd {
     }
 
     fn command(&mut self) -> Result<Option<LoggedEntry>, SourceReadError> {
-        let Some(Entry { kind, term, index, data }) = self.log.next_entry()? else {
+        let Some(EtcdLogEntry { kind, term, index, data }) = self.log.next_entry()? else {
             return Ok(None);
         };
         // Any other request changes no keys; it concerns members, users or versions.

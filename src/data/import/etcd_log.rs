@@ -69,7 +69,7 @@ struct Record {
 
 /// `raftpb.Entry`. Kind 0 holds a request, the others change the membership.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Entry {
+pub(super) struct EtcdLogEntry {
     #[prost(int32, tag = "1")]
     pub(super) kind: i32,
     #[prost(uint64, tag = "2")]
@@ -109,7 +109,7 @@ struct FilePosition {
 
 /// The log entries that follow the database file's applied index.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct EtcdLogTail {
     files: Vec<LogFile>,
     positions: Vec<FilePosition>,
     next: usize,
@@ -121,7 +121,7 @@ pub(super) struct Tail {
     is_torn: bool,
 }
 
-impl Tail {
+impl EtcdLogTail {
     /// Reads and validates the whole log. `files` must not be empty.
     pub(super) fn open(files: Vec<LogFile>, after: u64) -> Result<Self, SourceReadError> {
         let first = files[0].path.file_name().and_then(|name| LogFile::first_index(name.to_str()?));
@@ -166,7 +166,7 @@ impl Tail {
     ) -> Result<(), SourceReadError> {
         let unreadable = |_| self.damaged(at, "an undecodable record");
         match kind {
-            KIND_ENTRY => self.note(&Entry::decode(data).map_err(unreadable)?, after, at)?,
+            KIND_ENTRY => self.note(&EtcdLogEntry::decode(data).map_err(unreadable)?, after, at)?,
             KIND_STATE => self.committed = HardState::decode(data).map_err(unreadable)?.commit,
             KIND_SNAPSHOT => {
                 self.reached = self.reached.max(Snapshot::decode(data).map_err(unreadable)?.index);
@@ -201,7 +201,12 @@ impl Tail {
 
     /// Records an entry's position. A later entry with the same index replaces the earlier one and
     /// everything after it.
-    fn note(&mut self, entry: &Entry, after: u64, at: FilePosition) -> Result<(), SourceReadError> {
+    fn note(
+        &mut self,
+        entry: &EtcdLogEntry,
+        after: u64,
+        at: FilePosition,
+    ) -> Result<(), SourceReadError> {
         self.reached = entry.index;
         let Some(position) = entry.index.checked_sub(after + 1) else {
             self.positions.clear();
@@ -219,11 +224,11 @@ impl Tail {
     }
 
     /// Returns the next entry, or `None` at the end.
-    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, SourceReadError> {
+    pub(super) fn next_entry(&mut self) -> Result<Option<EtcdLogEntry>, SourceReadError> {
         let Some(at) = self.positions.get(self.next).copied() else { return Ok(None) };
         self.next += 1;
         let data = self.record(at)?.and_then(|found| found.record?.data).unwrap_or_default();
-        let entry = Entry::decode(data);
+        let entry = EtcdLogEntry::decode(data);
         entry.map(Some).map_err(|_| self.damaged(at, "an undecodable entry"))
     }
 

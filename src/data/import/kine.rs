@@ -38,7 +38,7 @@ const VERSION_UNKNOWN: i64 = 1;
 
 /// K3s' SQLite datastore, as a source of an import.
 #[derive(Debug)]
-pub struct Kine {
+pub struct KineSource {
     path: PathBuf,
     connection: Connection,
     facts: DatabaseFacts,
@@ -47,7 +47,7 @@ pub struct Kine {
     loss_warning: Option<String>,
 }
 
-impl Kine {
+impl KineSource {
     /// Opens a private copy of the database. SQLite may write to it to recover its write-ahead log.
     /// Errors name `origin`, and `loss_warning` is the warning from the check of that log, if any.
     pub fn open(
@@ -110,7 +110,7 @@ impl Kine {
     }
 }
 
-impl ImportSource for Kine {
+impl ImportSource for KineSource {
     fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }

@@ -62,7 +62,7 @@ impl DatastoreKind {
 
 /// The description of a source datastore that root sends to the unprivileged process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct SourceDescription {
     pub kind: DatastoreKind,
     /// The datastore's original path.
     pub origin: PathBuf,
@@ -71,12 +71,12 @@ pub struct Offer {
     /// The name of this server.
     pub name: String,
     /// The datastore's files in their current state.
-    pub files: Vec<Offered>,
+    pub files: Vec<SourceFileInfo>,
 }
 
 /// One file of a source datastore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offered {
+pub struct SourceFileInfo {
     /// The file's name within the datastore.
     pub name: String,
     pub bytes: u64,
@@ -84,7 +84,7 @@ pub struct Offered {
     pub stamp: String,
 }
 
-impl Offer {
+impl SourceDescription {
     /// Returns the total size of all files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
@@ -113,12 +113,12 @@ pub enum ReplyHeader {
     /// An earlier import already renamed the old etcd, so its result should be used.
     EtcdMoved,
     /// Import this datastore, unless the operator named another one earlier.
-    Import(Offer),
+    Import(SourceDescription),
     /// Import this datastore, which the operator has just named.
-    Named(Offer),
+    Named(SourceDescription),
     /// Perform a dry run with this datastore.
     #[serde(rename = "look")]
-    DryRun(Offer),
+    DryRun(SourceDescription),
 }
 
 /// Runs the root side of the protocol: sends the header, and then serves file requests. Returns the
@@ -133,7 +133,7 @@ pub(super) fn serve_files(
     let mut first = serde_json::to_vec(word)?;
     first.push(b'\n');
     unless_gone(to.write_all(&first).and_then(|()| to.flush()))?;
-    let offered: &[Offered] = match word {
+    let offered: &[SourceFileInfo] = match word {
         ReplyHeader::Import(offer) | ReplyHeader::Named(offer) | ReplyHeader::DryRun(offer) => {
             &offer.files
         }

@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use super::ImportError;
 use super::find::{ImportPaths, SourceDatastore};
-use super::protocol::{self, DatastoreKind, ImportRefusal, Offer, ReplyHeader};
+use super::protocol::{self, DatastoreKind, ImportRefusal, ReplyHeader, SourceDescription};
 use super::source_locks::{self, LockedSource};
 use super::unprivileged_side::{ChildResult, ImportOutcome};
 use k3s_server_base::env::host;
@@ -76,7 +76,7 @@ pub(super) fn import(
     config: &Config,
     places: &ImportPaths,
     datastore: &SourceDatastore,
-    word: fn(Offer) -> ReplyHeader,
+    word: fn(SourceDescription) -> ReplyHeader,
 ) -> Result<ImportOutcome, ImportCommandError> {
     let held = |datastore: &SourceDatastore| {
         source_locks::hold(datastore, &config.node_name, true).map_err(|error| {

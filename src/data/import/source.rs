@@ -42,7 +42,7 @@ pub trait ImportSource {
 }
 
 /// A snapshot is a database file without a log.
-impl ImportSource for database::Database {
+impl ImportSource for database::EtcdDatabase {
     fn facts(&self) -> &DatabaseFacts {
         self.facts()
     }

@@ -23,7 +23,9 @@ use nix::fcntl::{FcntlArg, Flock, FlockArg, OFlag, fcntl};
 use nix::libc;
 
 use super::find::{SourceDatastore, with_suffix};
-use super::protocol::{DatastoreKind, ETCD_FILE, Offer, Offered, SQLITE_INDEX, SQLITE_LOG};
+use super::protocol::{
+    DatastoreKind, ETCD_FILE, SQLITE_INDEX, SQLITE_LOG, SourceDescription, SourceFileInfo,
+};
 
 /// The offset of SQLite's lock bytes.
 const LOCK_START: i64 = 0x4000_0000;
@@ -39,7 +41,7 @@ const FROM_START: libc::c_short = libc::SEEK_SET as libc::c_short;
 #[derive(Debug)]
 pub struct LockedSource {
     /// The description of the files, which stays valid while the lock is held.
-    pub offer: Offer,
+    pub offer: SourceDescription,
     /// The open files, in the order of `offer`.
     pub files: Vec<File>,
     /// The lock that keeps K3s from opening the datastore.
@@ -93,10 +95,10 @@ pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result
     for (name, path) in paths {
         let file = open(&path, false)?;
         let data = file.metadata()?;
-        offered.push(Offered { name, bytes: data.len(), stamp: stamp_of(&data) });
+        offered.push(SourceFileInfo { name, bytes: data.len(), stamp: stamp_of(&data) });
         files.push(file);
     }
-    let offer = Offer {
+    let offer = SourceDescription {
         kind: datastore.kind,
         origin: path.clone(),
         chosen: datastore.chosen,

@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::ImportError;
-use super::convert::Summary;
+use super::convert::ImportSummary;
 use super::etcd_log::LogFile;
-use super::protocol::{ETCD_FILE, ImportRefusal, Offer, SQLITE_INDEX};
+use super::protocol::{ETCD_FILE, ImportRefusal, SQLITE_INDEX, SourceDescription};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout;
@@ -50,46 +50,46 @@ pub enum ImportStage {
     Refused(ImportRefusal),
     /// The old datastore has been copied. The second field is the transient error that stopped the
     /// import, if any.
-    Copied(Offer, Option<ImportRefusal>),
+    Copied(SourceDescription, Option<ImportRefusal>),
     /// The new state has been verified.
-    Converted(Box<Converted>),
+    Converted(Box<ConvertedState>),
 }
 
 /// A verified state that is ready to be installed as a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Converted {
+pub struct ConvertedState {
     /// The source datastore.
-    pub offer: Offer,
+    pub offer: SourceDescription,
     cluster: u64,
     node: u64,
     term: u64,
     index: u64,
     /// Statistics about the imported data.
-    pub summary: Summary,
+    pub summary: ImportSummary,
     /// The number of times that the server has started, for a restore.
     #[serde(default)]
     epoch: u64,
     /// The cluster's CA and token, for a restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    credentials: Option<Credentials>,
+    credentials: Option<RestoredCredentials>,
 }
 
 /// The CA and token of a cluster that is restored from a backup.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credentials {
+pub struct RestoredCredentials {
     authority: String,
     key: String,
     password: String,
 }
 
-impl fmt::Debug for Credentials {
+impl fmt::Debug for RestoredCredentials {
     /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Credentials")
     }
 }
 
-impl Credentials {
+impl RestoredCredentials {
     /// Builds the credentials from the form in which a joining server receives them.
     pub fn new(given: &wire::Credentials, password: &Password) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -112,16 +112,21 @@ impl Credentials {
     }
 }
 
-impl Converted {
+impl ConvertedState {
     /// Describes a new state file, which must already be durable.
-    pub(crate) fn new(offer: Offer, identity: Identity, applied: LogId, summary: Summary) -> Self {
+    pub(crate) fn new(
+        offer: SourceDescription,
+        identity: Identity,
+        applied: LogId,
+        summary: ImportSummary,
+    ) -> Self {
         let (cluster, node) = (identity.cluster.get(), identity.node.get());
         let (term, index) = (applied.term.get(), applied.index.get());
         Self { offer, cluster, node, term, index, summary, epoch: 0, credentials: None }
     }
 
     /// Marks the state as a restored backup that replaces a server's data.
-    pub(crate) fn with(self, epoch: u64, credentials: Credentials) -> Self {
+    pub(crate) fn with(self, epoch: u64, credentials: RestoredCredentials) -> Self {
         Self { epoch, credentials: Some(credentials), ..self }
     }
 
@@ -251,7 +256,7 @@ fn tidy(env: &Env, dir: &Path) -> Result<(), ImportError> {
 
 /// Installs a verified state as a node, or completes an interrupted installation. Returns the
 /// installed import, if this call installed one.
-pub async fn install(env: &Env, dir: &Path) -> Result<Option<Converted>, ImportError> {
+pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, ImportError> {
     let stage = load(env, dir)?;
     let converted = match stage {
         None => return tidy(env, dir).map(|()| None),

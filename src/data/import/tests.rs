@@ -11,7 +11,9 @@ use expect_test::expect;
 use prost::Message;
 use rusqlite::Connection;
 
-use super::protocol::{DatastoreKind, Offer, Offered, ReplyHeader, RootSide, serve_files};
+use super::protocol::{
+    DatastoreKind, ReplyHeader, RootSide, SourceDescription, SourceFileInfo, serve_files,
+};
 use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
 use crate::etcd_file::bolt::WriteError;
@@ -31,13 +33,13 @@ mod losses;
 
 type Files = Vec<(&'static str, Vec<u8>)>;
 
-fn offer(kind: DatastoreKind, files: &Files) -> Offer {
-    let offered = |(name, bytes): &(&str, Vec<u8>)| Offered {
+fn offer(kind: DatastoreKind, files: &Files) -> SourceDescription {
+    let offered = |(name, bytes): &(&str, Vec<u8>)| SourceFileInfo {
         name: (*name).to_owned(),
         bytes: bytes.len() as u64,
         stamp: crc32c::crc32c(bytes).to_string(),
     };
-    Offer {
+    SourceDescription {
         kind,
         origin: "/k3s".into(),
         chosen: false,
@@ -88,7 +90,7 @@ fn import_within(
     taken
 }
 
-fn install(env: &Env, dir: &Path) -> Result<Option<stage::Converted>, ImportError> {
+fn install(env: &Env, dir: &Path) -> Result<Option<stage::ConvertedState>, ImportError> {
     testkit::wait(stage::install(env, dir))
 }
 
@@ -382,7 +384,7 @@ fn log() -> Vec<u8> {
         let mut request = vec![34];
         prost::encoding::encode_varint(put.len() as u64, &mut request);
         request.extend(put);
-        etcd_log::Entry { kind: 0, term, index, data: Some(request.into()) }.encode_to_vec()
+        etcd_log::EtcdLogEntry { kind: 0, term, index, data: Some(request.into()) }.encode_to_vec()
     };
     let (mut bytes, mut sum) = record(4, b"", 0);
     for entry in [put(9, 3, "old"), put(10, 3, "ten"), put(11, 3, "never"), put(11, 4, "eleven")] {

@@ -12,20 +12,20 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::bootstrap_guard::give_back;
-use super::convert::{self, Summary, TargetNode};
-use super::etcd::{self, Etcd};
+use super::convert::{self, ImportSummary, TargetNode};
+use super::etcd::{self, EtcdSource};
 use super::etcd_log::{self, LogFile};
 use super::find::with_suffix;
-use super::kine::Kine;
+use super::kine::KineSource;
 use super::protocol::{
-    DatastoreKind, ETCD_FILE, ImportRefusal, Offer, Offered, ReplyHeader, RootSide, SQLITE_INDEX,
-    SQLITE_LOG,
+    DatastoreKind, ETCD_FILE, ImportRefusal, ReplyHeader, RootSide, SQLITE_INDEX, SQLITE_LOG,
+    SourceDescription, SourceFileInfo,
 };
 use super::source::{ImportSource, SourceReadError};
 use super::sqlite_log;
-use super::stage::{self, Converted, ImportStage};
+use super::stage::{self, ConvertedState, ImportStage};
 use super::{ImportError, ImportProgress};
-use crate::etcd_file::database::Database;
+use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_cluster::identity::Identity;
@@ -57,9 +57,9 @@ pub enum ImportOutcome {
     /// The import was refused, and the reason was recorded for the next start.
     Refused(ImportRefusal),
     /// The state is verified and ready to be installed.
-    Ready(Summary),
+    Ready(ImportSummary),
     /// The result of a dry run, of which nothing was kept.
-    Seen(Summary),
+    Seen(ImportSummary),
 }
 
 /// The child process's final message.
@@ -164,7 +164,7 @@ impl Importer<'_> {
     async fn import(
         &mut self,
         root_side: &mut RootSide<'_>,
-        offer: Offer,
+        offer: SourceDescription,
         before: Option<ImportStage>,
     ) -> Result<ImportOutcome, ImportError> {
         let (env, dir) = (self.env, self.dir);
@@ -185,7 +185,7 @@ impl Importer<'_> {
         }
         let identity = Identity::random(env);
         let (applied, summary) = self.convert(&offer, identity).await?;
-        let converted = Converted::new(offer, identity, applied, summary.clone());
+        let converted = ConvertedState::new(offer, identity, applied, summary.clone());
         stage::store(env, dir, ImportStage::Converted(Box::new(converted))).await?;
         // From here on only the new state is needed.
         stage::remove(env, dir, &|name| !name.starts_with("state.redb"))?;
@@ -197,7 +197,7 @@ impl Importer<'_> {
     async fn dry_run(
         &mut self,
         root_side: &mut RootSide<'_>,
-        offer: &Offer,
+        offer: &SourceDescription,
         before: Option<ImportStage>,
     ) -> Result<ImportOutcome, ImportError> {
         match before {
@@ -227,7 +227,7 @@ impl Importer<'_> {
     async fn copy(
         &mut self,
         root_side: &mut RootSide<'_>,
-        offer: &Offer,
+        offer: &SourceDescription,
     ) -> Result<(), ImportError> {
         let needed = required_space(offer);
         let free = self.env.disk.free_bytes(self.dir).map_err(ImportError::io(self.dir))?;
@@ -248,7 +248,7 @@ impl Importer<'_> {
     async fn copy_etcd(
         &mut self,
         root_side: &mut RootSide<'_>,
-        offer: &Offer,
+        offer: &SourceDescription,
     ) -> Result<(), ImportError> {
         let named = |name: &str| offer.files.iter().position(|file| file.name == name);
         let Some(number) = named(ETCD_FILE) else { return Err(ImportError::NoDatabase) };
@@ -268,12 +268,12 @@ impl Importer<'_> {
     }
 
     /// Opens the copy of an etcd's database file.
-    fn database(&self, offer: &Offer) -> Result<Database, ImportError> {
-        let opened = Database::open(&offer.origin.join(DATABASE), self.open(ETCD_FILE)?);
+    fn database(&self, offer: &SourceDescription) -> Result<EtcdDatabase, ImportError> {
+        let opened = EtcdDatabase::open(&offer.origin.join(DATABASE), self.open(ETCD_FILE)?);
         Ok(opened.map_err(SourceReadError::from)?)
     }
 
-    fn log_files(&self, offer: &Offer) -> Result<Vec<String>, ImportError> {
+    fn log_files(&self, offer: &SourceDescription) -> Result<Vec<String>, ImportError> {
         let applied = etcd::applied(&self.database(offer)?);
         let mut names: Vec<String> = offer.files.iter().map(|file| file.name.clone()).collect();
         names.retain(|name| LogFile::first_index(name).is_some());
@@ -285,7 +285,7 @@ impl Importer<'_> {
         &mut self,
         root_side: &mut RootSide<'_>,
         number: usize,
-        offered: &Offered,
+        offered: &SourceFileInfo,
     ) -> Result<(), ImportError> {
         let path = stage::copy_of(self.dir, &offered.name);
         let file = self.env.disk.open(&path, Open::Create).map_err(ImportError::io(&path))?;
@@ -310,9 +310,9 @@ impl Importer<'_> {
 
     async fn convert(
         &mut self,
-        offer: &Offer,
+        offer: &SourceDescription,
         identity: Identity,
-    ) -> Result<(k3s_server_base::types::LogId, Summary), ImportError> {
+    ) -> Result<(k3s_server_base::types::LogId, ImportSummary), ImportError> {
         let (env, dir) = (self.env, self.dir);
         stage::remove_new_state(env, dir)?;
         let mut source = self.source(offer).await?;
@@ -329,7 +329,10 @@ impl Importer<'_> {
     }
 
     /// Opens the copied datastore for reading.
-    async fn source(&mut self, offer: &Offer) -> Result<Box<dyn ImportSource>, ImportError> {
+    async fn source(
+        &mut self,
+        offer: &SourceDescription,
+    ) -> Result<Box<dyn ImportSource>, ImportError> {
         Ok(match offer.kind {
             DatastoreKind::Sqlite => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
@@ -344,7 +347,7 @@ impl Importer<'_> {
                 let (log, index) = (copied(SQLITE_LOG)?, copied(SQLITE_INDEX)?);
                 let path = with_suffix(&offer.origin, "-wal");
                 let loss_warning = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
-                Box::new(Kine::open(
+                Box::new(KineSource::open(
                     &stage::copy_of(self.dir, &main.name),
                     &offer.origin,
                     loss_warning,
@@ -360,7 +363,7 @@ impl Importer<'_> {
                     let found = "no log files".to_owned();
                     return Err(SourceReadError::Log { path: offer.origin.join(LOG), found }.into());
                 }
-                Box::new(Etcd::new(self.database(offer)?, log)?)
+                Box::new(EtcdSource::new(self.database(offer)?, log)?)
             }
             DatastoreKind::Snapshot => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
@@ -384,7 +387,7 @@ fn lost() -> ImportRefusal {
 
 /// Returns the most space that an import needs: the copy, and a state of the same size. Most of an
 /// etcd's log is already applied or empty.
-fn required_space(offer: &Offer) -> u64 {
+fn required_space(offer: &SourceDescription) -> u64 {
     let first = offer.files.first().map_or(0, |file| file.bytes);
     let rest = offer.bytes() - first;
     let rest = if offer.kind == DatastoreKind::Etcd { rest.min(ETCD_LOG_BYTES) } else { rest };

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::configured_server::{RelationQuery, ServerRelation};
 use super::instance_end::RecoveryError;
-use super::instance_end::{Next, stopped};
+use super::instance_end::{AfterInstance, stopped};
 use super::leave_cluster;
 use crate::data_dir::DataDir;
 use k3s_server_base::announce;
@@ -62,7 +62,7 @@ pub struct CopiedCardCheck {
 pub async fn watch(
     card_check: Option<CopiedCardCheck>,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, RecoveryError> {
+) -> Result<AfterInstance, RecoveryError> {
     trouble::notice(None);
     let compared = async {
         match card_check {
@@ -72,7 +72,7 @@ pub async fn watch(
     };
     tokio::select! {
         ended = compared => ended,
-        () = stopped(stopping) => Ok(Next::Stop),
+        () = stopped(stopping) => Ok(AfterInstance::Stop),
     }
 }
 
@@ -91,7 +91,7 @@ impl CopiedCardCheck {
         Some(Self { env, path, question, alone, has_token })
     }
 
-    async fn compare(&self) -> Result<Next, RecoveryError> {
+    async fn compare(&self) -> Result<AfterInstance, RecoveryError> {
         let (clock, mut pause, mut has_warned) = (Arc::clone(&self.env.clock), BACKOFF_MIN, false);
         loop {
             match self.question.ask(&NetworkDialer).await {
@@ -133,7 +133,7 @@ impl CopiedCardCheck {
     }
 
     /// Requests that this copied card leaves its cluster and joins the configured server.
-    async fn leave(&self) -> Result<Next, RecoveryError> {
+    async fn leave(&self) -> Result<AfterInstance, RecoveryError> {
         let server = &self.question.server;
         let text = format!(
             "{server} responds with this server's id, so this card is a copy of that \
@@ -147,6 +147,6 @@ impl CopiedCardCheck {
             "{text}. This server quarantines its data and joins as a new member"
         );
         leave_cluster::request(&self.env, &self.path).await?;
-        Ok(Next::RestartWithNewId)
+        Ok(AfterInstance::RestartWithNewId)
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use futures_util::FutureExt as _;
 use nix::errno::Errno;
 
-use super::instance_end::Next;
+use super::instance_end::AfterInstance;
 use super::instance_end::RecoveryError;
 use super::quarantine;
 use crate::data_dir::DataDirError;
@@ -31,7 +31,7 @@ pub async fn resync(
     path: &Path,
     identity: Identity,
     error: DataDirError,
-) -> Result<Next, RecoveryError> {
+) -> Result<AfterInstance, RecoveryError> {
     let known = if is_damage(&error) { members(env, path).await } else { None };
     let votes_elsewhere = |known: &StoredMembership| {
         start_check::members(known).iter().any(|one| one.id != identity.node && !one.learner)
@@ -39,7 +39,7 @@ pub async fn resync(
     let Some(membership) = known.filter(votes_elsewhere) else { return Err(error.into()) };
     announce!(EventId::Quarantined, "{error}; this server resyncs from the other servers");
     quarantine::begin(env, path, identity, &membership).await?;
-    Ok(Next::RestartWithNewId)
+    Ok(AfterInstance::RestartWithNewId)
 }
 
 /// Like [`resync`], for damage that a read found later in the start. `error` is the resulting
@@ -50,7 +50,7 @@ pub async fn resync_after_error<E: From<RecoveryError>>(
     identity: Identity,
     store: Store,
     error: E,
-) -> Result<Next, E> {
+) -> Result<AfterInstance, E> {
     let failure = store.failed().now_or_never();
     let Some(failure) = failure.filter(|failure| failure.fault() == FailureKind::Damaged) else {
         return Err(error);

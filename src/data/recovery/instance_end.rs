@@ -12,7 +12,7 @@ use k3s_server_settings::config::ServerUrl;
 
 /// The next step after an instance that did not fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum AfterInstance {
     /// The process exits.
     Stop,
     /// The process has completed its task and exits. The text has the operator's next steps.

@@ -56,7 +56,7 @@ const FILES: [&str; 14] = [
 
 /// The source of the data that replaces the old data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Successor {
+pub enum ReplacementSource {
     /// Another cluster.
     Cluster,
     /// A backup. The configuration may still have a token from before a rotation.
@@ -91,7 +91,11 @@ pub fn has_begun(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
 }
 
 /// Quarantines all files of the cluster, and returns the quarantine directory.
-pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBuf, AdoptError> {
+pub async fn leave(
+    env: &Env,
+    dir: &Path,
+    successor: ReplacementSource,
+) -> Result<PathBuf, AdoptError> {
     let (disk, request) = (&*env.disk, dir.join(REQUEST));
     let begun = small_file::read(disk, &request).map_err(failed(&request))?.unwrap_or_default();
     let name = if begun.is_empty() {
@@ -115,7 +119,8 @@ pub async fn leave(env: &Env, dir: &Path, successor: Successor) -> Result<PathBu
     }
     // The identity moves last, so that a directory with data always has an identity.
     let is_identity = |name: &OsStr| name == OsStr::new(identity::FILE);
-    let stays = |name: &OsStr| successor == Successor::Backup && name == OsStr::new(FORMER_TOKENS);
+    let stays =
+        |name: &OsStr| successor == ReplacementSource::Backup && name == OsStr::new(FORMER_TOKENS);
     move_files(env, dir, &quarantine_dir, &|name| {
         belongs(name) && !is_identity(name) && !stays(name)
     })?;
@@ -201,11 +206,11 @@ mod tests {
         let (disk, env) = world(1);
         let dir = Path::new(DIR);
         let identity = Identity::load(&env, dir).unwrap().unwrap();
-        testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+        testkit::wait(leave(&env, dir, ReplacementSource::Cluster)).unwrap();
         testkit::wait(identity.store(&env, dir)).unwrap();
         testkit::wait(small_file::replace(&env, &dir.join(STATE), b"second")).unwrap();
 
-        let quarantine_dir = testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+        let quarantine_dir = testkit::wait(leave(&env, dir, ReplacementSource::Cluster)).unwrap();
 
         assert_eq!(disk.content(&quarantine_dir.join(STATE)).unwrap(), b"second");
         assert_eq!(disk.content(&dir.join("former-a-7").join(STATE)).unwrap(), STATE.as_bytes());
@@ -218,7 +223,7 @@ mod tests {
             for seed in 0..4 {
                 let (disk, env) = world(seed);
                 disk.fail(Fault::power_loss(nth));
-                let left = testkit::wait(leave(&env, dir, Successor::Cluster));
+                let left = testkit::wait(leave(&env, dir, ReplacementSource::Cluster));
                 if let Ok(quarantine_dir) = left
                     && !disk.has_failed()
                 {
@@ -233,7 +238,7 @@ mod tests {
                     _ => disk.power_cut(random(Random::new(seed * 1_000 + nth))),
                 }
                 if is_requested(&env, dir).unwrap() {
-                    testkit::wait(leave(&env, dir, Successor::Cluster)).unwrap();
+                    testkit::wait(leave(&env, dir, ReplacementSource::Cluster)).unwrap();
                 }
                 check(&disk);
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 
-use super::instance_end::Next;
+use super::instance_end::AfterInstance;
 use super::instance_end::RecoveryError;
 use super::quarantine;
 use crate::data_dir::DataDir;
@@ -38,7 +38,7 @@ impl Rejoin {
     }
 
     /// Writes the new id. The caller then ends the instance, and the next one quarantines the data.
-    pub async fn begin(&self) -> Result<Next, RecoveryError> {
+    pub async fn begin(&self) -> Result<AfterInstance, RecoveryError> {
         self.write_once(false).await
     }
 
@@ -47,7 +47,7 @@ impl Rejoin {
     pub async fn begin_with_members(
         &self,
         others: StoredMembership,
-    ) -> Result<Next, RecoveryError> {
+    ) -> Result<AfterInstance, RecoveryError> {
         let Self { env, path, identity, .. } = self;
         // A joining node that has received nothing leaves no quarantine directory.
         let is_empty = self.store.read().is_ok_and(|view| stored::end(&view, &self.wal).is_none());
@@ -61,11 +61,11 @@ impl Rejoin {
             }
         };
         self.written.get_or_try_init(|| write).await?;
-        Ok(Next::RestartWithNewId)
+        Ok(AfterInstance::RestartWithNewId)
     }
 
     /// Handles this node's removal: rejoins if the reason allows it, and fails otherwise.
-    pub async fn retired(&self, reason: String) -> Result<Next, RecoveryError> {
+    pub async fn retired(&self, reason: String) -> Result<AfterInstance, RecoveryError> {
         if !Leaving::may_join_again(&reason) {
             return Err(RecoveryError::Retired(reason));
         }
@@ -74,9 +74,9 @@ impl Rejoin {
 
     /// Writes the new id only once. The resync and the removal watch both learn of the same
     /// removal, and concurrent writes of the same files would fail.
-    async fn write_once(&self, given_up: bool) -> Result<Next, RecoveryError> {
+    async fn write_once(&self, given_up: bool) -> Result<AfterInstance, RecoveryError> {
         self.written.get_or_try_init(|| self.write(given_up)).await?;
-        Ok(Next::RestartWithNewId)
+        Ok(AfterInstance::RestartWithNewId)
     }
 
     async fn write(&self, given_up: bool) -> Result<(), RecoveryError> {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::instance_end::RecoveryError;
-use super::instance_end::{Next, stopped};
+use super::instance_end::{AfterInstance, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
@@ -41,13 +41,13 @@ pub struct RemovalWatch {
 pub async fn leave_when_removed(
     member: RemovalWatch,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, RecoveryError> {
+) -> Result<AfterInstance, RecoveryError> {
     tokio::select! {
         reason = member.removed() => {
             announce_retired(&reason);
             member.rejoin.retired(reason).await
         }
-        () = stopped(stopping) => Ok(Next::Stop),
+        () = stopped(stopping) => Ok(AfterInstance::Stop),
     }
 }
 

@@ -16,12 +16,12 @@ use k3s_server_cluster::start_check::Restored;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 
-use super::instance_end::{Next, RecoveryError};
+use super::instance_end::{AfterInstance, RecoveryError};
 use super::rejoin::Rejoin;
 use k3s_server_host::root_requests::RootRequest;
 
 /// Gives this node a new id, under which it joins the side that it was ordered to join.
-pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, RecoveryError> {
+pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<AfterInstance, RecoveryError> {
     let Restored { who, membership, resets } = restored;
     announce!(
         EventId::RestoreFollowed,
@@ -34,7 +34,7 @@ pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<Next, Recover
     rejoin.begin_with_members(membership).await?;
     // K3s must have stopped before this server responds with different data.
     notify_k3s(env, dir, &resets).await;
-    Ok(Next::Restart)
+    Ok(AfterInstance::Restart)
 }
 
 /// Records the restores in the node's data for K3s. Called before the node reports that it is

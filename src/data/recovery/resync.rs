@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
 use super::instance_end::RecoveryError;
-use super::instance_end::{Next, stopped};
+use super::instance_end::{AfterInstance, stopped};
 use super::rejoin::Rejoin;
 use super::removal;
 use crate::data_dir::stamp;
@@ -34,7 +34,7 @@ use k3s_server_store::mvcc::{BackendFailure, FailureKind};
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The inputs of [`run`].
-pub struct Resync {
+pub struct ResyncTask {
     /// The disk, clock and source of randomness.
     pub env: Env,
     /// The running node.
@@ -51,7 +51,7 @@ pub struct Resync {
 
 /// The inputs of [`decide`].
 #[derive(Clone, Debug)]
-struct Situation {
+struct ResyncFacts {
     /// The number of other voters.
     others: usize,
     /// Whether this node is a voter.
@@ -74,8 +74,8 @@ enum Decision {
     Stay(String),
 }
 
-fn decide(situation: &Situation) -> Decision {
-    let Situation { others, votes, wall, last, free, needed } = situation;
+fn decide(situation: &ResyncFacts) -> Decision {
+    let ResyncFacts { others, votes, wall, last, free, needed } = situation;
     if *others == 0 {
         return Decision::Stay(
             "no other server has the data: make a backup now (`etcdctl snapshot save`), then replace the card".to_owned(),
@@ -106,14 +106,14 @@ fn decide(situation: &Situation) -> Decision {
 
 /// Waits for damage and acts on it. Returns when the server stops or must start over.
 pub async fn run(
-    mut resync: Resync,
+    mut resync: ResyncTask,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, RecoveryError> {
+) -> Result<AfterInstance, RecoveryError> {
     let (node, rejoin) = (resync.node.clone(), resync.rejoin.clone());
     tokio::select! {
         ended = resync.watch() => ended,
         ended = replace_lost_state(&node, &rejoin) => ended,
-        () = stopped(stopping) => Ok(Next::Stop),
+        () = stopped(stopping) => Ok(AfterInstance::Stop),
     }
 }
 
@@ -128,7 +128,7 @@ pub fn is_recoverable_from_peers(node: &Node, failure: &BackendFailure) -> bool 
 /// Waits until a read hits a damaged block, after which the node cannot continue. The node resyncs
 /// if the others have a quorum without it. Otherwise the process exits, and the next one votes
 /// until the block is read again.
-async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<Next, RecoveryError> {
+async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<AfterInstance, RecoveryError> {
     let failure = node.store().failed().await;
     if !is_recoverable_from_peers(node, &failure) {
         return std::future::pending().await;
@@ -153,8 +153,8 @@ fn record(path: &Path) -> PathBuf {
     path.join("refilled")
 }
 
-impl Resync {
-    async fn watch(&mut self) -> Result<Next, RecoveryError> {
+impl ResyncTask {
+    async fn watch(&mut self) -> Result<AfterInstance, RecoveryError> {
         loop {
             if self.damaged.wait_for(|damaged| 0 < *damaged).await.is_err() {
                 return std::future::pending().await;
@@ -191,13 +191,13 @@ impl Resync {
         }
     }
 
-    fn situation(&self) -> Result<Situation, String> {
+    fn situation(&self) -> Result<ResyncFacts, String> {
         let status = self.node.status();
         let voters = || status.members.iter().filter(|member| !member.learner);
         let io = |error: std::io::Error| error.to_string();
         let disk = &self.env.disk;
         let state = disk.open(self.node.store().path(), Open::Read).map_err(io)?;
-        Ok(Situation {
+        Ok(ResyncFacts {
             others: voters().filter(|member| member.id != status.node).count(),
             votes: voters().any(|member| member.id == status.node),
             wall: self.env.clock.wall(),
@@ -211,7 +211,7 @@ impl Resync {
 
     /// Asks the leader to remove this node, and begins to rejoin. The outer error is the reason for
     /// a refusal.
-    async fn resync(&self) -> Result<Result<Next, RecoveryError>, String> {
+    async fn resync(&self) -> Result<Result<AfterInstance, RecoveryError>, String> {
         let env = &self.env;
         // Record the resync first, so that a crash cannot cause a second one.
         let now = env.clock.wall();
@@ -243,18 +243,24 @@ mod tests {
     #[test]
     fn resync_needs_other_voters_free_space_and_no_recent_resync() {
         let wall = UNIX_EPOCH + 20_000 * DAY;
-        let usual =
-            Situation { others: 2, votes: true, wall, last: None, free: 10 << 30, needed: 1 << 30 };
-        let last = |last| Situation { last: Some(last), ..usual.clone() };
+        let usual = ResyncFacts {
+            others: 2,
+            votes: true,
+            wall,
+            last: None,
+            free: 10 << 30,
+            needed: 1 << 30,
+        };
+        let last = |last| ResyncFacts { last: Some(last), ..usual.clone() };
         for (what, situation, expected) in [
             ("usual", usual.clone(), None),
-            ("one of two", Situation { others: 1, ..usual.clone() }, None),
+            ("one of two", ResyncFacts { others: 1, ..usual.clone() }, None),
             ("long ago", last(wall - 22 * DAY), None),
-            ("alone", Situation { others: 0, ..usual.clone() }, Some("etcdctl snapshot save")),
+            ("alone", ResyncFacts { others: 0, ..usual.clone() }, Some("etcdctl snapshot save")),
             ("a week ago", last(wall - 8 * DAY), Some("8 days")),
             ("clock set back", last(wall + 900 * DAY), Some("0 days")),
-            ("learner", Situation { votes: false, ..usual.clone() }, Some("receiving")),
-            ("full", Situation { free: 1 << 20, ..usual.clone() }, Some("needs 1024 MiB")),
+            ("learner", ResyncFacts { votes: false, ..usual.clone() }, Some("receiving")),
+            ("full", ResyncFacts { free: 1 << 20, ..usual.clone() }, Some("needs 1024 MiB")),
         ] {
             match (decide(&situation), expected) {
                 (Decision::Resync, None) => {}

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::diverged_writes;
 use super::instance_end::RecoveryError;
-use super::instance_end::{Next, stopped};
+use super::instance_end::{AfterInstance, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -37,14 +37,14 @@ pub struct StaleImageCheck {
 pub async fn leave_when_outdated(
     stale_image_check: StaleImageCheck,
     stopping: watch::Receiver<bool>,
-) -> Result<Next, RecoveryError> {
+) -> Result<AfterInstance, RecoveryError> {
     let StaleImageCheck { node, inquirer, rejoin } = stale_image_check;
     let finding = tokio::select! {
         finding = inquirer.run(&node) => finding,
-        () = stopped(stopping) => return Ok(Next::Stop),
+        () = stopped(stopping) => return Ok(AfterInstance::Stop),
     };
     match finding {
-        DataProblem::Ordered => Ok(Next::Restart),
+        DataProblem::Ordered => Ok(AfterInstance::Restart),
         DataProblem::Outdated(OutdatedData { what, who, membership }) => {
             announce!(
                 EventId::Quarantined,

@@ -17,7 +17,7 @@ use prost::Message;
 
 use super::error::RestoreError;
 use crate::backup;
-use crate::etcd_file::database::Database;
+use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
 use crate::import::ImportError;
 use k3s_server_k3s::token::bootstrap::{self, Bootstrap};
@@ -134,7 +134,7 @@ fn open(env: &Env, path: &Path) -> Result<Arc<dyn DiskFile>, RestoreError> {
 
 /// The encrypted part of a backup, with the password that decrypts it if one was found.
 #[derive(Debug)]
-pub(super) enum Secrets {
+pub(super) enum BackupSecrets {
     /// Nothing is encrypted, or the token of the local K3s decrypts it.
     None,
     /// The CA of a k3s-server cluster.
@@ -145,10 +145,10 @@ pub(super) enum Secrets {
 
 /// A backup that has been read completely.
 #[derive(Debug)]
-pub(super) struct Backup {
+pub(super) struct LoadedBackup {
     pub(super) path: PathBuf,
-    pub(super) database: Database,
-    pub(super) secrets: Secrets,
+    pub(super) database: EtcdDatabase,
+    pub(super) secrets: BackupSecrets,
     /// The size of the file.
     pub(super) bytes: u64,
     /// The number of key changes, including history.
@@ -157,7 +157,7 @@ pub(super) struct Backup {
     uses_previous_token: bool,
 }
 
-impl Backup {
+impl LoadedBackup {
     pub(super) async fn read(
         config: &Config,
         env: &Env,
@@ -181,10 +181,11 @@ impl Backup {
     /// Returns the cluster's password at the time of the backup, if it is known.
     pub(super) const fn password(&self) -> Option<&Password> {
         match &self.secrets {
-            Secrets::Authority(Some((password, _))) | Secrets::OfK3s(Some(password)) => {
-                Some(password)
+            BackupSecrets::Authority(Some((password, _)))
+            | BackupSecrets::OfK3s(Some(password)) => Some(password),
+            BackupSecrets::None | BackupSecrets::Authority(None) | BackupSecrets::OfK3s(None) => {
+                None
             }
-            Secrets::None | Secrets::Authority(None) | Secrets::OfK3s(None) => None,
         }
     }
 
@@ -200,16 +201,22 @@ impl Backup {
             return Err(RestoreError::Flags(error));
         }
         match self.secrets {
-            Secrets::Authority(None) => Err(ImportError::OtherToken(self.path.clone()).into()),
-            Secrets::OfK3s(None) if for_k3s => Err(RestoreError::TokenOfK3s(self.path.clone())),
-            Secrets::None | Secrets::Authority(Some(_)) | Secrets::OfK3s(_) => Ok(()),
+            BackupSecrets::Authority(None) => {
+                Err(ImportError::OtherToken(self.path.clone()).into())
+            }
+            BackupSecrets::OfK3s(None) if for_k3s => {
+                Err(RestoreError::TokenOfK3s(self.path.clone()))
+            }
+            BackupSecrets::None | BackupSecrets::Authority(Some(_)) | BackupSecrets::OfK3s(_) => {
+                Ok(())
+            }
         }
     }
 
     /// Describes the contents of the backup and the token that it needs.
     pub(super) fn describe(&self) -> String {
         let token = match (&self.secrets, self.password()) {
-            (Secrets::None, _) => "it contains no CA, so this server's CA is kept",
+            (BackupSecrets::None, _) => "it contains no CA, so this server's CA is kept",
             (_, None) => {
                 "it needs the token from the time of the backup, which this server does not have"
             }
@@ -224,7 +231,7 @@ impl Backup {
 }
 
 /// Counts the changes, checks their order, and finds the keys under which K3s stores its secrets.
-fn scan(database: &mut Database) -> Result<(u64, Bootstrap), RestoreError> {
+fn scan(database: &mut EtcdDatabase) -> Result<(u64, Bootstrap), RestoreError> {
     let (mut changes, mut last, mut of_k3s) = (0, (0, 0), BTreeMap::new());
     loop {
         let page = database.page()?;
@@ -247,16 +254,16 @@ fn scan(database: &mut Database) -> Result<(u64, Bootstrap), RestoreError> {
 }
 
 fn secrets(
-    database: &Database,
+    database: &EtcdDatabase,
     bootstrap: &Bootstrap,
     passwords: &[Password],
     of_k3s: Option<&Secret>,
-) -> Secrets {
+) -> BackupSecrets {
     if let Some(origin) = database.origin()
         && let Some(authority) = &origin.authority
     {
         let about = origin.cluster.get().to_be_bytes();
-        return Secrets::Authority(passwords.iter().find_map(|password| {
+        return BackupSecrets::Authority(passwords.iter().find_map(|password| {
             let opened = sealed::open(password, &about, authority).ok()?;
             Some((password.clone(), Credentials::decode(&opened[..]).ok()?))
         }));
@@ -264,9 +271,9 @@ fn secrets(
     let opens = passwords.iter().find(|password| bootstrap.opens_with(&password.text()));
     let is_known = of_k3s.is_some_and(|secret| bootstrap.opens_with(secret.expose()));
     if opens.is_none() && (is_known || *bootstrap == Bootstrap::default()) {
-        return Secrets::None;
+        return BackupSecrets::None;
     }
-    Secrets::OfK3s(opens.cloned())
+    BackupSecrets::OfK3s(opens.cloned())
 }
 
 /// Runs `work` in a temporary directory outside of the data directory, which a running server may
@@ -287,8 +294,9 @@ pub(super) async fn with_scratch_dir<T>(
 /// Reads a backup completely, and reports whether it can be restored on this server.
 pub async fn verify(config: &Config, env: &Env, named: &Path) -> Result<String, RestoreError> {
     let request = RestoreRequest::open(config, env, named).await?;
-    let backup =
-        with_scratch_dir(env, async |scratch| Backup::read(config, env, &request, scratch).await)
-            .await?;
+    let backup = with_scratch_dir(env, async |scratch| {
+        LoadedBackup::read(config, env, &request, scratch).await
+    })
+    .await?;
     Ok(format!("{} can be restored: {}", named.display(), backup.describe()))
 }

@@ -11,7 +11,7 @@ use k3s_server_base::types::ClusterId;
 
 /// The source of the cluster id and CA after a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cluster {
+pub(super) enum ClusterIdentitySource {
     /// This server and the backup have the same ones.
     Both,
     /// This server's are kept.
@@ -27,13 +27,13 @@ pub(super) fn choose(
     own: Option<ClusterId>,
     of_backup: Option<ClusterId>,
     has_followers: bool,
-) -> Cluster {
+) -> ClusterIdentitySource {
     match (own, of_backup) {
-        (Some(own), Some(of_backup)) if own == of_backup => Cluster::Both,
-        (Some(_), Some(_)) if has_followers => Cluster::Own,
-        (_, Some(_)) => Cluster::OfBackup,
-        (Some(_), None) => Cluster::Own,
-        (None, None) => Cluster::New,
+        (Some(own), Some(of_backup)) if own == of_backup => ClusterIdentitySource::Both,
+        (Some(_), Some(_)) if has_followers => ClusterIdentitySource::Own,
+        (_, Some(_)) => ClusterIdentitySource::OfBackup,
+        (Some(_), None) => ClusterIdentitySource::Own,
+        (None, None) => ClusterIdentitySource::New,
     }
 }
 
@@ -44,12 +44,12 @@ mod tests {
     #[test]
     fn authority_stays_where_the_backup_has_none_or_other_servers_need_it() {
         for (own, of_backup, has_followers, expected) in [
-            (Some(1), Some(1), true, Cluster::Both),
-            (Some(1), Some(2), true, Cluster::Own),
-            (Some(1), Some(2), false, Cluster::OfBackup),
-            (None, Some(2), true, Cluster::OfBackup),
-            (Some(1), None, false, Cluster::Own),
-            (None, None, false, Cluster::New),
+            (Some(1), Some(1), true, ClusterIdentitySource::Both),
+            (Some(1), Some(2), true, ClusterIdentitySource::Own),
+            (Some(1), Some(2), false, ClusterIdentitySource::OfBackup),
+            (None, Some(2), true, ClusterIdentitySource::OfBackup),
+            (Some(1), None, false, ClusterIdentitySource::Own),
+            (None, None, false, ClusterIdentitySource::New),
         ] {
             let found =
                 choose(own.map(ClusterId::new), of_backup.map(ClusterId::new), has_followers);

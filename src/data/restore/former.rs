@@ -17,7 +17,7 @@ use k3s_server_store::apply;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 use k3s_server_store::wal::Wal;
 
-use crate::import::convert::Succession;
+use crate::import::convert::RestoreAdjustments;
 
 /// The resets and members of the history that a restore replaces.
 #[derive(Clone, Debug, Default)]
@@ -156,7 +156,7 @@ impl ReplacedHistory {
     }
 
     /// Returns the records that follow the backup's keys when `restore` is made on `server`.
-    pub fn succession(&self, server: &Member, restore: Reset) -> Succession {
+    pub fn succession(&self, server: &Member, restore: Reset) -> RestoreAdjustments {
         let restore = reset::on(server, &self.left(server), restore);
         let others = self.nodes.iter().filter(|(node, _)| **node != server.id);
         let retired = others.map(|(node, reason)| {
@@ -165,7 +165,7 @@ impl ReplacedHistory {
         });
         let resets = self.resets.iter().chain([&restore]).cloned().map(reset::record);
         let left = retired.chain(resets).collect();
-        Succession { term: self.term, revision: self.revision, left }
+        RestoreAdjustments { term: self.term, revision: self.revision, left }
     }
 }
 

@@ -3,11 +3,12 @@
 //!
 //! # Modules
 //!
-//! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and `others`
-//! queries the other servers. [`former`] collects from all three what the restored data must
-//! record, and `cluster` chooses the cluster id and CA. `run` puts these steps in order, and
-//! [`replace_files`] replaces the files. [`unit`] stops and starts the service. `from_quarantine`
-//! turns quarantined data into a backup, and [`resolve_split`] ends a split brain.
+//! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and
+//! `peer_client` queries the other servers. [`former`] collects from all three what the restored
+//! data must record, and `cluster` chooses the cluster id and CA. `run` puts these steps in order,
+//! and [`replace_files`] replaces the files. [`unit`] stops and starts the service.
+//! `from_quarantine` turns quarantined data into a backup, and [`resolve_split`] ends a split
+//! brain.
 //!
 //! # Invariants
 //!
@@ -25,7 +26,7 @@ mod error;
 pub mod former;
 mod from_quarantine;
 mod local_data;
-mod others;
+mod peer_client;
 pub mod replace_files;
 pub mod resolve_split;
 mod run;

@@ -10,16 +10,16 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::recovery::leave_cluster::{self, Successor};
+use crate::recovery::leave_cluster::{self, ReplacementSource};
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
 
-use crate::import::convert::{self, Summary, TargetNode};
-use crate::import::protocol::{DatastoreKind, Offer};
+use crate::import::convert::{self, ImportSummary, TargetNode};
+use crate::import::protocol::{DatastoreKind, SourceDescription};
 use crate::import::source::ImportSource;
-use crate::import::stage::{self, Converted, Credentials, ImportStage};
+use crate::import::stage::{self, ConvertedState, ImportStage, RestoredCredentials};
 use crate::import::{ImportError, ImportProgress};
 
 /// Creates an empty directory for everything that a restore writes before it is committed.
@@ -44,23 +44,23 @@ pub async fn prepare(
     env: &Env,
     dir: &Path,
     (path, source): (&Path, &mut dyn ImportSource),
-    (node, credentials): (&TargetNode<'_>, Credentials),
+    (node, credentials): (&TargetNode<'_>, RestoredCredentials),
     progress: &mut dyn FnMut(ImportProgress),
-) -> Result<Summary, ImportError> {
+) -> Result<ImportSummary, ImportError> {
     let (made, staged) = (dir.join(RESTORING).join(STATE), stage::new_state(dir));
     let (applied, summary) =
         convert::convert(env, &made, DrainOn::Thread, source, node, progress).await?;
     // A pending import that was never started is discarded.
     stage::clear(env, dir)?;
     env.disk.rename(&made, &staged).map_err(ImportError::io(&staged))?;
-    let offer = Offer {
+    let offer = SourceDescription {
         kind: DatastoreKind::Snapshot,
         origin: path.to_owned(),
         chosen: true,
         name: node.name.to_owned(),
         files: Vec::new(),
     };
-    let converted = Converted::new(offer, node.identity, applied, summary.clone());
+    let converted = ConvertedState::new(offer, node.identity, applied, summary.clone());
     let converted = Box::new(converted.with(node.identity.epoch, credentials));
     let stored = async {
         env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
@@ -89,7 +89,7 @@ pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportErro
     }
     let mut quarantine_dir = None;
     if leave_cluster::is_requested(env, dir)? {
-        quarantine_dir = Some(leave_cluster::leave(env, dir, Successor::Backup).await?);
+        quarantine_dir = Some(leave_cluster::leave(env, dir, ReplacementSource::Backup).await?);
     }
     stage::install(env, dir).await?;
     Ok(quarantine_dir)

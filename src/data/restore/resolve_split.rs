@@ -13,7 +13,7 @@ use k3s_server_settings::config::Config;
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::others::{PeerClient, Responder, names};
+use super::peer_client::{PeerClient, RespondingPeer, names};
 
 /// The operator's choice of the data to keep.
 #[derive(Clone, Copy, Debug)]
@@ -76,16 +76,16 @@ pub async fn resolve(
     .await
 }
 
-fn members(responders: &[Responder]) -> Vec<Member> {
+fn members(responders: &[RespondingPeer]) -> Vec<Member> {
     responders.iter().map(|(member, _)| member.clone()).collect()
 }
 
 /// Returns the servers that keep their data and the servers that replace theirs. Neither is empty.
 fn divide(
-    mut all: Vec<Responder>,
+    mut all: Vec<RespondingPeer>,
     local: u64,
     Choice { keep_local, other }: Choice<'_>,
-) -> Result<(Vec<Responder>, Vec<Responder>), RestoreError> {
+) -> Result<(Vec<RespondingPeer>, Vec<RespondingPeer>), RestoreError> {
     all.retain(|(_, reply)| sides::has_side(reply));
     let (here, mut there): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|(_, reply)| sides::id(reply) == local);
@@ -118,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    fn server(name: &str, restore: u64, serves: bool) -> Responder {
+    fn server(name: &str, restore: u64, serves: bool) -> RespondingPeer {
         let resets = Some(Resets { all: vec![Reset { id: restore, ..Reset::default() }] });
         let reply =
             HelloReply { resets, serves, last: Some(LogId::default()), ..HelloReply::default() };
@@ -126,7 +126,7 @@ mod tests {
     }
 
     /// The first server is the local one. Returns the names whose data is replaced, or the error.
-    fn replaced(all: &[Responder], keep_local: bool, other: Option<&str>) -> String {
+    fn replaced(all: &[RespondingPeer], keep_local: bool, other: Option<&str>) -> String {
         match divide(all.to_vec(), sides::id(&all[0].1), Choice { keep_local, other }) {
             Ok((_, replaced)) => replaced.into_iter().map(|(one, _)| one.name).collect(),
             Err(error) => format!("{error:?}").split('(').take(1).collect(),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::recovery::leave_cluster::{self, Successor};
+use crate::recovery::leave_cluster::{self, ReplacementSource};
 use crate::recovery::reset_flag;
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{LOCK, TLS};
@@ -18,15 +18,15 @@ use k3s_server_raft::Member;
 use k3s_server_settings::config::{Config, StartMode};
 use k3s_server_store::command::Command;
 
-use super::backup::{self, Backup, RestoreRequest, Secrets};
-use super::cluster::{self, Cluster};
+use super::backup::{self, BackupSecrets, LoadedBackup, RestoreRequest};
+use super::cluster::{self, ClusterIdentitySource};
 use super::error::RestoreError;
 use super::former::ReplacedHistory;
 use super::local_data::LocalData;
-use super::others::{PeerClient, Responder, Responses, names};
+use super::peer_client::{PeerClient, PeerResponses, RespondingPeer, names};
 use super::replace_files;
 use crate::data_dir::LockedDataDir;
-use crate::import::convert::{Summary, TargetNode};
+use crate::import::convert::{ImportSummary, TargetNode};
 use crate::import::source::ImportSource;
 use crate::import::{ImportError, ImportProgress, stage};
 
@@ -78,7 +78,7 @@ pub async fn preview(
     (request, reach): (&RestoreRequest, Reach),
 ) -> Result<(String, Vec<u64>), RestoreError> {
     backup::with_scratch_dir(env, async |scratch| {
-        let backup = Backup::read(config, env, request, scratch).await?;
+        let backup = LoadedBackup::read(config, env, request, scratch).await?;
         backup.check(config, true)?;
         check_space(env, &config.db_dir, &backup)?;
         let here = LocalData::from_small_files(env, &config.db_dir)?;
@@ -114,8 +114,8 @@ pub async fn preview(
 fn find_recipients(
     history: &ReplacedHistory,
     server: &Member,
-    mut all: Responses,
-) -> Vec<Responder> {
+    mut all: PeerResponses,
+) -> Vec<RespondingPeer> {
     let mut left = history.left(server);
     left.sort_by_key(|one| one.id);
     let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
@@ -124,7 +124,7 @@ fn find_recipients(
 }
 
 /// Returns a line about the servers that get no order, and one for each recipient that lacks space.
-fn exceptions(left: &[Member], recipients: &[Responder], backup: &Backup) -> String {
+fn exceptions(left: &[Member], recipients: &[RespondingPeer], backup: &LoadedBackup) -> String {
     let needed = backup.bytes + LOG_AND_BALLAST_BYTES;
     let full = recipients.iter().filter(|(_, reply)| reply.free_bytes < needed);
     let full = full.map(|(Member { name, .. }, _)| {
@@ -148,7 +148,7 @@ fn server(config: &Config, id: NodeId) -> Member {
     Member { id, name: config.node_name.clone(), ..Member::default() }
 }
 
-fn check_space(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreError> {
+fn check_space(env: &Env, dir: &Path, backup: &LoadedBackup) -> Result<(), RestoreError> {
     let needed = backup.bytes.saturating_mul(2) + LOG_AND_BALLAST_BYTES;
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let free = env.disk.free_bytes(existing).map_err(RestoreError::io(dir))?;
@@ -163,7 +163,7 @@ fn check_space(env: &Env, dir: &Path, backup: &Backup) -> Result<(), RestoreErro
 fn choose_authority(
     config: &Config,
     here: &LocalData,
-    backup: &Backup,
+    backup: &LoadedBackup,
     server: &Member,
     reach: Reach,
 ) -> Result<(Option<Credentials>, ReplacedHistory), RestoreError> {
@@ -176,8 +176,8 @@ fn choose_authority(
     }
     let origin = backup.database.origin();
     let of_backup = match &backup.secrets {
-        Secrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
-        Secrets::None | Secrets::OfK3s(_) => None,
+        BackupSecrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
+        BackupSecrets::None | BackupSecrets::OfK3s(_) => None,
     };
     let id = |authority: &Option<Credentials>| Some(ClusterId::new(authority.as_ref()?.cluster));
     // A damaged card may have lost the CA that the backup contains.
@@ -185,10 +185,10 @@ fn choose_authority(
     let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
     let has_followers = reach == Reach::All && !here.history.left(server).is_empty();
     let (authority, mut history) = match cluster::choose(own, id(&of_backup), has_followers) {
-        Cluster::Both => (of_backup, here.history.clone()),
-        Cluster::Own => (here.authority.clone(), here.history.clone()),
-        Cluster::OfBackup => (of_backup, here.history.revision_only()),
-        Cluster::New => (None, here.history.revision_only()),
+        ClusterIdentitySource::Both => (of_backup, here.history.clone()),
+        ClusterIdentitySource::Own => (here.authority.clone(), here.history.clone()),
+        ClusterIdentitySource::OfBackup => (of_backup, here.history.revision_only()),
+        ClusterIdentitySource::New => (None, here.history.revision_only()),
     };
     if let Some(origin) = origin.filter(|origin| Some(origin.cluster) == id(&authority)) {
         history.add_backup(backup.database.members(), &origin.records)?;
@@ -220,7 +220,7 @@ fn delete_shared_records() -> Command {
 /// The result of a restore.
 struct Outcome {
     path: PathBuf,
-    summary: Summary,
+    summary: ImportSummary,
     quarantine_dir: Option<PathBuf>,
     left: Vec<Member>,
     /// The lines about the servers in `left` that need the operator's attention.
@@ -231,7 +231,7 @@ struct Outcome {
 
 impl Outcome {
     fn describe(&self) -> String {
-        let Summary { keys, revision, .. } = self.summary;
+        let ImportSummary { keys, revision, .. } = self.summary;
         let quarantine_dir = self
             .quarantine_dir
             .as_ref()
@@ -247,7 +247,7 @@ impl Outcome {
 /// The orders that are sent once the restored data is in place.
 struct PendingOrders {
     others: PeerClient,
-    recipients: Vec<Responder>,
+    recipients: Vec<RespondingPeer>,
     /// The ids of the restore and of the side that it begins.
     target: (u64, u64),
     server: Member,
@@ -299,7 +299,7 @@ impl Restore<'_> {
     ) -> Result<(Outcome, PendingOrders), RestoreError> {
         let Self { config, env, request, reach } = *self;
         let scratch = replace_files::scratch(env, &config.db_dir)?;
-        let mut backup = Backup::read(config, env, request, &scratch).await?;
+        let mut backup = LoadedBackup::read(config, env, request, &scratch).await?;
         let is_new = here.identity.is_none() && request.given.is_some();
         backup.check(config, reach != Reach::Alone || is_new)?;
         check_space(env, &config.db_dir, &backup)?;
@@ -334,7 +334,7 @@ impl Restore<'_> {
         succession.left.extend(matches!(reach, Reach::Trial { .. }).then(delete_shared_records));
         let target_node =
             TargetNode { identity, name: &server.name, succession: Some(&succession) };
-        let target_node = (&target_node, stage::Credentials::new(&authority, &password));
+        let target_node = (&target_node, stage::RestoredCredentials::new(&authority, &password));
         let source = (&*backup.path, &mut backup.database as &mut dyn ImportSource);
         let summary =
             replace_files::prepare(env, &config.db_dir, source, target_node, progress).await?;
@@ -359,9 +359,9 @@ impl Restore<'_> {
         here: &LocalData,
         scratch: &Path,
         (node, authority): (NodeId, &Credentials),
-        responses: &Responses,
+        responses: &PeerResponses,
     ) -> Result<(), RestoreError> {
-        let check = |members: &[Member], responses: &Responses| {
+        let check = |members: &[Member], responses: &PeerResponses| {
             reset_flag::check_others(node, members, &responses.keys().copied().collect())
         };
         let own = here.identity.map(|identity| identity.cluster.get());
@@ -387,7 +387,7 @@ async fn finish_interrupted(env: &Env, dir: &Path) -> Result<(), ImportError> {
     replace_files::finish(env, dir).await?;
     join::undo_unfinished(env, dir).await?;
     if leave_cluster::has_begun(env, dir)? {
-        leave_cluster::leave(env, dir, Successor::Backup).await?;
+        leave_cluster::leave(env, dir, ReplacementSource::Backup).await?;
     }
     Ok(())
 }
@@ -405,8 +405,8 @@ async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, Restore
     })
 }
 
-fn token_note(here: &LocalData, backup: &Backup, password: &Password) -> &'static str {
-    if matches!(backup.secrets, Secrets::OfK3s(None)) {
+fn token_note(here: &LocalData, backup: &LoadedBackup, password: &Password) -> &'static str {
+    if matches!(backup.secrets, BackupSecrets::OfK3s(None)) {
         "; K3s' data in it is encrypted with a token that is not known here, and K3s needs that \
          token"
     } else if here.password.as_ref().is_some_and(|before| !before.equals(password)) {

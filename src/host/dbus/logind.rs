@@ -40,7 +40,7 @@ trait Manager {
 
 /// The result of the work before a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Prepared {
+pub enum ShutdownPreparation {
     /// Everything was done in time.
     Done,
     /// logind's delay expired first.
@@ -52,7 +52,7 @@ pub enum Prepared {
 pub async fn guard(
     bus: &Connection,
     work: impl Fn() -> BoxFuture<'static, ()>,
-    done: impl Fn(Prepared),
+    done: impl Fn(ShutdownPreparation),
     cancelled: impl Fn(),
 ) -> zbus::Error {
     match guarded(bus, work, done, cancelled).await {
@@ -64,7 +64,7 @@ pub async fn guard(
 async fn guarded(
     bus: &Connection,
     work: impl Fn() -> BoxFuture<'static, ()>,
-    done: impl Fn(Prepared),
+    done: impl Fn(ShutdownPreparation),
     cancelled: impl Fn(),
 ) -> zbus::Result<()> {
     let manager = ManagerProxy::new(bus).await?;
@@ -81,7 +81,11 @@ async fn guarded(
         let time = Duration::from_micros(usec).saturating_sub(MARGIN);
         let ended = tokio::time::timeout(time, work()).await;
         drop(lock.take());
-        done(if ended.is_ok() { Prepared::Done } else { Prepared::OutOfTime });
+        done(if ended.is_ok() {
+            ShutdownPreparation::Done
+        } else {
+            ShutdownPreparation::OutOfTime
+        });
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 //! # Shape
 //!
 //! [`connect`] connects to the system bus, if there is one. [`logind`] prepares this node for a
-//! shutdown, and [`server1`] is our own object. Its methods are implemented behind [`Server`], so
-//! this module runs without a node.
+//! shutdown, and [`server1`] is our own object. Its methods are implemented behind [`DbusBackend`],
+//! so this module runs without a node.
 //!
 //! # Invariants
 //!
@@ -24,7 +24,7 @@ mod authority;
 
 use std::time::Duration;
 
-pub use server1::{ConditionRow, MemberRow, PropertyValues, Server};
+pub use server1::{ConditionRow, DbusBackend, MemberRow, PropertyValues};
 pub use zbus::Connection;
 
 /// The timeout for connecting. A working bus responds much sooner.

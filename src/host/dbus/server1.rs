@@ -89,7 +89,7 @@ pub struct PropertyValues {
 }
 
 /// The implementation behind the D-Bus object.
-pub trait Server: Send + Sync + 'static {
+pub trait DbusBackend: Send + Sync + 'static {
     /// Returns the current properties.
     fn reading(&self) -> PropertyValues;
     /// Transfers leadership to the voter with this name or id, or to the best candidate if `to` is
@@ -103,7 +103,7 @@ pub trait Server: Send + Sync + 'static {
     fn reload(&self) -> BoxFuture<'_, Result<Vec<String>, String>>;
 }
 
-struct Server1(Arc<dyn Server>);
+struct Server1(Arc<dyn DbusBackend>);
 
 #[interface(name = "io.k3s.Server1")]
 impl Server1 {
@@ -288,14 +288,14 @@ impl Server1 {
 
 /// Serves the object under our name until the future is dropped. Returns if the bus closes or
 /// denies the name.
-pub async fn serve(bus: &Connection, server: Arc<dyn Server>) -> zbus::Error {
+pub async fn serve(bus: &Connection, server: Arc<dyn DbusBackend>) -> zbus::Error {
     match served(bus, server).await {
         Err(error) => error,
         Ok(()) => zbus::Error::Failure("the connection to the bus was closed".to_owned()),
     }
 }
 
-async fn served(bus: &Connection, server: Arc<dyn Server>) -> zbus::Result<()> {
+async fn served(bus: &Connection, server: Arc<dyn DbusBackend>) -> zbus::Result<()> {
     // Register the object first, so that a caller that sees the name can also use it.
     bus.object_server().at(PATH, Server1(Arc::clone(&server))).await?;
     bus.request_name(NAME).await?;
@@ -357,7 +357,7 @@ pub async fn property(bus: &Connection, name: &str) -> Option<String> {
 pub fn introspection() -> String {
     use zbus::object_server::Interface;
     struct NoServer;
-    impl Server for NoServer {
+    impl DbusBackend for NoServer {
         fn reading(&self) -> PropertyValues {
             PropertyValues::default()
         }

@@ -12,8 +12,8 @@
 //!
 //! # Shape
 //!
-//! [`forward`] takes the layer that writes, and returns the [`Forward`] layer to install in its
-//! place. That layer copies each event and its enclosing spans into a queue. The thread replays
+//! [`forward`] takes the layer that writes, and returns the [`ForwardLayer`] layer to install in
+//! its place. That layer copies each event and its enclosing spans into a queue. The thread replays
 //! them, with the original call sites, to a private subscriber that contains the writing layer, so
 //! any layer can be used.
 //!
@@ -22,7 +22,7 @@
 //! - Logging never blocks. At most [`LINES_MAX`] lines are queued; further lines are counted and
 //!   dropped.
 //! - Lines keep their order. [`EventId::LinesLost`] is logged where lines are missing.
-//! - Lines logged before [`Flush`] is dropped are written, if the writer manages that within
+//! - Lines logged before [`FlushGuard`] is dropped are written, if the writer manages that within
 //!   [`FLUSH_MAX`].
 
 use std::fmt::{self, Write as _};
@@ -56,22 +56,22 @@ pub const FLUSH_MAX: Duration = Duration::from_secs(2);
 
 /// A layer that queues log lines for the writer thread without blocking.
 #[derive(Debug)]
-pub struct Forward {
+pub struct ForwardLayer {
     queue: Sender<Message>,
-    load: Arc<Load>,
+    load: Arc<QueueCounters>,
 }
 
 /// A guard that, when dropped, waits up to [`FLUSH_MAX`] for the queued lines to be written.
 #[derive(Debug)]
 #[must_use = "without it the last lines of the process are lost"]
-pub struct Flush {
+pub struct FlushGuard {
     queue: Sender<Message>,
     timeout: Duration,
 }
 
 /// The counters shared by both ends of the queue.
 #[derive(Debug, Default)]
-struct Load {
+struct QueueCounters {
     waiting: AtomicUsize,
     /// The number of lines dropped since the last queued one.
     lost: AtomicU64,
@@ -102,23 +102,23 @@ struct Captured {
 
 /// Starts the writer thread.
 ///
-/// `filter` must be the one that [`Forward`] is used with. A call site is enabled if any subscriber
-/// is interested in it, so a second subscriber without the filter would make disabled call sites
-/// costly.
-pub fn forward<L>(writer: L, filter: EnvFilter) -> io::Result<(Forward, Flush)>
+/// `filter` must be the one that [`ForwardLayer`] is used with. A call site is enabled if any
+/// subscriber is interested in it, so a second subscriber without the filter would make disabled
+/// call sites costly.
+pub fn forward<L>(writer: L, filter: EnvFilter) -> io::Result<(ForwardLayer, FlushGuard)>
 where
     L: Layer<tracing_subscriber::layer::Layered<EnvFilter, Registry>> + Send + Sync + 'static,
 {
     let (queue, inbox) = mpsc::channel();
-    let load = Arc::<Load>::default();
-    let forward = Forward { queue: queue.clone(), load: load.clone() };
+    let load = Arc::<QueueCounters>::default();
+    let forward = ForwardLayer { queue: queue.clone(), load: load.clone() };
     let subscriber = Dispatch::new(tracing_subscriber::registry().with(filter).with(writer));
     thread::Builder::new().name("log".into()).spawn(move || write(&inbox, &subscriber, &load))?;
-    Ok((forward, Flush { queue, timeout: FLUSH_MAX }))
+    Ok((forward, FlushGuard { queue, timeout: FLUSH_MAX }))
 }
 
 /// Runs the writer thread until all senders are dropped.
-fn write(inbox: &Receiver<Message>, subscriber: &Dispatch, load: &Load) {
+fn write(inbox: &Receiver<Message>, subscriber: &Dispatch, load: &QueueCounters) {
     for message in inbox {
         // Set the subscriber per message: while any thread has a scoped subscriber, all threads
         // take the slower lookup path.
@@ -196,7 +196,7 @@ impl Visit for Captured {
     }
 }
 
-impl Forward {
+impl ForwardLayer {
     fn send(&self, spans: Vec<Captured>, event: Captured) {
         if self.load.waiting.fetch_add(1, Ordering::Relaxed) >= LINES_MAX {
             self.load.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -209,7 +209,7 @@ impl Forward {
     }
 }
 
-impl<S> Layer<S> for Forward
+impl<S> Layer<S> for ForwardLayer
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
 {
@@ -240,7 +240,7 @@ where
     }
 }
 
-impl Drop for Flush {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         let (done, finished) = mpsc::sync_channel(1);
         if self.queue.send(Message::Flush(done)).is_ok() {
@@ -297,7 +297,7 @@ mod tests {
     struct Fixture {
         gate: Arc<Mutex<()>>,
         written: Receiver<String>,
-        flush: Flush,
+        flush: FlushGuard,
         _guard: dispatcher::DefaultGuard,
     }
 

@@ -50,14 +50,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An etcd alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Alarm {
+pub enum EtcdAlarm {
     /// The space quota is used up.
     NoSpace,
     /// Members disagree about the data.
     Corrupt,
 }
 
-impl Alarm {
+impl EtcdAlarm {
     const fn name(self) -> &'static str {
         match self {
             Self::NoSpace => "NOSPACE",
@@ -73,7 +73,7 @@ pub trait HealthSource: Send + Sync + 'static {
     /// Returns whether the node is a learner, which has no vote.
     fn is_learner(&self) -> bool;
     /// Returns the active alarms.
-    fn alarms(&self) -> Vec<Alarm>;
+    fn alarms(&self) -> Vec<EtcdAlarm>;
     /// Performs a linearizable read. The error is the text that a client would see.
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>>;
     /// Performs a read of this node's local state.
@@ -246,7 +246,7 @@ impl Check {
 
     async fn run(self, health: &dyn HealthSource) -> Result<(), String> {
         match self {
-            Self::DataCorruption if health.alarms().contains(&Alarm::Corrupt) => {
+            Self::DataCorruption if health.alarms().contains(&EtcdAlarm::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
             Self::NonLearner if health.is_learner() => Err("not supported for learner".to_owned()),

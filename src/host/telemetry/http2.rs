@@ -2,8 +2,8 @@
 //!
 //! `h2` rejects some requests before our code sees them, and has no setting to change that. The
 //! only trace is one of its own log lines, which is either cryptic or filtered out. This module
-//! intercepts those lines and stores their meaning until [`InterceptedProblems::log_pending`] is called,
-//! because a subscriber cannot log while it is handling another line.
+//! intercepts those lines and stores their meaning until [`InterceptedProblems::log_pending`] is
+//! called, because a subscriber cannot log while it is handling another line.
 //!
 //! # Invariants
 //!

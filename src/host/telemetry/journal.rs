@@ -20,14 +20,14 @@ use std::io;
 use tracing_journald::{Layer, Priority, PriorityMappings};
 use tracing_subscriber::EnvFilter;
 
-use super::forward::{Flush, Forward, forward};
+use super::forward::{FlushGuard, ForwardLayer, forward};
 
 /// The syslog identifier that the journal shows in front of each line.
 const IDENTIFIER: &str = "k3s-server";
 
 /// Opens the journal, and returns a non-blocking layer for it. `filter` is passed to [`forward`].
 /// Fails if journald is not listening.
-pub fn open(filter: EnvFilter) -> io::Result<(Forward, Flush)> {
+pub fn open(filter: EnvFilter) -> io::Result<(ForwardLayer, FlushGuard)> {
     let journal = Layer::new()?
         .with_field_prefix(None)
         .with_syslog_identifier(IDENTIFIER.into())
@@ -57,7 +57,7 @@ mod tests {
     use std::time::Duration;
 
     use crate::telemetry::forward::LINES_MAX;
-    use crate::telemetry::logging::{Logging, Logs, Output, init};
+    use crate::telemetry::logging::{LogGuard, LogOutput, Logging, init};
     use k3s_server_base::announce;
     use k3s_server_base::events::{EventId, fields};
     use k3s_server_base::testkit::rerun;
@@ -120,9 +120,9 @@ mod tests {
         fields
     }
 
-    fn start() -> Logs {
+    fn start() -> LogGuard {
         let logs = init(&Logging { debug: true, filter: None }).unwrap();
-        assert_eq!(logs.output, Output::Journal);
+        assert_eq!(logs.output, LogOutput::Journal);
         logs
     }
 
@@ -235,7 +235,7 @@ mod tests {
             return;
         }
         let logs = init(&Logging::default()).unwrap();
-        assert_eq!(logs.output, Output::Text { colour: false });
+        assert_eq!(logs.output, LogOutput::Text { colour: false });
         announce!(EventId::ListenFailed, { fields::ADDRESS } = "[::]:2379", "cannot listen");
     }
 }

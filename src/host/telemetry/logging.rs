@@ -25,10 +25,10 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 
-use super::forward::Flush;
+use super::forward::FlushGuard;
 use super::http2;
 use super::journal;
-use super::repeat::Repeats;
+use super::repeat::RepeatFilter;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
@@ -80,7 +80,7 @@ pub enum LoggingError {
 
 /// The destination of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Output {
+pub enum LogOutput {
     /// The systemd journal, with fields.
     Journal,
     /// Text on stderr.
@@ -115,12 +115,12 @@ impl LogEnvironment {
 
     /// Chooses the destination. `$JOURNAL_STREAM` is inherited by all descendants of a service,
     /// including login shells, so the journal is used only if the variable matches our own stderr.
-    fn output(&self) -> Output {
+    fn output(&self) -> LogOutput {
         let stream = self.stderr.map(|(device, inode)| format!("{device}:{inode}"));
         if stream.is_some() && stream == self.journal_stream {
-            Output::Journal
+            LogOutput::Journal
         } else {
-            Output::Text { colour: self.terminal && !self.no_colour }
+            LogOutput::Text { colour: self.terminal && !self.no_colour }
         }
     }
 }
@@ -129,32 +129,32 @@ impl LogEnvironment {
 /// last lines, including the reason for the exit.
 #[derive(Debug)]
 #[must_use = "without it the last lines of the process are lost"]
-pub struct Logs {
+pub struct LogGuard {
     /// The destination of log lines.
-    pub output: Output,
+    pub output: LogOutput,
     /// The rate limiter for repeated lines.
-    pub repeats: Repeats,
-    _flush: Option<Flush>,
+    pub repeats: RepeatFilter,
+    _flush: Option<FlushGuard>,
 }
 
-impl Drop for Logs {
+impl Drop for LogGuard {
     fn drop(&mut self) {
         self.repeats.log_pending(true);
     }
 }
 
 /// Sets up logging for the process. Call it once, at the very start.
-pub fn init(logging: &Logging) -> Result<Logs, LoggingError> {
+pub fn init(logging: &Logging) -> Result<LogGuard, LoggingError> {
     let filter = filter(logging)?;
     let output = LogEnvironment::detect().output();
-    let repeats = Repeats::new(host::env().clock);
+    let repeats = RepeatFilter::new(host::env().clock);
     let colour = match output {
-        Output::Text { colour } => colour,
-        Output::Journal => match journal::open(filter.clone()) {
+        LogOutput::Text { colour } => colour,
+        LogOutput::Journal => match journal::open(filter.clone()) {
             Ok((journal, flush)) => {
                 let journal = tracing_subscriber::registry().with(filter).with(journal);
                 set(journal.with(repeats.clone()))?;
-                return Ok(Logs { output, repeats, _flush: Some(flush) });
+                return Ok(LogGuard { output, repeats, _flush: Some(flush) });
             }
             // Without the socket, stderr still reaches the journal as plain lines.
             Err(_) => false,
@@ -163,9 +163,9 @@ pub fn init(logging: &Logging) -> Result<Logs, LoggingError> {
     let text = tracing_subscriber::fmt::layer()
         .with_ansi(colour)
         .with_writer(io::stderr)
-        .event_format(Text);
+        .event_format(TextFormatter);
     set(tracing_subscriber::registry().with(filter).with(text).with(repeats.clone()))?;
-    Ok(Logs { output: Output::Text { colour }, repeats, _flush: None })
+    Ok(LogGuard { output: LogOutput::Text { colour }, repeats, _flush: None })
 }
 
 fn set(subscriber: impl Into<Dispatch>) -> Result<(), LoggingError> {
@@ -203,9 +203,9 @@ fn in_every_layer(filter: &str) -> String {
 /// Control characters are escaped and continuation lines are indented, so that text from a peer or
 /// a file cannot forge a log line.
 #[derive(Clone, Copy, Debug)]
-pub struct Text;
+pub struct TextFormatter;
 
-impl<S, N> FormatEvent<S, N> for Text
+impl<S, N> FormatEvent<S, N> for TextFormatter
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
     N: for<'writer> FormatFields<'writer> + 'static,
@@ -322,7 +322,7 @@ mod tests {
     fn stderr_connected_to_the_journal_means_journal() {
         let stream = Some("26:4711".to_owned());
         let here = LogEnvironment { journal_stream: stream, ..environment() };
-        assert_eq!(here.output(), Output::Journal);
+        assert_eq!(here.output(), LogOutput::Journal);
     }
 
     /// A login shell inherits JOURNAL_STREAM from the session that systemd started.
@@ -333,9 +333,9 @@ mod tests {
             terminal: true,
             ..environment()
         };
-        assert_eq!(here.output(), Output::Text { colour: true });
+        assert_eq!(here.output(), LogOutput::Text { colour: true });
         let dumb = LogEnvironment { no_colour: true, ..here };
-        assert_eq!(dumb.output(), Output::Text { colour: false });
+        assert_eq!(dumb.output(), LogOutput::Text { colour: false });
     }
 
     #[test]
@@ -366,7 +366,7 @@ mod tests {
         let layer = tracing_subscriber::fmt::layer()
             .with_ansi(false)
             .with_writer(move || writer.clone())
-            .event_format(Text);
+            .event_format(TextFormatter);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), emit);
         let bytes = sink.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()

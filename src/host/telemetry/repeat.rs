@@ -7,9 +7,9 @@
 //!
 //! # Shape
 //!
-//! [`Window`] decides for one message, without I/O. [`Repeats`] is a layer in front of the writing
-//! layers, and [`Repeats::log_pending`] logs the counts of suppressed lines. `server` calls it every few
-//! seconds.
+//! [`Window`] decides for one message, without I/O. [`RepeatFilter`] is a layer in front of the
+//! writing layers, and [`RepeatFilter::log_pending`] logs the counts of suppressed lines. `server`
+//! calls it every few seconds.
 //!
 //! # Invariants
 //!
@@ -110,19 +110,19 @@ fn cut(mut text: String) -> String {
 
 /// A shared layer that suppresses repeated log lines.
 #[derive(Clone)]
-pub struct Repeats {
+pub struct RepeatFilter {
     clock: Arc<dyn Clock>,
     texts: Arc<Mutex<HashMap<(Level, Text), Window>>>,
     intercepted: InterceptedProblems,
 }
 
-impl fmt::Debug for Repeats {
+impl fmt::Debug for RepeatFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Repeats").field("texts", &self.texts().len()).finish_non_exhaustive()
     }
 }
 
-impl Repeats {
+impl RepeatFilter {
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, texts: Arc::default(), intercepted: InterceptedProblems::default() }
     }
@@ -199,7 +199,7 @@ fn log_suppressed(level: Level, text: &Text, count: u32, time: Duration) {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _context: Context<'_, S>) -> bool {
         if self.intercepted.intercept(event) {
             return false;
@@ -245,9 +245,9 @@ mod tests {
     }
 
     /// Runs `act` with a rate-limited log, and returns the lines written.
-    fn lines(act: impl FnOnce(&Repeats, &ManualClock)) -> Vec<String> {
+    fn lines(act: impl FnOnce(&RepeatFilter, &ManualClock)) -> Vec<String> {
         let clock = ManualClock::new();
-        let repeats = Repeats::new(Arc::new(clock.clone()));
+        let repeats = RepeatFilter::new(Arc::new(clock.clone()));
         let sink = Sink::default();
         let writer = sink.clone();
         let text = tracing_subscriber::fmt::layer()

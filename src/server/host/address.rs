@@ -39,7 +39,7 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
-use k3s_server_data::recovery::instance_end::{Next, stopped};
+use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_settings::config::global_addresses;
 use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
 
@@ -204,7 +204,7 @@ pub(crate) fn is_found(config: &Config) -> bool {
 
 /// Watches the host's address on behalf of one node instance.
 #[derive(Clone)]
-pub(crate) struct Follower {
+pub(crate) struct AddressWatcher {
     pub(crate) config: Config,
     pub(crate) clock: Arc<dyn Clock>,
     /// The minimum time for which a new address must be stable, from the restart backoff.
@@ -212,9 +212,9 @@ pub(crate) struct Follower {
     pub(crate) stopping: watch::Receiver<bool>,
 }
 
-impl Follower {
+impl AddressWatcher {
     /// Runs until the host's address changes or the server stops.
-    pub(crate) async fn run(self) -> Next {
+    pub(crate) async fn run(self) -> AfterInstance {
         let Self { config, clock, pause, stopping } = self;
         let stopped = stopped(stopping);
         tokio::pin!(stopped);
@@ -222,7 +222,7 @@ impl Follower {
         let mut follow = AddressTracker::new(current, SETTLE.max(pause));
         loop {
             tokio::select! {
-                () = &mut stopped => return Next::Stop,
+                () = &mut stopped => return AfterInstance::Stop,
                 () = clock.sleep(POLL_INTERVAL) => {}
             }
             if !is_found(&config) {
@@ -236,7 +236,7 @@ impl Follower {
                     "this host's address changed from {before} to {to}; restarting at the new \
                      address"
                 );
-                return Next::MoveTo(to);
+                return AfterInstance::MoveTo(to);
             }
         }
     }
@@ -246,7 +246,7 @@ impl Follower {
     pub(crate) async fn unless_moved<T>(
         &self,
         waits: impl Future<Output = T>,
-    ) -> ControlFlow<Next, T> {
+    ) -> ControlFlow<AfterInstance, T> {
         tokio::select! {
             biased;
             done = waits => ControlFlow::Continue(done),

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::clock::ClockState;
-use super::reload::{self, Reload};
+use super::reload::{self, ReloadOutcome};
 use crate::server::error::RunError;
 use crate::server::names::names;
-use k3s_server_appliance::conditions::{Condition, Monitor};
+use k3s_server_appliance::conditions::{Condition, ConditionMonitor};
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, trouble};
@@ -22,7 +22,7 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Names;
 use k3s_server_cluster::status::{NodeStatus, WriteStatus, written_today};
 use k3s_server_data::backup::BackupService;
-use k3s_server_host::dbus::{ConditionRow, MemberRow, PropertyValues, Server};
+use k3s_server_host::dbus::{ConditionRow, DbusBackend, MemberRow, PropertyValues};
 use k3s_server_raft::{Member, Node, Role, Status};
 use k3s_server_settings::config::{Config, ConfigSources, Loaded};
 
@@ -33,7 +33,7 @@ const TRANSFER: Duration = Duration::from_secs(10);
 pub(crate) struct DbusState {
     env: Env,
     phases: Phases,
-    monitor: Monitor,
+    monitor: ConditionMonitor,
     /// The state of the wall clock.
     pub(crate) clock: watch::Sender<ClockState>,
     /// The names for this server's certificates. A notification on this channel makes the
@@ -51,7 +51,7 @@ impl DbusState {
         loaded: &Loaded,
         env: &Env,
         phases: &Phases,
-        monitor: &Monitor,
+        monitor: &ConditionMonitor,
     ) -> Result<Self, RunError> {
         let config = loaded.config.clone();
         Ok(Self {
@@ -127,7 +127,8 @@ impl DbusState {
     /// Reloads the configuration, and applies the settings that can change at run time. Returns one
     /// line for each changed key.
     pub(crate) fn reload_configuration(&self) -> Result<Vec<String>, String> {
-        let Reload { config, names, changes } = reload::reload(&self.request, &self.config())?;
+        let ReloadOutcome { config, names, changes } =
+            reload::reload(&self.request, &self.config())?;
         self.names.send_if_modified(|now| {
             let changed = *now != names;
             *now = names;
@@ -169,7 +170,7 @@ fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
     named.or_else(|| status.members.iter().find(|member| member.id.to_string() == wanted))
 }
 
-impl Server for DbusState {
+impl DbusBackend for DbusState {
     fn reading(&self) -> PropertyValues {
         let report = self.phases.watch().borrow().clone();
         let mut reading = PropertyValues {

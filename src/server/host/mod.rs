@@ -14,7 +14,7 @@ use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::hardware::{self, Weight};
-use k3s_server_host::dbus::logind::Prepared;
+use k3s_server_host::dbus::logind::ShutdownPreparation;
 use k3s_server_host::dbus::{Connection, connect, logind, server1};
 
 pub(super) mod address;
@@ -96,7 +96,7 @@ async fn guard(bus: &Connection, dbus_state: &Arc<DbusState>) {
         Box::pin(async move { dbus_state.prepare_for_shutdown().await })
     };
     let done = |prepared| {
-        if prepared == Prepared::OutOfTime {
+        if prepared == ShutdownPreparation::OutOfTime {
             tracing::warn!(
                 "the system is shutting down before the preparations finished; the remaining \
                  steps run when the service stops"

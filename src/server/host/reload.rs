@@ -15,7 +15,7 @@ use k3s_server_settings::config::{self, Config, ConfigSources};
 const CERTIFICATE_NAME_KEYS: [&str; 2] = ["tls-san", "node-external-ip"];
 
 /// The result of a reload.
-pub(crate) struct Reload {
+pub(crate) struct ReloadOutcome {
     /// The new configuration.
     pub(crate) config: Config,
     /// The new names for this server's certificates.
@@ -26,7 +26,7 @@ pub(crate) struct Reload {
 
 /// Loads the configuration and compares it with the previous one. The error lists every problem,
 /// and nothing is applied in that case.
-pub(crate) fn reload(request: &ConfigSources, before: &Config) -> Result<Reload, String> {
+pub(crate) fn reload(request: &ConfigSources, before: &Config) -> Result<ReloadOutcome, String> {
     let loaded = blocking(|| config::load(request)).map_err(|problems| problems.to_string())?;
     let config = loaded.config;
     let names = names(&config).map_err(|error| error.to_string())?;
@@ -36,7 +36,7 @@ pub(crate) fn reload(request: &ConfigSources, before: &Config) -> Result<Reload,
             if CERTIFICATE_NAME_KEYS.contains(&key.name) { "applied" } else { "needs a restart" };
         format!("{}: {when}", key.name)
     });
-    Ok(Reload { changes: changes.collect(), names, config })
+    Ok(ReloadOutcome { changes: changes.collect(), names, config })
 }
 
 /// Joins the per-key lines into one log message.

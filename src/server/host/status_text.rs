@@ -12,7 +12,7 @@ use k3s_server_base::systemd::Notifier;
 use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::status::{self, NodeStatus, Outage, WriteStatus, written_today};
-use k3s_server_host::telemetry::repeat::Repeats;
+use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_raft::{Node, Status};
 
 /// The interval at which the status line and the alarms are refreshed.
@@ -164,7 +164,7 @@ fn announce_alarms(
 
 /// Periodically logs the number of suppressed log entries, and updates the daily count of written
 /// bytes.
-pub(crate) async fn update_counts(env: Env, repeats: Repeats) {
+pub(crate) async fn update_counts(env: Env, repeats: RepeatFilter) {
     loop {
         task_health::rest(&*env.clock, REFRESH_INTERVAL).await;
         repeats.log_pending(false);

@@ -27,7 +27,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::admission::{self, AdmissionAttempt};
 use k3s_server_cluster::join::flags::{self, FlagCompatibility};
 use k3s_server_cluster::start_check::lost_quorum::stranded;
-use k3s_server_data::recovery::instance_end::{Next, stopped};
+use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
 use k3s_server_data::recovery::{removal, restored, stale_image};
 use k3s_server_raft::transport::Transport;
@@ -50,7 +50,7 @@ const PROPOSAL: Duration = Duration::from_secs(10);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node that is running its final startup steps.
-pub(crate) struct Settling {
+pub(crate) struct FinalStartup {
     pub(crate) node: Node,
     pub(crate) identity: Identity,
     pub(crate) member: Member,
@@ -73,7 +73,7 @@ enum Step {
 }
 
 /// The reason why a node abandons its startup steps.
-enum Stop {
+enum StartupAbort {
     /// The node has lost acknowledged state and must rejoin with a new id.
     Forgot,
     /// The node was removed from the cluster, for the given reason.
@@ -81,20 +81,20 @@ enum Stop {
     Failed(RunError),
 }
 
-impl From<RunError> for Stop {
+impl From<RunError> for StartupAbort {
     fn from(error: RunError) -> Self {
         Self::Failed(error)
     }
 }
 
-impl Settling {
+impl FinalStartup {
     /// Runs all steps, sets the latch, and then waits until the server stops, because a service
     /// that returns counts as failed.
     pub(crate) async fn run(
         self,
         settled: Latch,
         stopping: watch::Receiver<bool>,
-    ) -> Result<Next, RunError> {
+    ) -> Result<AfterInstance, RunError> {
         let (env, path, store) =
             (self.node.env().clone(), self.path.clone(), self.node.store().clone());
         if let ControlFlow::Break(next) = self.settle().await? {
@@ -108,17 +108,17 @@ impl Settling {
             () = stale_image::log_diverged_writes(env, path, store) => stopped.await,
             () = &mut stopped => {}
         }
-        Ok(Next::Stop)
+        Ok(AfterInstance::Stop)
     }
 
     /// Runs all steps. Returns `Break` if the node must restart with a new id.
-    pub(crate) async fn settle(mut self) -> Result<ControlFlow<Next>, RunError> {
+    pub(crate) async fn settle(mut self) -> Result<ControlFlow<AfterInstance>, RunError> {
         let joins = self.identity.phase.joins();
         match self.steps().await {
             Ok(()) => {}
-            Err(Stop::Failed(error)) => return Err(error),
-            Err(Stop::Forgot) => return Ok(ControlFlow::Break(self.rejoin.begin().await?)),
-            Err(Stop::Retired(reason)) => {
+            Err(StartupAbort::Failed(error)) => return Err(error),
+            Err(StartupAbort::Forgot) => return Ok(ControlFlow::Break(self.rejoin.begin().await?)),
+            Err(StartupAbort::Retired(reason)) => {
                 removal::announce_retired(&reason);
                 return Ok(ControlFlow::Break(self.rejoin.retired(reason).await?));
             }
@@ -129,7 +129,7 @@ impl Settling {
         Ok(ControlFlow::Continue(()))
     }
 
-    async fn steps(&mut self) -> Result<(), Stop> {
+    async fn steps(&mut self) -> Result<(), StartupAbort> {
         if self.identity.phase.joins() {
             self.admitted().await?;
         }
@@ -156,7 +156,7 @@ impl Settling {
     }
 
     /// Requests membership from the leader until it is granted.
-    async fn admitted(&self) -> Result<(), Stop> {
+    async fn admitted(&self) -> Result<(), StartupAbort> {
         let own = self.flags.encode(&self.member.name);
         let mut request = admission::request(&self.member, own, self.identity.phase.replaces());
         let (clock, mut logged) = (Arc::clone(&self.node.env().clock), None);
@@ -213,7 +213,7 @@ impl Settling {
             && matches!(matching::start(&self.flags, &reply.flags), Ok(Some(_outdated)))
     }
 
-    fn handle_reply(&self, reply: AdmitReply) -> Result<Step, Stop> {
+    fn handle_reply(&self, reply: AdmitReply) -> Result<Step, StartupAbort> {
         match reply.result() {
             Answer::Admitted => {
                 announce!(
@@ -230,7 +230,7 @@ impl Settling {
                 Ok(_) | Err(_) => Ok(Step::Backoff(reply.detail)),
             },
             Answer::NameTaken => Err(RunError::NameTaken(reply.detail).into()),
-            Answer::Retired => Err(Stop::Retired(reply.detail)),
+            Answer::Retired => Err(StartupAbort::Retired(reply.detail)),
             Answer::Incompatible => Err(RunError::Incompatible(reply.detail).into()),
             Answer::Later | Answer::Unknown => Ok(Step::Backoff(reply.detail)),
         }
@@ -248,7 +248,7 @@ impl Settling {
 
     /// Compares the critical flags with the leader's record, or creates the record if this node is
     /// bootstrapping the cluster.
-    async fn flags_match(&self) -> Result<(), Stop> {
+    async fn flags_match(&self) -> Result<(), StartupAbort> {
         for attempt in 0_u32.. {
             let deadline = self.node.env().clock.now() + PROPOSAL;
             let why = match self.node.read_barrier(deadline).await {
@@ -278,7 +278,7 @@ impl Settling {
 
     /// Records this start in the cluster. If the start number is already recorded, another copy of
     /// this card used it.
-    async fn record_start(&self) -> Result<(), Stop> {
+    async fn record_start(&self) -> Result<(), StartupAbort> {
         let boot = Boot {
             node: self.identity.node.get(),
             epoch: self.identity.epoch,
@@ -311,9 +311,11 @@ impl Settling {
                                 self.identity.epoch,
                                 reply.epoch
                             );
-                            return Err(Stop::Forgot);
+                            return Err(StartupAbort::Forgot);
                         }
-                        Recorded::Retired => return Err(Stop::Retired(self.retired_because()?)),
+                        Recorded::Retired => {
+                            return Err(StartupAbort::Retired(self.retired_because()?));
+                        }
                         Recorded::Conflict => "the leader runs a different release".to_owned(),
                     },
                     Ok(other) => format!("unexpected reply: {other:?}"),
@@ -326,7 +328,7 @@ impl Settling {
     }
 
     /// Returns the reason for this node's removal from its record.
-    fn retired_because(&self) -> Result<String, Stop> {
+    fn retired_because(&self) -> Result<String, StartupAbort> {
         let view = self.node.store().read().map_err(RunError::from)?;
         let record = apply::node(&view, self.member.id).map_err(RunError::from)?;
         Ok(record.unwrap_or_default().retired_reason)
@@ -355,7 +357,7 @@ impl Settling {
     }
 
     /// Updates the cluster's record of this node's name and addresses, if they have changed.
-    async fn update_member_record(&self) -> Result<(), Stop> {
+    async fn update_member_record(&self) -> Result<(), StartupAbort> {
         for attempt in 0_u32.. {
             let members = self.node.status().members;
             let Some(known) = members.iter().find(|one| one.id == self.member.id) else {
@@ -394,8 +396,8 @@ impl Settling {
     }
 }
 
-/// Waits until a joining node has all data and is a voter. Reports the progress through `report`, and
-/// less often to the journal.
+/// Waits until a joining node has all data and is a voter. Reports the progress through `report`,
+/// and less often to the journal.
 async fn wait_until_voter(node: &Node, report: impl Fn(&str)) {
     let mut status = node.watch_status();
     let mut written: Option<Instant> = None;

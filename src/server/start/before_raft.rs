@@ -26,10 +26,10 @@ use super::peer_links::PeerLinks;
 use super::{bootstrap_checks, member};
 use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
-use crate::server::host::address::{self, Follower};
+use crate::server::host::address::{self, AddressWatcher};
 use crate::server::names::names;
 use crate::server::upkeep::certificates;
-use crate::server::wiring::dispatch::Dispatch;
+use crate::server::wiring::dispatch::PeerDispatcher;
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -48,10 +48,10 @@ use k3s_server_cluster::start_check::{self, PeerRecords};
 use k3s_server_cluster::token::EstablishTokenError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
-use k3s_server_data::data_dir::{DataDir, LockedDataDir, Tuning, medium_of, tuning};
+use k3s_server_data::data_dir::{BatchTuning, DataDir, LockedDataDir, medium_of, tuning};
 use k3s_server_data::recovery::copied_card::{self, CopiedCardCheck};
 use k3s_server_data::recovery::damaged;
-use k3s_server_data::recovery::instance_end::Next;
+use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_data::restore;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
@@ -60,17 +60,17 @@ use k3s_server_settings::config::{Config, Listen, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// A node that has passed the startup check and may start Raft, with all its resources.
-pub(crate) struct Entered {
+pub(crate) struct CheckedNode {
     /// This node's state at the time of the startup check.
     pub(crate) own: LocalState,
     /// The settings derived from the storage medium of the data directory.
-    pub(crate) tuning: Tuning,
+    pub(crate) tuning: BatchTuning,
     pub(crate) dir: DataDir,
     pub(crate) pki: Pki,
     pub(crate) peers: Peers,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) book: Arc<PeerRecords>,
-    pub(crate) dispatch: Arc<Dispatch>,
+    pub(crate) dispatch: Arc<PeerDispatcher>,
     pub(crate) member: Member,
     pub(crate) contacts: Vec<Member>,
     pub(crate) flags: Arc<CriticalFlags>,
@@ -80,17 +80,17 @@ pub(crate) struct Entered {
     /// The slot for the worker endpoint, which is filled once the node is running.
     pub(crate) worker_endpoint: DeskSlot,
     /// The tasks that are already serving other nodes.
-    pub(crate) serving: JoinSet<Result<Next, RunError>>,
+    pub(crate) serving: JoinSet<Result<AfterInstance, RunError>>,
 }
 
-impl Entered {
+impl CheckedNode {
     /// Handles a failure to start Raft. If the cause is damage that a resync can repair, another
     /// instance follows.
     pub(crate) async fn resync_after_error(
         self,
         env: &Env,
         error: RunError,
-    ) -> Result<Next, RunError> {
+    ) -> Result<AfterInstance, RunError> {
         let Self { dir, mut serving, .. } = self;
         serving.shutdown().await;
         drop(dir.wal.close().await);
@@ -146,11 +146,13 @@ impl Ports {
 pub(crate) async fn enter(
     config: &Config,
     context: &ProcessContext,
-    follower: &Follower,
-) -> Result<ControlFlow<Next, Entered>, RunError> {
+    follower: &AddressWatcher,
+) -> Result<ControlFlow<AfterInstance, CheckedNode>, RunError> {
     let env = &context.env;
     if let StartMode::Reset { restore: Some(backup) } = &config.start {
-        return Ok(ControlFlow::Break(Next::Done(restore::as_reset(config, env, backup).await?)));
+        return Ok(ControlFlow::Break(AfterInstance::Done(
+            restore::as_reset(config, env, backup).await?,
+        )));
     }
     // Check this before binding, because the K3s whose data is to be imported may hold the ports.
     bootstrap_checks::wait_for_k3s(config, env)?;
@@ -191,12 +193,12 @@ pub(crate) async fn enter(
 async fn connect_and_check(
     config: &Config,
     context: &ProcessContext,
-    follower: &Follower,
+    follower: &AddressWatcher,
     ports: Ports,
     dir: DataDir,
     flags: Arc<CriticalFlags>,
-    tuning: Tuning,
-) -> Result<ControlFlow<Next, Entered>, RunError> {
+    tuning: BatchTuning,
+) -> Result<ControlFlow<AfterInstance, CheckedNode>, RunError> {
     let (env, identity) = (&context.env, dir.identity);
     let alone = compare_alone(&dir, &flags)?;
     let cluster_address = setting::stored(&dir.store);
@@ -234,7 +236,7 @@ async fn connect_and_check(
         }
     };
     let PeerLinks { peers, transport, book, dispatch, worker_endpoint } = links;
-    Ok(ControlFlow::Continue(Entered {
+    Ok(ControlFlow::Continue(CheckedNode {
         own,
         tuning,
         dir,
@@ -340,9 +342,9 @@ async fn establish_token(
 }
 
 /// Carries out `cluster-reset`. The process then exits whether or not it succeeded, as in K3s.
-async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<Next, RunError> {
+async fn reset(env: &Env, dir: &DataDir, member: &Member) -> Result<AfterInstance, RunError> {
     let left = reset::only_member(&dir.wal, &dir.store, member, env.clock.wall());
     let left = left.await.map_err(RunError::Reset)?;
     k3s_server_data::recovery::reset_flag::done(env, &dir.path).await?;
-    Ok(Next::Done(k3s_server_data::recovery::reset_flag::guidance(&left)))
+    Ok(AfterInstance::Done(k3s_server_data::recovery::reset_flag::guidance(&left)))
 }

@@ -9,7 +9,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{StartPlan, start_plan};
 use k3s_server_cluster::token;
 use k3s_server_data::import::bootstrap_guard;
-use k3s_server_data::import::stage::{self, Converted, ImportStage};
+use k3s_server_data::import::stage::{self, ConvertedState, ImportStage};
 use k3s_server_settings::config::Config;
 
 /// Fails if the token cannot bootstrap a cluster, or if the new cluster would be empty although K3s
@@ -74,7 +74,7 @@ pub(super) async fn install_staged_import(
     Ok(())
 }
 
-fn log_import(imported: &Converted) {
+fn log_import(imported: &ConvertedState) {
     let summary = &imported.summary;
     tracing::info!(
         "continuing with the data imported from K3s: {} keys and {} leases from the {} in {}, \

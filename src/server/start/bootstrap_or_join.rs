@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::{bootstrap_checks, early_flags_check};
 use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
-use crate::server::host::address::Follower;
+use crate::server::host::address::AddressWatcher;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::EventId;
@@ -21,7 +21,7 @@ use k3s_server_cluster::join::dial::NetworkDialer;
 use k3s_server_cluster::join::{self, Enrolment, JoinError, StartPlan, enrol, start_plan};
 use k3s_server_cluster::token;
 use k3s_server_data::data_dir::LockedDataDir;
-use k3s_server_data::recovery::instance_end::Next;
+use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_data::recovery::{leave_cluster, quarantine};
 use k3s_server_settings::config::{Config, ServerUrl, StartMode};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
@@ -30,10 +30,10 @@ use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 pub(super) async fn identify(
     config: &Config,
     context: &ProcessContext,
-    follower: &Follower,
+    follower: &AddressWatcher,
     locked: &LockedDataDir,
     flags: &CriticalFlags,
-) -> Result<ControlFlow<Next, Identity>, RunError> {
+) -> Result<ControlFlow<AfterInstance, Identity>, RunError> {
     let (ProcessContext { env, phases, .. }, path) = (context, &locked.path);
     if matches!(config.start, StartMode::Reset { .. }) {
         k3s_server_data::recovery::reset_flag::check(env, path)?;
@@ -93,7 +93,8 @@ async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> 
     if !matches!(start_plan(None, config)?, StartPlan::Join(_)) {
         return Err(RunError::NowhereToJoin(path.join(leave_cluster::REQUEST)));
     }
-    let quarantine_dir = leave_cluster::leave(env, path, leave_cluster::Successor::Cluster).await?;
+    let quarantine_dir =
+        leave_cluster::leave(env, path, leave_cluster::ReplacementSource::Cluster).await?;
     announce!(
         EventId::SetAside,
         "the data of the previous cluster is in {}",
@@ -105,11 +106,11 @@ async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> 
 async fn enrol_and_adopt(
     config: &Config,
     ProcessContext { env, phases, .. }: &ProcessContext,
-    follower: &Follower,
+    follower: &AddressWatcher,
     locked: &LockedDataDir,
     flags: &CriticalFlags,
     server: ServerUrl,
-) -> Result<ControlFlow<Next, Identity>, RunError> {
+) -> Result<ControlFlow<AfterInstance, Identity>, RunError> {
     let Some(source) = &config.token else { unreachable!("a plan to join always has a token") };
     let token = token::obtain(env, source).await?;
     announce!(EventId::Joining, "joining through {server}");

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::server::context::ProcessContext;
-use k3s_server_appliance::conditions::Wait;
+use k3s_server_appliance::conditions::BlockedStartup;
 use k3s_server_appliance::notify::ConditionView;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
@@ -32,7 +32,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The voters that a starting server may be waiting for, and its connections to them.
-pub(crate) struct Missed {
+pub(crate) struct MissingPeers {
     /// The voters, plus this server. Empty if no voters are known.
     members: Vec<Member>,
     own: NodeId,
@@ -40,7 +40,7 @@ pub(crate) struct Missed {
     book: Arc<PeerRecords>,
 }
 
-impl Missed {
+impl MissingPeers {
     /// Determines the voters from what this server knows of its cluster. A new joining server knows
     /// none. A server that has quarantined its data uses the members that it was told about.
     pub(crate) fn of(
@@ -104,7 +104,7 @@ impl Missed {
             let outage = Outage::among(members, since, &silent);
             let (splits, order) = (&self.book.splits.all(clock.now()), self.book.order());
             let order = order.as_ref();
-            context.monitor.publish_blocked_startup(&Wait {
+            context.monitor.publish_blocked_startup(&BlockedStartup {
                 members,
                 own: *own,
                 outage: &outage,

@@ -3,8 +3,9 @@
 //! [`before_raft`] runs the steps that precede Raft. Among them, [`bootstrap_or_join`] establishes
 //! the node's identity, and [`peer_links`] confirms its state with the other members.
 //! [`admission`] has the steps that need a running Raft node, and [`ready`] is the last of them.
-//! [`early_flags_check`] rejects mismatched flags before anything is written, [`bootstrap_checks`] guards the
-//! creation of a new cluster, and [`missing_peers`] reports which peers the server is waiting for.
+//! [`early_flags_check`] rejects mismatched flags before anything is written, [`bootstrap_checks`]
+//! guards the creation of a new cluster, and [`missing_peers`] reports which peers the server is
+//! waiting for.
 
 pub(super) mod admission;
 pub(super) mod before_raft;

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
-use super::missing_peers::Missed;
+use super::missing_peers::MissingPeers;
 use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
-use crate::server::host::address::Follower;
-use crate::server::wiring::dispatch::{Dispatch, PeerClassifier};
+use crate::server::host::address::AddressWatcher;
+use crate::server::wiring::dispatch::{PeerClassifier, PeerDispatcher};
 use k3s_server_appliance::upgrade::files::FileServer;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -37,7 +37,7 @@ use k3s_server_cluster::start_check::{
 };
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_data::data_dir::DataDir;
-use k3s_server_data::recovery::instance_end::{Next, stopped};
+use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
 use k3s_server_data::recovery::restored::follow;
 use k3s_server_data::recovery::{former_cluster, leave_cluster};
@@ -52,7 +52,7 @@ pub(super) struct PeerLinks {
     pub(super) peers: Peers,
     pub(super) book: Arc<PeerRecords>,
     pub(super) transport: Arc<dyn Transport>,
-    pub(super) dispatch: Arc<Dispatch>,
+    pub(super) dispatch: Arc<PeerDispatcher>,
     pub(super) worker_endpoint: DeskSlot,
 }
 
@@ -94,7 +94,7 @@ impl PeerLinks {
             )),
         });
         let dispatch =
-            Arc::new(Dispatch::new(Arc::new(responder.map_err(RunError::StartupCheck)?)));
+            Arc::new(PeerDispatcher::new(Arc::new(responder.map_err(RunError::StartupCheck)?)));
         Ok(Self { peers, book, transport, dispatch, worker_endpoint: DeskSlot::default() })
     }
 
@@ -107,14 +107,14 @@ impl PeerLinks {
         password: &Current,
         incoming: PeersIncoming,
         stopping: &watch::Receiver<bool>,
-    ) -> JoinSet<Result<Next, RunError>> {
+    ) -> JoinSet<Result<AfterInstance, RunError>> {
         let mut serving = JoinSet::new();
         let cluster = dir.identity.cluster;
         let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.book));
         let (peers, handler) = (self.peers.clone(), Arc::clone(&self.dispatch));
         serving.spawn(async move {
             peers::serve(&peers, handler, Arc::new(classifier), incoming.nodes).await?;
-            Ok(Next::Stop)
+            Ok(AfterInstance::Stop)
         });
         let state = JoinServiceState {
             cluster,
@@ -131,7 +131,7 @@ impl PeerLinks {
         let stop = stopped(stopping.clone());
         serving.spawn(async move {
             peers::serve_join(routes, incoming.newcomers, stop).await?;
-            Ok(Next::Stop)
+            Ok(AfterInstance::Stop)
         });
         serving
     }
@@ -161,8 +161,8 @@ impl PeerLinks {
         config: &Config,
         context: &ProcessContext,
         path: &Path,
-        checked: ControlFlow<Next, LocalState>,
-    ) -> Result<ControlFlow<Next, LocalState>, RunError> {
+        checked: ControlFlow<AfterInstance, LocalState>,
+    ) -> Result<ControlFlow<AfterInstance, LocalState>, RunError> {
         let ControlFlow::Continue(own) = &checked else { return Ok(checked) };
         if !bootstraps_with_known_token(config, own) {
             return Ok(checked);
@@ -180,13 +180,13 @@ impl PeerLinks {
     pub(super) async fn run_startup_check(
         &self,
         context: &ProcessContext,
-        follower: &Follower,
+        follower: &AddressWatcher,
         dir: &DataDir,
         member: &Member,
         contacts: Option<StoredMembership>,
-    ) -> Result<ControlFlow<Next, LocalState>, RunError> {
+    ) -> Result<ControlFlow<AfterInstance, LocalState>, RunError> {
         let env = &context.env;
-        let missed = Missed::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
+        let missed = MissingPeers::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
         let parts = StartupCheckParts {
             env,
             transport: Arc::clone(&self.transport),
@@ -262,7 +262,7 @@ async fn join_existing_cluster(
     env: &Env,
     path: &Path,
     book: &PeerRecords,
-) -> Result<Option<Next>, RunError> {
+) -> Result<Option<AfterInstance>, RunError> {
     let Some(existing) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
     let Some(server) = existing.server() else { return Ok(None) };
     announce!(
@@ -274,5 +274,5 @@ async fn join_existing_cluster(
         existing.seeker.cluster
     );
     leave_cluster::request(env, path).await?;
-    Ok(Some(Next::JoinThrough(server)))
+    Ok(Some(AfterInstance::JoinThrough(server)))
 }

@@ -10,9 +10,9 @@ use k3s_server_store::mvcc::Store;
 use k3s_server_store::watch::Hub;
 
 /// Publishes applied changes to the watch hub.
-pub(crate) struct Watchers(pub(crate) Hub);
+pub(crate) struct WatchPublisher(pub(crate) Hub);
 
-impl Follow for Watchers {
+impl Follow for WatchPublisher {
     fn applied(&self, batch: &AppliedBatch) {
         self.0.publish(&batch.events, batch.revision);
     }

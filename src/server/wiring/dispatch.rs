@@ -30,7 +30,7 @@ pub(crate) struct RunningNode {
 }
 
 /// Passes each request from another node to the module that handles it.
-pub(crate) struct Dispatch {
+pub(crate) struct PeerDispatcher {
     responder: Arc<CheckResponder>,
     taking: OnceLock<RunningNode>,
     waiting: Arc<admission::PendingReplacements>,
@@ -40,7 +40,7 @@ fn starting() -> Refused {
     Refused::NotReady("starting".to_owned())
 }
 
-impl Dispatch {
+impl PeerDispatcher {
     /// Creates a dispatcher that serves only the startup check.
     pub(crate) fn new(responder: Arc<CheckResponder>) -> Self {
         Self { responder, taking: OnceLock::new(), waiting: Arc::default() }
@@ -53,7 +53,7 @@ impl Dispatch {
     }
 }
 
-impl Answer for Dispatch {
+impl Answer for PeerDispatcher {
     fn answer(
         &self,
         from: NodeId,

@@ -9,11 +9,11 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_cluster::status::{self, Outage};
-use k3s_server_host::telemetry::http::{Alarm, CHECK_TIMEOUT, HealthSource};
+use k3s_server_host::telemetry::http::{CHECK_TIMEOUT, EtcdAlarm, HealthSource};
 use k3s_server_raft::{Node, Role};
 
 /// The data source of the health endpoints.
-pub(crate) struct Health {
+pub(crate) struct NodeHealth {
     node: Mutex<Option<Node>>,
     phase: watch::Receiver<PhaseReport>,
 }
@@ -26,7 +26,7 @@ fn read(node: &Node) -> Result<(), String> {
     view.get(KEY, None).map(drop).map_err(|error| error.to_string())
 }
 
-impl Health {
+impl NodeHealth {
     /// Creates the source for a server that has no node yet.
     pub(crate) fn new(phase: watch::Receiver<PhaseReport>) -> Self {
         Self { node: Mutex::default(), phase }
@@ -48,7 +48,7 @@ impl Health {
     }
 }
 
-impl HealthSource for Health {
+impl HealthSource for NodeHealth {
     fn has_leader(&self) -> bool {
         self.node().is_some_and(|node| status::status(&node).leader.is_some())
     }
@@ -57,15 +57,15 @@ impl HealthSource for Health {
         self.node().is_some_and(|node| node.status().role == Role::Learner)
     }
 
-    fn alarms(&self) -> Vec<Alarm> {
+    fn alarms(&self) -> Vec<EtcdAlarm> {
         let Some(node) = self.node() else { return Vec::new() };
         // An unreadable store already fails the read checks, so it reports no alarms here.
         let alarms = node.store().read().and_then(|view| view.alarms()).unwrap_or_default();
         alarms
             .into_iter()
             .filter_map(|(_, kind)| match AlarmType::try_from(kind) {
-                Ok(AlarmType::Nospace) => Some(Alarm::NoSpace),
-                Ok(AlarmType::Corrupt) => Some(Alarm::Corrupt),
+                Ok(AlarmType::Nospace) => Some(EtcdAlarm::NoSpace),
+                Ok(AlarmType::Corrupt) => Some(EtcdAlarm::Corrupt),
                 Ok(AlarmType::None) | Err(_) => None,
             })
             .collect()

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::check::Check;
+use super::check::Validator;
 use super::problem::Problem;
 use super::{Host, kinds};
 
@@ -34,7 +34,7 @@ pub fn address_of_interface(interfaces: &Interfaces, name: &str) -> Option<IpAdd
     global_addresses(interfaces, name).first().copied()
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Returns the configured node addresses, or else the detected one.
     pub(super) fn node_ips(&self, host: &Host) -> Vec<IpAddr> {
         let mut written = self.addresses("node-ip");

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::check::Check;
+use super::check::Validator;
 use super::keys::find;
 use super::kinds;
 use super::problem::Problem;
@@ -45,7 +45,7 @@ pub fn is_file_name(text: &str) -> bool {
         && !text.starts_with(['.', '-'])
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn backups(&mut self) -> BackupSettings {
         // An invalid schedule was already reported, so fall back to the default.
         let texts = [Some(self.text(SCHEDULE)), find(SCHEDULE).map(|key| key.default)];

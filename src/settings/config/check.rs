@@ -14,14 +14,14 @@ use super::problem::{Problem, ProblemSeverity, Problems};
 
 /// A validation in progress. The individual rules are methods in the sibling modules, such as
 /// `network` and `datastore`.
-pub(super) struct Check<'a> {
+pub(super) struct Validator<'a> {
     pub(super) settings: &'a Settings,
     pub(super) problems: Problems,
     /// The keys whose own value is invalid.
     pub(super) wrong: BTreeSet<&'static str>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Returns a key's value, or its default if the key is unset or invalid.
     pub(super) fn text(&self, name: &'static str) -> &str {
         self.settings

@@ -7,12 +7,12 @@ use super::primitives::{ParseProblem, without_zeros};
 
 /// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub enum IpFamily {
     V4,
     V6,
 }
 
-impl Family {
+impl IpFamily {
     /// Returns the family of an address.
     pub const fn of(address: IpAddr) -> Self {
         match address {
@@ -30,7 +30,7 @@ impl Family {
     }
 }
 
-impl fmt::Display for Family {
+impl fmt::Display for IpFamily {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::V4 => "IPv4",
@@ -55,7 +55,7 @@ impl Cidr {
     /// Creates a network. Returns `None` if host bits are set or the prefix is too long.
     pub fn new(address: IpAddr, prefix: u8) -> Option<Self> {
         let network = Self { address, prefix };
-        (prefix <= Family::of(address).bits() && network.masked() == address).then_some(network)
+        (prefix <= IpFamily::of(address).bits() && network.masked() == address).then_some(network)
     }
 
     /// Parses a network such as `10.42.0.0/16`. As in K3s, `10.42.0.1/16` means the same network.
@@ -76,7 +76,7 @@ impl Cidr {
         let decimal = prefix.bytes().all(|b| b.is_ascii_digit())
             && (prefix == "0" || !prefix.starts_with('0'));
         let prefix: u8 = prefix.parse().ok().filter(|_| decimal).ok_or_else(wrong)?;
-        if Family::of(address).bits() < prefix {
+        if IpFamily::of(address).bits() < prefix {
             return Err(wrong());
         }
         Ok(Self { address: Self { address, prefix }.masked(), prefix })
@@ -93,13 +93,13 @@ impl Cidr {
     }
 
     /// Returns the network's address family.
-    pub const fn family(self) -> Family {
-        Family::of(self.address)
+    pub const fn family(self) -> IpFamily {
+        IpFamily::of(self.address)
     }
 
     /// Returns whether the network contains an address.
     pub fn contains(self, address: IpAddr) -> bool {
-        Family::of(address) == self.family() && Self { address, ..self }.masked() == self.address
+        IpFamily::of(address) == self.family() && Self { address, ..self }.masked() == self.address
     }
 
     /// Returns whether two networks have an address in common.

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::check::Check;
+use super::check::Validator;
 use super::problem::Problem;
 use super::values::ClusterNetworks;
 
@@ -30,7 +30,7 @@ pub fn usable_as_cluster_address(
     }
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Validates `cluster-address`. It is compared only with a configured `node-ip`, because an
     /// address from DHCP must not prevent a start.
     pub(super) fn cluster_address(&mut self, network: &ClusterNetworks) -> Option<Ipv4Addr> {

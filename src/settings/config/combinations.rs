@@ -5,12 +5,12 @@
 
 use std::net::IpAddr;
 
-use super::check::Check;
+use super::check::Validator;
 use super::kinds;
 use super::problem::Problem;
 use super::url::ServerUrl;
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn combinations(&mut self) {
         if self.boolean("docker") && !self.text("container-runtime-endpoint").is_empty() {
             let what = "docker and container-runtime-endpoint select two container runtimes";
@@ -99,7 +99,7 @@ mod tests {
         let settings =
             Settings::merge(&[read_layer("", file.as_bytes()).0], &[], &Variables::new());
         let mut check =
-            Check { settings: &settings, problems: Problems::default(), wrong: [].into() };
+            Validator { settings: &settings, problems: Problems::default(), wrong: [].into() };
         check.combinations();
         let line = |problem: &Problem| {
             if let Origin::File(position) = &problem.origin { position.line } else { 0 }

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use super::Host;
-use super::check::Check;
+use super::check::Validator;
 use super::problem::Problem;
 use super::url::{CLIENT_PORT, ServerUrl, split_authority};
 use super::values::DatastoreArgument;
@@ -12,7 +12,7 @@ use super::values::DatastoreArgument;
 /// The TLS keys that accompany `datastore-endpoint`.
 const CERTIFICATES: [&str; 3] = ["datastore-cafile", "datastore-certfile", "datastore-keyfile"];
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Returns the settings that refer to another datastore. They contradict running this daemon,
     /// unless they were meant only for a first start that has already happened. A file shared by
     /// K3s and this daemon may point at this daemon and name K3s' client certificates; that is

@@ -63,7 +63,7 @@ use std::path::PathBuf;
 
 pub use address::{Interfaces, address_of_interface, global_addresses, needs_scope};
 pub use backups::{BackupSettings, is_file_name};
-pub use cidr::{Cidr, Family, default_dns};
+pub use cidr::{Cidr, IpFamily, default_dns};
 pub use cluster_address::usable_as_cluster_address;
 pub use dropins::{ConfigPaths, SourceFile};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
@@ -80,7 +80,7 @@ pub use secret::{REDACTED, Secret};
 pub use suggest::nearest;
 pub use suspicious_text::{disguised, is_unfilled};
 pub use text::{NoText, decode as decode_text};
-pub use upgrades::Window;
+pub use upgrades::UpgradeWindow;
 pub use url::{PEER_PORT, ServerUrl};
 pub use values::{
     ClusterNetworks, DatastoreArgument, Listen, Passthrough, StartMode, StorageMedium, TokenSource,

@@ -5,14 +5,14 @@
 
 use std::net::IpAddr;
 
-use super::check::Check;
-use super::cidr::{Cidr, Family, default_dns};
+use super::check::Validator;
+use super::cidr::{Cidr, IpFamily, default_dns};
 use super::origin::Origin;
 use super::problem::Problem;
 use super::values::ClusterNetworks;
 use super::{Host, kinds};
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Fills in the default networks and validates the networks against each other.
     pub(super) fn network(&mut self, host: &Host) -> ClusterNetworks {
         let first = self.node_ips(host).first().copied();
@@ -93,12 +93,12 @@ impl Check<'_> {
 
     fn same_families(&mut self, cluster: &[Cidr], service: &[Cidr]) {
         let families =
-            |networks: &[Cidr]| networks.iter().map(|n| n.family()).collect::<Vec<Family>>();
+            |networks: &[Cidr]| networks.iter().map(|n| n.family()).collect::<Vec<IpFamily>>();
         let (pods, services) = (families(cluster), families(service));
         if pods == services {
             return;
         }
-        let name = |families: &[Family]| {
+        let name = |families: &[IpFamily]| {
             families.iter().map(ToString::to_string).collect::<Vec<_>>().join(" then ")
         };
         let what = if pods.len() == services.len()
@@ -149,7 +149,7 @@ impl Check<'_> {
             return;
         }
         if let (Some(address), Some(network)) = (first, cluster.first())
-            && Family::of(address) != network.family()
+            && IpFamily::of(address) != network.family()
         {
             self.problems.push(
                 Problem::warning(
@@ -157,7 +157,7 @@ impl Check<'_> {
                     "cluster-cidr begins with a different IP family than node-ip",
                 )
                 .found(format!("{network} for pods and {address} for the node"))
-                .expected(format!("an {} network first", Family::of(address)))
+                .expected(format!("an {} network first", IpFamily::of(address)))
                 .fix("change the order of `cluster-cidr` and `service-cidr`, or of `node-ip`"),
             );
         }
@@ -201,8 +201,9 @@ impl Check<'_> {
 
     fn dns_families_once(&mut self, given: &[IpAddr]) {
         for (index, address) in given.iter().enumerate() {
-            let family = Family::of(*address);
-            if let Some(earlier) = given[..index].iter().find(|other| Family::of(**other) == family)
+            let family = IpFamily::of(*address);
+            if let Some(earlier) =
+                given[..index].iter().find(|other| IpFamily::of(**other) == family)
             {
                 self.problems.push(
                     Problem::warning(

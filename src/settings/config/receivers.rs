@@ -3,7 +3,7 @@
 
 use http::Uri;
 
-use super::check::Check;
+use super::check::Validator;
 use super::problem::Problem;
 use super::secret::Secret;
 
@@ -75,7 +75,7 @@ impl Receiver {
     }
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     pub(super) fn receivers(&mut self) {
         for (name, example) in [
             ("notify-url", "https://ntfy.sh/TOPIC"),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::check::Check;
+use super::check::Validator;
 use super::keys::find;
 use super::kinds;
 use super::origin::Origin;
@@ -236,7 +236,7 @@ fn url(endpoint: &str, insecure: bool, region: &str, bucket: &str) -> String {
     format!("{scheme}://{host}")
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Validates the S3 settings. As in K3s, a problem with them never prevents the datastore from
     /// starting.
     pub(super) fn s3(&mut self) -> S3Texts {

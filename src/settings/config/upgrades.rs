@@ -10,9 +10,9 @@ const EXPECTED: &str = "days and a time, such as \"Sun 03:00\", \"Mon-Fri 4:30\"
 
 /// The times of the week at which an upgrade may begin, in this host's time zone or a named one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Window(CronSchedule);
+pub struct UpgradeWindow(CronSchedule);
 
-impl Window {
+impl UpgradeWindow {
     /// Parses `[DAYS] HH:MM [ZONE]`.
     pub fn parse(text: &str) -> Result<Self, ParseProblem> {
         let schedule = as_cron(text).and_then(|cron| CronSchedule::parse(&cron).ok());
@@ -63,7 +63,7 @@ fn across_sunday(days: &str) -> String {
 /// Validates `auto-upgrade`, which is a window or a word such as `never`.
 pub(super) fn window_or_never(text: &str) -> Result<(), ParseProblem> {
     let is_off = ["never", "false", "no", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
-    if is_off { Ok(()) } else { Window::parse(text).map(drop) }
+    if is_off { Ok(()) } else { UpgradeWindow::parse(text).map(drop) }
 }
 
 /// Validates a mirror URL. It must not contain a password, because the value is not treated as a
@@ -106,7 +106,8 @@ mod tests {
             ("Fri-Mon 03:00 UTC", DAY + 180, Some(DAY + 180)),
             ("Mon-Fri 00:05 UTC", 2 * DAY + 5, Some(2 * DAY + 5)),
         ] {
-            let opened = Window::parse(text).unwrap().opened(at(now), Duration::from_hours(2));
+            let opened =
+                UpgradeWindow::parse(text).unwrap().opened(at(now), Duration::from_hours(2));
             assert_eq!(opened, expected.map(at), "{text} at {now}");
         }
     }
@@ -115,14 +116,14 @@ mod tests {
     fn invalid_windows_are_refused() {
         let texts = ["true", "Sun", "Sun 24:00", "Sun 3:5", "Sun *:00", "0 03:00", "Sonntag 03:00"];
         for text in texts.into_iter().chain(["Sun 03:00 Nowhere", "Sun :00", "Sat Sun 03:00"]) {
-            assert!(Window::parse(text).is_err(), "{text}");
+            assert!(UpgradeWindow::parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn upgrades_are_turned_off_in_plain_words() {
         for text in ["never", "false", "Off"] {
-            assert!(window_or_never(text).is_ok() && Window::parse(text).is_err(), "{text}");
+            assert!(window_or_never(text).is_ok() && UpgradeWindow::parse(text).is_err(), "{text}");
         }
     }
 

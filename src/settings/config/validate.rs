@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use k3s_server_base::limits::WAL_LINGER_MAX;
 
-use super::check::Check;
+use super::check::Validator;
 use super::key::{ConfigKey, KeyRole, Repeat, ValueKind};
 use super::keys::KEYS;
 use super::kinds::{self, ParseProblem};
@@ -48,7 +48,7 @@ const WORKER_KEYS: [&str; 9] = [
 
 /// Runs all checks. The values are `None` exactly if one of the problems is an error.
 pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) {
-    let mut check = Check { settings, problems: Problems::default(), wrong: BTreeSet::new() };
+    let mut check = Validator { settings, problems: Problems::default(), wrong: BTreeSet::new() };
     check.validate_each_value();
     let network = check.network(host);
     let start = check.start();
@@ -108,7 +108,7 @@ pub(super) fn passthrough(settings: &Settings) -> Passthrough {
     )
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     fn worker_keys(&mut self) {
         if !self.boolean("agent") {
             return;

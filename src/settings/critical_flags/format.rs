@@ -94,7 +94,7 @@ impl ClusterFlags {
 
     /// Decodes a record.
     pub fn decode(bytes: &[u8]) -> Result<Self, FlagsDecodeError> {
-        let mut rest = Rest(bytes);
+        let mut rest = RemainingBytes(bytes);
         let version = rest.byte()?;
         if version != VERSION {
             return Err(FlagsDecodeError::Version { found: version });
@@ -168,14 +168,14 @@ fn put_value(bytes: &mut Vec<u8>, value: &FlagValue) {
 }
 
 fn decode_body(bytes: &[u8]) -> Result<RecordedFlag, FlagsDecodeError> {
-    let mut rest = Rest(bytes);
+    let mut rest = RemainingBytes(bytes);
     let (since, set_by, value) = (rest.time()?, rest.text()?, rest.value()?);
     rest.end()?;
     Ok(RecordedFlag { value, since, set_by })
 }
 
 fn decode_previous(bytes: &[u8]) -> Result<PreviousValues, FlagsDecodeError> {
-    let mut rest = Rest(bytes);
+    let mut rest = RemainingBytes(bytes);
     let (until, count) = (rest.time()?, rest.byte()?);
     if count == 0 {
         return Err(damaged("former values"));
@@ -212,9 +212,9 @@ fn put_address(bytes: &mut Vec<u8>, address: IpAddr) {
 }
 
 /// The bytes that remain to be decoded.
-struct Rest<'a>(&'a [u8]);
+struct RemainingBytes<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> RemainingBytes<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], FlagsDecodeError> {
         let (part, rest) = self.0.split_at_checked(count).ok_or(damaged("it ends too early"))?;
         self.0 = rest;

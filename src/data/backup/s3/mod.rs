@@ -1,6 +1,6 @@
 //! A client for S3-compatible storage. Each backup is one object with the same name as its file.
 //!
-//! Every request blocks, so a `Bucket` must be used on its own thread (`run_on_thread`).
+//! Every request blocks, so a `BucketClient` must be used on its own thread (`run_on_thread`).
 //!
 //! # Invariants
 //!
@@ -28,7 +28,7 @@ use thiserror::Error;
 use ureq::http::{Request, Response, StatusCode};
 use ureq::{Agent, Body, BodyReader, Proxy};
 
-use super::catalog::Entry;
+use super::catalog::ListedFile;
 use k3s_server_host::http_client::{self, Trust};
 
 /// The size of one upload part. It is the smallest that S3 accepts, except for the last part.
@@ -162,11 +162,11 @@ impl BucketError {
 }
 
 /// A callback that fills a buffer with a file's bytes from the given offset.
-pub(super) type Source<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
+pub(super) type ReadAtOffset<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
 
 /// A client for one folder of an S3 bucket.
 #[derive(Debug)]
-pub(super) struct Bucket {
+pub(super) struct BucketClient {
     agent: Agent,
     endpoint_bucket: Place,
     credentials: Credentials,
@@ -262,7 +262,7 @@ fn refused(status: StatusCode, xml: &str) -> BucketError {
     BucketError::Refused { status, code, text }
 }
 
-impl Bucket {
+impl BucketClient {
     /// Creates a client, without sending a request.
     pub(super) fn open(s3: &S3) -> Result<Self, BucketError> {
         let style = if s3.in_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
@@ -348,11 +348,11 @@ impl Bucket {
     }
 
     /// Lists the objects in the folder.
-    pub(super) fn list(&self) -> Result<Vec<Entry>, BucketError> {
+    pub(super) fn list(&self) -> Result<Vec<ListedFile>, BucketError> {
         let invalid_response =
             || BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string());
         let prefix = self.key("");
-        let (mut objects, mut next): (Vec<Entry>, Option<String>) = (Vec::new(), None);
+        let (mut objects, mut next): (Vec<ListedFile>, Option<String>) = (Vec::new(), None);
         for _ in 0..LIST_PAGES_MAX {
             let mut action = self.endpoint_bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
@@ -374,7 +374,7 @@ impl Bucket {
                     .filter(|name| !name.is_empty() && !name.contains('/'))?;
                 let changed = object.last_modified.and_then(|time| time.parse::<Timestamp>().ok());
                 let changed = changed.and_then(|time| SystemTime::try_from(time).ok());
-                Some(Entry {
+                Some(ListedFile {
                     name: name.to_owned(),
                     bytes: object.size.unwrap_or(0),
                     changed: changed.unwrap_or(SystemTime::UNIX_EPOCH),
@@ -393,7 +393,7 @@ impl Bucket {
         &self,
         name: &str,
         bytes: u64,
-        source: &mut Source<'_>,
+        source: &mut ReadAtOffset<'_>,
     ) -> Result<(), BucketError> {
         let key = self.key(name);
         if bytes <= PART_BYTES {
@@ -426,7 +426,7 @@ impl Bucket {
         key: &str,
         upload: &str,
         bytes: u64,
-        source: &mut Source<'_>,
+        source: &mut ReadAtOffset<'_>,
     ) -> Result<(), BucketError> {
         let credentials = Some(&self.credentials);
         let (mut tags, mut part, mut at) = (Vec::new(), Vec::new(), 0);
@@ -458,7 +458,7 @@ impl Bucket {
     }
 
     /// Downloads an object, starting at offset `from`.
-    pub(super) fn get(&self, name: &str, from: u64) -> Result<Download<'_>, BucketError> {
+    pub(super) fn get(&self, name: &str, from: u64) -> Result<ObjectReader<'_>, BucketError> {
         let key = self.key(name);
         let response =
             self.send(&self.endpoint_bucket.get_object(Some(&self.credentials), &key), None, from)?;
@@ -468,7 +468,7 @@ impl Bucket {
         let mut body = response.into_body().into_with_config().limit(u64::MAX).reader();
         let skipped = io::copy(&mut (&mut body).take(from - begin), &mut io::sink());
         skipped.map_err(|error| self.unreachable(error.into()))?;
-        Ok(Download { bucket: self, name: name.to_owned(), body, at: from, end, broken: 0 })
+        Ok(ObjectReader { bucket: self, name: name.to_owned(), body, at: from, end, broken: 0 })
     }
 
     /// Deletes a backup. Deleting a missing object is not an error.
@@ -480,8 +480,8 @@ impl Bucket {
 }
 
 /// A reader for an object that resumes the download if the connection breaks.
-pub(super) struct Download<'a> {
-    bucket: &'a Bucket,
+pub(super) struct ObjectReader<'a> {
+    bucket: &'a BucketClient,
     name: String,
     body: BodyReader<'static>,
     at: u64,
@@ -489,7 +489,7 @@ pub(super) struct Download<'a> {
     broken: u32,
 }
 
-impl Read for Download<'_> {
+impl Read for ObjectReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let error = match self.body.read(buffer) {

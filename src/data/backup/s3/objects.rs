@@ -6,18 +6,18 @@ use std::io::Read as _;
 use rusty_s3::actions::ListObjectsV2;
 use ureq::http::StatusCode;
 
-use super::{Bucket, BucketError, LIST_BYTES_MAX, LIST_PAGES_MAX, in_namespace, text};
+use super::{BucketClient, BucketError, LIST_BYTES_MAX, LIST_PAGES_MAX, in_namespace, text};
 use k3s_server_settings::config::S3;
 
 /// A folder below `etcd-s3-folder`. Names are relative to it, and may contain slashes.
 #[derive(Debug)]
-pub struct ObjectFolder(Bucket);
+pub struct ObjectFolder(BucketClient);
 
 impl ObjectFolder {
     /// Prepares the client without sending a request.
     pub fn open(s3: &S3, folder: &str) -> Result<Self, BucketError> {
-        let bucket = Bucket::open(s3)?;
-        Ok(Self(Bucket { folder: bucket.key(folder), ..bucket }))
+        let bucket = BucketClient::open(s3)?;
+        Ok(Self(BucketClient { folder: bucket.key(folder), ..bucket }))
     }
 
     /// Returns the name and size of every object whose name starts with a prefix.

@@ -94,7 +94,7 @@ impl PageHeader {
 
 /// The content of a meta page. `pages` is one more than the last page in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Meta {
+pub(super) struct MetaPage {
     pub page_bytes: u32,
     pub root: PageId,
     pub freelist: PageId,
@@ -102,7 +102,7 @@ pub(super) struct Meta {
     pub txn: u64,
 }
 
-impl Meta {
+impl MetaPage {
     pub(super) fn encode(self) -> [u8; META_BYTES] {
         let mut out = [0; META_BYTES];
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());

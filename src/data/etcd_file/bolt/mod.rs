@@ -27,7 +27,7 @@ mod reader;
 mod writer;
 
 pub use format::PAGE_BYTES;
-pub use reader::{BoltReadError, Bucket, Cursor, Reader};
+pub use reader::{BoltBucket, BoltReadError, BucketCursor, Reader};
 pub use writer::{BucketWriter, FileWriter, PageLayout, WriteError, WrittenBy, written_by};
 
 #[cfg(test)]

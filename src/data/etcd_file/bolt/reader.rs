@@ -20,7 +20,7 @@ use thiserror::Error;
 
 use super::format::{
     BRANCH_ELEMENT_BYTES, BUCKET_HEADER_BYTES, BranchElement, LEAF_ELEMENT_BYTES, LeafElement,
-    META_BYTES, Meta, PAGE_BYTES_MAX, PAGE_BYTES_MIN, PAGE_HEADER_BYTES, PageHeader, PageId,
+    META_BYTES, MetaPage, PAGE_BYTES_MAX, PAGE_BYTES_MIN, PAGE_HEADER_BYTES, PageHeader, PageId,
     PageKind, u64_at,
 };
 use k3s_server_base::env::DiskFile;
@@ -61,7 +61,7 @@ pub enum BoltReadError {
 #[derive(Clone)]
 pub struct Reader {
     file: Arc<dyn DiskFile>,
-    meta: Meta,
+    meta: MetaPage,
 }
 
 impl fmt::Debug for Reader {
@@ -100,7 +100,7 @@ impl Reader {
     }
 
     /// Looks up a top-level bucket by name.
-    pub fn bucket(&self, name: &str) -> Result<Option<Bucket>, BoltReadError> {
+    pub fn bucket(&self, name: &str) -> Result<Option<BoltBucket>, BoltReadError> {
         let mut cursor = self.cursor(Root::Page(self.meta.root));
         while let Some(entry) = cursor.next_entry()? {
             if entry.is_bucket && entry.key == name.as_bytes() {
@@ -111,14 +111,14 @@ impl Reader {
                 } else {
                     Root::Page(PageId(root))
                 };
-                return Ok(Some(Bucket { reader: self.clone(), root }));
+                return Ok(Some(BoltBucket { reader: self.clone(), root }));
             }
         }
         Ok(None)
     }
 
-    fn cursor(&self, root: Root) -> Cursor {
-        Cursor {
+    fn cursor(&self, root: Root) -> BucketCursor {
+        BucketCursor {
             reader: self.clone(),
             start: Some(root),
             stack: Vec::new(),
@@ -153,7 +153,7 @@ impl Reader {
 }
 
 /// Returns the valid meta page with the higher transaction number.
-fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<Meta>, BoltReadError> {
+fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<MetaPage>, BoltReadError> {
     let first = meta_at(file, len, 0)?;
     let mut second = None;
     let mut page_bytes = PAGE_BYTES_MIN;
@@ -165,14 +165,14 @@ fn newest_meta(file: &dyn DiskFile, len: u64) -> Result<Option<Meta>, BoltReadEr
     Ok(first.into_iter().chain(second).max_by_key(|meta| meta.txn))
 }
 
-fn meta_at(file: &dyn DiskFile, len: u64, offset: u64) -> Result<Option<Meta>, BoltReadError> {
+fn meta_at(file: &dyn DiskFile, len: u64, offset: u64) -> Result<Option<MetaPage>, BoltReadError> {
     let mut bytes = [0; PAGE_HEADER_BYTES + META_BYTES];
     if len < offset + bytes.len() as u64 {
         return Ok(None);
     }
     file.read_at(&mut bytes, offset)?;
     let is_meta = PageHeader::decode(&bytes).is_some_and(|header| header.kind == PageKind::Meta);
-    let meta = Meta::decode(&bytes[PAGE_HEADER_BYTES..]).filter(|meta| {
+    let meta = MetaPage::decode(&bytes[PAGE_HEADER_BYTES..]).filter(|meta| {
         let page_bytes = meta.page_bytes as usize;
         page_bytes.is_power_of_two() && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes)
     });
@@ -193,14 +193,14 @@ enum Root {
 
 /// One bucket of the file.
 #[derive(Clone, Debug)]
-pub struct Bucket {
+pub struct BoltBucket {
     reader: Reader,
     root: Root,
 }
 
-impl Bucket {
+impl BoltBucket {
     /// Walks the bucket's keys in order.
-    pub fn cursor(&self) -> Cursor {
+    pub fn cursor(&self) -> BucketCursor {
         self.reader.cursor(self.root.clone())
     }
 
@@ -236,7 +236,7 @@ impl Bucket {
 
 /// An iterator over one bucket, in key order.
 #[derive(Debug)]
-pub struct Cursor {
+pub struct BucketCursor {
     reader: Reader,
     start: Option<Root>,
     /// The pages from the root down, each with the next element to look at.
@@ -251,7 +251,7 @@ struct Entry {
     value: Bytes,
 }
 
-impl Cursor {
+impl BucketCursor {
     /// Returns the next key and value, or `None` at the end. Nested buckets are skipped, because
     /// etcd has none.
     #[allow(clippy::should_implement_trait, reason = "fallible, and callers use while-let")]

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use super::format::{
     BRANCH_ELEMENT_BYTES, BUCKET_HEADER_BYTES, BranchElement, KEY_BYTES_MAX, LEAF_ELEMENT_BYTES,
-    LeafElement, Meta, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PageId, PageKind,
+    LeafElement, MetaPage, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader, PageId, PageKind,
     VALUE_BYTES_MAX, bucket_header,
 };
 
@@ -81,7 +81,7 @@ pub enum WrittenBy {
 
 /// Identifies the writer from the first bytes of a file. Returns `None` if it is not a bbolt file.
 pub fn written_by(head: &[u8]) -> Option<WrittenBy> {
-    let meta = Meta::decode(head.get(PAGE_HEADER_BYTES..)?)?;
+    let meta = MetaPage::decode(head.get(PAGE_HEADER_BYTES..)?)?;
     let is_ours = (meta.txn, meta.freelist) == (LAST_TXN, FREELIST_PAGE);
     Some(if is_ours { WrittenBy::Us } else { WrittenBy::Bbolt })
 }
@@ -131,7 +131,7 @@ impl PageLayout {
     }
 
     fn meta_page(&self, id: PageId, txn: u64) -> Vec<u8> {
-        let meta = Meta {
+        let meta = MetaPage {
             page_bytes: width(PAGE_BYTES),
             root: self.root,
             freelist: FREELIST_PAGE,

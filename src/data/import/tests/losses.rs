@@ -1,6 +1,6 @@
 //! Tests that an import never loses data silently, whether to a damaged log or to the quota.
 
-use super::super::convert::Summary;
+use super::super::convert::ImportSummary;
 use super::super::protocol::SQLITE_INDEX;
 use super::*;
 
@@ -15,10 +15,10 @@ enum Outcome {
 fn outcome(kind: DatastoreKind, files: &Files) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     match import(&host::env(), dir.path(), kind, files) {
-        Ok(ImportOutcome::Ready(Summary { revision, loss_warning: None, .. })) => {
+        Ok(ImportOutcome::Ready(ImportSummary { revision, loss_warning: None, .. })) => {
             Outcome::Verified(revision)
         }
-        Ok(ImportOutcome::Ready(Summary { revision, .. })) => Outcome::Doubted(revision),
+        Ok(ImportOutcome::Ready(ImportSummary { revision, .. })) => Outcome::Doubted(revision),
         Err(ImportError::Read(SourceReadError::Log { .. })) => Outcome::Refused,
         other => panic!("{other:?}"),
     }
@@ -36,7 +36,7 @@ fn is_trusted(log: &[u8]) -> bool {
     let (disk, path) = (FaultDisk::with_dir(dir), dir.join(LOG));
     let file = disk.open(&path, Open::Create).unwrap();
     file.write_at(log, 0).unwrap();
-    let tail = etcd_log::Tail::open(vec![etcd_log::LogFile { path, file }], 9);
+    let tail = etcd_log::EtcdLogTail::open(vec![etcd_log::LogFile { path, file }], 9);
     tail.is_ok_and(|tail| tail.loss_warning().is_none())
 }
 

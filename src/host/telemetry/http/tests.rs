@@ -13,7 +13,7 @@ use k3s_server_base::metrics::Versions;
 struct Node {
     leader: bool,
     learner: bool,
-    alarms: Vec<Alarm>,
+    alarms: Vec<EtcdAlarm>,
     linearizable: Result<(), String>,
     serializable: Result<(), String>,
     hangs: bool,
@@ -41,7 +41,7 @@ impl HealthSource for Node {
         self.learner
     }
 
-    fn alarms(&self) -> Vec<Alarm> {
+    fn alarms(&self) -> Vec<EtcdAlarm> {
         self.alarms.clone()
     }
 
@@ -111,7 +111,7 @@ async fn healthy_node_responds_like_etcd() {
 async fn health_gives_the_first_reason_that_applies() {
     let unhealthy =
         |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
-    let alarmed = Node { alarms: vec![Alarm::NoSpace], leader: false, ..Node::default() };
+    let alarmed = Node { alarms: vec![EtcdAlarm::NoSpace], leader: false, ..Node::default() };
     assert_eq!(send(alarmed.clone(), "GET", "/health").await, unhealthy("ALARM NOSPACE"));
     let excluded = send(alarmed.clone(), "GET", "/health?exclude=NOSPACE").await;
     assert_eq!(excluded, unhealthy("RAFT NO LEADER"));
@@ -126,7 +126,7 @@ async fn health_gives_the_first_reason_that_applies() {
 
 #[tokio::test]
 async fn readyz_names_the_failed_checks_and_verbose_names_all() {
-    let learner = Node { learner: true, alarms: vec![Alarm::Corrupt], ..Node::default() };
+    let learner = Node { learner: true, alarms: vec![EtcdAlarm::Corrupt], ..Node::default() };
     let (status, body) = send(learner.clone(), "GET", "/readyz").await;
     assert_eq!(status, 503);
     assert_eq!(
@@ -143,8 +143,11 @@ async fn readyz_names_the_failed_checks_and_verbose_names_all() {
 /// A full or leaderless node is alive: restarting it would not help.
 #[tokio::test]
 async fn livez_ignores_what_a_restart_cannot_cure() {
-    let node =
-        Node { leader: false, alarms: vec![Alarm::NoSpace, Alarm::Corrupt], ..Node::default() };
+    let node = Node {
+        leader: false,
+        alarms: vec![EtcdAlarm::NoSpace, EtcdAlarm::Corrupt],
+        ..Node::default()
+    };
     assert_eq!(send(node, "GET", "/livez").await.0, 200);
     let stuck = Node { serializable: Err("state damaged".into()), ..Node::default() };
     assert_eq!(send(stuck, "GET", "/livez").await.0, 503);

@@ -22,10 +22,10 @@ use super::former::ReplacedHistory;
 const ATTEMPTS: usize = 3;
 
 /// The responses, by node.
-pub(super) type Responses = BTreeMap<NodeId, HelloReply>;
+pub(super) type PeerResponses = BTreeMap<NodeId, HelloReply>;
 
 /// A server and its response.
-pub(super) type Responder = (Member, HelloReply);
+pub(super) type RespondingPeer = (Member, HelloReply);
 
 /// Returns the names and addresses of servers, for the operator.
 pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
@@ -74,9 +74,9 @@ impl PeerClient {
 
     /// Queries the members in `history` and those that their responses name, and adds the responses
     /// to `history`.
-    pub(super) async fn query(&self, history: &mut ReplacedHistory) -> Responses {
+    pub(super) async fn query(&self, history: &mut ReplacedHistory) -> PeerResponses {
         let Self { finder, .. } = self;
-        let (mut queried, mut responses) = (vec![finder.node], Responses::new());
+        let (mut queried, mut responses) = (vec![finder.node], PeerResponses::new());
         loop {
             let mut next: Vec<Member> = history.members().cloned().collect();
             // A board whose card was replaced responds at the old address under a new id.
@@ -105,7 +105,7 @@ impl PeerClient {
     pub(super) async fn reserve(
         &self,
         on: &str,
-        servers: &[Responder],
+        servers: &[RespondingPeer],
     ) -> Result<(), RestoreError> {
         for (server, _) in servers {
             let reply = self.finder.announce_restore(server, on).await;
@@ -121,11 +121,11 @@ impl PeerClient {
     /// Returns the servers that have not accepted the order.
     pub(super) async fn order(
         &self,
-        recipients: &[Responder],
+        recipients: &[RespondingPeer],
         (target, side): (u64, u64),
         sources: &[Member],
     ) -> Vec<Member> {
-        let send = async |(server, reply): &Responder| {
+        let send = async |(server, reply): &RespondingPeer| {
             let servers = sources.iter().map(raft::wire_member).collect();
             let order = Order { node: server.id.get(), nonce: reply.nonce, target, servers };
             (!self.finder.order(server, order, side).await).then(|| server.clone())
