@@ -9,7 +9,7 @@
 //! every third one from a random offset, and `make cuts` tests all of them.
 
 #[path = "crash_operator_tests.rs"]
-mod owners;
+mod operator_actions;
 
 use std::collections::BTreeMap;
 use std::io;

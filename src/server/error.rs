@@ -95,9 +95,9 @@ pub enum RunError {
     #[error(transparent)]
     CompareFlags(#[from] flags::EstablishFlagsError),
     /// The startup check with the other servers could not read or record this node's state.
-    #[error("hello: {0}")]
+    #[error("the startup check failed: {0}")]
     StartupCheck(String),
-    /// `k3s-server join` was asked for, and the configuration names no server.
+    /// `k3s-server join` was run, but the configuration names no server.
     #[error(
         "`k3s-server join` was run on this server, but its configuration names no server to join"
     )]

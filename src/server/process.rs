@@ -24,7 +24,7 @@ use k3s_server_k3s::own_address;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::Loaded;
 
-/// Runs a server until it is asked to stop or fails.
+/// Runs a server until it is stopped or fails.
 pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     let (config, inherited) = (&loaded.config, Inherited::from_environment());
     let filter = std::env::var("K3S_SERVER_LOG").ok();

@@ -31,7 +31,7 @@ impl ReportSection for VolumeJobs {
     const NAME: &'static str = "volume-jobs";
 }
 
-/// The credentials with which the agent asks the servers for this board's jobs.
+/// The credentials with which the agent requests this board's jobs from the servers.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct AgentRequest {
     /// The name of this board.

@@ -83,8 +83,8 @@ impl AddressHandle {
     }
 }
 
-/// Tells the daemon that owns `runtime_dir` that K3s is about to stop, and waits for the address to
-/// move. Does nothing if no daemon is listening, since there is then no address to move.
+/// Notifies the daemon that owns `runtime_dir` that K3s is about to stop, and waits for the address
+/// to move. Does nothing if no daemon is listening, since there is then no address to move.
 pub fn hand_over(runtime_dir: &Path) {
     if let Ok(mut stream) =
         std::os::unix::net::UnixStream::connect(runtime_dir.join(HANDOVER_SOCKET))

@@ -45,14 +45,14 @@ pub enum DesiredState {
 /// A kind of broadcast ARP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ArpRequest {
-    /// Asks whether any device has the address (RFC 5227).
+    /// A query whether any device has the address (RFC 5227).
     Probe,
     /// A specially marked probe, which means that the sender's K3s is ready and that the sender
     /// reaches a majority of the servers.
     Demand,
     /// Announces that this host has the address.
     Announcement,
-    /// Asks for the gateway, whose reply shows that this host can still receive.
+    /// A query for the gateway, whose reply shows that this host can still receive.
     Gateway,
 }
 

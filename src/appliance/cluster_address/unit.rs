@@ -2,8 +2,8 @@
 //! connection.
 //!
 //! It reads no configuration and logs nothing while it runs, so it never blocks on the card.
-//! Whatever it is asked, it never takes an address outside the host's networks or the router's
-//! address, and it holds an address only while requests keep arriving.
+//! Regardless of the request, the unit never takes an address outside the host's networks or the
+//! router's address, and it holds an address only while requests keep arriving.
 
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;

@@ -28,7 +28,7 @@ pub struct DeliveryReceipt {
 /// The reason why the receiver did not confirm a request.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum DeliveryError {
-    /// The receiver is rate limiting requests, and may have said how long to wait.
+    /// The receiver is rate limiting requests, and may have specified how long to wait.
     #[error("the receiver responded with 429 Too Many Requests")]
     TooMany(Option<Duration>),
     /// The receiver returned an error status or a redirect.

@@ -38,8 +38,8 @@ pub struct BoardAgent {
     env: Env,
     mailbox: Arc<dyn Mailbox>,
     renews: bool,
-    /// The time at which the root unit was last asked for its facts, and whether K3s has been ready
-    /// since.
+    /// The time at which the root unit last received a request for its facts, and whether K3s has
+    /// been ready since.
     facts_requested: Option<(Instant, bool)>,
     /// The time at which K3s will be restarted outside a rollout, unless its certificates are
     /// renewed first.
@@ -80,7 +80,7 @@ impl BoardAgent {
         if known.is_none()
             && let Err(error) = self.mailbox.ask_facts()
         {
-            tracing::debug!(%error, "could not ask the root unit to refresh its facts");
+            tracing::debug!(%error, "could not request new facts from the root unit");
         }
         self.facts_requested = Some((known.map_or(now, |(at, _)| at), is_ready));
         let root = self.mailbox.state();
@@ -127,7 +127,7 @@ impl BoardAgent {
         }
     }
 
-    /// Asks the root unit to abort a drain. If that fails, the next iteration asks again.
+    /// Asks the root unit to abort a drain. If that fails, the next iteration retries.
     pub(super) fn abort(&self, id: u64) {
         if let Err(error) = self.mailbox.abort(id) {
             task_health::failed(format_args!("could not abort a drain: {error}"));

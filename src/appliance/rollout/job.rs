@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::action::{Action, NodeName};
 use crate::boards::K3sState;
 
-/// The work that the root unit is asked to do.
+/// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobTask {

@@ -35,11 +35,11 @@ pub trait Mailbox: Send + Sync {
     fn state(&self) -> Option<RootState>;
     /// Submits a job.
     fn order(&self, order: &JobOrder) -> io::Result<()>;
-    /// Asks the root unit to abort the job with this id, if it is a drain.
+    /// Requests that the root unit abort the job with this id, if it is a drain.
     fn abort(&self, _id: u64) -> io::Result<()> {
         Ok(())
     }
-    /// Asks the root unit to read K3s' files again.
+    /// Requests that the root unit read K3s' files again.
     fn ask_facts(&self) -> io::Result<()>;
 }
 
@@ -72,7 +72,7 @@ impl FileMailbox {
         Ok(serde_json::from_slice(&read_below(self.daemon()?, &[ORDER])?)?)
     }
 
-    /// Returns whether the daemon has asked to abort the job `id`.
+    /// Returns whether the daemon has requested an abort of the job `id`.
     pub(super) fn is_aborted(&self, id: u64) -> bool {
         let contents = self.daemon().and_then(|daemon| read_below(daemon, &[ABORT]));
         contents.is_ok_and(|contents| contents == id.to_string().as_bytes())

@@ -1,8 +1,8 @@
 //! Runs the backup schedule: creates a backup when one is due, applies the retention, fetches this
 //! server's copies, and warns if a backup is overdue.
 //!
-//! The leader creates the backup, or asks another server to. A scheduled time that was missed is
-//! caught up later, so a cluster that is powered off every night still gets its backups.
+//! The leader creates the backup, or delegates it to another server. A scheduled time that was
+//! missed is caught up later, so a cluster that is powered off every night still gets its backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -2,7 +2,7 @@
 //!
 //! To the operator, an empty cluster next to an existing datastore looks like total data loss. A
 //! cluster is therefore bootstrapped only after the root process, which can read K3s' files, has
-//! confirmed that there is nothing to import, or after the operator has explicitly asked for an
+//! confirmed that there is nothing to import, or after the operator has explicitly requested an
 //! empty cluster.
 
 use std::io::{self, ErrorKind};
@@ -15,7 +15,7 @@ use super::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::{Config, StartMode};
 
-/// The configuration key with which the operator asks for an empty cluster despite an existing K3s
+/// The configuration key with which the operator requests an empty cluster despite an existing K3s
 /// datastore.
 pub const EMPTY: &str = "cluster-init-empty";
 

@@ -99,7 +99,7 @@ fn wanted(config: &Config, source: Option<&Path>) -> Result<ImportCandidates, Im
     }
     if config.boolean(EMPTY) {
         return Err(refused(
-            format!("the configuration asks for an empty cluster with `{EMPTY}: true`"),
+            format!("the configuration requests an empty cluster with `{EMPTY}: true`"),
             format!("remove `{EMPTY}` from the configuration to import"),
             false,
         ));

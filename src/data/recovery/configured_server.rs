@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificate_tells_what_the_named_server_is() {
+    fn certificate_determines_the_relation_to_the_named_server() {
         let own = pki::CertificateOwner { cluster: ClusterId::new(1), node: NodeId::new(7) };
         let relation = |cluster, node| classify(own, ClusterId::new(cluster), NodeId::new(node));
         assert_eq!(relation(1, 8), ServerRelation::SameCluster);

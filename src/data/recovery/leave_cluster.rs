@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_cut_at_every_disk_operation_is_finished_by_the_next_start() {
+    fn leaving_interrupted_at_every_disk_operation_is_finished_by_the_next_start() {
         let dir = Path::new(DIR);
         for nth in 1.. {
             for seed in 0..4 {

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantine_cut_at_every_disk_operation_is_finished_or_not_begun() {
+    fn quarantine_interrupted_at_every_disk_operation_is_finished_or_not_begun() {
         let dir = Path::new(DIR);
         let (mut begun, mut nth) = (0, 0);
         loop {

@@ -137,7 +137,7 @@ async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<AfterInstanc
         EventId::StateDamaged,
         { fields::PATH } = %node.store().path().display(),
         { fields::REASON } = %failure,
-        "{failure}; asking the other servers for a resync"
+        "{failure}; requesting a resync from the other servers"
     );
     match node.set_aside_by_others(node.env().clock.now() + REMOVAL_TIMEOUT).await {
         Ok(()) => {

@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_values_are_cut_at_a_character() {
+    fn oversized_values_are_truncated_at_a_character() {
         let fixture = Fixture::new();
         tracing::info!(table = "é".repeat(VALUE_BYTES_MAX), "x");
         let line = fixture.next();

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_counted_however_the_stream_is_cut() {
+    fn messages_are_counted_however_the_stream_is_split() {
         let stream: Vec<u8> = [0, 1, 300, 0, 4].into_iter().flat_map(message).collect();
         for size in 1..=stream.len() {
             let mut messages = Messages::default();

@@ -87,7 +87,7 @@ pub(crate) async fn follow(
     let (wall, began) = (clock.wall(), clock.now());
     let mut pause = POLL_FIRST;
     loop {
-        // Ask the kernel, not timedated: each query starts that service, which logs five lines.
+        // Query the kernel, not timedated: each query starts that service, which logs five lines.
         let is_synchronized = clock.is_synchronized();
         let now = match is_synchronized {
             Some(true) => ClockState::Synchronized,

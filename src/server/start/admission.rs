@@ -54,7 +54,7 @@ pub(crate) struct FinalStartup {
     pub(crate) node: Node,
     pub(crate) identity: Identity,
     pub(crate) member: Member,
-    /// The members that a joining server was told about.
+    /// The members that a joining server learned about during the join.
     pub(crate) contacts: Vec<Member>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) flags: Arc<CriticalFlags>,

@@ -58,7 +58,7 @@ pub(super) async fn install_staged_import(
     }
     if Identity::load(env, path)?.is_none() {
         match start_plan(None, config)? {
-            // The operator asked for an empty cluster.
+            // The operator requested an empty cluster.
             StartPlan::Found if config.boolean(bootstrap_guard::EMPTY) => {
                 return Ok(stage::abandon(env, path)?);
             }

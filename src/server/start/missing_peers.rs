@@ -42,7 +42,8 @@ pub(crate) struct MissingPeers {
 
 impl MissingPeers {
     /// Determines the voters from what this server knows of its cluster. A new joining server knows
-    /// none. A server that has quarantined its data uses the members that it was told about.
+    /// none. A server that has quarantined its data uses the members that it learned about from its
+    /// peers.
     pub(crate) fn of(
         dir: &DataDir,
         own: &Member,

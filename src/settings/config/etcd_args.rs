@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn other_names_warn_and_say_what_to_use() {
+    fn other_names_warn_and_suggest_a_replacement() {
         let (_, problems) = options(&[
             "snapshot-count=1",
             "listen-client-urls=http://x",

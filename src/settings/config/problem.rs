@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_values_are_cut_in_messages() {
+    fn endless_values_are_truncated_in_messages() {
         let problem = Problem::error(Origin::Default, "x").found("é".repeat(1_000));
 
         assert_eq!(problem.found.unwrap().chars().count(), FOUND_CHARS_MAX + 1);

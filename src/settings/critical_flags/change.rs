@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_flag_is_in_canonical_form_and_says_who_and_when() {
+    fn a_changed_flag_is_in_canonical_form_and_records_who_and_when() {
         let before = record("disable: traefik\n");
         let changed = set(&before, "disable", "traefik, metrics-server,traefik").unwrap();
 

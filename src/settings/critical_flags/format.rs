@@ -13,8 +13,8 @@
 //! ```
 //!
 //! Each value has exactly one encoding. An entry with an unknown flag number is kept as bytes: its
-//! length says where the next one begins. The record as a whole is protected by the store that
-//! holds it.
+//! length determines where the next one begins. The record as a whole is protected by the store
+//! that holds it.
 //!
 //! The values that a flag had before an operator changed it are in a separate entry, whose number
 //! is the flag's plus 128:
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_changed_byte_is_harmless() {
+    fn every_truncation_and_every_changed_byte_is_harmless() {
         let mut record = record(DUAL);
         record.change(Flag::Disable, FlagValue::Set(BTreeSet::new()), UNIX_EPOCH, "pi-2");
         let bytes = record.encode();

@@ -41,7 +41,7 @@ fn is_trusted(log: &[u8]) -> bool {
 }
 
 #[test]
-fn etcd_log_that_is_cut_anywhere_or_has_a_wrong_length_is_never_trusted() {
+fn etcd_log_that_is_truncated_anywhere_or_has_a_wrong_length_is_never_trusted() {
     let whole = log();
     assert!(is_trusted(&whole));
     for end in 0..=used(&whole) {
