@@ -209,10 +209,10 @@ fn rollout_progress(rollout: &Rollout) -> Markup {
 fn workers(shared: &ClusterOverview) -> Markup {
     html! {
         dl.rows {
-            @for (name, answers) in &shared.workers {
+            @for (name, is_reachable) in &shared.workers {
                 dt { (name) }
                 dd {
-                    @if *answers { "responding" } @else { b { "not responding" } }
+                    @if *is_reachable { "responding" } @else { b { "not responding" } }
                     @if let Some(end) = shared.certificates.get(name) {
                         ", certificates valid until " (day(*end))
                     }
