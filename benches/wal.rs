@@ -110,7 +110,7 @@ fn print_row(writers: u64, writes: u64, elapsed: Duration, before: &WalStats, af
         per_write(bytes),
         writes as f64 / barriers as f64,
         after.batch_records.quantile(1.0),
-        after.barrier_micros.quantile(0.5),
-        after.barrier_micros.quantile(0.99),
+        after.fsync_latency_micros.quantile(0.5),
+        after.fsync_latency_micros.quantile(0.99),
     );
 }

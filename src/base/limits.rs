@@ -78,15 +78,15 @@ pub const CONCURRENT_STREAMS_MAX: u32 = 4_096;
 /// A Pi has 1 to 4 GiB, which it shares with Kubernetes. The unit's `MemoryHigh` is 256 MiB, and
 /// the caches, the log and the watchers need about the rest of that. One response that exceeds a
 /// connection's share may be in memory in addition (`etcd::budget`).
-pub const ANSWER_BYTES_MAX: u64 = 64 * MIB;
+pub const RESPONSE_MEMORY_MAX: u64 = 64 * MIB;
 
 /// The share of the response memory that one connection may hold: enough to encode a list of 8 MiB,
 /// or a dozen of etcd's largest values.
-pub const ANSWER_BYTES_PER_CONNECTION_MAX: u64 = 16 * MIB;
+pub const RESPONSE_MEMORY_PER_CONNECTION_MAX: u64 = 16 * MIB;
 
 /// The response memory guaranteed to each connection, enough for a few ordinary objects. All
 /// possible connections together have 32 MiB of it.
-pub const ANSWER_BYTES_PER_CONNECTION_MIN: u64 = 16 * KIB;
+pub const RESPONSE_MEMORY_PER_CONNECTION_MIN: u64 = 16 * KIB;
 
 /// The maximum number of connections that have a 64 KiB write buffer at the same time. No other
 /// budget counts these 4 MiB, and clients that do not read can occupy all of them. The other
@@ -95,7 +95,7 @@ pub const GATHERING_CONNECTIONS_MAX: usize = 64;
 
 /// The memory limit for building a single response, whose message is about half as large. gRPC's
 /// own limit is 2 GiB, but one transaction can request the whole store 128 times.
-pub const ANSWER_BYTES_LARGEST: u64 = 1024 * MIB;
+pub const RESPONSE_MEMORY_SINGLE_MAX: u64 = 1024 * MIB;
 
 /// The size up to which a request bypasses the request budget. This covers renewals, watches and
 /// most reads, whose call overhead is larger than the request.
@@ -246,10 +246,10 @@ pub const BACKUP_SETTLE: Duration = Duration::from_secs(600);
 
 /// The minimum time between two resyncs for card damage. A card that is damaged again sooner is
 /// failing.
-pub const REFILL_REST: Duration = Duration::from_secs(21 * 24 * 3600);
+pub const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(21 * 24 * 3600);
 
 /// The retry interval for resyncing a server with a damaged card while the cluster cannot spare it.
-pub const REFILL_RETRY: Duration = Duration::from_secs(600);
+pub const RESYNC_RETRY: Duration = Duration::from_secs(600);
 
 /// The read rate of a scrub, about a twentieth of a card's speed.
 pub const SCRUB_BYTES_PER_SECOND: u64 = MIB;
@@ -310,10 +310,10 @@ const _: () = {
     assert!(CARD_PAUSE_MAX.as_secs() + 5 <= WRITE_WAIT_MAX.as_secs());
     assert!(LEARNER_SILENT_MAX.as_secs() < LEARNER_STUCK_MAX.as_secs());
     // The first scrub after a resync must not trigger another resync.
-    assert!(SCRUB_INTERVAL.as_secs() < REFILL_REST.as_secs());
+    assert!(SCRUB_INTERVAL.as_secs() < RESYNC_INTERVAL_MIN.as_secs());
     assert!(REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES <= WAL_RECORD_BYTES_MAX);
     // Two connections that never read must leave at least half of the budget to the others.
-    assert!(2 * ANSWER_BYTES_PER_CONNECTION_MAX <= ANSWER_BYTES_MAX / 2);
+    assert!(2 * RESPONSE_MEMORY_PER_CONNECTION_MAX <= RESPONSE_MEMORY_MAX / 2);
     // Waiting requests must leave a quarter of the connection's window to other requests.
     assert!(
         REQUESTS_WAITING_PER_CONNECTION_MAX as u64 * STREAM_WINDOW_BYTES as u64
@@ -322,7 +322,7 @@ const _: () = {
     assert!(REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES <= BULK_BYTES_PER_CONNECTION_MAX);
     // A response must be able to hold a value and its previous value, each both decoded and
     // encoded.
-    assert!(4 * REQUEST_BYTES_MAX <= ANSWER_BYTES_PER_CONNECTION_MAX);
+    assert!(4 * REQUEST_BYTES_MAX <= RESPONSE_MEMORY_PER_CONNECTION_MAX);
     assert!(WAL_BATCH_BYTES_MAX + WAL_RECORD_BYTES_MAX + WAL_BLOCK_BYTES <= WAL_FRAME_BYTES_MAX);
     assert!(WAL_FRAME_BYTES_MAX * 2 <= WAL_SEGMENT_BYTES);
     assert!(WAL_SEGMENT_BYTES.is_multiple_of(WAL_BLOCK_BYTES));

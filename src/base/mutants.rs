@@ -66,12 +66,12 @@ mutants! {
     /// A node keeps running from an old image of its card.
     RollbackAccepted = "rollback-accepted",
     /// A node accepts entries from an unknown peer.
-    StrangerHeard = "stranger-heard",
+    UnknownPeerAccepted = "stranger-heard",
     /// A restore keeps only the members of the data that it replaces, not its resets and former
     /// nodes.
     RestoreForgetsPast = "restore-forgets-past",
     /// A node trusts a peer that a reset has excluded from the cluster.
-    LeftBehindHeard = "left-behind-heard",
+    ExcludedPeerAccepted = "left-behind-heard",
     /// A node does not carry out its order to replace its data.
     RestoreNotFollowed = "restore-not-followed",
     /// A starting node takes the data of any restore that it encounters, without an order.

@@ -25,7 +25,7 @@ tokio::task_local! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskFailure {
     /// The task's name.
-    pub duty: String,
+    pub name: String,
     /// The error of the last iteration, or `None` if the task is stuck.
     pub why: Option<String>,
 }
@@ -58,7 +58,7 @@ impl TaskStatus {
         let failing = state.failing.as_ref().filter(|(since, _)| *since + self.timeout <= now);
         let why = failing.map(|(_, why)| why.clone());
         let hangs = state.due.is_some_and(|due| due <= now);
-        (hangs || why.is_some()).then(|| TaskFailure { duty: self.name.to_owned(), why })
+        (hangs || why.is_some()).then(|| TaskFailure { name: self.name.to_owned(), why })
     }
 }
 
@@ -94,7 +94,7 @@ impl TaskHealth {
         clock: &Arc<dyn Clock>,
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let (clock, timeout) = (Arc::clone(clock), Timings::of_process().duty_patience);
+        let (clock, timeout) = (Arc::clone(clock), Timings::of_process().task_failure_timeout);
         let origin = self.all().iter().find_map(Weak::upgrade).map_or(clock.now(), |it| it.origin);
         let status = Arc::new(TaskStatus { name, clock, timeout, origin, state: Mutex::default() });
         drop(IdleGuard::begin(&status));
@@ -103,7 +103,7 @@ impl TaskHealth {
     }
 
     /// Returns the tasks that are stuck or have been failing for a while.
-    pub fn ailing(&self) -> Vec<TaskFailure> {
+    pub fn failing_tasks(&self) -> Vec<TaskFailure> {
         let mut all = self.all();
         all.retain(|status| 0 < status.strong_count());
         all.iter().filter_map(|status| status.upgrade()?.failure()).collect()
@@ -124,13 +124,13 @@ pub fn idle<F: Future>(event: F) -> impl Future<Output = F::Output> {
     }
 }
 
-/// Ends an iteration and sleeps for `pause`, aligned by [`on_the_beat`].
+/// Ends an iteration and sleeps for `pause`, aligned by [`align_to_tick`].
 pub fn rest(clock: &dyn Clock, pause: Duration) -> impl Future<Output = ()> {
-    idle(clock.sleep(on_the_beat(pause)))
+    idle(clock.sleep(align_to_tick(pause)))
 }
 
 /// Shortens a pause so that it ends on a tick. A pause below one second is unchanged.
-pub fn on_the_beat(pause: Duration) -> Duration {
+pub fn align_to_tick(pause: Duration) -> Duration {
     let cut = |status: &Arc<TaskStatus>| {
         let end = status.clock.now().saturating_duration_since(status.origin).saturating_add(pause);
         pause - Duration::new(0, end.subsec_nanos())
@@ -204,8 +204,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn task_is_reported_when_stuck_or_always_failing_but_never_while_idle() {
         let (duties, clock) = (TaskHealth::default(), host::env().clock);
-        let (long, hour) = (Timings::usual().duty_patience, Duration::from_hours(1));
-        let whys = || duties.ailing().into_iter().map(|one| one.why).collect::<Vec<_>>();
+        let (long, hour) = (Timings::usual().task_failure_timeout, Duration::from_hours(1));
+        let whys = || duties.failing_tasks().into_iter().map(|one| one.why).collect::<Vec<_>>();
         let rounds = async {
             rest(&*clock, hour).await;
             allow(hour);

@@ -22,15 +22,15 @@ pub struct Timings {
     /// The delay between a start and the first scrub.
     pub scrub_settle: Duration,
     /// The retry interval for resyncing a damaged card while the cluster cannot spare the server.
-    pub refill_retry: Duration,
+    pub resync_retry: Duration,
     /// The delay before the first scheduled backup, and between attempts.
     pub backup_settle: Duration,
     /// The time after which a node that has not returned from its rollout step stops the rollout.
-    pub turn_patience: Duration,
+    pub rollout_step_timeout: Duration,
     /// The delay between a start and an automatic upgrade if the clock is not synchronised.
     pub clock_settle: Duration,
     /// The time after which a stuck or failing background task is reported as a condition.
-    pub duty_patience: Duration,
+    pub task_failure_timeout: Duration,
     /// Time that is added to every fence. Zero in a release; a test uses it to keep a fence from
     /// expiring on a slow machine.
     pub fence_extension: Duration,
@@ -49,11 +49,11 @@ impl Timings {
             learner_silent: limits::LEARNER_SILENT_MAX,
             scrub_interval: limits::SCRUB_INTERVAL,
             scrub_settle: limits::SCRUB_SETTLE,
-            refill_retry: limits::REFILL_RETRY,
+            resync_retry: limits::RESYNC_RETRY,
             backup_settle: limits::BACKUP_SETTLE,
-            turn_patience: Duration::from_secs(10 * 60),
+            rollout_step_timeout: Duration::from_secs(10 * 60),
             clock_settle: Duration::from_mins(15),
-            duty_patience: Duration::from_mins(2),
+            task_failure_timeout: Duration::from_mins(2),
             fence_extension: Duration::ZERO,
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
@@ -93,11 +93,11 @@ impl Timings {
             learner_silent: seconds("LEARNER_SILENT", base.learner_silent),
             scrub_interval: seconds("SCRUB", base.scrub_interval),
             scrub_settle: seconds("SCRUB", base.scrub_settle),
-            refill_retry: seconds("REFILL_RETRY", base.refill_retry),
+            resync_retry: seconds("REFILL_RETRY", base.resync_retry),
             backup_settle: seconds("BACKUP", base.backup_settle),
-            turn_patience: seconds("TURN", base.turn_patience),
+            rollout_step_timeout: seconds("TURN", base.rollout_step_timeout),
             clock_settle: seconds("CLOCK_SETTLE", base.clock_settle),
-            duty_patience: seconds("DUTY", base.duty_patience),
+            task_failure_timeout: seconds("DUTY", base.task_failure_timeout),
             fence_extension: seconds("FENCE_EXTENSION", base.fence_extension),
             ..base
         }

@@ -78,7 +78,7 @@ pub fn common(ours: &RangeInclusive<u32>, theirs: &RangeInclusive<u32>) -> Optio
 }
 
 /// Formats a range of versions for messages.
-pub fn in_words(range: &RangeInclusive<u32>) -> String {
+pub fn format_range(range: &RangeInclusive<u32>) -> String {
     if range.start() == range.end() {
         format!("version {}", range.start())
     } else {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 use k3s_server_appliance::boards;
@@ -61,7 +61,7 @@ enum AddressCommand {
 }
 
 /// Runs `address`. The hidden subcommands that the units run do not read the configuration.
-pub(super) fn run(args: AddressArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: AddressArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     match args.command {
         Some(AddressCommand::Set { address, .. }) => {
             block_on(set(&call.config()?, address, call.out))?
@@ -79,7 +79,7 @@ pub(super) fn run(args: AddressArgs, call: &mut Call<'_>) -> Result<(), CommandF
 }
 
 async fn overview(connection: &ClientTarget) -> Result<Option<AddressOverview>, CommandFailure> {
-    Ok(AddressOverview::of(&boards::ask(connection).await?))
+    Ok(AddressOverview::of(&boards::fetch_reports(connection).await?))
 }
 
 async fn show(config: &Config, out: &mut dyn Write) -> Result<(), CommandFailure> {

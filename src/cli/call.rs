@@ -10,11 +10,11 @@ use super::options::{TargetFlags, given, without_supervisor};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::existing_config::effective::Effective;
-use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, Loaded};
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, LoadedConfig};
 
 /// The context that every command receives along with its arguments.
-pub(super) struct Call<'a> {
+pub(super) struct CommandContext<'a> {
     pub(super) world: &'a CommandEnvironment,
     /// The configuration keys given as flags, at any level of subcommand. For example, `token
     /// --config FILE rotate` also uses that file.
@@ -22,7 +22,7 @@ pub(super) struct Call<'a> {
     pub(super) out: &'a mut dyn Write,
 }
 
-impl<'a> Call<'a> {
+impl<'a> CommandContext<'a> {
     pub(super) fn new(
         world: &'a CommandEnvironment,
         matches: &ArgMatches,
@@ -43,7 +43,7 @@ impl<'a> Call<'a> {
     }
 
     /// Loads the configuration as the daemon does, tolerating invalid values of non-essential keys.
-    pub(super) fn load(&self) -> Result<Loaded, CommandFailure> {
+    pub(super) fn load(&self) -> Result<LoadedConfig, CommandFailure> {
         config::load_to_run(&self.request())
             .map_err(|problems| CommandFailure::configuration(problems.to_string()))
     }
@@ -55,10 +55,10 @@ impl<'a> Call<'a> {
     /// Loads the configuration, with `data_dir` set to the directory that this board's K3s uses.
     pub(super) fn config_of_k3s(&self) -> Result<Config, CommandFailure> {
         let config = self.config()?;
-        Ok(Effective::of(&config, &self.places()).with_data_dir(&config))
+        Ok(EffectiveConfig::of(&config, &self.paths()).with_data_dir(&config))
     }
 
-    pub(super) fn places(&self) -> K3sPaths {
+    pub(super) fn paths(&self) -> K3sPaths {
         K3sPaths { k3s_file: self.world.paths.upstream_file.clone(), ..K3sPaths::default() }
     }
 
@@ -97,10 +97,10 @@ pub(super) fn confirm(question: &str) -> bool {
     if !input.is_terminal() {
         return false;
     }
-    let mut answer = String::new();
-    let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
-    let read = asked.and_then(|()| input.lock().read_line(&mut answer));
-    read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
+    let mut line = String::new();
+    let prompted = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
+    let read = prompted.and_then(|()| input.lock().read_line(&mut line));
+    read.is_ok() && matches!(line.trim(), "y" | "Y" | "yes")
 }
 
 #[cfg(test)]
@@ -110,24 +110,24 @@ mod tests {
 
     use super::*;
     use crate::cli::parser;
-    use k3s_server_settings::config::Host;
+    use k3s_server_settings::config::HostFacts;
 
     /// Returns the endpoints and TLS files that a command line selects, given this configuration
     /// file.
-    fn asked(file: &str, line: &str) -> Result<String, CommandFailure> {
+    fn selected_target(file: &str, line: &str) -> Result<String, CommandFailure> {
         let dir = tempfile::tempdir().unwrap();
         let default_file = dir.path().join("config.yaml");
         std::fs::write(&default_file, file).unwrap();
         let paths = config::ConfigPaths { default_file, upstream_file: dir.path().join("none") };
-        let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
-        let variables = config::Variables::new();
+        let host = HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() };
+        let variables = config::EnvVariables::new();
         let world =
             CommandEnvironment { arguments: Vec::new(), variables, host, paths, width: None };
         let matches = parser(None).get_matches_from(format!("k3s-server {line}").split(' '));
         let (_, last) = matches.subcommand().and_then(|(_, first)| first.subcommand()).unwrap();
         let target = TargetFlags::from_arg_matches(last).unwrap();
         let ClientTarget { endpoints, files } =
-            Call::new(&world, &matches, &mut io::sink()).connection(&target)?;
+            CommandContext::new(&world, &matches, &mut io::sink()).connection(&target)?;
         let files = [files.authority, files.certificate, files.key];
         let files = files.map(|path| path.display().to_string());
         Ok(format!("{} {}\n", endpoints.join(" "), files.join(" ")))
@@ -147,7 +147,7 @@ mod tests {
             https://127.0.0.1:7379 https://[::1]:7379 /other/tls/ca.crt /other/tls/client.crt /other/tls/client.key
             https://a:1 b:2 c:3 /d/tls/ca.crt /d/tls/client.crt /d/tls/client.key
             https://127.0.0.1:7379 https://[::1]:7379 /d/tls/ca.crt /c /k
-        "#]].assert_eq(&lines.map(|line| asked(file, line).unwrap()).concat());
+        "#]].assert_eq(&lines.map(|line| selected_target(file, line).unwrap()).concat());
     }
 
     #[test]
@@ -155,7 +155,7 @@ mod tests {
         let matches =
             parser(None).get_matches_from(["k3s-server", "token", "--db-dir=/d", "rotate"]);
         let (world, out) = (CommandEnvironment::of_process(), &mut io::sink());
-        let given = Call::new(&world, &matches, out).given;
+        let given = CommandContext::new(&world, &matches, out).given;
         assert_eq!(given.iter().map(|one| one.key.name).collect::<Vec<_>>(), ["db-dir"]);
     }
 
@@ -163,7 +163,7 @@ mod tests {
     fn a_server_named_with_its_files_needs_no_configuration() {
         let (file, line) =
             ("cluster-cidr: x\n", "member list --endpoint=x:1 --cacert=/a --cert=/c");
-        assert!(asked(file, line).is_err());
-        assert_eq!(asked(file, &format!("{line} --key=/k")).unwrap(), "x:1 /a /c /k\n");
+        assert!(selected_target(file, line).is_err());
+        assert_eq!(selected_target(file, &format!("{line} --key=/k")).unwrap(), "x:1 /a /c /k\n");
     }
 }

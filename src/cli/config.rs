@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::check::origin;
 use super::failure::CommandFailure;
 use super::flags;
-use super::options::{ConfigFlags, Format, TextOrJson};
+use super::options::{ConfigFlags, OutputFormat, TextOrJson};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
@@ -66,7 +66,10 @@ pub(super) struct NewBoardArgs {
     worker: bool,
 }
 
-pub(super) fn run(command: ConfigCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: ConfigCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     match command {
         ConfigCommand::Show { format, all, .. } => {
             Ok(show(&call.config()?, format.output, all, call.out)?)
@@ -92,7 +95,8 @@ fn new_board(
     };
     let taken = take::take(&config.db_dir).map_err(|error| failed(&error))?;
     let connection = ClientTarget::of(config);
-    let known = client::block_on(async { flags::ask(connection.open().await?).await })?;
+    let known =
+        client::block_on(async { flags::fetch_known_flags(connection.open().await?).await })?;
     let known = known.map_err(|error| failed(&error))?;
     // A K3s that existed before this datastore has its own CA, which is not the one that the token
     // pins.
@@ -116,7 +120,7 @@ fn new_board(
 fn server_url(config: &Config, args: &NewBoardArgs) -> Result<String, CommandFailure> {
     let is_own =
         args.board.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
-    let shared = client::block_on(setting::ask(config))?.ok().flatten();
+    let shared = client::block_on(setting::fetch(config))?.ok().flatten();
     let found = if let Some(address) = shared {
         Some(address.to_string())
     } else if is_own {
@@ -139,7 +143,7 @@ fn server_url(config: &Config, args: &NewBoardArgs) -> Result<String, CommandFai
 
 /// Prints the merged configuration. The text output is itself a valid configuration file, except
 /// that secrets are redacted.
-fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::Result<()> {
+fn show(config: &Config, format: OutputFormat, all: bool, out: &mut dyn Write) -> io::Result<()> {
     let rows: Vec<(&'static ConfigKey, Json)> = KEYS
         .iter()
         .filter(|key| !matches!(key.role, KeyRole::Renamed(_)) && key.name != "config")
@@ -147,7 +151,7 @@ fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::
         .map(|key| (key, value(key, config)))
         .collect();
     match format {
-        Format::Json => {
+        OutputFormat::Json => {
             let keys: serde_json::Map<String, Json> = rows
                 .into_iter()
                 .map(|(key, value)| {
@@ -158,7 +162,7 @@ fn show(config: &Config, format: Format, all: bool, out: &mut dyn Write) -> io::
                 .collect();
             writeln!(out, "{:#}", json!({ "files": config.files(), "keys": keys }))
         }
-        Format::Text | Format::Yaml => {
+        OutputFormat::Text | OutputFormat::Yaml => {
             for file in config.files() {
                 writeln!(out, "# read: {file}")?;
             }

@@ -9,9 +9,9 @@ use k3s_server_base::env::host;
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
-use super::options::{ConfigFlagsWithDbDir, Format, TextOrJson};
+use super::options::{ConfigFlagsWithDbDir, OutputFormat, TextOrJson};
 
 /// Test this board's hardware and kernel, and print a report that is safe to share
 ///
@@ -35,7 +35,7 @@ pub(super) struct DoctorArgs {
 
 /// Runs the tests. Text output is printed after each test, so that earlier results are visible even
 /// if a test crashes the board.
-pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &DoctorArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = call.config().ok();
     let is_worker = config.as_ref().is_some_and(worker::is_worker);
     let db_dir = config.map(|config| config.db_dir.clone());
@@ -44,7 +44,7 @@ pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandF
     let (format, out) = (args.format.output, &mut *call.out);
     let (mut findings, mut printed) = (Vec::new(), Ok(()));
     let mut report = |finding: doctor::DoctorFinding| {
-        if format == Format::Text && printed.is_ok() {
+        if format == OutputFormat::Text && printed.is_ok() {
             printed = write!(out, "{finding}").and_then(|()| out.flush());
         }
         findings.push(finding);
@@ -56,7 +56,7 @@ pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandF
         // be safe to share.
         report(doctor::DoctorFinding {
             test: "settings",
-            verdict: TestResult::Warning,
+            result: TestResult::Warning,
             found:
                 "the configuration is unreadable or has errors, so the default db-dir was tested"
                     .to_owned(),
@@ -65,11 +65,11 @@ pub(super) fn run(args: &DoctorArgs, call: &mut Call<'_>) -> Result<(), CommandF
     }
     printed?;
     match format {
-        Format::Text => writeln!(out, "{}", doctor::summary(&findings))?,
-        Format::Json | Format::Yaml => {
+        OutputFormat::Text => writeln!(out, "{}", doctor::summary(&findings))?,
+        OutputFormat::Json | OutputFormat::Yaml => {
             writeln!(out, "{:#}", serde_json::json!({ "findings": findings }))?
         }
     }
-    let has_failed = findings.iter().any(|finding| finding.verdict == TestResult::Failed);
+    let has_failed = findings.iter().any(|finding| finding.result == TestResult::Failed);
     if has_failed { Err(CommandFailure::failed("")) } else { Ok(()) }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::server;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{ConfigPaths, Host, Variables};
+use k3s_server_settings::config::{ConfigPaths, EnvVariables, HostFacts};
 
 /// All inputs that determine what a command line does. This type is not `Debug`, because it may
 /// contain secrets.
@@ -15,9 +15,9 @@ pub struct CommandEnvironment {
     /// The command-line arguments, starting with the program name.
     pub arguments: Vec<OsString>,
     /// The environment variables that a configuration key, a proxy setting or K3s' installer uses.
-    pub variables: Variables,
+    pub variables: EnvVariables,
     /// The name and addresses of this host.
-    pub host: Host,
+    pub host: HostFacts,
     /// The default locations of the configuration files.
     pub paths: ConfigPaths,
     /// The width of help text in columns, or `None` for the terminal's width.
@@ -36,7 +36,7 @@ impl CommandEnvironment {
             .map(|(name, value)| (text(name), text(value)))
             .filter(|(name, _)| known(name) || name.to_uppercase().ends_with("_PROXY"))
             .collect();
-        let host = Host {
+        let host = HostFacts {
             name: nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()),
             address: server::address_of_default_route(),
             addresses: server::addresses_of_host().unwrap_or_default(),

@@ -8,9 +8,9 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::admin::{AdminError, majority};
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
-use super::options::{AFTER_HELP, AnyText, Format, TableJsonOrYaml, TargetFlags};
+use super::options::{AFTER_HELP, AnyText, OutputFormat, TableJsonOrYaml, TargetFlags};
 use super::rollout::WaitFlag;
 use super::table;
 use k3s_server_appliance::boards;
@@ -24,7 +24,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_settings::critical_flags::{
-    ChangeRefused, Changeability, Changed, ClusterFlags, ClusterSide, Flag, change, day, line,
+    ChangeRefused, Changeability, ClusterFlags, ClusterSide, Flag, FlagChange, change, day, line,
 };
 
 /// The flag names, for shell completion.
@@ -63,7 +63,10 @@ pub(super) enum FlagsCommand {
     },
 }
 
-pub(super) fn run(command: FlagsCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: FlagsCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let done = match command {
         FlagsCommand::Show { target, format } => {
             block_on(show(&call.connection(&target)?, format.output, call.out))
@@ -88,7 +91,7 @@ pub struct KnownFlags {
 }
 
 /// Fetches the current record, or the server's local copy if there is no leader.
-pub async fn ask(channel: Channel) -> Result<KnownFlags, AdminError> {
+pub async fn fetch_known_flags(channel: Channel) -> Result<KnownFlags, AdminError> {
     let waits = majority(&channel).await.is_err();
     let mut client = AdminClient::new(channel);
     let newest = client.flags(FlagsRequest { local: waits }).await;
@@ -114,18 +117,18 @@ pub async fn ask(channel: Channel) -> Result<KnownFlags, AdminError> {
 /// Runs `flags show`.
 async fn show(
     connection: &ClientTarget,
-    format: Format,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
-    let known = ask(connection.open().await?).await?;
+    let known = fetch_known_flags(connection.open().await?).await?;
     Ok(print(&known, format, out)?)
 }
 
-fn print(known: &KnownFlags, format: Format, out: &mut dyn Write) -> io::Result<()> {
+fn print(known: &KnownFlags, format: OutputFormat, out: &mut dyn Write) -> io::Result<()> {
     match format {
-        Format::Text => print_table(known, out),
-        Format::Json => writeln!(out, "{:#}", as_json(known)),
-        Format::Yaml => {
+        OutputFormat::Text => print_table(known, out),
+        OutputFormat::Json => writeln!(out, "{:#}", as_json(known)),
+        OutputFormat::Yaml => {
             writeln!(out, "# Every server in the cluster must have these settings.")?;
             for (flag, side) in known.record.sides() {
                 writeln!(out, "{}", line(flag, side.value()))?;
@@ -264,10 +267,10 @@ async fn roll_out(
     waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
-    let (env, known) = (host::env(), ask(channel.clone()).await?);
+    let (env, known) = (host::env(), fetch_known_flags(channel.clone()).await?);
     let view = command::view(connection).await?;
     let (flag, wanted) = match change(&known.record, name, value, env.clock.wall(), &known.name) {
-        Ok(Changed { flag, record: wanted, .. }) => (flag, wanted),
+        Ok(FlagChange { flag, record: wanted, .. }) => (flag, wanted),
         Err(ChangeRefused::Same { flag, value })
             if is_unfinished(connection, &known.record, flag).await? =>
         {
@@ -311,17 +314,20 @@ async fn is_unfinished(
     record: &ClusterFlags,
     flag: Flag,
 ) -> Result<bool, AdminError> {
-    let (last, _) = command::look(connection).await?;
+    let (last, _) = command::fetch_state(connection).await?;
     if last.is_some_and(|last| last.name == plans::name(flag) && last.state != RolloutState::Done) {
         return Ok(true);
     }
     if plans::records_itself(flag) && 0 < left(connection, record).await?.plain {
         return Ok(true);
     }
-    for board in boards::ask(connection).await.map_err(RolloutError::from)? {
+    for board in boards::fetch_reports(connection).await.map_err(RolloutError::from)? {
         // A board that is down is checked when the command is run again.
         let Ok(channel) = connection.to(&board.member.client_urls).open().await else { continue };
-        if ask(channel).await.is_ok_and(|theirs| theirs.own.value(flag) != record.value(flag)) {
+        if fetch_known_flags(channel)
+            .await
+            .is_ok_and(|theirs| theirs.own.value(flag) != record.value(flag))
+        {
             return Ok(true);
         }
     }
@@ -354,7 +360,7 @@ mod tests {
         KnownFlags { record, own, name: "pi-2".to_owned(), may_be_old: true }
     }
 
-    fn printed(format: Format) -> String {
+    fn printed(format: OutputFormat) -> String {
         let mut out = Vec::new();
         print(&known(), format, &mut out).unwrap();
         String::from_utf8(out).unwrap()
@@ -362,7 +368,7 @@ mod tests {
 
     #[test]
     fn table_shows_the_record_and_where_the_answering_server_differs() {
-        let table = printed(Format::Text);
+        let table = printed(OutputFormat::Text);
         let rows: Vec<&str> = table.lines().skip(1).filter(|line| !line.starts_with('+')).collect();
         expect![[r#"
             | FLAG                        | CLUSTER       | SINCE      | SET BY  | ON pi-2 |
@@ -378,7 +384,7 @@ mod tests {
 
     #[test]
     fn yaml_is_what_a_servers_configuration_needs() {
-        let yaml = printed(Format::Yaml);
+        let yaml = printed(OutputFormat::Yaml);
 
         assert!(
             yaml.contains("\ncluster-cidr: 10.42.0.0/16\n")

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
@@ -35,11 +35,11 @@ const EXIT_STATUS: &str =
 
 /// Waits for the server's startup result. Succeeds if this release may stay installed, and fails if
 /// the release itself is broken.
-pub(super) fn run(args: HealthArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: HealthArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let directory = args.runtime_dir.unwrap_or_else(|| run_dir::DAEMON.into());
-    let timeout = args.timeout.map_or(health::PATIENCE, Duration::from_secs);
+    let timeout = args.timeout.map_or(health::DEFAULT_TIMEOUT, Duration::from_secs);
     match block_on(health::watch(&directory, &*host::env().clock, timeout))? {
-        ReleaseHealth::Well(why) => Ok(writeln!(call.out, "well: {why}")?),
+        ReleaseHealth::Healthy(why) => Ok(writeln!(call.out, "well: {why}")?),
         ReleaseHealth::Broken(why) => Err(CommandFailure::failed(format!("broken: {why}")).fix(
             "`journalctl -u k3s-server -b` has the details; an image with two slots rolls \
                  back to the other slot",

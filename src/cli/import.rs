@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags, DirectoryArgument};
 use k3s_server_data::import::protocol::ImportRefusal;
 use k3s_server_data::import::{self, ImportCommandError, ImportRequest};
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, differences};
-use k3s_server_settings::config::{Config, Loaded};
+use k3s_server_settings::config::{Config, LoadedConfig};
 
 /// Import the data of the K3s on this host
 ///
@@ -54,7 +54,7 @@ pub(super) struct TakeArgs {
     target: DirectoryArgument,
 }
 
-pub(super) fn run(args: ImportArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: ImportArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let request = match args.source {
         _ if args.before_start => ImportRequest::BeforeStart,
         _ if args.after_start => ImportRequest::AfterStart,
@@ -68,9 +68,10 @@ pub(super) fn run(args: ImportArgs, call: &mut Call<'_>) -> Result<(), CommandFa
         Err(_) if matches!(request, ImportRequest::BeforeStart) => return Ok(()),
         Err(refusal) => return Err(refusal),
     };
-    let objection = differences::objection(&config, &Effective::read(&call.places()));
-    let objection = objection.map(|(why, fix)| ImportRefusal { why, fix, again: false });
-    import::run(&config, &request, objection, call.out).map_err(not_imported)
+    let import_blocker =
+        differences::import_blocker(&config, &EffectiveConfig::read(&call.paths()));
+    let import_blocker = import_blocker.map(|(why, fix)| ImportRefusal { why, fix, again: false });
+    import::run(&config, &request, import_blocker, call.out).map_err(not_imported)
 }
 
 /// Runs the child process, which converts the data that root sends through its pipes.
@@ -81,17 +82,17 @@ pub(super) fn take(args: &TakeArgs) -> Result<(), CommandFailure> {
 /// Returns the configuration for an import, including the settings carried over from K3s. Those
 /// settings are also saved, unless this is a dry run.
 fn carry_over(
-    loaded: Loaded,
+    loaded: LoadedConfig,
     request: &ImportRequest,
-    call: &mut Call<'_>,
+    call: &mut CommandContext<'_>,
 ) -> Result<Config, CommandFailure> {
-    let (places, out) = (call.places(), &mut *call.out);
-    let Some(carried) = carry::plan(&loaded, &places) else { return Ok(loaded.config) };
+    let (paths, out) = (call.paths(), &mut *call.out);
+    let Some(carried) = carry::plan(&loaded, &paths) else { return Ok(loaded.config) };
     match request {
         ImportRequest::Back | ImportRequest::AfterStart => return Ok(loaded.config),
         ImportRequest::DryRun(_) => carried.show(out)?,
         ImportRequest::Import(_) | ImportRequest::BeforeStart => {
-            if let Err(error) = carried.keep(&places, out) {
+            if let Err(error) = carried.keep(&paths, out) {
                 // The import then fails if the cluster would end up with different settings.
                 writeln!(
                     out,

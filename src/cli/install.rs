@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::{CommandFailure, Exit, failed};
 use super::k3s::install::{begin_start, is_startable, progress, save_proxy, wait_for_k3s};
 use super::options::AFTER_HELP;
@@ -15,14 +15,14 @@ use k3s_server_base::hardware;
 use k3s_server_cluster::client::block_on;
 use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::existing_config::conflicts;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::install::arguments::{InstallRefusal, InstallerArguments};
 use k3s_server_k3s::install::plan::{self, InstallPlan};
 use k3s_server_k3s::install::{self, BinaryChange, companions, start};
 use k3s_server_k3s::worker::{self, link};
 use k3s_server_k3s::{disks, grant, units};
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
-use k3s_server_settings::config::{self, Config, ConfigSources, Variables};
+use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables};
 
 /// The time that a board has to join. Scripts may install the first server at the same time.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(3);
@@ -59,14 +59,17 @@ fn refused(exit: Exit) -> impl Fn(InstallRefusal) -> CommandFailure {
     move |InstallRefusal { text, fix }| CommandFailure { exit, text, fix }
 }
 
-pub(super) fn run(args: &InstallArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let arguments = InstallerArguments::parse(&args.arguments, &call.world.variables)
         .map_err(refused(Exit::Usage))?;
-    let files =
-        ConfigSources { command_line: Vec::new(), environment: Variables::new(), ..call.request() };
-    let places = call.places();
+    let files = ConfigSources {
+        command_line: Vec::new(),
+        environment: EnvVariables::new(),
+        ..call.request()
+    };
+    let paths = call.paths();
     let planned =
-        plan::plan(&arguments, files.clone(), &places).map_err(refused(Exit::Configuration))?;
+        plan::plan(&arguments, files.clone(), &paths).map_err(refused(Exit::Configuration))?;
     let config = &planned.config;
     if let Some(missing) = disks::find_missing(&[&config.db_dir, &config.data_dir]) {
         return Err(failed(&missing).fix("mount the disk, and run the installer again"));
@@ -83,7 +86,7 @@ pub(super) fn run(args: &InstallArgs, call: &mut Call<'_>) -> Result<(), Command
         None => Ok(BinaryChange::Kept),
     };
     let change = installed.map_err(|error| refused(Exit::Failed)(error.into()))?;
-    companions::create(&places, worker::is_worker(config), &arguments.k3s_variables, &mut report)
+    companions::create(&paths, worker::is_worker(config), &arguments.k3s_variables, &mut report)
         .map_err(failed)?;
     if let Some(text) = &planned.file {
         // The daemon may still be waiting for the cluster that an earlier file named.
@@ -99,7 +102,7 @@ pub(super) fn run(args: &InstallArgs, call: &mut Call<'_>) -> Result<(), Command
     drop(report);
     drop(describe(&planned, call));
     save_proxy(call)?;
-    if systemctl::is_booted() && !(arguments.skips_enable && places.is_handed_over()) {
+    if systemctl::is_booted() && !(arguments.skips_enable && paths.is_handed_over()) {
         let verb = if arguments.skips_enable { "disable" } else { "enable" };
         systemctl::run(&["--quiet", "--no-reload", verb, DATASTORE]).map_err(failed)?;
     }
@@ -110,18 +113,18 @@ pub(super) fn run(args: &InstallArgs, call: &mut Call<'_>) -> Result<(), Command
 }
 
 /// Prints what the operator may not expect of this installation.
-fn describe(planned: &InstallPlan, call: &mut Call<'_>) -> io::Result<()> {
-    let (config, places, out) = (&planned.config, call.places(), &mut *call.out);
+fn describe(planned: &InstallPlan, call: &mut CommandContext<'_>) -> io::Result<()> {
+    let (config, paths, out) = (&planned.config, call.paths(), &mut *call.out);
     planned.carried.iter().try_for_each(|carried| carried.show(out))?;
     if let Some(remark) =
-        conflicts::remark(config, &Effective::of(config, &places), &call.world.host)
+        conflicts::remark(config, &EffectiveConfig::of(config, &paths), &call.world.host)
     {
         writeln!(out, "{remark}")?;
     }
     let db_dir = config.db_dir.display();
     if worker::is_worker(config) {
         if worker::obstacle(config, false).is_some() {
-            let file = companions::environment_file(&places, true);
+            let file = companions::environment_file(&paths, true);
             writeln!(out, "next: set K3S_URL and K3S_TOKEN, where missing, in {}", file.display())?;
         }
     } else if hardware::is_volatile(&config.db_dir) {
@@ -141,7 +144,7 @@ fn describe(planned: &InstallPlan, call: &mut Call<'_>) -> io::Result<()> {
 fn start_and_verify(
     config: &Config,
     restart: bool,
-    call: &mut Call<'_>,
+    call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
     let mut report = progress(call.out);
     if !is_startable(&mut report).map_err(|missing| {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::call::{Call, confirm};
+use super::call::{CommandContext, confirm};
 use super::check::refusal;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
@@ -30,7 +30,7 @@ pub(super) struct JoinArgs {
     yes: bool,
 }
 
-pub(super) fn run(args: &JoinArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &JoinArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = &call.config()?;
     become_owner(&config.db_dir).map_err(failed)?;
     let refusal = || match refusal(config, Arc::new(join::NetworkDialer)) {

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 use clap::Args;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 use k3s_server_appliance::boards::{self, ReportedBoard};
@@ -28,7 +28,10 @@ pub(super) struct KubeconfigArgs {
 
 /// Prints a kubeconfig for `--host` if given, or else for the cluster address, or else with one
 /// context for each server.
-pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    args: KubeconfigArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let (config, host) = (&call.config_of_k3s()?, args.host);
     let out = &mut *call.out;
     let path = kubeconfig::path(config);
@@ -56,10 +59,10 @@ pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), Comma
     }
     if let Some(end) = file.certificate_end() {
         let end = end.strftime("%Y-%m-%d");
-        let said = format!("The certificate in this kubeconfig expires on {end}.");
+        let message = format!("The certificate in this kubeconfig expires on {end}.");
         // Print the date on the terminal, and also in the file for the day it stops working.
-        writeln!(io::stderr(), "{said}")?;
-        writeln!(out, "# {said}")?;
+        writeln!(io::stderr(), "{message}")?;
+        writeln!(out, "# {message}")?;
     }
     Ok(write!(out, "{file}")?)
 }
@@ -67,9 +70,11 @@ pub(super) fn run(args: KubeconfigArgs, call: &mut Call<'_>) -> Result<(), Comma
 /// Returns the cluster address if one is set, and otherwise the list of servers. Returns neither if
 /// the datastore is unreachable.
 async fn hosts(config: &Config) -> (Option<String>, Vec<ReportedBoard>) {
-    let found = match setting::ask(config).await {
+    let found = match setting::fetch(config).await {
         Ok(Some(address)) => Ok((Some(address.to_string()), Vec::new())),
-        Ok(None) => boards::ask(&ClientTarget::of(config)).await.map(|boards| (None, boards)),
+        Ok(None) => {
+            boards::fetch_reports(&ClientTarget::of(config)).await.map(|boards| (None, boards))
+        }
         Err(error) => Err(error),
     };
     found.unwrap_or_else(|error| {

@@ -13,7 +13,7 @@ use clap_mangen::Man;
 
 use k3s_server_host::dbus::server1::{NAME, PATH, introspection};
 use k3s_server_settings::config::keys::{DEFAULT_FILE, KEYS};
-use k3s_server_settings::config::{ConfigKey, Group, KeyRole};
+use k3s_server_settings::config::{ConfigKey, HelpSection, KeyRole};
 
 /// A man page's file name and its roff source.
 type Page = (String, String);
@@ -140,7 +140,7 @@ fn keys_page() -> String {
     text.push_str(".SH NAME\nk3s\\-server.yaml \\- configuration of k3s\\-server\n");
     let _always = write!(text, ".SH SYNOPSIS\n{0}\n.br\n{0}.d/*.yaml\n", escape(DEFAULT_FILE));
     text.push_str(KEYS_DESCRIPTION);
-    let mut group: Option<Group> = None;
+    let mut group: Option<HelpSection> = None;
     for key in KEYS.iter().filter(|key| !key.hidden && !matches!(key.role, KeyRole::Renamed(_))) {
         if group != Some(key.group) {
             group = Some(key.group);
@@ -219,15 +219,19 @@ fn bus_page() -> String {
     text.push_str(BUS_DESCRIPTION);
     text.push_str(".SH METHODS\n");
     for method in introspected(&xml, "method") {
-        let said =
-            METHODS.iter().find(|(name, _)| *name == method.name).map_or("", |(_, said)| said);
-        entry(&mut text, &format!("{}({})", method.name, method.detail), said);
+        let message = METHODS
+            .iter()
+            .find(|(name, _)| *name == method.name)
+            .map_or("", |(_, message)| message);
+        entry(&mut text, &format!("{}({})", method.name, method.detail), message);
     }
     text.push_str(".SH PROPERTIES\n");
     for property in introspected(&xml, "property") {
-        let said =
-            PROPERTIES.iter().find(|(name, _)| *name == property.name).map_or("", |(_, said)| said);
-        entry(&mut text, &format!("{} ({})", property.name, property.detail), said);
+        let message = PROPERTIES
+            .iter()
+            .find(|(name, _)| *name == property.name)
+            .map_or("", |(_, message)| message);
+        entry(&mut text, &format!("{} ({})", property.name, property.detail), message);
     }
     text.push_str(BUS_EXAMPLES);
     text.push_str(&see_also(&["k3s-server(8)", "busctl(1)", "polkit(8)"]));

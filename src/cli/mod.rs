@@ -1,9 +1,9 @@
 //! The command-line interface. Each command has a module with its arguments, its action and its
 //! output.
 //!
-//! [`Command`] lists the commands. Each receives its parsed arguments and a [`Call`], and either
-//! succeeds or returns a [`CommandFailure`]. The doc comments on the argument types are the help
-//! text.
+//! [`Command`] lists the commands. Each receives its parsed arguments and a [`CommandContext`], and
+//! either succeeds or returns a [`CommandFailure`]. The doc comments on the argument types are the
+//! help text.
 //!
 //! # Invariants
 //!
@@ -51,7 +51,7 @@ use clap::error::ErrorKind;
 use clap::{FromArgMatches as _, Subcommand};
 use clap_complete::Shell;
 
-use self::call::Call;
+use self::call::CommandContext;
 pub use self::environment::CommandEnvironment;
 use self::failure::CommandFailure;
 pub use self::failure::Exit;
@@ -140,7 +140,7 @@ const HEADINGS: [(&str, &str); 5] = [
 const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
 
 impl Command {
-    fn run(self, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+    fn run(self, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
         match self {
             Self::Status(args) => status::run(&args, call),
             Self::Doctor(args) => doctor::run(&args, call),
@@ -211,7 +211,7 @@ fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), Comm
             return Err(CommandFailure { exit: Exit::Usage, text, fix: None });
         }
     };
-    command.run(&mut Call::new(world, &matches, out))
+    command.run(&mut CommandContext::new(world, &matches, out))
 }
 
 /// Builds the argument parser. Every command that reads the configuration accepts all keys as

@@ -8,9 +8,9 @@ use k3s_server_appliance::notify::{self, test_message};
 use k3s_server_base::proto::node::TestMessagesReply;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, ClientTarget};
-use k3s_server_settings::config::{Config, MessageFormat, Receiver};
+use k3s_server_settings::config::{Config, MessageFormat, NotificationReceiver};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 
@@ -33,7 +33,7 @@ const EXIT_STATUS: &str =
     "Exit status: 0 delivered, 1 not delivered, 64 invalid usage, 78 no URL is set.";
 
 /// Tests both URLs, even if the first one fails.
-pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn test(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let (config, out) = (&call.config()?, &mut *call.out);
     let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
     if receiver.is_none() && heartbeat.is_none() {
@@ -41,7 +41,7 @@ pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
             "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
         ));
     }
-    let reply = client::block_on(by_the_server(config))?;
+    let reply = client::block_on(send_through_server(config))?;
     let note = reply.as_ref().map(|reply| match reply.tried {
         true => "sent by the running server",
         false => {
@@ -69,13 +69,13 @@ pub(super) fn test(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     ))
 }
 
-async fn by_the_server(config: &Config) -> Option<TestMessagesReply> {
+async fn send_through_server(config: &Config) -> Option<TestMessagesReply> {
     let mut server = AdminClient::new(ClientTarget::of(config).open().await.ok()?);
     Some(server.test_messages(test_message::request(config)).await.ok()?.into_inner())
 }
 
 fn delivered(
-    receiver: &Receiver,
+    receiver: &NotificationReceiver,
     by_ntfy: bool,
     config: &Config,
     out: &mut dyn Write,
@@ -95,7 +95,7 @@ fn delivered(
             "the receiver is ntfy, which displays JSON unformatted: add `notify-format: ntfy`"
         )?;
     }
-    if let Ok(Ok(all)) = client::block_on(boards::ask(&ClientTarget::of(config))) {
+    if let Ok(Ok(all)) = client::block_on(boards::fetch_reports(&ClientTarget::of(config))) {
         for name in notify::without_receiver(&all) {
             writeln!(
                 out,

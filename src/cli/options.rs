@@ -8,14 +8,14 @@ use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, Type
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 
 use k3s_server_settings::config::keys::{KEYS, find};
-use k3s_server_settings::config::{CommandLineArgument, ConfigKey, Repeat, ValueKind};
+use k3s_server_settings::config::{CommandLineArgument, ConfigKey, RepeatMode, ValueKind};
 
 pub(super) const AFTER_HELP: &str =
     "Exit status: 0 success, 1 failure, 64 invalid usage, 78 invalid configuration.";
 
 /// The output format of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
+pub(super) enum OutputFormat {
     /// Text or a table.
     Text,
     Json,
@@ -31,7 +31,7 @@ pub(super) fn without_supervisor(endpoint: &str) -> String {
 }
 
 /// The flags that are generated from the table of configuration keys. Flatten this into every
-/// command that reads the configuration; their values reach [`super::call::Call::given`].
+/// command that reads the configuration; their values reach [`super::call::CommandContext::given`].
 ///
 /// The help lists only `--config`, unless `SHOWN` is set.
 pub(super) struct ConfigFlags<const SHOWN: bool = false>;
@@ -120,7 +120,7 @@ fn help(key: &ConfigKey) -> String {
     if let Some(variable) = key.environment.first() {
         help.push_str(&format!(" [env: {variable}]"));
     }
-    if key.repeat != Repeat::Once {
+    if key.repeat != RepeatMode::Once {
         help.push_str(" [list]");
     }
     if key.critical {
@@ -135,7 +135,7 @@ pub(super) struct TextOrJson {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     #[arg(value_parser = format_parser(&["text", "json"]))]
-    pub(super) output: Format,
+    pub(super) output: OutputFormat,
 }
 
 /// The `--output` flag of a command that prints a table or JSON.
@@ -144,7 +144,7 @@ pub(super) struct TableOrJson {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "table")]
     #[arg(value_parser = format_parser(&["table", "json"]))]
-    pub(super) output: Format,
+    pub(super) output: OutputFormat,
 }
 
 /// The `--output` flag of a command that prints a table, JSON or YAML.
@@ -153,14 +153,14 @@ pub(super) struct TableJsonOrYaml {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "table")]
     #[arg(value_parser = format_parser(&["table", "json", "yaml"]))]
-    pub(super) output: Format,
+    pub(super) output: OutputFormat,
 }
 
-fn format_parser(names: &[&'static str]) -> impl TypedValueParser<Value = Format> + use<> {
+fn format_parser(names: &[&'static str]) -> impl TypedValueParser<Value = OutputFormat> + use<> {
     PossibleValuesParser::new(names).map(|name| match name.as_str() {
-        "json" => Format::Json,
-        "yaml" => Format::Yaml,
-        _ => Format::Text,
+        "json" => OutputFormat::Json,
+        "yaml" => OutputFormat::Yaml,
+        _ => OutputFormat::Text,
     })
 }
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use clap::Subcommand;
 use serde_json::{Value as Json, json};
 
-use super::call::{Call, confirm};
+use super::call::{CommandContext, confirm};
 use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, ConfigFlags, Format, TableOrJson};
+use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TableOrJson};
 use super::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, unix};
 use k3s_server_base::env::host;
@@ -42,7 +42,10 @@ pub(super) enum QuarantineCommand {
     },
 }
 
-pub(super) fn run(command: QuarantineCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: QuarantineCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let dir = &call.config()?.db_dir;
     let all = match quarantined::list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -59,15 +62,15 @@ pub(super) fn run(command: QuarantineCommand, call: &mut Call<'_>) -> Result<(),
     };
     let rows: Vec<_> = all.iter().map(row).collect();
     match format {
-        Format::Json | Format::Yaml => writeln!(call.out, "{:#}", as_json(&all))?,
-        Format::Text if all.is_empty() => writeln!(call.out, "no data is quarantined")?,
-        Format::Text => table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?,
+        OutputFormat::Json | OutputFormat::Yaml => writeln!(call.out, "{:#}", as_json(&all))?,
+        OutputFormat::Text if all.is_empty() => writeln!(call.out, "no data is quarantined")?,
+        OutputFormat::Text => table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?,
     }
     Ok(())
 }
 
 fn delete(
-    call: &mut Call<'_>,
+    call: &mut CommandContext<'_>,
     dir: &Path,
     all: &[QuarantineDirectory],
     names: &[String],

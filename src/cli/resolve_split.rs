@@ -4,9 +4,9 @@ use clap::Args;
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
-use k3s_server_data::restore::resolve_split::{self, Choice};
+use k3s_server_data::restore::resolve_split::{self, DataToKeep};
 
-use super::call::{Call, confirm};
+use super::call::{CommandContext, confirm};
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 
@@ -32,14 +32,17 @@ pub(super) struct ResolveSplitArgs {
     yes: bool,
 }
 
-pub(super) fn run(args: ResolveSplitArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    args: ResolveSplitArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let (config, env) = (&call.config()?, &host::env());
     become_owner(&config.db_dir).map_err(failed)?;
-    let choice = Choice { keep_local: args.keep_local, other: args.other.as_deref() };
-    let ask = |warning: &str| {
+    let choice = DataToKeep { keep_local: args.keep_local, other: args.other.as_deref() };
+    let prompt = |warning: &str| {
         writeln!(call.out, "{warning}").and_then(|()| call.out.flush()).is_ok()
             && (args.yes || confirm("Continue?"))
     };
-    let report = block_on(resolve_split::resolve(config, env, choice, ask))??;
+    let report = block_on(resolve_split::resolve(config, env, choice, prompt))??;
     Ok(writeln!(call.out, "{}", report.ok_or_else(super::restore::not_confirmed)?)?)
 }

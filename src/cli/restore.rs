@@ -14,13 +14,13 @@ use clap::{Args, ValueEnum};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
-use k3s_server_data::restore::{self, Reach, RestoreError, RestoreRequest, unit};
+use k3s_server_data::restore::{self, RestoreError, RestoreRequest, RestoreScope, unit};
 use k3s_server_k3s::worker;
-use k3s_server_settings::config::{self, Config, Variables};
+use k3s_server_settings::config::{self, Config, EnvVariables};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Uid, User, chown};
 
-use super::call::{Call, confirm};
+use super::call::{CommandContext, confirm};
 use super::environment::CommandEnvironment;
 use super::failure::failed;
 use super::failure::{CommandFailure, Exit};
@@ -80,17 +80,20 @@ pub(super) fn not_confirmed() -> CommandFailure {
 }
 
 /// Returns whether the systemd service uses this data directory. `--config` may name another one.
-fn is_of_the_unit(config: &Config, world: &CommandEnvironment) -> bool {
+fn is_service_directory(config: &Config, world: &CommandEnvironment) -> bool {
     let installed = config::load_to_run(&config::ConfigSources {
         command_line: Vec::new(),
-        environment: Variables::default(),
+        environment: EnvVariables::default(),
         host: world.host.clone(),
         paths: world.paths.clone(),
     });
     installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
 }
 
-pub(super) fn run(arguments: &RestoreArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    arguments: &RestoreArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let (config, world, out) = (&call.config()?, call.world, &mut *call.out);
     if let Some(step) = arguments.step {
         return as_owner(config, arguments, step, out);
@@ -100,11 +103,11 @@ pub(super) fn run(arguments: &RestoreArgs, call: &mut Call<'_>) -> Result<(), Co
             "this board is a worker (`agent`) and has no datastore",
         ));
     }
-    let (is_new, of_unit) = (!config.db_dir.exists(), is_of_the_unit(config, world));
+    let (is_new, of_unit) = (!config.db_dir.exists(), is_service_directory(config, world));
     if is_new && of_unit {
-        make_for_the_service(&config.db_dir)?;
+        create_service_directory(&config.db_dir)?;
     }
-    let done = ask_and_replace(arguments, of_unit, world, out);
+    let done = confirm_and_replace(arguments, of_unit, world, out);
     if done.is_err() && is_new {
         // This removes the directory only if it is empty.
         drop(fs::remove_dir(&config.db_dir));
@@ -112,7 +115,7 @@ pub(super) fn run(arguments: &RestoreArgs, call: &mut Call<'_>) -> Result<(), Co
     done
 }
 
-fn ask_and_replace(
+fn confirm_and_replace(
     arguments: &RestoreArgs,
     of_unit: bool,
     world: &CommandEnvironment,
@@ -145,7 +148,7 @@ fn ask_and_replace(
 }
 
 /// Creates the data directory as the unit's `StateDirectory=` would.
-fn make_for_the_service(dir: &Path) -> Result<(), CommandFailure> {
+fn create_service_directory(dir: &Path) -> Result<(), CommandFailure> {
     let in_dir = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", dir.display()));
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| in_dir(&error))?;
     match User::from_name(ACCOUNT).ok().flatten().filter(|_| Uid::effective().is_root()) {
@@ -182,7 +185,11 @@ fn as_owner(
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let env = host::env();
-    let reach = if *trial { Reach::Trial { replaces_data: *replace_data } } else { Reach::All };
+    let reach = if *trial {
+        RestoreScope::Trial { replaces_data: *replace_data }
+    } else {
+        RestoreScope::All
+    };
     let mut request = client::block_on(RestoreRequest::open(config, &env, backup))??;
     request.confirmed.clone_from(confirmed);
     become_owner(&config.db_dir).map_err(failed)?;

@@ -4,23 +4,23 @@ use std::io::{self, Write};
 
 use clap::{Args, Subcommand};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
-use super::options::{ConfigFlags, Format, TableOrJson, TargetFlags};
+use super::options::{ConfigFlags, OutputFormat, TableOrJson, TargetFlags};
 use super::table;
 use k3s_server_appliance::reconfigure;
-use k3s_server_appliance::rollout::certificates::Renewal;
+use k3s_server_appliance::rollout::certificates::RenewCertificatesHandler;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::job_runner::JobRunner;
 use k3s_server_appliance::rollout::sequencing::{self, OperatorRequest};
-use k3s_server_appliance::rollout::{
-    Action, Rollout, RolloutBoard, RolloutError, RolloutPlan, RolloutState, RolloutView, Scope,
-    command,
-};
 use k3s_server_appliance::rollout::{ActionHandler, FollowUp};
+use k3s_server_appliance::rollout::{
+    PassScope, Rollout, RolloutAction, RolloutBoard, RolloutError, RolloutPlan, RolloutState,
+    RolloutView, command,
+};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_host::telemetry::logging::{self, Logging};
+use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_settings::config::Config;
 
 /// The `--no-wait` flag of every command that starts a rollout.
@@ -108,22 +108,28 @@ pub(super) enum RolloutCommand {
     },
 }
 
-pub(super) fn restart(args: RestartArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let plan = RolloutPlan::one("restart", Action::RestartK3s, scope(args.boards));
+pub(super) fn restart(
+    args: RestartArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    let plan = RolloutPlan::one("restart", RolloutAction::RestartK3s, scope(args.boards));
     begin_and_follow(&call.connection(&args.target)?, plan, args.wait.waits(), call.out)
 }
 
-pub(super) fn reboot(args: RebootArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn reboot(
+    args: RebootArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let RestartArgs { target, boards, wait } = args.common;
     let plan = RolloutPlan {
         ignores_budgets: args.budgets.ignore_budgets,
-        ..RolloutPlan::one("reboot", Action::Reboot, scope(boards))
+        ..RolloutPlan::one("reboot", RolloutAction::Reboot, scope(boards))
     };
     begin_and_follow(&call.connection(&target)?, plan, wait.waits(), call.out)
 }
 
-fn scope(boards: Vec<String>) -> Scope {
-    if boards.is_empty() { Scope::All } else { Scope::Boards(boards) }
+fn scope(boards: Vec<String>) -> PassScope {
+    if boards.is_empty() { PassScope::All } else { PassScope::Boards(boards) }
 }
 
 /// Starts a rollout, and shows its progress until it ends if `waits` is set.
@@ -139,9 +145,12 @@ pub(super) fn begin_and_follow(
     })??)
 }
 
-pub(super) fn run(command: RolloutCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: RolloutCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let done = match command {
-        RolloutCommand::TakeTurn { .. } => return take_turn(&call.config_of_k3s()?),
+        RolloutCommand::TakeTurn { .. } => return run_step(&call.config_of_k3s()?),
         RolloutCommand::Status { target, format, watch } => {
             block_on(status(&call.connection(&target)?, format.output, watch, call.out))
         }
@@ -167,15 +176,15 @@ pub(super) fn run(command: RolloutCommand, call: &mut Call<'_>) -> Result<(), Co
 
 async fn status(
     connection: &ClientTarget,
-    format: Format,
+    format: OutputFormat,
     watch: bool,
     out: &mut dyn Write,
 ) -> Result<(), RolloutError> {
-    let (rollout, view) = command::look(connection).await?;
+    let (rollout, view) = command::fetch_state(connection).await?;
     if watch {
         return follow(connection, &rollout.ok_or(RolloutError::Idle)?, true, out).await;
     }
-    let show = if format == Format::Json { show_json } else { show_table };
+    let show = if format == OutputFormat::Json { show_json } else { show_table };
     Ok(show(rollout.as_ref(), &view, out)?)
 }
 
@@ -186,7 +195,7 @@ async fn cancel(connection: &ClientTarget, out: &mut dyn Write) -> Result<(), Ro
             "deleted an unreadable rollout record; check `kubectl get nodes` for a node that is \
              still cordoned"
         )?;
-        if command::look(connection).await?.0.is_none_or(|rollout| rollout.has_ended()) {
+        if command::fetch_state(connection).await?.0.is_none_or(|rollout| rollout.has_ended()) {
             return Ok(());
         }
     }
@@ -199,7 +208,7 @@ async fn request(
     waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), RolloutError> {
-    follow(connection, &command::wish(connection, request).await?, waits, out).await
+    follow(connection, &command::send_request(connection, request).await?, waits, out).await
 }
 
 async fn follow(
@@ -218,7 +227,7 @@ async fn follow(
 }
 
 /// Returns the number of finished steps and the total number of steps for a board.
-fn turns_of(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize) {
+fn step_counts(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize) {
     let Some(Rollout { steps, done, .. }) = rollout else { return (0, 0) };
     let count = |first| steps.iter().take(first).filter(|step| step.board == board.name).count();
     (count(*done), count(steps.len()))
@@ -236,9 +245,9 @@ fn show_table(
                 let remedy = RolloutError::Stopped(why.clone()).remedy();
                 writeln!(out, "  fix: {}", remedy.unwrap_or_default())?;
             }
-            sequencing::doing(rollout, view)
+            sequencing::describe_activity(rollout, view)
                 .iter()
-                .try_for_each(|doing| writeln!(out, "  {doing}"))?;
+                .try_for_each(|activity| writeln!(out, "  {activity}"))?;
             if let Some(node) = &rollout.cordoned {
                 writeln!(out, "  the node {node} is temporarily cordoned")?;
             }
@@ -246,14 +255,15 @@ fn show_table(
         None => writeln!(out, "no rollout has run in this cluster")?,
     }
     let row = |board: &RolloutBoard| {
-        let (done, all) = turns_of(rollout, board);
+        let (done, all) = step_counts(rollout, board);
         let end = board.state.as_ref().and_then(|state| state.facts.certificates_end);
-        let unwell = board.unhealthy_reason().map(|why| why[board.name.len()..].trim().to_owned());
+        let unhealthy =
+            board.unhealthy_reason().map(|why| why[board.name.len()..].trim().to_owned());
         [
             board.name.clone(),
             if board.is_worker { "worker" } else { "server" }.to_owned(),
             if all == 0 { String::new() } else { format!("{done} of {all}") },
-            unwell.unwrap_or_else(|| "healthy".to_owned()),
+            unhealthy.unwrap_or_else(|| "healthy".to_owned()),
             end.map(day).unwrap_or_default(),
         ]
     };
@@ -263,7 +273,7 @@ fn show_table(
 
 fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write) -> io::Result<()> {
     let board = |board: &RolloutBoard| {
-        let (done, all) = turns_of(rollout, board);
+        let (done, all) = step_counts(rollout, board);
         let end = board.state.as_ref().and_then(|state| state.facts.certificates_end);
         serde_json::json!({
             "name": board.name,
@@ -295,22 +305,22 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
 }
 
 /// Runs this board's rollout step, as root.
-fn take_turn(config: &Config) -> Result<(), CommandFailure> {
+fn run_step(config: &Config) -> Result<(), CommandFailure> {
     let failed = |error: &dyn std::fmt::Display| CommandFailure::failed(error.to_string());
-    let logs = logging::init(&Logging { debug: config.debug, filter: None });
+    let logs = logging::init(&LogOptions { debug: config.debug, filter: None });
     let _logs = logs.map_err(|error| failed(&error))?;
-    JobRunner::new(config, &host::env(), &work_of).run().map_err(|error| failed(&error))
+    JobRunner::new(config, &host::env(), &handler_for).run().map_err(|error| failed(&error))
 }
 
 /// Returns the handler that carries out an action as root.
-fn work_of(action: &Action) -> Box<dyn ActionHandler> {
+fn handler_for(action: &RolloutAction) -> Box<dyn ActionHandler> {
     match action {
-        Action::RestartK3s => Box::new(FollowUp::RestartK3s),
-        Action::Reboot => Box::new(FollowUp::Reboot),
-        Action::RenewCertificates => Box::new(Renewal),
-        Action::ApplyFlags => Box::new(reconfigure::ApplyFlagsHandler),
-        Action::ApplyToken => Box::new(reconfigure::ApplyTokenHandler),
-        Action::SecretsEncrypt(step) => Box::new(reconfigure::SecretsEncryptHandler(*step)),
-        Action::Upgrade(what) => Box::new(what.clone()),
+        RolloutAction::RestartK3s => Box::new(FollowUp::RestartK3s),
+        RolloutAction::Reboot => Box::new(FollowUp::Reboot),
+        RolloutAction::RenewCertificates => Box::new(RenewCertificatesHandler),
+        RolloutAction::ApplyFlags => Box::new(reconfigure::ApplyFlagsHandler),
+        RolloutAction::ApplyToken => Box::new(reconfigure::ApplyTokenHandler),
+        RolloutAction::SecretsEncrypt(step) => Box::new(reconfigure::SecretsEncryptHandler(*step)),
+        RolloutAction::Upgrade(what) => Box::new(what.clone()),
     }
 }

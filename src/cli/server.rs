@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use crate::server;
@@ -15,7 +15,7 @@ use k3s_server_base::systemd::{Notifier, Phases};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_k3s::worker;
-use k3s_server_settings::config::{self, Loaded};
+use k3s_server_settings::config::{self, LoadedConfig};
 
 /// The environment files that the unit reads.
 const VARIABLES: [&str; 2] =
@@ -34,7 +34,7 @@ pub(super) struct ServerArgs {
 
 /// Runs the daemon. A configuration error is also recorded as the startup phase, for `health` and
 /// `status`.
-pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let loaded = call.load().map_err(|mut refusal| {
         Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
         if server::refuse(&refusal.text) {
@@ -45,7 +45,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
     if worker::is_worker(&loaded.config) {
         return run_worker(&loaded);
     }
-    server::run(&loaded).map_err(|server::Ended { error, logged }| {
+    server::run(&loaded).map_err(|server::ProcessFailure { error, logged }| {
         let failure =
             CommandFailure::failed(if logged { String::new() } else { error.to_string() });
         failure.of_configuration_if(error.is_configuration()).remedied(error.remedy())
@@ -53,7 +53,7 @@ pub(super) fn run(call: &mut Call<'_>) -> Result<(), CommandFailure> {
 }
 
 /// Runs the daemon of a worker, which has pods but no datastore.
-fn run_worker(loaded: &Loaded) -> Result<(), CommandFailure> {
+fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
     let (config, env) = (&loaded.config, host::env());
     let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
     if let Some(problem) = worker::obstacle(config, identity.is_some()) {
@@ -62,15 +62,15 @@ fn run_worker(loaded: &Loaded) -> Result<(), CommandFailure> {
     // If this board was a server until now, it has inherited client sockets that a worker does not
     // serve.
     drop(Inherited::from_environment());
-    Notifier::from_environment().has_taken_over();
+    Notifier::from_environment().remove_stored_sockets();
     let (tasks, shutdown) =
-        (rollout::worker::run(config, &env), rollout::worker::farewell(config, &env));
+        (rollout::worker::run(config, &env), rollout::worker::report_shutdown(config, &env));
     worker::run(loaded, &*env.clock, tasks, shutdown).map_err(failed)
 }
 
 /// Fails if no configuration exists. This keeps the unit from starting unconfigured, because the
 /// first start bootstraps or joins a cluster.
-pub(super) fn first_steps(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn first_steps(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     if is_configured(&call.world.paths) { Ok(()) } else { Err(failed(config::FIRST_STEPS)) }
 }
 

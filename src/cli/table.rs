@@ -32,8 +32,8 @@ pub(crate) fn draw<const N: usize>(
 
 /// Narrows the widest columns until the table fits the terminal.
 fn fit<const N: usize>(mut widths: [usize; N]) -> [usize; N] {
-    let room = COLUMNS - (3 * N + 1);
-    while room < widths.iter().sum() {
+    let available_width = COLUMNS - (3 * N + 1);
+    while available_width < widths.iter().sum() {
         let Some(widest) = widths.iter_mut().skip(1).max().filter(|width| NARROWEST < **width)
         else {
             break;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 use super::rollout::{self, WaitFlag};
@@ -48,11 +48,11 @@ enum TokenCommand {
     },
 }
 
-pub(super) fn run(args: TokenArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: TokenArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let Some(TokenCommand::Rotate { new_token_file: file, wait, .. }) = args.command else {
         return token(&call.config()?, args.show, call.out);
     };
-    rotate(&call.config_of_k3s()?, &call.places(), file.as_deref(), wait.waits(), call.out)
+    rotate(&call.config_of_k3s()?, &call.paths(), file.as_deref(), wait.waits(), call.out)
 }
 
 /// Prints the path of the token file, or the token itself if `show` is set.
@@ -75,7 +75,7 @@ fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Command
 
 fn rotate(
     config: &Config,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     file: Option<&Path>,
     waits: bool,
     out: &mut dyn Write,
@@ -87,12 +87,12 @@ fn rotate(
     let wanted = file.map(read).transpose()?;
     let env = host::env();
     let connection = ClientTarget::of(config);
-    let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, places))? {
+    let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, paths))? {
         // The rotation itself reports any problem with the datastore.
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
         found => found?,
     };
-    let rotated = client::block_on(rotate::rotate(&env, config, places, wanted.as_deref()))?;
+    let rotated = client::block_on(rotate::rotate(&env, config, paths, wanted.as_deref()))?;
     let k3s_too = rotated.map_err(|error| {
         CommandFailure::failed(error.to_string()).fix(match error {
             RotateError::Token(_) => {

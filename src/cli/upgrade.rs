@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::failure::Exit;
 use super::options::ConfigFlags;
@@ -14,7 +14,7 @@ use k3s_server_appliance::boards::ReportedBoard;
 use k3s_server_appliance::rollout::RolloutPlan;
 use k3s_server_appliance::rollout::command;
 use k3s_server_appliance::rollout::upgrade::{
-    FileKind, K3sSource, PublicKey, Signed, Statement, Upgrade,
+    FileStatement, K3sSource, PublicKey, SignedStatement, Upgrade, UpgradeFileKind,
 };
 use k3s_server_appliance::upgrade::begin::{self, BeginError};
 use k3s_server_appliance::upgrade::files::IncomingFile;
@@ -27,13 +27,13 @@ use k3s_server_k3s::worker;
 
 /// The software that an upgrade installs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wanted {
+enum WantedSoftware {
     /// The updates that apt offers.
     Updates,
     /// A release of K3s.
     Release(K3sVersion),
     /// Local files, with their expected checksums if any were given.
-    Files(FileKind, Vec<PathBuf>, Vec<Checksum>),
+    Files(UpgradeFileKind, Vec<PathBuf>, Vec<Checksum>),
 }
 
 /// Install apt updates, a package or a new K3s release, one board at a time
@@ -83,18 +83,18 @@ fn release_or_file(text: &str) -> Result<String, &'static str> {
 }
 
 /// Determines from the arguments what to install.
-fn wanted(args: &UpgradeArgs) -> Result<Wanted, CommandFailure> {
+fn wanted(args: &UpgradeArgs) -> Result<WantedSoftware, CommandFailure> {
     let checksums = args.sha256.clone();
     let given = checksums.len();
     let wanted = match (&args.k3s, args.deb.clone()) {
         (Some(text), _) => match text.parse() {
-            Ok(version) => Wanted::Release(version),
-            Err(_) => Wanted::Files(FileKind::K3s, vec![text.into()], checksums),
+            Ok(version) => WantedSoftware::Release(version),
+            Err(_) => WantedSoftware::Files(UpgradeFileKind::K3s, vec![text.into()], checksums),
         },
-        (None, files) if files.is_empty() => Wanted::Updates,
-        (None, files) => Wanted::Files(FileKind::Deb, files, checksums),
+        (None, files) if files.is_empty() => WantedSoftware::Updates,
+        (None, files) => WantedSoftware::Files(UpgradeFileKind::Deb, files, checksums),
     };
-    let files = if let Wanted::Files(_, files, _) = &wanted { files.len() } else { 0 };
+    let files = if let WantedSoftware::Files(_, files, _) = &wanted { files.len() } else { 0 };
     if given != 0 && given != files {
         let text =
             format!("found {given} --sha256 values for {files} files, expected one for each file");
@@ -103,10 +103,11 @@ fn wanted(args: &UpgradeArgs) -> Result<Wanted, CommandFailure> {
     Ok(wanted)
 }
 
-pub(super) fn run(args: &UpgradeArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let (wanted, config, env) = (wanted(args)?, call.config()?, host::env());
     let trusts = args.command.is_some();
-    if (trusts || matches!(wanted, Wanted::Files(..))) && !nix::unistd::geteuid().is_root() {
+    if (trusts || matches!(wanted, WantedSoftware::Files(..))) && !nix::unistd::geteuid().is_root()
+    {
         return Err(CommandFailure::failed(
             "only root can sign upgrade files or manage trusted keys",
         ));
@@ -150,16 +151,18 @@ fn refused(error: BeginError) -> CommandFailure {
 async fn prepare(
     connection: &ClientTarget,
     env: &Env,
-    wanted: Wanted,
+    wanted: WantedSoftware,
 ) -> Result<(RolloutPlan, String), CommandFailure> {
     let check = async |k3s| begin::check(connection, env, k3s, None).await.map_err(refused);
     let (boards, upgrade) = match wanted {
-        Wanted::Updates => (check(None).await?, Upgrade::Updates),
-        Wanted::Release(to) => (check(Some(to)).await?, Upgrade::K3s(to, K3sSource::Release)),
-        Wanted::Files(kind, paths, checksums) => {
+        WantedSoftware::Updates => (check(None).await?, Upgrade::Updates),
+        WantedSoftware::Release(to) => {
+            (check(Some(to)).await?, Upgrade::K3s(to, K3sSource::Release))
+        }
+        WantedSoftware::Files(kind, paths, checksums) => {
             // Check first that no rollout is running, because its steps would delete the copies.
             check(None).await?;
-            hand_in(connection, env, kind, &paths, &checksums).await?
+            stage_files(connection, env, kind, &paths, &checksums).await?
         }
     };
     let name = format!("upgrade to {upgrade}");
@@ -167,10 +170,10 @@ async fn prepare(
 }
 
 /// Verifies and signs the files, and stores them where the daemon serves them to the other boards.
-async fn hand_in(
+async fn stage_files(
     connection: &ClientTarget,
     env: &Env,
-    kind: FileKind,
+    kind: UpgradeFileKind,
     paths: &[PathBuf],
     checksums: &[Checksum],
 ) -> Result<(Vec<ReportedBoard>, Upgrade), CommandFailure> {
@@ -184,8 +187,8 @@ async fn hand_in(
             return Err(unfit(InstallError::Checksum { origin, found, expected }));
         }
         let label = match kind {
-            FileKind::Deb => apt::label(copy.path()).map_err(about(&origin))?,
-            FileKind::K3s => {
+            UpgradeFileKind::Deb => apt::label(copy.path()).map_err(about(&origin))?,
+            UpgradeFileKind::K3s => {
                 let named = install::examine(copy.path(), origin.clone(), None).map_err(unfit)?;
                 k3s = Some(named.parse().map_err(about(format!("{origin} is K3s {named}")))?);
                 format!("K3s {named}")
@@ -193,7 +196,7 @@ async fn hand_in(
         };
         copies.push((copy, label));
     }
-    if kind == FileKind::Deb {
+    if kind == UpgradeFileKind::Deb {
         let packages: Vec<&Path> = copies.iter().map(|(copy, _)| copy.path()).collect();
         apt::would_install(&packages).map_err(about("nothing was upgraded"))?;
     }
@@ -201,10 +204,10 @@ async fn hand_in(
     let boards = begin::check(connection, env, k3s, Some(&own.public())).await.map_err(refused)?;
     let here = boards.iter().filter(|board| board.is_own);
     let holder: Vec<String> = here.flat_map(|board| board.member.peer_urls.clone()).collect();
-    let mut files: Vec<Signed> = Vec::new();
+    let mut files: Vec<SignedStatement> = Vec::new();
     for (copy, label) in copies {
         let (checksum, length, holder) = (copy.checksum(), copy.length(), holder.clone());
-        let file = own.sign(Statement { kind, label, checksum, length, holder });
+        let file = own.sign(FileStatement { kind, label, checksum, length, holder });
         copy.keep(env, &file).map_err(about(&file))?;
         files.push(file);
     }

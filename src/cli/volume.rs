@@ -9,18 +9,18 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
-use super::options::{Format, TargetFlags, TextOrJson};
+use super::options::{OutputFormat, TargetFlags, TextOrJson};
 use super::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_host::telemetry::logging::{self, Logging};
-use k3s_server_volumes::failure::Failure;
+use k3s_server_host::telemetry::logging::{self, LogOptions};
+use k3s_server_volumes::failure::VolumeFailure;
 use k3s_server_volumes::operator::{self, PolicyChange, RestoreOptions, VolumeCommand};
-use k3s_server_volumes::records::Target;
-use k3s_server_volumes::restore_plan::Choice;
-use k3s_server_volumes::state::ClusterState;
+use k3s_server_volumes::records::BackupTarget;
+use k3s_server_volumes::restore_plan::GenerationChoice;
+use k3s_server_volumes::state::VolumeClusterState;
 use k3s_server_volumes::{board, overview, store};
 
 const ENABLE: &str = "run `k3s-server volume enable`";
@@ -63,7 +63,7 @@ pub(super) enum VolumeSubcommand {
     /// Without a claim, this restores every volume whose directory is missing on a running board,
     /// as after a card was replaced. With a claim, an existing directory is renamed and kept; its
     /// app must be stopped.
-    Restore(RestoreArgs),
+    Restore(VolumeRestoreArgs),
     /// Delete the copies of a deleted or excluded claim now, instead of after 30 days
     Forget {
         #[command(flatten)]
@@ -96,7 +96,7 @@ pub(super) struct EnableArgs {
     keep: Option<u16>,
     /// Also copy to this directory on a server's disk
     #[arg(long, value_name = "SERVER:PATH", value_parser = parse_disk, group = "second")]
-    disk: Option<Target>,
+    disk: Option<BackupTarget>,
     /// Also copy to the bucket that the servers' etcd-s3 settings name
     #[arg(long, group = "second")]
     s3: bool,
@@ -106,7 +106,7 @@ pub(super) struct EnableArgs {
 }
 
 #[derive(Args)]
-pub(super) struct RestoreArgs {
+pub(super) struct VolumeRestoreArgs {
     #[command(flatten)]
     target: TargetFlags,
     /// The claim, as NAME or NAMESPACE/NAME [default: all that are missing]
@@ -116,7 +116,7 @@ pub(super) struct RestoreArgs {
     to: Option<String>,
     /// The generation: its number, or a time in UTC such as "2026-03-01 14:00" [default: newest]
     #[arg(long, value_name = "GENERATION", value_parser = parse_choice, requires = "claim")]
-    at: Option<Choice>,
+    at: Option<GenerationChoice>,
     /// Restore the copies of this PersistentVolume, such as that of a deleted claim
     #[arg(long, value_name = "VOLUME", requires = "claim")]
     from: Option<String>,
@@ -128,36 +128,40 @@ fn parse_interval(text: &str) -> Result<u32, &'static str> {
     seconds.ok_or("expected a duration from 5m to 720h, such as 6h or 90m")
 }
 
-fn parse_disk(text: &str) -> Result<Target, &'static str> {
+fn parse_disk(text: &str) -> Result<BackupTarget, &'static str> {
     let parts = text.split_once(':').filter(|(_, path)| path.starts_with('/'));
     let (server, path) = parts.ok_or("expected SERVER:PATH, such as pi-1:/mnt/usb/volumes")?;
-    Ok(Target::Disk { server: server.to_owned(), path: path.into() })
+    Ok(BackupTarget::Disk { server: server.to_owned(), path: path.into() })
 }
 
-fn parse_choice(text: &str) -> Result<Choice, &'static str> {
+fn parse_choice(text: &str) -> Result<GenerationChoice, &'static str> {
     if let Ok(number) = text.parse() {
-        return Ok(Choice::Number(number));
+        return Ok(GenerationChoice::Number(number));
     }
     // `volume list` prints times to the minute, and such a time must select its generation.
     let civil = text.trim_end_matches(" UTC").parse::<DateTime>();
     let civil = civil.and_then(|time| TimeZone::UTC.to_timestamp(time));
     let time = text.parse::<Timestamp>().or(civil).map(|time| time.as_second());
     let expected = "expected a generation's number, or a time such as \"2026-03-01 14:00\"";
-    time.map(|time| Choice::NotAfter(if time % 60 == 0 { time + 59 } else { time }))
+    time.map(|time| GenerationChoice::NotAfter(if time % 60 == 0 { time + 59 } else { time }))
         .or(Err(expected))
 }
 
-impl From<Failure> for CommandFailure {
-    fn from(failure: Failure) -> Self {
+impl From<VolumeFailure> for CommandFailure {
+    fn from(failure: VolumeFailure) -> Self {
         failed(&failure).remedied(failure.kind.remedy())
     }
 }
 
-pub(super) fn run(command: VolumeSubcommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let start_logging = || logging::init(&Logging { debug: false, filter: None }).map_err(failed);
+pub(super) fn run(
+    command: VolumeSubcommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    let start_logging =
+        || logging::init(&LogOptions { debug: false, filter: None }).map_err(failed);
     match command {
         VolumeSubcommand::List { target, output, claim } => {
-            let state = block_on(ClusterState::read(&call.connection(&target)?, true))??;
+            let state = block_on(VolumeClusterState::read(&call.connection(&target)?, true))??;
             match claim {
                 Some(claim) => list_generations(&state, &claim, output.output, call.out),
                 None => list(&state, output.output, call.out),
@@ -184,7 +188,7 @@ pub(super) fn run(command: VolumeSubcommand, call: &mut Call<'_>) -> Result<(), 
             Ok(writeln!(call.out, "The copies of {} are deleted {when}.", one_line(&name))?)
         }
         VolumeSubcommand::Password { target } => {
-            let state = block_on(ClusterState::read(&call.connection(&target)?, true))??;
+            let state = block_on(VolumeClusterState::read(&call.connection(&target)?, true))??;
             let policy = state.policy().map_err(|failure| failed(failure).fix(ENABLE))?;
             Ok(writeln!(call.out, "{}", policy.password)?)
         }
@@ -199,13 +203,13 @@ pub(super) fn run(command: VolumeSubcommand, call: &mut Call<'_>) -> Result<(), 
     }
 }
 
-async fn state_with_policy(datastore: &ClientTarget) -> Result<ClusterState, CommandFailure> {
-    let state = ClusterState::read(datastore, false).await?;
+async fn state_with_policy(datastore: &ClientTarget) -> Result<VolumeClusterState, CommandFailure> {
+    let state = VolumeClusterState::read(datastore, false).await?;
     state.policy().map_err(|failure| failed(failure).fix(ENABLE))?;
     Ok(state)
 }
 
-fn describe_policy(state: &ClusterState) -> String {
+fn describe_policy(state: &VolumeClusterState) -> String {
     let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) else {
         return format!("Volume backups are off. To turn them on, {ENABLE}.");
     };
@@ -219,9 +223,13 @@ fn describe_policy(state: &ClusterState) -> String {
     )
 }
 
-fn list(state: &ClusterState, format: Format, out: &mut dyn Write) -> Result<(), CommandFailure> {
+fn list(
+    state: &VolumeClusterState,
+    format: OutputFormat,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
     let report = overview::report(state);
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let policy = state.policy.as_ref();
         let json = json!({
             "enabled": policy.is_some_and(|policy| policy.is_enabled),
@@ -263,9 +271,9 @@ fn list(state: &ClusterState, format: Format, out: &mut dyn Write) -> Result<(),
 }
 
 fn list_generations(
-    state: &ClusterState,
+    state: &VolumeClusterState,
     claim: &str,
-    format: Format,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let name = operator::resolve(state, claim)?;
@@ -274,7 +282,7 @@ fn list_generations(
     let all = repositories.flat_map(|it| it.generations.iter().map(|one| (one, &it.target)));
     let mut all: Vec<_> = all.map(|(one, target)| (one, one_line(&target.to_string()))).collect();
     all.sort_by_key(|(generation, _)| generation.number);
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let all = all.iter().map(|(one, target)| {
             json!({ "number": one.number, "time": one.time, "bytes": one.bytes, "target": target })
         });
@@ -294,11 +302,15 @@ async fn enable(
     args: EnableArgs,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let second = args.disk.or(args.s3.then_some(Target::S3));
+    let second = args.disk.or(args.s3.then_some(BackupTarget::S3));
     let second_target = (second.is_some() || args.no_second_target).then_some(second);
     let change = PolicyChange { interval_seconds: args.every, keep: args.keep, second_target };
     let policy = Some(operator::enable(datastore, change).await?);
-    writeln!(out, "{}", describe_policy(&ClusterState { policy, ..ClusterState::default() }))?;
+    writeln!(
+        out,
+        "{}",
+        describe_policy(&VolumeClusterState { policy, ..VolumeClusterState::default() })
+    )?;
     Ok(writeln!(out, "Keep the output of `k3s-server volume password` outside of the cluster.")?)
 }
 
@@ -307,7 +319,7 @@ async fn for_each(
     datastore: &ClientTarget,
     volumes: Vec<(String, String)>,
     out: &mut dyn Write,
-    command: impl AsyncFn(&mut VolumeCommand<'_>) -> Result<(), Failure>,
+    command: impl AsyncFn(&mut VolumeCommand<'_>) -> Result<(), VolumeFailure>,
 ) -> Result<(), CommandFailure> {
     let mut failures = Vec::new();
     if volumes.is_empty() {
@@ -331,7 +343,7 @@ async fn for_each(
 }
 
 /// Returns the name and the claim of the volume that the operator named.
-fn named(state: &ClusterState, text: &str) -> Result<Vec<(String, String)>, Failure> {
+fn named(state: &VolumeClusterState, text: &str) -> Result<Vec<(String, String)>, VolumeFailure> {
     let name = operator::resolve(state, text)?;
     let claim = state.volumes.get(&name).map_or(text, |volume| &volume.claim).to_owned();
     Ok(vec![(name, claim)])
@@ -354,7 +366,7 @@ async fn backup(
 
 async fn restore(
     datastore: &ClientTarget,
-    RestoreArgs { claim, to, at, from, .. }: RestoreArgs,
+    VolumeRestoreArgs { claim, to, at, from, .. }: VolumeRestoreArgs,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let state = state_with_policy(datastore).await?;

@@ -4,9 +4,9 @@ use std::io;
 
 use clap::{Args, Subcommand};
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
-use super::options::{DirectoryArgument, Format, TextOrJson};
+use super::options::{DirectoryArgument, OutputFormat, TextOrJson};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_data::data_dir;
 
@@ -43,14 +43,17 @@ pub(super) struct InspectArgs {
     target: DirectoryArgument,
 }
 
-pub(super) fn run(command: WalCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: WalCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     match command {
         WalCommand::Verify(InspectArgs { format, target }) => {
-            data_dir::verify(&target.directory, format.output == Format::Json, call.out)
+            data_dir::verify(&target.directory, format.output == OutputFormat::Json, call.out)
                 .map_err(not_shown)
         }
         WalCommand::Dump(InspectArgs { format, target }) => {
-            data_dir::dump(&target.directory, format.output == Format::Json, call.out)
+            data_dir::dump(&target.directory, format.output == OutputFormat::Json, call.out)
                 .map_err(not_shown)
         }
         WalCommand::Repair { target, accept_data_loss } => {

@@ -156,7 +156,7 @@ impl ClientTarget {
 
     /// Reads the cluster's critical flags from the first of `servers` that can confirm them with a
     /// quorum. `servers` is used instead of this target's endpoints.
-    pub async fn ask_any_flags(&self, servers: &[String]) -> Option<FlagsReply> {
+    pub async fn fetch_cluster_flags(&self, servers: &[String]) -> Option<FlagsReply> {
         let query = async {
             for server in servers {
                 let Ok(channel) = self.to(std::slice::from_ref(server)).open().await else {
@@ -174,7 +174,7 @@ impl ClientTarget {
 
     /// Returns the reason for this server's removal from the cluster, if it was removed. The first
     /// reachable one of `servers` reveals this by rejecting the client certificate.
-    pub async fn ask_any_removed(&self, servers: &[String]) -> Option<String> {
+    pub async fn fetch_removal_reason(&self, servers: &[String]) -> Option<String> {
         let query = async {
             for server in servers {
                 let Ok(channel) = self.to(std::slice::from_ref(server)).open().await else {

@@ -43,7 +43,7 @@ pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
 
 /// Writes a new random number to the file [`YIELDED`], so that the handover detects the replaced
 /// data.
-pub async fn note_yield(env: &Env, dir: &Path) -> io::Result<()> {
+pub async fn record_data_replaced(env: &Env, dir: &Path) -> io::Result<()> {
     let number = format!("{:016x}\n", env.entropy.next_u64());
     small_file::replace(env, &dir.join(YIELDED), number.as_bytes()).await
 }

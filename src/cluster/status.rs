@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Instant, SystemTime};
 
 use k3s_server_base::env::{Clock, host};
-use k3s_server_base::events::trouble::{self, Trouble};
+use k3s_server_base::events::trouble::{self, LoggedError};
 use k3s_server_base::metrics::MICROS;
 use k3s_server_base::metrics::backups;
 use k3s_server_base::metrics::today::{BytesWritten, TODAY};
@@ -34,7 +34,7 @@ pub struct NodeStatus {
     /// The bytes written to the card today.
     pub written: BytesWritten,
     /// The last logged error that is still unresolved.
-    pub last_error: Option<Trouble>,
+    pub last_error: Option<LoggedError>,
     /// A notice for the operator that applies for as long as this server runs.
     pub notice: Option<String>,
     /// The known state of the cluster's backups.
@@ -87,7 +87,7 @@ pub enum WriteStatus {
 /// Returns the node's Raft status for display. A leader without a quorum is shown as a candidate.
 pub fn status(node: &Node) -> raft::Status {
     let mut status = node.status();
-    if node.silence().borrow().is_some() {
+    if node.watch_quorum_loss().borrow().is_some() {
         status.leader = None;
         if status.role == Role::Leader {
             status.role = Role::Candidate;
@@ -99,7 +99,7 @@ pub fn status(node: &Node) -> raft::Status {
 impl Outage {
     /// Returns the current outage of a running node, if there is one.
     pub fn of(node: &Node) -> Option<Self> {
-        let silence = node.silence().borrow().clone()?;
+        let silence = node.watch_quorum_loss().borrow().clone()?;
         Some(Self::among(&node.status().members, silence.since, &silence.silent))
     }
 
@@ -166,7 +166,7 @@ impl NodeStatus {
             log: node.wal().stats(),
             written: written_today(node.env().clock.wall()),
             last_error: trouble::last(),
-            notice: trouble::standing(),
+            notice: trouble::current_notice(),
             backups: backups::seen(),
         }
     }
@@ -191,8 +191,8 @@ impl NodeStatus {
 
     /// Returns the quantile `share` of the log's fsync latency in microseconds, or 0 before the
     /// first fsync.
-    pub fn barrier_micros(&self, share: f64) -> u64 {
-        let barriers = &self.log.barrier_micros;
+    pub fn fsync_latency_micros(&self, share: f64) -> u64 {
+        let barriers = &self.log.fsync_latency_micros;
         if barriers.count == 0 { 0 } else { barriers.quantile(share) }
     }
 
@@ -201,7 +201,7 @@ impl NodeStatus {
     pub fn barrier_seconds(&self, share: f64) -> f64 {
         let last = MICROS[MICROS.len() - 1];
         #[allow(clippy::cast_precision_loss, reason = "far below 2^52 microseconds")]
-        let seconds = self.barrier_micros(share).min(last) as f64 / 1e6;
+        let seconds = self.fsync_latency_micros(share).min(last) as f64 / 1e6;
         seconds
     }
 }
@@ -226,7 +226,7 @@ impl StoreStatus {
 /// Returns the bytes written to the card today. Call this periodically, so that midnight is
 /// detected.
 pub fn written_today(wall: SystemTime) -> BytesWritten {
-    TODAY.look(wall, host::written_bytes())
+    TODAY.update(wall, host::written_bytes())
 }
 
 #[cfg(test)]
@@ -275,7 +275,10 @@ mod tests {
     fn fsync_latency_is_reported_in_seconds_and_is_finite() {
         let barriers = Histogram::new(&MICROS);
         let node_status = |barriers: &Histogram| NodeStatus {
-            log: wal::WalStats { barrier_micros: barriers.snapshot(), ..wal::WalStats::default() },
+            log: wal::WalStats {
+                fsync_latency_micros: barriers.snapshot(),
+                ..wal::WalStats::default()
+            },
             ..NodeStatus::default()
         };
         assert!(node_status(&barriers).barrier_seconds(0.99).abs() < f64::EPSILON);

@@ -69,25 +69,25 @@ pub struct PowerSupply {
     pub is_low: bool,
     /// The events since boot. `None` if the daemon has not run since boot, or this user cannot read
     /// its count.
-    pub dips: Option<UndervoltageEvents>,
+    pub undervoltage_events: Option<UndervoltageEvents>,
 }
 
 impl PowerSupply {
     /// Reads the state from the sysfs below `root`. Returns `None` if the board has no alarm.
     pub fn read(root: &Path, runtime_dir: &Path) -> Option<Self> {
         let is_low = VoltageAlarm::find(root)?.is_raised()?;
-        Some(Self { is_low, dips: UndervoltageEvents::read(runtime_dir) })
+        Some(Self { is_low, undervoltage_events: UndervoltageEvents::read(runtime_dir) })
     }
 
     /// Returns whether under-voltage is present now or has occurred since boot.
-    pub fn is_weak(&self) -> bool {
-        self.is_low || self.dips.is_some_and(|dips| 0 < dips.count)
+    pub fn has_undervoltage(&self) -> bool {
+        self.is_low || self.undervoltage_events.is_some_and(|events| 0 < events.count)
     }
 
     /// Describes the state for display.
     pub fn sentence(&self) -> String {
         let now = if self.is_low { "UNDER-VOLTAGE now" } else { "OK now" };
-        match self.dips {
+        match self.undervoltage_events {
             None => format!("{now}; the count since boot is unavailable"),
             Some(UndervoltageEvents { count: 0, .. }) if self.is_low => now.to_owned(),
             Some(UndervoltageEvents { count: 0, .. }) => "no under-voltage since boot".to_owned(),
@@ -114,18 +114,18 @@ async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock)
         while let Some(raised) = alarm.as_ref().and_then(VoltageAlarm::is_raised) {
             let before = stored.unwrap_or_default();
             let now = Timestamp::try_from(clock.wall()).unwrap_or_default();
-            let dips = before.after(raised, now.as_second());
-            if before.count < dips.count && announced.is_none_or(|at| at + QUIET <= clock.now()) {
+            let events = before.after(raised, now.as_second());
+            if before.count < events.count && announced.is_none_or(|at| at + QUIET <= clock.now()) {
                 announced = Some(clock.now());
                 tracing::warn!(
                     { fields::CODE } = "under-voltage",
-                    { fields::COUNT } = dips.count,
+                    { fields::COUNT } = events.count,
                     "the power supply voltage is too low (event {} since boot); {REMEDY}",
-                    dips.count
+                    events.count
                 );
             }
-            if stored.replace(dips) != Some(dips)
-                && let Some(Err(error)) = runtime_dir.map(|dir| dips.write(dir))
+            if stored.replace(events) != Some(events)
+                && let Some(Err(error)) = runtime_dir.map(|dir| events.write(dir))
             {
                 tracing::debug!(%error, "could not store the under-voltage count");
             }
@@ -164,8 +164,12 @@ mod tests {
             clock.advance(SAMPLE);
             assert_eq!((&mut daemon).now_or_never(), None);
             let supply = PowerSupply::read(root, run).unwrap();
-            assert_eq!((supply.is_low, supply.dips.unwrap().count), (alarm == 1, count), "{at}");
-            assert_eq!(supply.is_weak(), 0 < count);
+            assert_eq!(
+                (supply.is_low, supply.undervoltage_events.unwrap().count),
+                (alarm == 1, count),
+                "{at}"
+            );
+            assert_eq!(supply.has_undervoltage(), 0 < count);
         }
         let description = PowerSupply::read(root, run).unwrap().sentence();
         assert!(

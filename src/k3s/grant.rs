@@ -103,7 +103,7 @@ pub(crate) fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) ->
 
 /// Creates a `db-dir` that lies outside the unit's state directory, and opens the sandbox for it.
 /// A directory that already has content keeps its owner and its mode.
-pub fn db_dir(config: &Config, places: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
+pub fn db_dir(config: &Config, paths: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
     let user = User::from_name(SERVICE_ACCOUNT).ok().flatten().filter(|_| is_service(config));
     let (Some(user), dir) = (user, disks::resolve(&config.db_dir)) else { return Ok(()) };
     if dir.starts_with(disks::resolve(Path::new(DEFAULT_DB_DIR))) || is_hidden_by_sandbox(&dir) {
@@ -122,19 +122,19 @@ pub fn db_dir(config: &Config, places: &K3sPaths, out: &mut dyn Write) -> io::Re
         chown(&dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
         writeln!(out, "{} now belongs to the user {}", dir.display(), user.name)?;
     }
-    open_sandbox(places, DB_DIR_DROPIN, "db-dir", &dir, out)
+    open_sandbox(paths, DB_DIR_DROPIN, "db-dir", &dir, out)
 }
 
 /// Lets the daemon write to the backup directory, and reports the changes that this needed.
 pub(crate) fn backup_dir(
     config: &Config,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     dir: &Path,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let Some(user) = daemon_user(config) else { return Ok(()) };
     if is_service(config) {
-        open_sandbox(places, BACKUP_DROPIN, "etcd-snapshot-dir", dir, out)?;
+        open_sandbox(paths, BACKUP_DROPIN, "etcd-snapshot-dir", dir, out)?;
     }
     let found = fs::metadata(dir)?;
     let group_has_access = found.gid() == user.gid.as_raw() && found.mode() & 0o070 == 0o070;
@@ -148,13 +148,13 @@ pub(crate) fn backup_dir(
 
 /// Writes a drop-in that makes `dir` writable for the unit, even for a start that is in progress.
 fn open_sandbox(
-    places: &K3sPaths,
+    paths: &K3sPaths,
     dropin: &str,
     key: &str,
     dir: &Path,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let Some(path) = places.units.first().map(|units| units.join(dropin)) else { return Ok(()) };
+    let Some(path) = paths.units.first().map(|units| units.join(dropin)) else { return Ok(()) };
     // systemd accepts JSON's quoting and escapes.
     let quoted = serde_json::Value::from(format!("-{}", dir.display())).to_string();
     let quoted = quoted.replace('%', "%%");

@@ -43,14 +43,14 @@ const FILES: [(&str, &str); 8] = [
 
 /// The units and files that this board is expected to have.
 #[derive(Debug)]
-pub struct Inventory {
+pub struct BoardInventory {
     unit_directories: Vec<PathBuf>,
     files: Vec<PathBuf>,
     /// The files that have existed during the current run of K3s.
     seen: BTreeSet<PathBuf>,
 }
 
-impl Inventory {
+impl BoardInventory {
     /// Returns the inventory, or `None` if the daemon was not started by the package's unit.
     pub fn of_daemon() -> Option<Self> {
         (run_dir::own()? == Path::new(run_dir::DAEMON)).then(|| Self {
@@ -99,7 +99,7 @@ mod tests {
             fs::copy(shipped, package.join(unit)).unwrap();
         }
         symlink("a link that leads nowhere", &had).unwrap();
-        let mut inventory = Inventory {
+        let mut inventory = BoardInventory {
             unit_directories: vec![own.clone(), package.clone()],
             files: vec![had.clone(), never],
             seen: BTreeSet::new(),

@@ -1,6 +1,6 @@
 //! Runs K3s on the datastore of this board, with one configuration file and one token for both.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`install`] installs K3s, and [`detect`] finds its unit and its binary. [`handover`] writes K3s'
 //! configuration before each of its starts. [`existing_config`] reads the settings in K3s' own unit

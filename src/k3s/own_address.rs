@@ -70,7 +70,7 @@ struct Watch {
 }
 
 impl Watch {
-    fn see(&mut self, noted: IpAddr, now: Addresses) -> bool {
+    fn record_addresses(&mut self, noted: IpAddr, now: Addresses) -> bool {
         let is_steady = self.last == now;
         self.last = now;
         if self.last.contains(&noted) {
@@ -89,7 +89,7 @@ pub async fn follow(clock: &dyn Clock) {
         task_health::rest(clock, INTERVAL).await;
         if let Some(noted) = noted(&handover)
             && let Some(now) = addresses()
-            && watch.see(noted, now)
+            && watch.record_addresses(noted, now)
             && let Err(error) = RootRequest::Handover.make()
         {
             tracing::warn!(%error, "cannot request a restart of K3s after this board lost the address {noted}");
@@ -116,7 +116,8 @@ mod tests {
         ];
         for (what, looks, expected) in cases {
             let mut watch = Watch::default();
-            let calls = |at: &usize| watch.see(ip(&1), looks[*at].iter().map(ip).collect());
+            let calls =
+                |at: &usize| watch.record_addresses(ip(&1), looks[*at].iter().map(ip).collect());
             assert_eq!((0..looks.len()).filter(calls).collect::<Vec<_>>(), expected, "{what}");
         }
     }

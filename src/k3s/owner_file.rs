@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use super::grant;
 use k3s_server_settings::config::{
-    self, Assignment, Config, ConfigPaths, ConfigSources, Host, Problems, SourceFile, Variables,
-    keys, parse_text,
+    self, Assignment, Config, ConfigPaths, ConfigSources, EnvVariables, HostFacts, Problems,
+    SourceFile, keys, parse_text,
 };
 
 /// The drop-in that is used if the configuration cannot be edited by line, as with JSON.
@@ -29,8 +29,8 @@ pub fn problems_of(files: &[(String, String)]) -> Option<Problems> {
     };
     let request = ConfigSources {
         command_line: Vec::new(),
-        environment: Variables::new(),
-        host: Host { name: Some("board".to_owned()), ..Host::default() },
+        environment: EnvVariables::new(),
+        host: HostFacts { name: Some("board".to_owned()), ..HostFacts::default() },
         paths: ConfigPaths::default(),
     };
     config::resolve(&files.iter().map(source).collect::<Vec<_>>(), Problems::default(), &request)

@@ -5,13 +5,13 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::detect::{Installation, USUAL_PROGRAM};
-use super::existing_config::effective::Effective;
+use super::detect::{K3sInstallation, USUAL_PROGRAM};
+use super::existing_config::effective::EffectiveConfig;
 use k3s_server_settings::config::Config;
 
 /// Returns the path of this board's K3s, or the default path if none is installed.
 pub fn path() -> PathBuf {
-    let found = [false, true].into_iter().filter_map(Installation::of_host);
+    let found = [false, true].into_iter().filter_map(K3sInstallation::of_host);
     let found = found.min_by_key(|found| !found.is_foreign);
     found.map_or_else(|| USUAL_PROGRAM.into(), |found| found.program)
 }
@@ -36,7 +36,7 @@ fn version_in(text: &str) -> Option<String> {
 
 /// Returns the name of this board's Node. An imported K3s keeps the name from its own
 /// configuration.
-pub fn own_node(config: &Config, effective: &Effective) -> String {
+pub fn own_node(config: &Config, effective: &EffectiveConfig) -> String {
     let id = fs::read_to_string(NODE_ID).unwrap_or_default();
     node_name(config, effective.values("node-name").pop().as_deref(), &id)
 }

@@ -18,7 +18,7 @@ const RESTARTS: &str = "k3s.restarts";
 const SHUTTING_DOWN: &str = "farewell";
 
 /// Returns whether the board is shutting down.
-pub fn goes_down(directory: &Path) -> bool {
+pub fn is_shutting_down(directory: &Path) -> bool {
     directory.join(SHUTTING_DOWN).exists()
 }
 

@@ -17,7 +17,7 @@ const STOPPED_TOGETHER: &str = "stopped-together";
 
 /// Returns whether a start of the datastore also starts K3s. If the operator has stopped only K3s,
 /// a restart or a crash of the datastore leaves it stopped.
-const fn starts_too(has_run: bool, stopped_together: bool) -> bool {
+const fn also_starts_k3s(has_run: bool, stopped_together: bool) -> bool {
     !has_run || stopped_together
 }
 
@@ -52,7 +52,7 @@ pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     if unit == K3S && !is_store_up()? {
         return Ok(());
     }
-    let is_due = starts_too(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists());
+    let is_due = also_starts_k3s(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists());
     if is_due && needs_start(unit)? {
         systemctl::run(&["--no-block", "start", unit])?;
     }
@@ -118,7 +118,7 @@ mod tests {
         for (has_run, stopped_together, expected) in
             [(false, false, true), (true, true, true), (true, false, false)]
         {
-            assert_eq!(starts_too(has_run, stopped_together), expected);
+            assert_eq!(also_starts_k3s(has_run, stopped_together), expected);
         }
     }
 }

@@ -21,7 +21,7 @@ const VERIFIED_MARKER: &str = ".k3s-server-whole";
 
 /// Makes K3s unpack itself, and ensures that the result is complete, synced and linked. This runs
 /// at every start of K3s, and writes only at the first start of a release. Reports each repair.
-pub fn make_whole(
+pub fn ensure_unpacked(
     program: &Path,
     data_dir: Option<&Path>,
     report: &mut dyn FnMut(String),
@@ -147,9 +147,9 @@ mod tests {
         (program, release)
     }
 
-    fn mended(program: &Path) -> Vec<String> {
+    fn unpack_and_list(program: &Path) -> Vec<String> {
         let mut reported = Vec::new();
-        make_whole(program, None, &mut |what| reported.push(what)).unwrap();
+        ensure_unpacked(program, None, &mut |what| reported.push(what)).unwrap();
         reported
     }
 
@@ -160,19 +160,20 @@ mod tests {
         unpack(&program, None).unwrap();
         fs::write(release.join("bin/runc"), "").unwrap();
 
-        assert_eq!(mended(&program).len(), 1);
+        assert_eq!(unpack_and_list(&program).len(), 1);
         assert_eq!(fs::read_to_string(release.join("bin/runc")).unwrap(), "runc\n");
-        assert_eq!(mended(&program), [""; 0]);
+        assert_eq!(unpack_and_list(&program), [""; 0]);
     }
 
     #[test]
     fn links_point_at_the_previous_release_after_a_rollback() {
         let dir = tempfile::tempdir().unwrap();
-        let [(former, release), (failed, _)] = ["a", "b"].map(|digit| launcher(dir.path(), digit));
-        mended(&former);
-        mended(&failed);
+        let [(previous, release), (failed, _)] =
+            ["a", "b"].map(|digit| launcher(dir.path(), digit));
+        unpack_and_list(&previous);
+        unpack_and_list(&failed);
 
-        assert_eq!(mended(&former).len(), 2);
+        assert_eq!(unpack_and_list(&previous).len(), 2);
         let link = |name| fs::read_link(dir.path().join("data").join(name)).unwrap();
         assert_eq!([link("cni/bridge"), link("current")], [release.join("bin/cni"), release]);
     }
@@ -183,7 +184,7 @@ mod tests {
         let data = dir.path().join("data");
         let [old, running, previous, current] = ["a", "b", "c", "d"].map(|digit| {
             let (program, release) = launcher(dir.path(), digit);
-            mended(&program);
+            unpack_and_list(&program);
             release
         });
         symlink(&previous, data.join("previous")).unwrap();

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::{AppliedBatch, Follow, Node, Role, Status};
+use super::{AppliedBatch, Node, Role, Status, StoreObserver};
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::{LogIndex, NodeId, Revision, Term};
 use k3s_server_store::command::{Command, Encoded};
@@ -106,7 +106,7 @@ fn stored(store: &Store) -> Result<BTreeSet<NodeId>, StoreError> {
     Ok(found.kvs.iter().filter_map(|kv| member_of(&kv.key)).collect())
 }
 
-impl Follow for Fences {
+impl StoreObserver for Fences {
     fn applied(&self, batch: &AppliedBatch) {
         for event in batch.events.iter().flat_map(|revision| &revision.events) {
             let Some(member) = event.kv.as_ref().and_then(|kv| member_of(&kv.key)) else {

@@ -54,7 +54,7 @@ use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Revision, Term}
 use k3s_server_store::apply::LeaseChange;
 use k3s_server_store::mvcc::RevisionEvents;
 
-pub use change::{ChangeError, Leaving};
+pub use change::{ChangeError, RetirementReason};
 pub use leadership::links::{BrokenLink, Link, LinkFault};
 pub use leadership::quorum_loss::QuorumLoss;
 pub use node::{Node, NodeOptions, NodeParts, StartError, StopError};
@@ -236,7 +236,7 @@ pub struct AppliedBatch {
 
 /// An observer of changes to the store, such as the watch hub or the lessor. Its methods are called
 /// while entries are applied, so they must not block.
-pub trait Follow: Send + Sync + 'static {
+pub trait StoreObserver: Send + Sync + 'static {
     /// Reports a batch of entries that are applied and readable.
     fn applied(&self, batch: &AppliedBatch);
     /// Reports that a snapshot has replaced the store, so that the observer must reload its state.

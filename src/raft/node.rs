@@ -36,7 +36,7 @@ use super::storage::state_machine::{Raft, StateMachine};
 use super::storage::stored;
 use super::transport::{BoxStream, Refused, Transport};
 use super::types::{self, StoredMembership, TypeConfig};
-use super::{Follow, Member, Role, Status};
+use super::{Member, Role, Status, StoreObserver};
 use k3s_server_base::env::Env;
 use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -77,7 +77,7 @@ pub struct NodeParts {
     /// may be purged up to its last applied entry.
     pub store: Store,
     /// The observers that are notified of changes to the store.
-    pub followers: Vec<Arc<dyn Follow>>,
+    pub followers: Vec<Arc<dyn StoreObserver>>,
     /// The transport for messages to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The last entry that this node wrote as a leader, according to its peers' logs.
@@ -296,7 +296,10 @@ impl Node {
             resigned: self.failover().resigned(),
         };
         tokio::spawn(monitor.run(self.watch_status()));
-        tokio::spawn(reset_backoff_on_reconnect(node.clone(), self.transport().greetings()));
+        tokio::spawn(reset_backoff_on_reconnect(
+            node.clone(),
+            self.transport().peer_announcements(),
+        ));
         tokio::spawn(lead::run(node, clock, options.learner_silent_max));
     }
 
@@ -305,7 +308,7 @@ impl Node {
     ///
     /// The call can be repeated after a crash at any point. If the first membership is already in
     /// the log, only the election remains to be done.
-    pub async fn found(&self, member: &Member) -> Result<(), StartError> {
+    pub async fn bootstrap(&self, member: &Member) -> Result<(), StartError> {
         let raft = &self.shared.raft;
         let storage = |error: String| StartError::Storage(error);
         if !raft.is_initialized().await.map_err(|error| storage(error.to_string()))? {
@@ -564,8 +567,8 @@ impl Node {
 
 /// Resets openraft's backoff for each peer that reconnects, so that replication resumes without
 /// waiting for a backoff that grew while the peer was unreachable.
-async fn reset_backoff_on_reconnect(node: Weak<Shared>, mut greetings: BoxStream<NodeId>) {
-    while let Some(from) = greetings.next().await {
+async fn reset_backoff_on_reconnect(node: Weak<Shared>, mut announcements: BoxStream<NodeId>) {
+    while let Some(from) = announcements.next().await {
         let Some(shared) = node.upgrade() else { return };
         if shared.raft.trigger().reset_backoff([from.get()]).await.is_err() {
             return;

@@ -24,7 +24,7 @@ use thiserror::Error;
 
 use super::storage::stored;
 use super::types::{self, Contact, Membership, Payload};
-use super::{Leaving, Member};
+use super::{Member, RetirementReason};
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::{ClusterChange, Reset, Retire};
 use k3s_server_base::types::{LogId, NodeId, Term, Vote, unix_millis};
@@ -156,7 +156,7 @@ pub fn on(server: &Member, left: &[Member], reset: Reset) -> Reset {
 /// Returns the reason with which a reset retires the other nodes.
 pub fn reason(reset: &Reset) -> String {
     let (id, name) = (NodeId::new(reset.node), reset.name.clone());
-    Leaving::by_reset(&Member { id, name, ..Member::default() })
+    RetirementReason::by_reset(&Member { id, name, ..Member::default() })
 }
 
 /// Returns the command that records a node as retired.

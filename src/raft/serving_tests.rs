@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::change::{ChangeError, Leaving};
+use super::change::{ChangeError, RetirementReason};
 use super::leadership::leader_tasks::LeaderTask;
 use super::runtime::seed_this_thread;
 use super::storage::checkpoint::CheckpointPolicy;
@@ -144,7 +144,7 @@ impl Cluster {
         seed_this_thread(seed);
         let mut cluster = Self { network: TestNetwork::new(seed), boards: BTreeMap::new() };
         cluster.start(id(1)).await;
-        cluster.node(1).found(&member(id(1))).await.unwrap();
+        cluster.node(1).bootstrap(&member(id(1))).await.unwrap();
         cluster.node(1).elect_if_alone().await.unwrap();
         for number in 2..=voters {
             cluster.start(id(number)).await;

@@ -24,7 +24,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use crate::Member;
-use crate::transport::{Answer, BoxStream, CallError, Method, StreamMethod, Transport};
+use crate::transport::{BoxStream, CallError, Method, RequestHandler, StreamMethod, Transport};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::testkit::Random;
 use k3s_server_base::types::NodeId;
@@ -65,7 +65,7 @@ type Tap = Arc<dyn Fn(NodeId, NodeId, usize) + Send + Sync>;
 struct Wires {
     random: Random,
     tap: Option<Tap>,
-    handlers: BTreeMap<NodeId, Arc<dyn Answer>>,
+    handlers: BTreeMap<NodeId, Arc<dyn RequestHandler>>,
     links: BTreeMap<(NodeId, NodeId), TestLink>,
     /// The tasks that deliver messages between pairs of nodes.
     carriers: Vec<Carrier>,
@@ -103,7 +103,7 @@ impl TestNetwork {
     }
 
     /// Registers the handler for requests to a node.
-    pub fn join(&self, node: NodeId, handler: Arc<dyn Answer>) {
+    pub fn join(&self, node: NodeId, handler: Arc<dyn RequestHandler>) {
         self.lock().handlers.insert(node, handler);
     }
 
@@ -210,7 +210,7 @@ impl TestNetwork {
         Instant::now() + wires.delay(link)
     }
 
-    fn handler_of(&self, to: NodeId) -> Result<Arc<dyn Answer>, CallError> {
+    fn handler_of(&self, to: NodeId) -> Result<Arc<dyn RequestHandler>, CallError> {
         let handler = self.lock().handlers.get(&to).cloned();
         handler.ok_or_else(|| CallError::Unreachable(format!("node {to} is down")))
     }
@@ -258,7 +258,7 @@ impl Transport for TestTransport {
                 if !network.deliver(from, to).await {
                     return std::future::pending().await;
                 }
-                let response = network.handler_of(to)?.answer(from, method, request).await;
+                let response = network.handler_of(to)?.handle_call(from, method, request).await;
                 if !network.deliver(to, from).await {
                     return std::future::pending().await;
                 }
@@ -296,7 +296,7 @@ impl Transport for TestTransport {
                 None => Err(CallError::Interrupted("the caller has disconnected".to_owned())),
             });
             let (responding, responses) =
-                back.lay(handler.answer_stream(from, method, Box::pin(incoming)));
+                back.lay(handler.handle_stream(from, method, Box::pin(incoming)));
             let responses = responses.map(move |message| {
                 let _carried_until_dropped = (&sent, &responding);
                 match message {
@@ -385,8 +385,8 @@ mod tests {
     /// A handler that echoes each request.
     struct Echo;
 
-    impl Answer for Echo {
-        fn answer(
+    impl RequestHandler for Echo {
+        fn handle_call(
             &self,
             _from: NodeId,
             _method: Method,
@@ -395,7 +395,7 @@ mod tests {
             Box::pin(async move { Ok(request) })
         }
 
-        fn answer_stream(
+        fn handle_stream(
             &self,
             _from: NodeId,
             _method: StreamMethod,

@@ -102,7 +102,7 @@ async fn start(dir: &Path) -> Node {
         led_to: None,
     };
     let node = Node::start(parts, &OPTIONS).await.unwrap();
-    node.found(&member).await.unwrap();
+    node.bootstrap(&member).await.unwrap();
     node.elect_if_alone().await.unwrap();
     node
 }

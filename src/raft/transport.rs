@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - A transport authenticates the caller. The `from` argument of [`Answer`] comes from the
+//! - A transport authenticates the caller. The `from` argument of [`RequestHandler`] comes from the
 //!   caller's certificate and not from the message.
 //! - `Unreachable` guarantees that the peer did not receive the message. If that is uncertain, the
 //!   transport returns `Interrupted`.
@@ -180,7 +180,7 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns a stream that yields a peer's id each time the peer announces itself, for example
     /// after it was unreachable.
-    fn greetings(&self) -> BoxStream<NodeId> {
+    fn peer_announcements(&self) -> BoxStream<NodeId> {
         Box::pin(stream::pending())
     }
 
@@ -206,20 +206,20 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Closes the connections to a node, so that pending calls to it fail immediately.
-    fn hang_up(&self, _node: NodeId) {}
+    fn disconnect(&self, _node: NodeId) {}
 
     /// Returns the nodes of this cluster that responded at an address where another node was
     /// expected. [`Self::call`] can reach them by their ids.
-    fn strangers(&self) -> Vec<NodeId> {
+    fn unexpected_peers(&self) -> Vec<NodeId> {
         Vec::new()
     }
 }
 
 /// A handler for requests from other nodes. [`super::Node`] handles Raft's methods, and the server
 /// adds the others.
-pub trait Answer: Send + Sync + 'static {
+pub trait RequestHandler: Send + Sync + 'static {
     /// Handles one request from the node `from`, which is identified by its certificate.
-    fn answer(
+    fn handle_call(
         &self,
         from: NodeId,
         method: Method,
@@ -228,7 +228,7 @@ pub trait Answer: Send + Sync + 'static {
 
     /// Handles a stream of requests. An `Err` in `requests` means that the caller has disconnected,
     /// and is the last item.
-    fn answer_stream(
+    fn handle_stream(
         &self,
         from: NodeId,
         method: StreamMethod,

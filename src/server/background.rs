@@ -15,12 +15,12 @@ use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
 use k3s_server_appliance::conditions::{self, IoCheckInputs};
-use k3s_server_appliance::rollout::{BoardAgent, Coordinator, WorkerEndpoint};
+use k3s_server_appliance::rollout::{BoardAgent, RolloutCoordinator, WorkerEndpoint};
 use k3s_server_appliance::upgrade::{self, InstalledSoftware};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::flags;
-use k3s_server_cluster::start_check::Finder;
+use k3s_server_cluster::start_check::ProbeClient;
 use k3s_server_cluster::token::rotation;
 use k3s_server_data::backup;
 use k3s_server_data::data_dir::scrub::{self, Scrubber};
@@ -64,10 +64,11 @@ impl BackgroundTaskInputs<'_> {
     /// Starts the tasks that track the other servers and follow cluster-wide changes to flags,
     /// token and certificates.
     fn start_peer_tasks(&self, tasks: &mut Tasks) {
-        let CheckedNode { dir, peers, password, book, pki, transport, flags, .. } = self.entered;
+        let CheckedNode { dir, peers, password, peer_records, pki, transport, flags, .. } =
+            self.entered;
         let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
         let incarnation = peers.call_metadata().incarnation;
-        let finder = Finder { cluster, node, incarnation, transport: Arc::clone(transport) };
+        let finder = ProbeClient { cluster, node, incarnation, transport: Arc::clone(transport) };
         let token = rotation::Follower { dir: path(), pki: pki.clone(), current: password.clone() };
         let (names, address) = (&self.context.dbus_state.names, &self.context.cluster_address);
         let renews =
@@ -82,7 +83,10 @@ impl BackgroundTaskInputs<'_> {
             "locate moved servers",
             lost_peers::find_lost(self.node(), peers.clone(), finder),
         );
-        tasks.spawn("save member addresses", contacts::keep(self.node(), Arc::clone(book), path()));
+        tasks.spawn(
+            "save member addresses",
+            contacts::keep(self.node(), Arc::clone(peer_records), path()),
+        );
         tasks.spawn("track critical flags", flags::follow(self.node(), (**flags).clone(), path()));
         tasks.spawn("track token rotation", token.follow(self.node()));
         tasks.spawn("renew datastore certificates", renews);
@@ -96,7 +100,7 @@ impl BackgroundTaskInputs<'_> {
     fn start_cluster_tasks(&self, tasks: &mut Tasks) {
         let (config, LiveNode { node, boards, lifecycle, .. }) = (self.config, self.live);
         let CheckedNode { transport, password, worker_endpoint, .. } = self.entered;
-        let rollouts = Coordinator::new(self.node(), boards.clone());
+        let rollouts = RolloutCoordinator::new(self.node(), boards.clone());
         worker_endpoint.get_or_init(|| {
             Box::new(WorkerEndpoint { server: rollouts.clone(), password: password.clone() })
         });
@@ -172,14 +176,14 @@ impl BackgroundTaskInputs<'_> {
     /// Starts the tasks that report to systemd, the journal and the operator.
     fn start_reporting_tasks(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, condition_view, .. } = self.context;
-        let (boards, book) = (&self.live.boards, &self.entered.book);
+        let (boards, peer_records) = (&self.live.boards, &self.entered.peer_records);
         let watched = IoCheckInputs {
             node: self.node(),
             boards: boards.clone(),
             config: self.config.clone(),
             path: self.entered.dir.path.clone(),
             scrub: Arc::clone(scrubbing),
-            book: Arc::clone(book),
+            peer_records: Arc::clone(peer_records),
             io_results: conditions::IoCheckResults::default(),
         };
         tasks.spawn("read alarms and resets", conditions::run_io_checks(watched.clone()));
@@ -190,7 +194,10 @@ impl BackgroundTaskInputs<'_> {
             "count suppressed log entries",
             status_text::update_counts(env.clone(), repeats.clone()),
         );
-        tasks.spawn("log split brain", split_brain::log_changes(self.node(), Arc::clone(book)));
+        tasks.spawn(
+            "log split brain",
+            split_brain::log_changes(self.node(), Arc::clone(peer_records)),
+        );
         tasks.spawn_idle("publish conditions", condition_view.clone().follow(boards.clone()));
         tasks.spawn_idle("test the watchdog", liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") {

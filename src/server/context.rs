@@ -14,7 +14,7 @@ use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_base::task_health::TaskHealth;
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_host::telemetry::repeat::RepeatFilter;
-use k3s_server_settings::config::Loaded;
+use k3s_server_settings::config::LoadedConfig;
 
 /// The state that all node instances in one server process share.
 pub(super) struct ProcessContext {
@@ -57,7 +57,7 @@ impl HeldSockets {
 
 impl ProcessContext {
     pub(super) fn new(
-        loaded: &Loaded,
+        loaded: &LoadedConfig,
         env: Env,
         notifier: Notifier,
         phases: Phases,

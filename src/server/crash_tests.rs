@@ -35,7 +35,7 @@ use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::token::{self, AuthorityHash};
 use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_settings::config::{
-    ConfigPaths, ConfigSources, Host, Loaded, Problems, SourceFile, resolve,
+    ConfigPaths, ConfigSources, HostFacts, LoadedConfig, Problems, SourceFile, resolve,
 };
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
@@ -139,7 +139,7 @@ fn subnet() -> [u8; 2] {
 
 struct Server {
     card: Card,
-    loaded: Loaded,
+    loaded: LoadedConfig,
     seed: u64,
     /// The number of times that the last instance was polled.
     polls: Arc<AtomicUsize>,
@@ -156,10 +156,10 @@ impl Server {
         let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
-            host: Host {
+            host: HostFacts {
                 name: Some(format!("pi-{number}")),
                 address: Some(address.into()),
-                ..Host::default()
+                ..HostFacts::default()
             },
             paths: ConfigPaths::default(),
         };

@@ -12,14 +12,14 @@ use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::{AdoptError, JoinError, PlanError, flags, remedy_of_removal};
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::pki::{NamesError, PkiError};
-use k3s_server_cluster::token::{EstablishTokenError, FoundingToken, ObtainError};
+use k3s_server_cluster::token::{EstablishTokenError, ExistingClusterToken, ObtainError};
 use k3s_server_data::data_dir::DataDirError;
 use k3s_server_data::import::ImportError;
 use k3s_server_data::import::protocol::ImportRefusal;
 use k3s_server_data::recovery::instance_end::RecoveryError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 use k3s_server_data::restore::RestoreError;
-use k3s_server_host::telemetry::logging::{self, LogOutput, Logging, LoggingError};
+use k3s_server_host::telemetry::logging::{self, LogOptions, LogOutput, LoggingError};
 use k3s_server_raft::reset::ResetError;
 use k3s_server_raft::{StartError, StopError};
 use k3s_server_settings::critical_flags::FlagsError;
@@ -84,7 +84,7 @@ pub enum RunError {
     Token(#[from] ObtainError),
     /// The token cannot bootstrap a cluster, because it belongs to another one.
     #[error(transparent)]
-    FoundingToken(#[from] FoundingToken),
+    ExistingClusterToken(#[from] ExistingClusterToken),
     /// The token cannot be stored, or is not the cluster's.
     #[error(transparent)]
     EstablishToken(#[from] EstablishTokenError),
@@ -171,7 +171,7 @@ impl RunError {
             Self::Import(error) => Some(error.remedy().to_owned()),
             Self::NotImported(refusal) => Some(refusal.fix.clone()),
             Self::Token(error) => Some(error.remedy()),
-            Self::FoundingToken(error) => Some(error.remedy().to_owned()),
+            Self::ExistingClusterToken(error) => Some(error.remedy().to_owned()),
             Self::EstablishToken(error) => Some(error.remedy()),
             Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
                 error.remedy().map(str::to_owned)
@@ -223,16 +223,16 @@ impl RunError {
             Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
                 error.is_configuration()
             }
-            Self::Join(error) => !error.may_pass(),
+            Self::Join(error) => !error.is_transient(),
             Self::Import(error) => !error.is_transient(),
             Self::Restore(error) => error.is_configuration(),
             Self::NotImported(refusal) => !refusal.again,
             Self::DataDir(error) if error.is_newer() => true,
             Self::Incompatible(_)
             | Self::Token(ObtainError::Token { .. })
-            | Self::FoundingToken(_)
+            | Self::ExistingClusterToken(_)
             | Self::EstablishToken(
-                EstablishTokenError::Founding(_) | EstablishTokenError::Differs { .. },
+                EstablishTokenError::Bootstrapping(_) | EstablishTokenError::Differs { .. },
             )
             | Self::Plan(_)
             | Self::NowhereToJoin(_)
@@ -269,7 +269,7 @@ impl RunError {
 
 /// The failure with which a server process ended.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProcessFailure {
     pub error: RunError,
     /// Whether the error is already in the journal with its event id and fix, so that it need not
     /// be printed again.
@@ -279,7 +279,7 @@ pub struct Ended {
 /// Logs configuration errors to the journal. Returns `false` if the output does not go to the
 /// journal, in which case the caller must print them.
 pub fn refuse(problems: &str) -> bool {
-    let Ok(logs) = logging::init(&Logging::default()) else { return false };
+    let Ok(logs) = logging::init(&LogOptions::default()) else { return false };
     let is_journal = logs.output == LogOutput::Journal;
     if is_journal {
         announce!(EventId::ConfigurationError, "the configuration has errors\n{problems}");

@@ -20,12 +20,12 @@ use super::start::ready;
 use super::tasks::Tasks;
 use super::upkeep::certificates;
 use k3s_server_api::etcd::{self, Api, ApiSettings};
-use k3s_server_appliance::boards::Boards;
+use k3s_server_appliance::boards::ReportRegistry;
 use k3s_server_appliance::node_failure::NodeFailureController;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Latch, Notifier, Readiness, Shutdown, StartupPhase, StopReason};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::listen::{Caps, IncomingConnections};
+use k3s_server_cluster::listen::{ConnectionLimits, IncomingConnections};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::start_check::RunningCheck;
 use k3s_server_data::data_dir::DataDirLock;
@@ -49,7 +49,7 @@ const SAVING_MAX: Duration = Duration::from_secs(10);
 pub(super) struct RunningInstance {
     pub(super) node: Node,
     pub(super) lifecycle: NodeFailureController,
-    pub(super) boards: Boards,
+    pub(super) boards: ReportRegistry,
     shutdown: Shutdown,
     stop_serving: watch::Sender<bool>,
     hub: Hub,
@@ -115,7 +115,8 @@ pub(super) async fn begin(
     let mut background = parts.start(&scrubbing, damaged, stopping.clone());
     let addresses = entered.member.client_urls.join(", ");
     let CheckedNode { dir, clients, peers, mut serving, .. } = entered;
-    let incoming = clients.accept(Caps::CLIENTS, metrics_server.metrics.connections.clone());
+    let incoming =
+        clients.accept(ConnectionLimits::CLIENTS, metrics_server.metrics.connections.clone());
     let serves = serve(api, incoming, metrics_server, stopping.clone());
     serving.spawn(close_peers_after_drain(serves, peers));
     serving_latch.set();
@@ -162,7 +163,7 @@ fn watch_for_reasons_to_leave(
 fn removable(env: &Env, node: &Node, entered: &CheckedNode) -> removal::RemovalWatch {
     removal::RemovalWatch {
         node: node.clone(),
-        book: Arc::clone(&entered.book),
+        peer_records: Arc::clone(&entered.peer_records),
         transport: Arc::clone(&entered.transport),
         contacts: entered.contacts.clone(),
         rejoin: Rejoin::of(env, &entered.dir),
@@ -174,16 +175,16 @@ fn stale_image_check(
     node: &Node,
     entered: &CheckedNode,
 ) -> stale_image::StaleImageCheck {
-    let inquirer = RunningCheck {
+    let running_check = RunningCheck {
         cluster: entered.dir.identity.cluster,
         incarnation: entered.peers.call_metadata().incarnation,
         own: entered.own.clone(),
-        book: Arc::clone(&entered.book),
+        peer_records: Arc::clone(&entered.peer_records),
         transport: Arc::clone(&entered.transport),
     };
     stale_image::StaleImageCheck {
         node: node.clone(),
-        inquirer,
+        running_check,
         rejoin: Rejoin::of(env, &entered.dir),
     }
 }
@@ -235,7 +236,7 @@ fn serve(
 ) -> impl Future<Output = Result<AfterInstance, RunError>> + use<> {
     let (counted, pages) = (grpc::CountCalls::new(&metrics_server.metrics), metrics_server.pages());
     async move {
-        let listener = incoming.door();
+        let listener = incoming.handle();
         let closed = async {
             stopped(stopping).await;
             listener.close().await

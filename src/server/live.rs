@@ -9,7 +9,7 @@ use super::wiring::leases::LeasesOfLeader;
 use super::wiring::membership::NodeMembership;
 use super::wiring::metrics::NodeMetrics;
 use k3s_server_api::etcd::{self, Api, ApiSettings, Leases};
-use k3s_server_appliance::boards::{self, Boards};
+use k3s_server_appliance::boards::{self, ReportRegistry};
 use k3s_server_appliance::node_failure::NodeFailureController;
 use k3s_server_appliance::notify::test_message;
 use k3s_server_base::env::Env;
@@ -29,7 +29,7 @@ pub(super) struct LiveNode {
     pub(super) hub: Hub,
     pub(super) leases: Arc<Leases>,
     pub(super) backups: BackupService,
-    pub(super) boards: Boards,
+    pub(super) boards: ReportRegistry,
     pub(super) lifecycle: NodeFailureController,
 }
 
@@ -48,7 +48,7 @@ impl LiveNode {
         let source = source::BackupProducer::new(&node, &entered.pki, &entered.password, stopping);
         let backups = BackupService::new(config, env, source);
         let run = env.entropy.next_u64();
-        let boards = Boards::new(node.watch_status(), Arc::clone(&env.clock), run);
+        let boards = ReportRegistry::new(node.watch_status(), Arc::clone(&env.clock), run);
         let lifecycle = NodeFailureController::new(node.clone(), boards.clone());
         Ok(Self { node, hub, leases, backups, boards, lifecycle })
     }
@@ -117,7 +117,7 @@ async fn start_node(
             Arc::new(NextStep { store: dir.store.clone(), clock: Arc::clone(&env.clock) }),
         ],
         transport: Arc::clone(&entered.transport),
-        led_to: entered.book.led_to(),
+        led_to: entered.peer_records.led_to(),
     };
     let election_min = config.etcd.election_timeout;
     let options = raft::NodeOptions {
@@ -128,8 +128,8 @@ async fn start_node(
         checkpoint: entered.tuning.checkpoint,
     };
     let node = Node::start(parts, &options).await?;
-    if dir.identity.phase == k3s_server_cluster::identity::MembershipPhase::Founding {
-        node.found(member).await?;
+    if dir.identity.phase == k3s_server_cluster::identity::MembershipPhase::Bootstrapping {
+        node.bootstrap(member).await?;
     }
     node.elect_if_alone().await?;
     Ok(node)

@@ -4,7 +4,7 @@
 //! A server may wait hours for its peers, or restart its node. During that time a probe still
 //! learns that the server is alive but not ready, and why.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`MetricsServer::open`] binds the port, and binds again after the host's address has changed.
 //! The data comes from the running node ([`MetricsServer::show`]), or from the startup phase while
@@ -28,11 +28,13 @@ use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
 use k3s_server_base::systemd::Phases;
 use k3s_server_base::systemd::phase::PhaseReport;
-use k3s_server_cluster::listen::{Caps, Inherited, ListenError, Listeners, Presence, Security};
+use k3s_server_cluster::listen::{
+    AddressPresence, ConnectionLimits, Inherited, ListenError, Listeners, Security,
+};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_data::data_dir::scrub::ScrubMetrics;
 use k3s_server_host::telemetry::http::{self, VersionResponse};
-use k3s_server_settings::config::{Config, Listen};
+use k3s_server_settings::config::{Config, ListenAddresses};
 
 /// A metrics collector that is present only while a node is running.
 struct Slot<T>(Arc<Mutex<Option<T>>>);
@@ -163,8 +165,8 @@ impl MetricsServer {
             drop(previous.serving.await);
         }
         // A node address may appear after the start, and the page must not delay the datastore.
-        let is_written = config.metrics_listen == Listen::At(addresses.clone());
-        let presence = if is_written { Presence::Now } else { Presence::Later };
+        let is_written = config.metrics_listen == ListenAddresses::At(addresses.clone());
+        let presence = if is_written { AddressPresence::Now } else { AddressPresence::Later };
         let (none, security) = (Inherited::default(), Security::PlainReadOnly);
         let listeners =
             Listeners::bind_at(&addresses, &none, presence, security, "metrics and health")?;
@@ -176,7 +178,8 @@ impl MetricsServer {
             }
             Some(_) | None => listeners,
         };
-        let incoming = listeners.accept(Caps::OBSERVERS, self.metrics.connections.clone());
+        let incoming =
+            listeners.accept(ConnectionLimits::OBSERVERS, self.metrics.connections.clone());
         let (name, phase) = (config.node_name.clone(), self.phase.clone());
         let pages = self.pages().merge(status_page::router(name, self.monitor.clone(), phase));
         let (stop, stopped) = oneshot::channel();

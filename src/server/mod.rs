@@ -1,6 +1,6 @@
 //! Assembles the daemon. Every component is created, connected, run and stopped here.
 //!
-//! # Shape
+//! # Structure
 //!
 //! `process` owns what lasts for the whole process: logging, the runtime and signal handlers.
 //! `restart_loop` runs one node instance after another. `instance` runs a single one: it opens the
@@ -18,7 +18,7 @@
 //! - The server stops in this order: it accepts no new connections, finishes the requests in
 //!   progress, writes the state to disk, and closes the log.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! The logic of the log, the store, Raft and the API, which is in the modules that this one
 //! assembles.
@@ -40,7 +40,7 @@ mod start;
 mod upkeep;
 mod wiring;
 
-pub use error::{Ended, RunError, refuse};
+pub use error::{ProcessFailure, RunError, refuse};
 pub use host::address::{
     of_default_route as address_of_default_route, of_host as addresses_of_host,
     of_interfaces as addresses_of_interfaces,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::context::ProcessContext;
-use super::error::{Ended, RunError, log_error};
+use super::error::{ProcessFailure, RunError, log_error};
 use super::restart_loop::RestartLoop;
 use super::tasks::Tasks;
 use super::tasks::stop_at_a_panic;
@@ -16,21 +16,21 @@ use k3s_server_base::run_dir;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::systemd::{Exit, Notifier, Phases, StartupPhase};
 use k3s_server_cluster::listen::Inherited;
-use k3s_server_host::telemetry::logging::{self, LogGuard, LogOutput, Logging};
+use k3s_server_host::telemetry::logging::{self, LogGuard, LogOptions, LogOutput};
 use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_host::undervoltage;
 use k3s_server_k3s::node_sync::members;
 use k3s_server_k3s::own_address;
 use k3s_server_settings::config::Config;
-use k3s_server_settings::config::Loaded;
+use k3s_server_settings::config::LoadedConfig;
 
 /// Runs a server until it is stopped or fails.
-pub fn run(loaded: &Loaded) -> Result<(), Ended> {
+pub fn run(loaded: &LoadedConfig) -> Result<(), ProcessFailure> {
     let (config, inherited) = (&loaded.config, Inherited::from_environment());
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     // This is dropped last, which flushes the log entries still queued for the journal.
-    let logs = logging::init(&Logging { debug: config.debug, filter })
-        .map_err(|error| Ended { error: error.into(), logged: false })?;
+    let logs = logging::init(&LogOptions { debug: config.debug, filter })
+        .map_err(|error| ProcessFailure { error: error.into(), logged: false })?;
     logging::announce_warnings(&loaded.problems);
     let ended = run_until_exit(loaded, inherited, &logs);
     // Outside the journal the error is printed as plain text, which has no fields.
@@ -39,18 +39,22 @@ pub fn run(loaded: &Loaded) -> Result<(), Ended> {
     {
         tracing::error!({ fields::CODE } = code, "the server exits because of the following error");
     }
-    ended.map_err(|error| Ended {
+    ended.map_err(|error| ProcessFailure {
         logged: logs.output == LogOutput::Journal && log_error(&error),
         error,
     })
 }
 
-fn run_until_exit(loaded: &Loaded, inherited: Inherited, logs: &LogGuard) -> Result<(), RunError> {
+fn run_until_exit(
+    loaded: &LoadedConfig,
+    inherited: Inherited,
+    logs: &LogGuard,
+) -> Result<(), RunError> {
     threads::runtime()?.block_on(serve(loaded, inherited, host::env(), logs.repeats.clone()))
 }
 
 async fn serve(
-    loaded: &Loaded,
+    loaded: &LoadedConfig,
     inherited: Inherited,
     env: Env,
     repeats: RepeatFilter,
@@ -61,7 +65,7 @@ async fn serve(
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
     // Take the sockets from systemd, so that a failed start does not leave a port open that never
     // responds.
-    notifier.has_taken_over();
+    notifier.remove_stored_sockets();
     let context =
         ProcessContext::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);
     let signals = context.shutdown.on_signals()?;

@@ -156,7 +156,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
                 { fields::REASON } = %reason,
                 "stopping before startup finished: {reason}"
             );
-            if reason.is_asked() {
+            if reason.is_requested() {
                 context.notifier.keep(&context.sockets.take());
             }
             return Ok(AfterInstance::Stop);
@@ -186,7 +186,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
     // Close the duplicates before the port closes, so that no client waits for a process that will
     // not start.
     let sockets = context.sockets.take();
-    if matches!(&end, EndReason::Requested(reason) if reason.is_asked()) {
+    if matches!(&end, EndReason::Requested(reason) if reason.is_requested()) {
         context.notifier.keep(&sockets);
         running.lifecycle.announce_shutdown().await;
         save(&running).await;

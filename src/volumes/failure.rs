@@ -8,7 +8,7 @@ use thiserror::Error;
 /// The class of a failure. It selects the condition and the fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum FailureKind {
+pub enum VolumeFailureKind {
     /// The files changed too much or too fast to capture one instant.
     Inconsistent,
     /// The volume's directory does not exist.
@@ -29,20 +29,20 @@ pub enum FailureKind {
 /// A failed operation on a volume.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 #[error("{message}")]
-pub struct Failure {
+pub struct VolumeFailure {
     /// The class of the failure.
-    pub kind: FailureKind,
+    pub kind: VolumeFailureKind,
     /// The cause. It contains no secret, because the status page shows it.
     pub message: String,
 }
 
 /// The result of an operation on a volume.
-pub type Result<T> = std::result::Result<T, Failure>;
+pub type Result<T> = std::result::Result<T, VolumeFailure>;
 
-impl FailureKind {
+impl VolumeFailureKind {
     /// Returns a failure of this kind.
-    pub fn because(self, message: impl Into<String>) -> Failure {
-        Failure { kind: self, message: message.into() }
+    pub fn because(self, message: impl Into<String>) -> VolumeFailure {
+        VolumeFailure { kind: self, message: message.into() }
     }
 
     /// Returns the fix that applies to every failure of this kind.
@@ -65,14 +65,14 @@ impl FailureKind {
     }
 }
 
-impl Failure {
-    /// Returns a failure of the kind [`FailureKind::Other`].
+impl VolumeFailure {
+    /// Returns a failure of the kind [`VolumeFailureKind::Other`].
     pub fn other(message: impl Into<String>) -> Self {
-        FailureKind::Other.because(message)
+        VolumeFailureKind::Other.because(message)
     }
 }
 
-/// Converts other errors into a [`Failure`].
+/// Converts other errors into a [`VolumeFailure`].
 pub trait Context<T> {
     /// Returns the failure "cannot `action`: cause".
     fn cannot(self, action: impl Display) -> Result<T>;
@@ -80,6 +80,6 @@ pub trait Context<T> {
 
 impl<T, E: Display> Context<T> for std::result::Result<T, E> {
     fn cannot(self, action: impl Display) -> Result<T> {
-        self.map_err(|error| Failure::other(format!("cannot {action}: {error}")))
+        self.map_err(|error| VolumeFailure::other(format!("cannot {action}: {error}")))
     }
 }

@@ -17,7 +17,7 @@ const CHANGES_TAG: &str = "k3s-server-changes";
 
 /// One element of the output of `restic snapshots --json`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Snapshot {
+pub struct ResticSnapshot {
     /// The id, which may be shortened.
     pub id: String,
     /// The tags.
@@ -36,7 +36,7 @@ pub struct StoredGeneration {
     pub unverified: Option<(i64, i64)>,
 }
 
-impl Snapshot {
+impl ResticSnapshot {
     fn has(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
     }
@@ -81,9 +81,9 @@ impl StoredGeneration {
 }
 
 /// Returns the generations of which both snapshots exist, oldest first.
-pub fn complete(snapshots: &[Snapshot]) -> Vec<StoredGeneration> {
+pub fn complete(snapshots: &[ResticSnapshot]) -> Vec<StoredGeneration> {
     let changes = snapshots.iter().filter(|snapshot| snapshot.has(CHANGES_TAG));
-    let mut stored: Vec<_> = changes.filter_map(Snapshot::generation).collect();
+    let mut stored: Vec<_> = changes.filter_map(ResticSnapshot::generation).collect();
     stored.retain(|one| snapshots.iter().any(|base| base.id.starts_with(&one.generation.id)));
     stored.sort_by_key(|one| one.generation.number);
     stored
@@ -91,7 +91,7 @@ pub fn complete(snapshots: &[Snapshot]) -> Vec<StoredGeneration> {
 
 /// Returns the ids of the snapshots to forget: all of ours, except those of the newest `keep`
 /// generations and the base `spared`. Snapshots that the operator added are never forgotten.
-pub fn obsolete(snapshots: &[Snapshot], keep: u16, spared: Option<&str>) -> Vec<String> {
+pub fn obsolete(snapshots: &[ResticSnapshot], keep: u16, spared: Option<&str>) -> Vec<String> {
     let stored = complete(snapshots);
     let kept = stored.iter().rev().take(usize::from(keep.max(1)));
     let kept: Vec<&str> =

@@ -1,6 +1,6 @@
 //! Backs up the `local-path` volumes of all boards with restic, and restores them on command.
 //!
-//! # Shape
+//! # Structure
 //!
 //! Three processes take part. The two that are new run only where the feature is turned on.
 //!

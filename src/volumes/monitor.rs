@@ -11,11 +11,11 @@ use std::time::Duration;
 use crate::failure::{Context as _, Result};
 use crate::protocol::store_address;
 use crate::records::BackupPolicy;
-use crate::state::{ClusterState, PREFIXES};
+use crate::state::{PREFIXES, VolumeClusterState};
 use crate::store::StoreSettings;
 use crate::{overview, schedule};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
-use k3s_server_appliance::boards::{Boards, record};
+use k3s_server_appliance::boards::{ReportRegistry, record};
 use k3s_server_appliance::conditions::VolumeReport;
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::small_file;
@@ -35,7 +35,7 @@ const INTERVAL_WHEN_UNUSED: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the task for as long as the node runs.
-pub async fn run(node: Node, boards: Boards, config: Config) {
+pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
     loop {
         let is_used = blocking(|| update(&node, &boards, &config)).unwrap_or_else(|failure| {
             task_health::failed(failure);
@@ -47,7 +47,7 @@ pub async fn run(node: Node, boards: Boards, config: Config) {
 }
 
 /// Runs one iteration, and returns whether the cluster has a policy.
-fn update(node: &Node, boards: &Boards, config: &Config) -> Result<bool> {
+fn update(node: &Node, boards: &ReportRegistry, config: &Config) -> Result<bool> {
     let Some(policy) = record::get::<BackupPolicy>(node).cannot("read the policy")?.value else {
         // A restore of the datastore can remove the policy.
         if boards.own::<VolumeJobs>().is_some() {
@@ -69,7 +69,7 @@ fn update(node: &Node, boards: &Boards, config: &Config) -> Result<bool> {
     drop(view);
 
     let reports = boards.all();
-    let state = ClusterState::new(&keys, &reports, unix(node.env().clock.wall()))?;
+    let state = VolumeClusterState::new(&keys, &reports, unix(node.env().clock.wall()))?;
     let busy = state.boards.iter().filter(|it| schedule::next_job(&state, &it.node).is_some());
     let jobs = VolumeJobs { boards: busy.map(|board| board.name.clone()).collect(), has_s3 };
     boards.publish(&jobs);

@@ -4,11 +4,13 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::failure::{Context as _, Failure, FailureKind, Result};
-use crate::records::{Action, BackupPolicy, Request, RestoreOrder, Target, VolumeRecord};
-use crate::restore_plan::{self, Choice, ClaimUsage};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::records::{
+    BackupPolicy, BackupTarget, RestoreOrder, VolumeAction, VolumeRecord, VolumeRequest,
+};
+use crate::restore_plan::{self, ClaimUsage, GenerationChoice};
 use crate::schedule;
-use crate::state::{self, ClusterState, Volume};
+use crate::state::{self, Volume, VolumeClusterState};
 use k3s_server_appliance::boards::record::{self, RevisedRecord};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
@@ -37,7 +39,7 @@ pub struct PolicyChange {
     /// The number of generations.
     pub keep: Option<u16>,
     /// The second target; `Some(None)` removes it.
-    pub second_target: Option<Option<Target>>,
+    pub second_target: Option<Option<BackupTarget>>,
 }
 
 /// The options of `volume restore`.
@@ -46,7 +48,7 @@ pub struct RestoreOptions {
     /// The node to move the volume to.
     pub to: Option<String>,
     /// The generation.
-    pub at: Choice,
+    pub at: GenerationChoice,
     /// The volume whose copies are restored, if it is another one.
     pub from: Option<String>,
     /// Whether a directory that is present is left alone.
@@ -55,7 +57,7 @@ pub struct RestoreOptions {
 
 /// Returns the name of the PersistentVolume that the operator means by `NAMESPACE/CLAIM`, by a
 /// claim's name alone, or by its own name. An existing volume has priority over deleted ones.
-pub fn resolve(state: &ClusterState, text: &str) -> Result<String> {
+pub fn resolve(state: &VolumeClusterState, text: &str) -> Result<String> {
     let is_meant = |name: &str, claim: &str| {
         name == text || claim == text || claim.split_once('/').is_some_and(|(_, it)| it == text)
     };
@@ -68,18 +70,18 @@ pub fn resolve(state: &ClusterState, text: &str) -> Result<String> {
     let names: Vec<_> = found.iter().map(|(name, claim)| format!("{name} ({claim})")).collect();
     match found[..] {
         [(name, _)] => Ok(name.clone()),
-        [] => Err(Failure::other(format!("no local volume or claim is named {text:?}"))),
-        _ => Err(Failure::other(format!("{text:?} is ambiguous: {}", names.join(", ")))),
+        [] => Err(VolumeFailure::other(format!("no local volume or claim is named {text:?}"))),
+        _ => Err(VolumeFailure::other(format!("{text:?} is ambiguous: {}", names.join(", ")))),
     }
 }
 
 /// Turns backups on or changes their settings, and returns the new policy.
 pub async fn enable(datastore: &ClientTarget, change: PolicyChange) -> Result<BackupPolicy> {
-    let (env, state) = (host::env(), ClusterState::read(datastore, false).await?);
-    if let Some(Some(Target::Disk { server, .. })) = &change.second_target
-        && !state.has_target(&Target::Server(server.clone()))
+    let (env, state) = (host::env(), VolumeClusterState::read(datastore, false).await?);
+    if let Some(Some(BackupTarget::Disk { server, .. })) = &change.second_target
+        && !state.has_target(&BackupTarget::Server(server.clone()))
     {
-        return Err(Failure::other(format!("no server is named {server:?}")));
+        return Err(VolumeFailure::other(format!("no server is named {server:?}")));
     }
     let policy = change_policy(datastore, |policy| {
         let mut policy = policy.unwrap_or_else(|| {
@@ -105,7 +107,7 @@ pub async fn enable(datastore: &ClientTarget, change: PolicyChange) -> Result<Ba
     .await?;
     // A backup that is requested next needs the servers to have reported their stores.
     for _ in 0..STORE_POLLS {
-        let boards = ClusterState::read(datastore, true).await?.boards;
+        let boards = VolumeClusterState::read(datastore, true).await?.boards;
         if boards.iter().all(|board| !board.is_server || !board.is_up || board.store.is_some()) {
             break;
         }
@@ -116,7 +118,7 @@ pub async fn enable(datastore: &ClientTarget, change: PolicyChange) -> Result<Ba
 
 /// Turns scheduled backups off. The copies and their password are kept.
 pub async fn disable(datastore: &ClientTarget) -> Result<()> {
-    if ClusterState::read(datastore, false).await?.policy.is_none() {
+    if VolumeClusterState::read(datastore, false).await?.policy.is_none() {
         return Ok(());
     }
     let off = |it: Option<_>| Ok(BackupPolicy { is_enabled: false, ..it.unwrap_or_default() });
@@ -131,7 +133,7 @@ async fn change_policy(
         record::get_through(datastore).await.cannot("read the policy")?;
     let policy = change(value)?;
     let swapped = record::swap_through(datastore, revision, Some(&policy)).await;
-    let conflict = || Failure::other("another command changed the settings at the same time");
+    let conflict = || VolumeFailure::other("another command changed the settings at the same time");
     swapped.cannot("write the policy")?.then_some(policy).ok_or_else(conflict)
 }
 
@@ -139,7 +141,9 @@ async fn change_policy(
 pub async fn forget(datastore: &ClientTarget, name: &str) -> Result<()> {
     change_record(datastore, name, |state, record| {
         if state.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none()) {
-            return Err(Failure::other("only the copies of a deleted or excluded claim can go"));
+            return Err(VolumeFailure::other(
+                "only the copies of a deleted or excluded claim can go",
+            ));
         }
         record.expires_at = Some(0);
         Ok(())
@@ -150,10 +154,10 @@ pub async fn forget(datastore: &ClientTarget, name: &str) -> Result<()> {
 async fn change_record(
     datastore: &ClientTarget,
     name: &str,
-    change: impl Fn(&ClusterState, &mut VolumeRecord) -> Result<()>,
+    change: impl Fn(&VolumeClusterState, &mut VolumeRecord) -> Result<()>,
 ) -> Result<()> {
     loop {
-        let state = ClusterState::read(datastore, false).await?;
+        let state = VolumeClusterState::read(datastore, false).await?;
         state.policy()?;
         let mut record = state.record(name);
         change(&state, &mut record)?;
@@ -174,12 +178,12 @@ pub struct VolumeCommand<'a> {
 }
 
 impl VolumeCommand<'_> {
-    async fn read(&self) -> Result<(ClusterState, Volume)> {
-        let state = ClusterState::read(self.datastore, false).await?;
+    async fn read(&self) -> Result<(VolumeClusterState, Volume)> {
+        let state = VolumeClusterState::read(self.datastore, false).await?;
         state.policy()?;
         let deleted = || {
             let name = self.name;
-            Failure::other(format!(
+            VolumeFailure::other(format!(
                 "it was deleted; restore it into a new claim with --from {name}"
             ))
         };
@@ -191,17 +195,19 @@ impl VolumeCommand<'_> {
     pub async fn backup(&mut self, force: bool) -> Result<()> {
         let (state, volume) = self.read().await?;
         if let Some(reason) = volume.exclusion {
-            return Err(Failure::other(format!("it is {reason}")));
+            return Err(VolumeFailure::other(format!("it is {reason}")));
         }
         if !state.board_of(&volume.node).is_some_and(|board| board.is_up) {
-            return Err(Failure::other(format!("its node {} is unreachable", volume.node)));
+            return Err(VolumeFailure::other(format!("its node {} is unreachable", volume.node)));
         }
         let (targets, mut result) = (schedule::targets(&state, &volume), Ok(()));
         if targets.is_empty() {
-            return Err(Failure::other("no other server, disk or S3 bucket can receive a copy"));
+            return Err(VolumeFailure::other(
+                "no other server, disk or S3 bucket can receive a copy",
+            ));
         }
         for target in targets {
-            result = result.and(self.request(Action::Backup { target, force }).await);
+            result = result.and(self.request(VolumeAction::Backup { target, force }).await);
         }
         result
     }
@@ -212,7 +218,7 @@ impl VolumeCommand<'_> {
         let node = options.to.clone().unwrap_or_else(|| volume.node.clone());
         let usage = ClaimUsage::read(self.datastore, &volume).await?;
         restore_plan::check(&state, &volume, &usage, &node)?;
-        let wants_newest = options.at == Choice::Newest && options.from.is_none();
+        let wants_newest = options.at == GenerationChoice::Newest && options.from.is_none();
         // Repeating a move must not roll the volume back to its last copy.
         let only_if_missing =
             options.only_if_missing || (wants_newest && options.to.as_ref() == Some(&volume.node));
@@ -220,7 +226,7 @@ impl VolumeCommand<'_> {
         if wants_newest && node != volume.node && is_old_node_up {
             (self.print)(&format!("making a last backup on {}", volume.node));
             match self.backup(false).await {
-                Err(failure) if failure.kind == FailureKind::Missing => {
+                Err(failure) if failure.kind == VolumeFailureKind::Missing => {
                     (self.print)(&failure.message)
                 }
                 copied => copied.cannot("make it (--at moves an earlier generation)")?,
@@ -230,9 +236,9 @@ impl VolumeCommand<'_> {
         let source = options.from.clone().unwrap_or_else(|| volume.name.clone());
         let (target, generation) = restore_plan::choose(&state, &source, options.at)?;
         // The repository may have a newer generation than its record.
-        let generation = (options.at != Choice::Newest).then_some(generation.number);
+        let generation = (options.at != GenerationChoice::Newest).then_some(generation.number);
         let order = RestoreOrder { source, target, generation, node, only_if_missing };
-        self.request(Action::Restore(order.clone())).await?;
+        self.request(VolumeAction::Restore(order.clone())).await?;
         if order.node != volume.node {
             (self.print)(&format!("moved from {} to {}", volume.node, order.node));
         }
@@ -240,30 +246,31 @@ impl VolumeCommand<'_> {
     }
 
     /// Records a request in place of an earlier one, and waits for its outcome.
-    async fn request(&mut self, action: Action) -> Result<()> {
+    async fn request(&mut self, action: VolumeAction) -> Result<()> {
         let id = host::env().entropy.next_u64();
         change_record(self.datastore, self.name, |state, record| {
-            let is_backup = matches!(action, Action::Backup { .. });
+            let is_backup = matches!(action, VolumeAction::Backup { .. });
             if is_backup && record.pending_restore(state.now).is_some() {
-                return Err(Failure::other("a restore of it has not finished"));
+                return Err(VolumeFailure::other("a restore of it has not finished"));
             }
             let (action, progress) = (action.clone(), String::new());
             let (time, starts, outcome) = (state.now, 0, None);
-            record.request = Some(Request { id, action, time, starts, progress, outcome });
+            record.request = Some(VolumeRequest { id, action, time, starts, progress, outcome });
             Ok(())
         })
         .await?;
         let mut printed = String::new();
         for poll in 1_u32.. {
             tokio::time::sleep(POLL).await;
-            let state = ClusterState::read(self.datastore, true).await;
+            let state = VolumeClusterState::read(self.datastore, true).await;
             let state = state.cannot("follow the request, which continues")?;
             // A server that is asked locally may not have applied the request yet.
             let request = match state.record(self.name).request.filter(|it| it.id == id) {
                 Some(request) => Some(request),
                 None => self.read().await?.0.record(self.name).request.filter(|it| it.id == id),
             };
-            let request = request.ok_or_else(|| Failure::other("another command replaced it"))?;
+            let request =
+                request.ok_or_else(|| VolumeFailure::other("another command replaced it"))?;
             if let Some(outcome) = request.outcome {
                 return outcome.map(|summary| (self.print)(&summary));
             } else if !request.is_pending(state.now) {
@@ -277,6 +284,6 @@ impl VolumeCommand<'_> {
                 );
             }
         }
-        Err(Failure::other("its board did not carry out the request in time"))
+        Err(VolumeFailure::other("its board did not carry out the request in time"))
     }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::failure::FailureKind;
-use crate::records::{BackupPolicy, Target, VolumeRecord};
+use crate::failure::VolumeFailureKind;
+use crate::records::{BackupPolicy, BackupTarget, VolumeRecord};
 use crate::schedule;
-use crate::state::{ClusterState, Volume};
+use crate::state::{Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{
     Condition, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
@@ -24,7 +24,7 @@ struct Problem {
 }
 
 /// Returns every volume, then the deleted ones that still have copies, and the conditions.
-pub fn report(state: &ClusterState) -> VolumeReport {
+pub fn report(state: &VolumeClusterState) -> VolumeReport {
     let existing = state.volumes.values().map(|volume| {
         let record = state.record(&volume.name);
         let is_enabled = state.policy.as_ref().is_some_and(|policy| policy.is_enabled);
@@ -44,7 +44,7 @@ pub fn report(state: &ClusterState) -> VolumeReport {
 }
 
 fn overview(
-    state: &ClusterState,
+    state: &VolumeClusterState,
     name: &str,
     record: &VolumeRecord,
     note: Option<&str>,
@@ -72,7 +72,7 @@ fn overview(
 }
 
 /// Returns one condition for each kind and node, because these two identify a condition.
-fn conditions(state: &ClusterState) -> Vec<Condition> {
+fn conditions(state: &VolumeClusterState) -> Vec<Condition> {
     let Some(policy) = state.policy.as_ref().filter(|it| it.is_enabled) else { return Vec::new() };
     let mut grouped = BTreeMap::<_, Vec<_>>::new();
     for volume in state.volumes.values().filter(|volume| volume.exclusion.is_none()) {
@@ -100,7 +100,7 @@ fn conditions(state: &ClusterState) -> Vec<Condition> {
     conditions.collect()
 }
 
-fn problems(state: &ClusterState, policy: &BackupPolicy, volume: &Volume) -> Vec<Problem> {
+fn problems(state: &VolumeClusterState, policy: &BackupPolicy, volume: &Volume) -> Vec<Problem> {
     let (record, targets) = (state.record(&volume.name), schedule::targets(state, volume));
     let expected_since = policy.enabled_at.max(volume.created_at);
     let grace = i64::from(policy.interval_seconds.min(GRACE_MAX));
@@ -115,16 +115,16 @@ fn problems(state: &ClusterState, policy: &BackupPolicy, volume: &Volume) -> Vec
         // The other servers need a moment to report that they have seen a new policy.
         return overdue(expected_since + 30, cause, remedy).into_iter().collect();
     }
-    let of_target = |target: &Target| {
+    let of_target = |target: &BackupTarget| {
         let repository = record.repository(target);
         let newest = repository.and_then(|repository| repository.generations.last());
         let failed = repository.and_then(|repository| {
             let failure = repository.failure.as_ref()?;
             let is_transient =
-                matches!(failure.kind, FailureKind::Inconsistent | FailureKind::Other);
+                matches!(failure.kind, VolumeFailureKind::Inconsistent | VolumeFailureKind::Other);
             let is_first = is_transient && repository.failures == 1;
             Some(Problem {
-                kind: match failure.kind == FailureKind::Inconsistent {
+                kind: match failure.kind == VolumeFailureKind::Inconsistent {
                     true => Kind::VolumeBackupInconsistent,
                     false => Kind::VolumeBackupFailed,
                 },

@@ -3,14 +3,14 @@
 //! | request | body | response |
 //! |---|---|---|
 //! | `GET /authority` | | the cluster's CA certificate |
-//! | `POST /next-job` | | `Option<`[`Job`]`>` |
-//! | `POST /progress` | [`Progress`] | the names of the pods that use the volume on this board |
+//! | `POST /next-job` | | `Option<`[`VolumeJob`]`>` |
+//! | `POST /progress` | [`RequestProgress`] | the names of the pods that use the volume on this board |
 //! | `POST /result` | [`JobResult`] | |
-//! | `POST /session` | [`SessionRequest`] | [`Session`] |
+//! | `POST /session` | [`SessionRequest`] | [`RepositorySession`] |
 //! | `/repository/…` | restic's REST API | |
 //!
 //! A board authenticates with its name and key (HTTP Basic), and restic with a session's token. The
-//! body of an error response is a `Failure`.
+//! body of an error response is a `VolumeFailure`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Result;
-use crate::records::{Generation, RestoreOrder, Target};
+use crate::records::{BackupTarget, Generation, RestoreOrder};
 
 /// The distance between a server's peer port and the port of its store: 2382 by default.
 const PORT_OFFSET: u16 = 2;
@@ -33,7 +33,7 @@ pub fn store_address(peer_url: &str) -> Option<SocketAddr> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupTask {
     /// The place of the repository.
-    pub target: Target,
+    pub target: BackupTarget,
     /// The number of generations to keep.
     pub keep: u16,
     /// Whether an empty or diverged directory is accepted.
@@ -45,7 +45,7 @@ pub struct BackupTask {
 /// The work that a job asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Task {
+pub enum VolumeTask {
     /// Adds a generation to a repository.
     Backup(BackupTask),
     /// Restores a generation into the volume's path.
@@ -56,7 +56,7 @@ pub enum Task {
 
 /// One task on one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Job {
+pub struct VolumeJob {
     /// The name of the PersistentVolume.
     pub volume: String,
     /// The claim as `NAMESPACE/NAME`.
@@ -72,14 +72,14 @@ pub struct Job {
     /// The store that serves the task's repository; `None` if the task needs none.
     pub store: Option<SocketAddr>,
     /// The work to do.
-    pub task: Task,
+    pub task: VolumeTask,
 }
 
 /// The current step of a request. The store refuses it if the request was replaced or has lapsed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Progress {
+pub struct RequestProgress {
     /// The running job.
-    pub job: Job,
+    pub job: VolumeJob,
     /// The text that the operator's command prints.
     pub step: String,
 }
@@ -88,7 +88,7 @@ pub struct Progress {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JobResult {
     /// The finished job.
-    pub job: Job,
+    pub job: VolumeJob,
     /// The generations in the repository after a backup, if it could be read.
     pub generations: Option<Vec<Generation>>,
     /// Whether a restore found the directory present, and changed nothing.
@@ -103,14 +103,14 @@ pub struct SessionRequest {
     /// The PersistentVolume that the repository belongs to.
     pub volume: String,
     /// The place of the repository.
-    pub target: Target,
+    pub target: BackupTarget,
     /// Whether the session may change the repository.
     pub writes: bool,
 }
 
 /// Exclusive access to a repository, until the next session on it is opened.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Session {
+pub struct RepositorySession {
     /// The password of the REST API.
     pub token: String,
     /// The password of the repository.

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, VolumeFailure};
 use k3s_server_appliance::boards::record::ClusterRecord;
 
 /// The prefix of the keys of [`VolumeRecord`]s. The name of the PersistentVolume follows it.
@@ -36,7 +36,7 @@ pub struct BackupPolicy {
     /// The number of generations that each repository keeps.
     pub keep: u16,
     /// A disk or S3, in addition to another server.
-    pub second_target: Option<Target>,
+    pub second_target: Option<BackupTarget>,
     /// The password of all repositories. It is independent of the token, which can be rotated.
     pub password: String,
     /// The secret from which the keys of servers are derived. Workers never receive it.
@@ -58,7 +58,7 @@ impl BackupPolicy {
 /// A place that holds one repository per volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Target {
+pub enum BackupTarget {
     /// The card of the named server.
     Server(String),
     /// A directory on another device of a server.
@@ -72,7 +72,7 @@ pub enum Target {
     S3,
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for BackupTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Server(name) => f.write_str(name),
@@ -99,7 +99,7 @@ pub struct Generation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repository {
     /// The place of the repository.
-    pub target: Target,
+    pub target: BackupTarget,
     /// The generations, oldest first.
     pub generations: Vec<Generation>,
     /// The number of successful backups. It selects the part of the data that is checked next.
@@ -111,7 +111,7 @@ pub struct Repository {
     /// The number of attempts that failed since the last success.
     pub failures: u32,
     /// The cause of the last of these failures.
-    pub failure: Option<Failure>,
+    pub failure: Option<VolumeFailure>,
 }
 
 /// The parameters of a restore.
@@ -120,7 +120,7 @@ pub struct RestoreOrder {
     /// The PersistentVolume whose repository is read.
     pub source: String,
     /// The place of that repository.
-    pub target: Target,
+    pub target: BackupTarget,
     /// The generation to restore; `None` for the newest one in the repository.
     pub generation: Option<u64>,
     /// The node that receives the data. If the volume is on another node, it is moved.
@@ -132,11 +132,11 @@ pub struct RestoreOrder {
 /// An action that the operator can request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Action {
+pub enum VolumeAction {
     /// A backup outside of the schedule.
     Backup {
         /// The place of the repository.
-        target: Target,
+        target: BackupTarget,
         /// Whether an empty or diverged directory becomes the newest generation.
         force: bool,
     },
@@ -146,11 +146,11 @@ pub enum Action {
 
 /// The operator's last command for a volume, with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub struct VolumeRequest {
     /// A random number that identifies the request.
     pub id: u64,
     /// The requested action.
-    pub action: Action,
+    pub action: VolumeAction,
     /// The time of the command, in seconds since 1970.
     pub time: i64,
     /// The number of times that a board has started it.
@@ -161,7 +161,7 @@ pub struct Request {
     pub outcome: Option<Result<String>>,
 }
 
-impl Request {
+impl VolumeRequest {
     /// Returns whether a board may still start or continue this request.
     pub const fn is_pending(&self, now: i64) -> bool {
         let timeout = if self.starts == 0 { START_TIMEOUT } else { RESUME_TIMEOUT };
@@ -178,7 +178,7 @@ pub struct VolumeRecord {
     /// The repositories that exist or were attempted.
     pub repositories: Vec<Repository>,
     /// The operator's last command.
-    pub request: Option<Request>,
+    pub request: Option<VolumeRequest>,
     /// The nodes that the volume was moved away from, and that have not renamed its directory yet.
     pub former_nodes: BTreeSet<String>,
     /// The time from which the copies of a deleted or excluded volume may be deleted.
@@ -187,12 +187,12 @@ pub struct VolumeRecord {
 
 impl VolumeRecord {
     /// Returns the repository on a target.
-    pub fn repository(&self, target: &Target) -> Option<&Repository> {
+    pub fn repository(&self, target: &BackupTarget) -> Option<&Repository> {
         self.repositories.iter().find(|repository| repository.target == *target)
     }
 
     /// Returns the repository on a target, and adds it if there is none.
-    pub fn repository_mut(&mut self, target: &Target) -> &mut Repository {
+    pub fn repository_mut(&mut self, target: &BackupTarget) -> &mut Repository {
         let known = self.repositories.iter().position(|repository| repository.target == *target);
         let index = known.unwrap_or_else(|| {
             self.repositories.push(Repository {
@@ -215,15 +215,15 @@ impl VolumeRecord {
     }
 
     /// Returns the request if it is still pending.
-    pub fn pending(&self, now: i64) -> Option<&Request> {
+    pub fn pending(&self, now: i64) -> Option<&VolumeRequest> {
         self.request.as_ref().filter(|request| request.is_pending(now))
     }
 
     /// Returns the parameters of a pending restore.
     pub fn pending_restore(&self, now: i64) -> Option<&RestoreOrder> {
         match &self.pending(now)?.action {
-            Action::Restore(order) => Some(order),
-            Action::Backup { .. } => None,
+            VolumeAction::Restore(order) => Some(order),
+            VolumeAction::Backup { .. } => None,
         }
     }
 }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::failure::{Context as _, Failure, FailureKind, Result};
-use crate::records::{Generation, RestoreOrder, Target};
-use crate::state::{ClusterState, Volume};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::records::{BackupTarget, Generation, RestoreOrder};
+use crate::state::{Volume, VolumeClusterState};
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::mvccpb::KeyValue;
@@ -22,7 +22,7 @@ const DOWN_TAINTS: [&str; 3] = [
 
 /// The operator's choice of a generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Choice {
+pub enum GenerationChoice {
     /// The newest generation.
     #[default]
     Newest,
@@ -59,7 +59,7 @@ impl ClaimUsage {
         };
         objects::each(datastore, &prefix, false, &mut add).await.cannot("list the pods")?;
         if let Some(key) = unreadable.first() {
-            return Err(Failure::other(format!("cannot read {key}: it is not protobuf")));
+            return Err(VolumeFailure::other(format!("cannot read {key}: it is not protobuf")));
         }
         let mut client = KvClient::new(datastore.open().await.cannot("reach the datastore")?);
         let range = RangeRequest { key: NodeObject::key(&volume.node), ..RangeRequest::default() };
@@ -82,19 +82,25 @@ impl ClaimUsage {
 ///
 /// If that target is unreachable, the result is a failure. Falling back to an older generation
 /// would lose data silently.
-pub fn choose(state: &ClusterState, source: &str, choice: Choice) -> Result<(Target, Generation)> {
+pub fn choose(
+    state: &VolumeClusterState,
+    source: &str,
+    choice: GenerationChoice,
+) -> Result<(BackupTarget, Generation)> {
     let record = state.record(source);
     let repositories = record.repositories.iter().filter(|it| state.has_target(&it.target));
     let all = repositories.flat_map(|it| it.generations.iter().map(|one| (&it.target, one)));
     let matching = all.filter(|(_, generation)| match choice {
-        Choice::Newest => true,
-        Choice::Number(number) => generation.number == number,
-        Choice::NotAfter(time) => generation.time <= time,
+        GenerationChoice::Newest => true,
+        GenerationChoice::Number(number) => generation.number == number,
+        GenerationChoice::NotAfter(time) => generation.time <= time,
     });
     let Some((target, generation)) = matching.max_by_key(|(_, one)| one.number) else {
-        return Err(Failure::other(match choice {
-            Choice::Newest => "it has no copy",
-            Choice::Number(_) | Choice::NotAfter(_) => "it has no generation that matches --at",
+        return Err(VolumeFailure::other(match choice {
+            GenerationChoice::Newest => "it has no copy",
+            GenerationChoice::Number(_) | GenerationChoice::NotAfter(_) => {
+                "it has no generation that matches --at"
+            }
         }));
     };
     let action = format!("read generation {} (--at selects another one)", generation.number);
@@ -104,17 +110,24 @@ pub fn choose(state: &ClusterState, source: &str, choice: Choice) -> Result<(Tar
 
 /// Checks that a volume may be restored onto a node. The store repeats this check before it moves
 /// the volume.
-pub fn check(state: &ClusterState, volume: &Volume, usage: &ClaimUsage, node: &str) -> Result<()> {
+pub fn check(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    usage: &ClaimUsage,
+    node: &str,
+) -> Result<()> {
     let is_up = |node| state.board_of(node).is_some_and(|board| board.is_up);
     if !is_up(node) {
-        return Err(Failure::other(format!("no running board with k3s-server is the node {node}")));
+        return Err(VolumeFailure::other(format!(
+            "no running board with k3s-server is the node {node}"
+        )));
     }
     let (old, pods) = (&volume.node, usage.pods_on(&volume.node));
     let is_down = usage.is_node_marked_down && !is_up(old);
     if old == node || is_down || pods.is_empty() {
         return Ok(());
     }
-    Err(FailureKind::InUse.because(format!(
+    Err(VolumeFailureKind::InUse.because(format!(
         "the node {old} is not confirmed down, and these pods use the volume there: {}",
         pods.join(", ")
     )))

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::failure::{Failure, FailureKind};
-use crate::protocol::{BackupTask, Job, JobResult, SessionRequest, Task};
-use crate::records::{Action, BackupPolicy, Repository, Target, VolumeRecord};
-use crate::state::{Board, ClusterState, Volume};
+use crate::failure::{VolumeFailure, VolumeFailureKind};
+use crate::protocol::{BackupTask, JobResult, SessionRequest, VolumeJob, VolumeTask};
+use crate::records::{BackupPolicy, BackupTarget, Repository, VolumeAction, VolumeRecord};
+use crate::state::{Volume, VolumeClusterState, VolumeHost};
 
 /// The delay after a first failure, in seconds. It doubles with each further one, up to the
 /// interval, because a failed attempt also writes to the receiver's card.
@@ -25,12 +25,13 @@ pub const STARTS_MAX: u32 = 3;
 pub const RETENTION_AFTER_DELETION: i64 = 30 * 86_400;
 
 /// Returns the targets of a volume's backups: another server, and the second target.
-pub fn targets(state: &ClusterState, volume: &Volume) -> Vec<Target> {
+pub fn targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
     let record = state.record(&volume.name);
-    let rank = |board: &&Board| {
-        let repository = record.repository(&Target::Server(board.name.clone()));
+    let rank = |board: &&VolumeHost| {
+        let repository = record.repository(&BackupTarget::Server(board.name.clone()));
         let failure = repository.and_then(|repository| repository.failure.as_ref());
-        let full = repository.filter(|_| failure.is_some_and(|it| it.kind == FailureKind::Full));
+        let full =
+            repository.filter(|_| failure.is_some_and(|it| it.kind == VolumeFailureKind::Full));
         let newest = repository.and_then(|it| it.generations.last()).map(|it| it.number);
         (
             RECEIVER_TIMEOUT < board.silent_for,
@@ -42,12 +43,12 @@ pub fn targets(state: &ClusterState, volume: &Volume) -> Vec<Target> {
         )
     };
     // A server that has just restarted does not report its store yet.
-    let receives = |board: &&Board| {
-        let has_repository = record.repository(&Target::Server(board.name.clone())).is_some();
+    let receives = |board: &&VolumeHost| {
+        let has_repository = record.repository(&BackupTarget::Server(board.name.clone())).is_some();
         board.node != volume.node && (board.store.is_some() || (board.is_server && has_repository))
     };
     let others = state.boards.iter().filter(receives);
-    let receiver = others.min_by_key(rank).map(|board| Target::Server(board.name.clone()));
+    let receiver = others.min_by_key(rank).map(|board| BackupTarget::Server(board.name.clone()));
     let second = state.policy.as_ref().and_then(|policy| policy.second_target.clone());
     receiver.into_iter().chain(second).collect()
 }
@@ -67,39 +68,46 @@ fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> b
 }
 
 /// Returns the next job of a node. The operator's requests come before the schedule.
-pub fn next_job(state: &ClusterState, node: &str) -> Option<Job> {
+pub fn next_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
     let jobs = state.volumes.values().filter_map(|volume| job(state, volume, node));
     jobs.min_by_key(|job| job.request.is_none())
 }
 
-fn job(state: &ClusterState, volume: &Volume, node: &str) -> Option<Job> {
+fn job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Option<VolumeJob> {
     let (policy, record) = (state.policy.as_ref()?, state.record(&volume.name));
-    let backup = |target: &Target, force| {
+    let backup = |target: &BackupTarget, force| {
         let successes = record.repository(target).map_or(0, |repository| repository.successes);
-        Task::Backup(BackupTask { target: target.clone(), keep: policy.keep, force, successes })
+        VolumeTask::Backup(BackupTask {
+            target: target.clone(),
+            keep: policy.keep,
+            force,
+            successes,
+        })
     };
     let (request, is_owner) = (record.pending(state.now), volume.node == node);
     let task = match request.map(|request| &request.action) {
-        Some(Action::Restore(order)) if order.node == node => Task::Restore(order.clone()),
-        Some(Action::Backup { target, force }) if is_owner => backup(target, *force),
+        Some(VolumeAction::Restore(order)) if order.node == node => {
+            VolumeTask::Restore(order.clone())
+        }
+        Some(VolumeAction::Backup { target, force }) if is_owner => backup(target, *force),
         None if is_owner && policy.is_enabled && volume.exclusion.is_none() => {
-            let due = |target: &Target| {
+            let due = |target: &BackupTarget| {
                 // A receiver that reboots is waited for, and is no reason for a failure.
                 let is_away =
-                    matches!(target, Target::Server(_)) && state.store_of(target).is_err();
+                    matches!(target, BackupTarget::Server(_)) && state.store_of(target).is_err();
                 !is_away && is_due(policy, record.repository(target), state.now)
             };
             backup(&targets(state, volume).into_iter().find(due)?, false)
         }
-        None if !is_owner && record.former_nodes.contains(node) => Task::Quarantine,
+        None if !is_owner && record.former_nodes.contains(node) => VolumeTask::Quarantine,
         Some(_) | None => return None,
     };
     let target = match &task {
-        Task::Backup(backup) => Some(&backup.target),
-        Task::Restore(order) => Some(&order.target),
-        Task::Quarantine => None,
+        VolumeTask::Backup(backup) => Some(&backup.target),
+        VolumeTask::Restore(order) => Some(&order.target),
+        VolumeTask::Quarantine => None,
     };
-    Some(Job {
+    Some(VolumeJob {
         volume: volume.name.clone(),
         claim: volume.claim.clone(),
         path: volume.path.clone(),
@@ -113,7 +121,7 @@ fn job(state: &ClusterState, volume: &Volume, node: &str) -> Option<Job> {
 
 /// Returns whether a node may open this session. Only a volume's node writes to its repositories,
 /// and another node reads them only for a restore that the operator has requested.
-pub fn may_open(state: &ClusterState, node: &str, session: &SessionRequest) -> bool {
+pub fn may_open(state: &VolumeClusterState, node: &str, session: &SessionRequest) -> bool {
     let mut restores = state.records.values().filter_map(|(it, _)| it.pending_restore(state.now));
     if session.writes {
         let is_owner = state.volumes.get(&session.volume).is_some_and(|it| it.node == node);
@@ -125,13 +133,13 @@ pub fn may_open(state: &ClusterState, node: &str, session: &SessionRequest) -> b
 
 /// Records that a board starts a job. A start is recorded first, so that a job that crashes its
 /// board is not repeated at once.
-pub fn record_start(record: &mut VolumeRecord, job: &Job) {
+pub fn record_start(record: &mut VolumeRecord, job: &VolumeJob) {
     record.claim.clone_from(&job.claim);
-    if let Task::Backup(backup) = &job.task {
+    if let VolumeTask::Backup(backup) = &job.task {
         let repository = record.repository_mut(&backup.target);
         if repository.is_running {
             repository.failures += 1;
-            repository.failure = Some(Failure::other("the last attempt was interrupted"));
+            repository.failure = Some(VolumeFailure::other("the last attempt was interrupted"));
         }
         (repository.attempted_at, repository.is_running) = (job.time, true);
     }
@@ -139,7 +147,7 @@ pub fn record_start(record: &mut VolumeRecord, job: &Job) {
         request.starts += 1;
         if STARTS_MAX < request.starts {
             let message = format!("the board was interrupted {STARTS_MAX} times");
-            request.outcome = Some(Err(Failure::other(message)));
+            request.outcome = Some(Err(VolumeFailure::other(message)));
         }
     }
 }
@@ -148,7 +156,7 @@ pub fn record_start(record: &mut VolumeRecord, job: &Job) {
 pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, result: &JobResult) {
     let JobResult { job, generations, outcome, .. } = result;
     match &job.task {
-        Task::Backup(backup) if volume.node == node => {
+        VolumeTask::Backup(backup) if volume.node == node => {
             let repository = record.repository_mut(&backup.target);
             if let Some(generations) = generations {
                 repository.generations.clone_from(generations);
@@ -157,11 +165,14 @@ pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, res
             repository.failures = if outcome.is_ok() { 0 } else { repository.failures + 1 };
             repository.successes += u32::from(outcome.is_ok());
         }
-        Task::Restore(order) if order.node == node => {
+        VolumeTask::Restore(order) if order.node == node => {
             if outcome.is_ok() {
                 for repository in &mut record.repositories {
-                    let is_fixed = |failure: &mut Failure| {
-                        matches!(failure.kind, FailureKind::Missing | FailureKind::Diverged)
+                    let is_fixed = |failure: &mut VolumeFailure| {
+                        matches!(
+                            failure.kind,
+                            VolumeFailureKind::Missing | VolumeFailureKind::Diverged
+                        )
                     };
                     if repository.failure.take_if(is_fixed).is_some() {
                         repository.failures = 0;
@@ -171,8 +182,8 @@ pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, res
                 record.former_nodes.remove(node);
             }
         }
-        Task::Quarantine => drop(record.former_nodes.remove(node)),
-        Task::Backup(_) | Task::Restore(_) => return,
+        VolumeTask::Quarantine => drop(record.former_nodes.remove(node)),
+        VolumeTask::Backup(_) | VolumeTask::Restore(_) => return,
     }
     if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
         request.outcome = Some(outcome.clone());
@@ -181,15 +192,15 @@ pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, res
 
 /// Returns whether a server's repository is superseded: the volume's current receiver has a full
 /// set of newer generations.
-pub fn is_superseded(state: &ClusterState, volume: &Volume, repository: &Repository) -> bool {
+pub fn is_superseded(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> bool {
     let (record, targets) = (state.record(&volume.name), targets(state, volume));
     let newest = repository.generations.last().map_or(0, |generation| generation.number);
     let supersedes = |other: &Repository| {
         let newer = other.generations.iter().filter(|generation| newest < generation.number);
         state.policy.as_ref().is_some_and(|policy| usize::from(policy.keep) <= newer.count())
     };
-    let receiver = targets.iter().find(|target| matches!(target, Target::Server(_)));
-    matches!(repository.target, Target::Server(_))
+    let receiver = targets.iter().find(|target| matches!(target, BackupTarget::Server(_)));
+    matches!(repository.target, BackupTarget::Server(_))
         && !targets.contains(&repository.target)
         && receiver.and_then(|target| record.repository(target)).is_some_and(supersedes)
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::failure::{Context as _, Failure, Result};
+use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::protocol::store_address;
-use crate::records::{BackupPolicy, RECORD_PREFIX, Target, VolumeRecord};
+use crate::records::{BackupPolicy, BackupTarget, RECORD_PREFIX, VolumeRecord};
 use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
 use k3s_server_appliance::boards::{self, ReportedBoard, silence};
 use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_appliance::rollout::{BoardState, RolloutReport, RolloutView, Workers};
+use k3s_server_appliance::rollout::{BoardState, RegisteredWorkers, RolloutReport, RolloutView};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -23,7 +23,7 @@ use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
-use k3s_server_k3s::objects::schema::{Claim, PersistentVolume};
+use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim};
 use k3s_server_k3s::objects::{self, Object, ObjectChange};
 
 /// The annotation on a claim that excludes its volume, with the value `false`.
@@ -31,8 +31,9 @@ pub const ANNOTATION: &str = "k3s-server.io/backup";
 
 const PROVISIONED_BY: (&str, &str) = ("pv.kubernetes.io/provisioned-by", "rancher.io/local-path");
 
-/// The prefixes of all keys that [`ClusterState::new`] reads.
-pub const PREFIXES: [&str; 3] = ["/k3s-server/", PersistentVolume::PREFIX, Claim::PREFIX];
+/// The prefixes of all keys that [`VolumeClusterState::new`] reads.
+pub const PREFIXES: [&str; 3] =
+    ["/k3s-server/", PersistentVolume::PREFIX, PersistentVolumeClaim::PREFIX];
 
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
@@ -57,7 +58,7 @@ pub struct Volume {
 
 /// A server or a worker.
 #[derive(Clone, Debug, Default)]
-pub struct Board {
+pub struct VolumeHost {
     /// The name with which it authenticates.
     pub name: String,
     /// The name of its Node.
@@ -76,7 +77,7 @@ pub struct Board {
 
 /// The state of the cluster at one revision.
 #[derive(Clone, Default)]
-pub struct ClusterState {
+pub struct VolumeClusterState {
     /// The policy; `None` if backups were never turned on.
     pub policy: Option<BackupPolicy>,
     /// The volumes by name.
@@ -84,9 +85,9 @@ pub struct ClusterState {
     /// The records by the name of their volume, each with its revision.
     pub records: BTreeMap<String, (VolumeRecord, i64)>,
     /// The servers by name, then the workers.
-    pub boards: Vec<Board>,
+    pub boards: Vec<VolumeHost>,
     /// The digests of the workers' keys.
-    pub workers: Workers,
+    pub workers: RegisteredWorkers,
     /// The local time, in seconds since 1970.
     pub now: i64,
 }
@@ -109,16 +110,16 @@ impl Object for Created {
 }
 
 impl Object for AnnotatedClaim {
-    const PREFIX: &'static str = Claim::PREFIX;
+    const PREFIX: &'static str = PersistentVolumeClaim::PREFIX;
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnnotatedClaim {
     #[prost(message, required, tag = "1")]
-    metadata: objects::schema::Meta,
+    metadata: objects::schema::ObjectMeta,
 }
 
-impl ClusterState {
+impl VolumeClusterState {
     /// Builds the state from the keys below [`PREFIXES`] and from the servers' reports.
     pub fn new(keys: &[KeyValue], reports: &[ReportedBoard], now: i64) -> Result<Self> {
         let keys: BTreeMap<&[u8], &KeyValue> = keys.iter().map(|one| (&*one.key, one)).collect();
@@ -162,13 +163,15 @@ impl ClusterState {
                 keys.extend(range.kvs);
             }
         }
-        let reports = boards::ask(datastore).await.cannot("read the servers' reports")?;
+        let reports = boards::fetch_reports(datastore).await.cannot("read the servers' reports")?;
         Self::new(&keys, &reports, unix(host::env().clock.wall()))
     }
 
     /// Returns the policy, or a failure if backups were never turned on.
     pub fn policy(&self) -> Result<&BackupPolicy> {
-        self.policy.as_ref().ok_or_else(|| Failure::other("volume backups were never turned on"))
+        self.policy
+            .as_ref()
+            .ok_or_else(|| VolumeFailure::other("volume backups were never turned on"))
     }
 
     /// Returns a volume's record; an empty one if it has none.
@@ -177,21 +180,23 @@ impl ClusterState {
     }
 
     /// Returns the board that runs a node.
-    pub fn board_of(&self, node: &str) -> Option<&Board> {
+    pub fn board_of(&self, node: &str) -> Option<&VolumeHost> {
         self.boards.iter().find(|board| board.node == node)
     }
 
     /// Returns the address of a running store that serves a target.
-    pub fn store_of(&self, target: &Target) -> Result<SocketAddr> {
-        let serves = |board: &&Board| match target {
-            Target::Server(name) | Target::Disk { server: name, .. } => board.name == *name,
-            Target::S3 => board.has_s3,
+    pub fn store_of(&self, target: &BackupTarget) -> Result<SocketAddr> {
+        let serves = |board: &&VolumeHost| match target {
+            BackupTarget::Server(name) | BackupTarget::Disk { server: name, .. } => {
+                board.name == *name
+            }
+            BackupTarget::S3 => board.has_s3,
         };
         let running = self.boards.iter().filter(|board| board.is_up);
         running.filter(serves).find_map(|board| board.store).ok_or_else(|| {
-            Failure::other(match target {
-                Target::S3 => "no running server has usable etcd-s3 settings".to_owned(),
-                Target::Server(name) | Target::Disk { server: name, .. } => {
+            VolumeFailure::other(match target {
+                BackupTarget::S3 => "no running server has usable etcd-s3 settings".to_owned(),
+                BackupTarget::Server(name) | BackupTarget::Disk { server: name, .. } => {
                     format!("the server {name} is unreachable, or too old for volume backups")
                 }
             })
@@ -199,14 +204,14 @@ impl ClusterState {
     }
 
     /// Returns whether a target still belongs to the cluster, so that its copies count.
-    pub fn has_target(&self, target: &Target) -> bool {
+    pub fn has_target(&self, target: &BackupTarget) -> bool {
         let is_member =
             |name: &String| self.boards.iter().any(|one| one.is_server && one.name == *name);
         let second = self.policy.as_ref().and_then(|policy| policy.second_target.as_ref());
         match target {
-            Target::Server(name) => is_member(name),
-            Target::Disk { server, .. } => second == Some(target) && is_member(server),
-            Target::S3 => second == Some(target),
+            BackupTarget::Server(name) => is_member(name),
+            BackupTarget::Disk { server, .. } => second == Some(target) && is_member(server),
+            BackupTarget::S3 => second == Some(target),
         }
     }
 
@@ -240,7 +245,7 @@ fn volume(
     keys: &BTreeMap<&[u8], &KeyValue>,
 ) -> Option<Volume> {
     let LocalVolume { node, claim, name, path, .. } = volumes::volume(&stored.value)?;
-    let claim_object = keys.get(&*Claim::key(&claim));
+    let claim_object = keys.get(&*PersistentVolumeClaim::key(&claim));
     let claim_object = claim_object.and_then(|claim| AnnotatedClaim::read(&claim.value));
     let annotation = claim_object.as_ref().and_then(|it| it.metadata.annotations.get(ANNOTATION));
     let (key, provisioner) = PROVISIONED_BY;
@@ -257,7 +262,7 @@ fn volume(
     Some(Volume { name, claim, node, path, created_at, exclusion, object })
 }
 
-fn boards(reports: &[ReportedBoard]) -> Vec<Board> {
+fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {
     let view = RolloutView::of(reports);
     // A board reports the name of its Node itself, so it may not claim that of another board.
     let node = |name: &str, state: Option<&BoardState>| {
@@ -267,21 +272,21 @@ fn boards(reports: &[ReportedBoard]) -> Vec<Board> {
     let servers = reports.iter().map(|report| {
         let (name, jobs) = (&report.member.name, report.section::<VolumeJobs>());
         let address = report.member.peer_urls.iter().find_map(|url| store_address(url));
-        Board {
+        VolumeHost {
             name: name.clone(),
             node: node(name, report.section::<RolloutReport>().map(|it| it.board).as_ref()),
             is_server: true,
-            is_up: report.was_heard && report.silent_for < silence::AWAY,
+            is_up: report.has_reported && report.silent_for < silence::UNREACHABLE,
             silent_for: report.silent_for,
-            store: address.filter(|_| jobs.is_some() || !report.was_heard),
+            store: address.filter(|_| jobs.is_some() || !report.has_reported),
             has_s3: jobs.is_some_and(|jobs| jobs.has_s3),
         }
     });
-    let workers = view.boards.iter().filter(|board| board.is_worker).map(|board| Board {
+    let workers = view.boards.iter().filter(|board| board.is_worker).map(|board| VolumeHost {
         name: board.name.clone(),
         node: node(&board.name, board.state.as_ref()),
         is_up: board.state.is_some(),
-        ..Board::default()
+        ..VolumeHost::default()
     });
     servers.chain(workers).collect()
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::failure::{Failure, FailureKind};
-use crate::generations::{self, BASE_TAG, Snapshot, StoredGeneration};
-use crate::protocol::{JobResult, SessionRequest, Task};
+use crate::failure::{VolumeFailure, VolumeFailureKind};
+use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
+use crate::protocol::{JobResult, SessionRequest, VolumeTask};
 use crate::records::{
-    Action, BackupPolicy, Generation, Request, RestoreOrder, Target, VolumeRecord,
+    BackupPolicy, BackupTarget, Generation, RestoreOrder, VolumeAction, VolumeRecord, VolumeRequest,
 };
-use crate::restore_plan::{self, Choice, ClaimUsage};
-use crate::state::{Board, ClusterState, Volume};
+use crate::restore_plan::{self, ClaimUsage, GenerationChoice};
+use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{operator, overview, schedule};
 use k3s_server_appliance::conditions::Severity;
 use k3s_server_k3s::objects::schema::Pod;
@@ -18,14 +18,14 @@ const NOW: i64 = 1_800_000_000;
 const HOUR: i64 = 3_600;
 
 /// Returns a cluster whose only volume, `pv`, is on `pi-1` and has no copy.
-fn cluster() -> ClusterState {
-    let board = |number: u8| Board {
+fn cluster() -> VolumeClusterState {
+    let board = |number: u8| VolumeHost {
         name: format!("pi-{number}"),
         node: format!("pi-{number}"),
         is_server: number < 4,
         is_up: true,
         store: (number < 4).then_some(([127, 0, 0, number], 2382).into()),
-        ..Board::default()
+        ..VolumeHost::default()
     };
     let policy = BackupPolicy {
         is_enabled: true,
@@ -37,27 +37,33 @@ fn cluster() -> ClusterState {
     let [name, claim, node] = ["pv", "home/data", "pi-1"].map(str::to_owned);
     let volumes = [(name.clone(), Volume { name, claim, node, ..Volume::default() })].into();
     let boards = (1..=4).map(board).collect();
-    ClusterState { policy: Some(policy), volumes, boards, now: NOW, ..ClusterState::default() }
+    VolumeClusterState {
+        policy: Some(policy),
+        volumes,
+        boards,
+        now: NOW,
+        ..VolumeClusterState::default()
+    }
 }
 
-fn server(name: &str) -> Target {
-    Target::Server(name.to_owned())
+fn server(name: &str) -> BackupTarget {
+    BackupTarget::Server(name.to_owned())
 }
 
 fn generation(number: u64, time: i64) -> Generation {
     Generation { number, id: format!("{number:08x}"), time, bytes: 1 }
 }
 
-fn record(state: &mut ClusterState) -> &mut VolumeRecord {
+fn record(state: &mut VolumeClusterState) -> &mut VolumeRecord {
     &mut state.records.entry("pv".to_owned()).or_default().0
 }
 
-fn receiver(state: &ClusterState) -> Target {
+fn receiver(state: &VolumeClusterState) -> BackupTarget {
     schedule::targets(state, &state.volumes["pv"]).remove(0)
 }
 
 /// Runs the job that is due on `pi-1`.
-fn attempt(state: &mut ClusterState, failure: Option<FailureKind>) {
+fn attempt(state: &mut VolumeClusterState, failure: Option<VolumeFailureKind>) {
     let (job, volume) = (schedule::next_job(state, "pi-1").unwrap(), state.volumes["pv"].clone());
     schedule::record_start(record(state), &job);
     let generations = failure.is_none().then(|| vec![generation(1, job.time)]);
@@ -66,16 +72,16 @@ fn attempt(state: &mut ClusterState, failure: Option<FailureKind>) {
     schedule::record_result(record(state), &volume, "pi-1", &result);
 }
 
-fn conditions(state: &ClusterState) -> Vec<(String, Severity)> {
+fn conditions(state: &VolumeClusterState) -> Vec<(String, Severity)> {
     overview::report(state).conditions.into_iter().map(|it| (it.id, it.severity)).collect()
 }
 
-fn request_move(state: &mut ClusterState, node: &str) {
+fn request_move(state: &mut VolumeClusterState, node: &str) {
     let (source, target, node) = ("pv".to_owned(), server("pi-2"), node.to_owned());
     let order = RestoreOrder { source, target, generation: None, node, only_if_missing: false };
-    let (action, progress) = (Action::Restore(order), String::new());
+    let (action, progress) = (VolumeAction::Restore(order), String::new());
     record(state).request =
-        Some(Request { id: 7, action, time: NOW, starts: 0, progress, outcome: None });
+        Some(VolumeRequest { id: 7, action, time: NOW, starts: 0, progress, outcome: None });
 }
 
 #[test]
@@ -98,7 +104,7 @@ fn failures_back_off_and_become_conditions_until_a_backup_succeeds() {
     state.now += 6 * HOUR;
     let inconsistent = |severity| ("volume-backup-inconsistent".to_owned(), severity);
     for (minutes, severity) in [(15, Severity::Notice), (30, Severity::Warning)] {
-        attempt(&mut state, Some(FailureKind::Inconsistent));
+        attempt(&mut state, Some(VolumeFailureKind::Inconsistent));
         assert_eq!(conditions(&state), [inconsistent(severity)]);
         state.now += minutes * 60 - 1;
         assert_eq!(schedule::next_job(&state, "pi-1"), None);
@@ -133,7 +139,7 @@ fn the_receiver_stays_through_a_reboot_and_changes_when_it_is_gone_or_full() {
     state.boards[2].silent_for = Duration::from_hours(2);
     assert_eq!(receiver(&state), server("pi-2"));
     state.boards[2] = cluster().boards.remove(2);
-    let full = Some(FailureKind::Full.because(""));
+    let full = Some(VolumeFailureKind::Full.because(""));
     record(&mut state).repository_mut(&server("pi-3")).failure = full;
     assert_eq!(receiver(&state), server("pi-2"));
 }
@@ -156,7 +162,7 @@ fn an_old_repository_is_superseded_only_by_a_full_set_of_newer_generations() {
 
 #[test]
 fn only_the_owner_writes_and_only_the_destination_of_a_restore_reads() {
-    let allowed = |state: &ClusterState, writes| {
+    let allowed = |state: &VolumeClusterState, writes| {
         let session = SessionRequest { volume: "pv".to_owned(), target: server("pi-2"), writes };
         let nodes = ["pi-1", "pi-2", "pi-3", "pi-4"].into_iter();
         nodes.filter(|node| schedule::may_open(state, node, &session)).collect::<Vec<_>>()
@@ -176,10 +182,10 @@ fn a_request_lapses_if_its_board_is_off_and_fails_if_it_is_interrupted_repeatedl
     state.now = NOW;
     for _ in 0..=schedule::STARTS_MAX {
         let job = schedule::next_job(&state, "pi-4").unwrap();
-        assert!(matches!(job.task, Task::Restore(_)));
+        assert!(matches!(job.task, VolumeTask::Restore(_)));
         schedule::record_start(record(&mut state), &job);
     }
-    assert!(matches!(state.record("pv").request.unwrap().outcome, Some(Err(Failure { .. }))));
+    assert!(matches!(state.record("pv").request.unwrap().outcome, Some(Err(VolumeFailure { .. }))));
 }
 
 #[test]
@@ -210,15 +216,15 @@ fn a_generation_is_chosen_by_number_and_never_silently_replaced_by_an_older_one(
     let older = vec![generation(1, NOW), generation(2, NOW + HOUR)];
     record(&mut state).repository_mut(&server("pi-2")).generations = older;
     record(&mut state).repository_mut(&server("pi-3")).generations = vec![generation(3, NOW + 5)];
-    let chosen = |state: &ClusterState, choice| {
+    let chosen = |state: &VolumeClusterState, choice| {
         restore_plan::choose(state, "pv", choice).ok().map(|(_, generation)| generation.number)
     };
-    assert_eq!(chosen(&state, Choice::Newest), Some(3));
-    assert_eq!(chosen(&state, Choice::NotAfter(NOW)), Some(1));
-    assert_eq!(chosen(&state, Choice::Number(4)), None);
+    assert_eq!(chosen(&state, GenerationChoice::Newest), Some(3));
+    assert_eq!(chosen(&state, GenerationChoice::NotAfter(NOW)), Some(1));
+    assert_eq!(chosen(&state, GenerationChoice::Number(4)), None);
     state.boards[2].is_up = false;
-    assert_eq!(chosen(&state, Choice::Newest), None);
-    assert_eq!(chosen(&state, Choice::Number(2)), Some(2));
+    assert_eq!(chosen(&state, GenerationChoice::Newest), None);
+    assert_eq!(chosen(&state, GenerationChoice::Number(2)), Some(2));
 }
 
 #[test]
@@ -236,7 +242,7 @@ fn a_claim_is_found_by_any_of_its_names_unless_that_is_ambiguous() {
 
 #[test]
 fn retention_counts_only_complete_generations_and_spares_foreign_snapshots() {
-    let snapshot = |id: &str, tags| Snapshot { id: id.to_owned(), tags };
+    let snapshot = |id: &str, tags| ResticSnapshot { id: id.to_owned(), tags };
     let base = |number: u64| snapshot(&format!("{number:08x}ff"), vec![BASE_TAG.to_owned()]);
     let changes = |number| {
         let (generation, changes) = (generation(number, -(number as i64)), format!("c{number}"));

@@ -177,7 +177,7 @@ async fn keep_open(target: SocketAddr, count: usize, counts: Arc<Counts>, over: 
 }
 
 fn stranger(protocol: &str) -> Arc<ClientConfig> {
-    let mut config = ClientConfig::clone(&pki::call_stranger().unwrap());
+    let mut config = ClientConfig::clone(&pki::unverified_client_config().unwrap());
     config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
     Arc::new(config)
 }

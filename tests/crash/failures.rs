@@ -30,12 +30,12 @@ fn run_with(fault: Fault) -> Option<(k3s_server::testkit::FaultDisk, Crashed)> {
 fn log_recovers_from_a_failure_of_any_operation() {
     let mut runs = 0;
     for failure in [FailureMode::Eio, FailureMode::Enospc, FailureMode::ShortWrite] {
-        for for_good in [false, true] {
+        for permanent in [false, true] {
             for nth in 1.. {
-                let fault = Fault { nth, only: |_| true, failure, for_good };
+                let fault = Fault { nth, only: |_| true, failure, permanent };
                 let Some((disk, crashed)) = run_with(fault) else { break };
                 runs += 1;
-                let label = format!("{failure:?} at operation {nth}, permanent: {for_good}");
+                let label = format!("{failure:?} at operation {nth}, permanent: {permanent}");
                 block_on(async {
                     let cut = disk.fork();
                     disk.restart();
@@ -135,7 +135,7 @@ fn failed_fsync_at_a_segment_switch_loses_nothing() {
             let run = Run::open(&disk, 3).await.unwrap();
             assert_eq!(*run.model(), found);
             assert_eq!(
-                run.recovery.stood_in, 1,
+                run.recovery.recovered_frames, 1,
                 "step {steps}: recovery did not use the repeated copy of the frame"
             );
             run.close().await;

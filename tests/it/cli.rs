@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use k3s_server::config::keys::KEYS;
-use k3s_server::config::{ConfigPaths, Host};
+use k3s_server::config::{ConfigPaths, HostFacts};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -44,7 +44,7 @@ impl Sandbox {
                 .map(OsString::from)
                 .collect(),
             variables: self.variables.clone(),
-            host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+            host: HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() },
             paths: ConfigPaths {
                 default_file: self.directory.path().join("config.yaml"),
                 upstream_file: self.directory.path().join("upstream.yaml"),

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use expect_test::{ExpectFile, expect_file};
 use k3s_server::config::keys::{self, KEYS};
 use k3s_server::config::{
-    self, CommandLineArgument, Config, ConfigPaths, ConfigSources, Group, Host, KeyRole, Listen,
-    Loaded, Origin, Problems, Repeat, SourceFile, StartMode, TokenSource, Values,
+    self, CommandLineArgument, Config, ConfigPaths, ConfigSources, ConfigValues, HelpSection,
+    HostFacts, KeyRole, ListenAddresses, LoadedConfig, Problems, RepeatMode, SourceFile, StartMode,
+    TokenSource, ValueOrigin,
 };
 use k3s_server::join::start_plan;
 use tempfile::TempDir;
@@ -27,7 +28,7 @@ impl Sandbox {
         let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
-            host: Host { name: Some("Pi-1".to_owned()), ..Host::default() },
+            host: HostFacts { name: Some("Pi-1".to_owned()), ..HostFacts::default() },
             paths: ConfigPaths {
                 default_file: directory.path().join("config.yaml"),
                 upstream_file: directory.path().join("upstream.yaml"),
@@ -58,7 +59,7 @@ impl Sandbox {
         self
     }
 
-    fn load(&self) -> Result<Loaded, Problems> {
+    fn load(&self) -> Result<LoadedConfig, Problems> {
         config::load(&self.request)
     }
 
@@ -76,11 +77,11 @@ impl Sandbox {
     }
 }
 
-pub fn of_text(text: &str) -> Result<Loaded, Problems> {
+pub fn of_text(text: &str) -> Result<LoadedConfig, Problems> {
     of_bytes(text.as_bytes())
 }
 
-pub fn of_bytes(bytes: &[u8]) -> Result<Loaded, Problems> {
+pub fn of_bytes(bytes: &[u8]) -> Result<LoadedConfig, Problems> {
     let source = SourceFile { name: "config.yaml".to_owned(), bytes: bytes.to_vec(), mode: 0o600 };
     config::resolve(&[source], Problems::default(), &Sandbox::new().request)
 }
@@ -196,7 +197,7 @@ fn typical_k3s_file_works_unchanged() {
     .unwrap();
     let config = &loaded.config;
 
-    assert_eq!(config.start, StartMode::Found);
+    assert_eq!(config.start, StartMode::Bootstrap);
     assert_eq!(config.tls_sans, ["k3s.example.org", "192.168.1.5"]);
     let passed: Vec<_> = config.passthrough.iter().map(|(key, _)| key.name).collect();
     assert_eq!(
@@ -228,7 +229,7 @@ fn joining_takes_the_host_from_the_server_url() {
 
 #[test]
 fn listeners_default_to_loopback_and_node_addresses() {
-    let addresses = |listen: &Listen, values: &Values| {
+    let addresses = |listen: &ListenAddresses, values: &ConfigValues| {
         listen.addresses(&values.node_ips).iter().map(SocketAddr::to_string).collect::<Vec<_>>()
     };
     let config = of_text("node-ip: 10.0.0.5,fd00::5\n").unwrap().config;
@@ -372,7 +373,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(config.token, None);
     assert_eq!(config.etcd, config::EtcdOptions::default());
     assert_eq!(config.node_name, "pi-1");
-    assert_eq!(config.origin("db-dir"), Origin::Default);
+    assert_eq!(config.origin("db-dir"), ValueOrigin::Default);
 }
 
 // --- config.example.yaml
@@ -403,7 +404,7 @@ const EXAMPLE_HEAD: &str = "\
 /// Generates the example file from the table of keys.
 fn example() -> String {
     let mut text = EXAMPLE_HEAD.to_owned();
-    let mut group: Option<Group> = None;
+    let mut group: Option<HelpSection> = None;
     for key in
         KEYS.iter().filter(|key| !matches!(key.role, KeyRole::Renamed(_)) && key.name != "config")
     {
@@ -435,10 +436,10 @@ fn written(key: &config::ConfigKey) -> String {
         if text.contains([' ', '*', '#']) { format!("\"{text}\"") } else { text.to_owned() }
     };
     match (key.repeat, key.default) {
-        (Repeat::Once, "") => String::new(),
-        (Repeat::Once, default) => format!(" {}", quoted(default)),
-        (Repeat::Many | Repeat::Split, "") => " []".to_owned(),
-        (Repeat::Many | Repeat::Split, default) => format!(" [{default}]"),
+        (RepeatMode::Once, "") => String::new(),
+        (RepeatMode::Once, default) => format!(" {}", quoted(default)),
+        (RepeatMode::Many | RepeatMode::Split, "") => " []".to_owned(),
+        (RepeatMode::Many | RepeatMode::Split, default) => format!(" [{default}]"),
     }
 }
 
@@ -464,8 +465,12 @@ fn example_file_with_every_line_on_means_the_defaults() {
     let off = of_text(&text).unwrap();
 
     assert_eq!((on.problems.to_string(), off.problems.to_string()), (String::new(), String::new()));
-    assert_eq!(off.config.settings(), &config::Settings::default(), "as shipped it sets nothing");
-    let without_passthrough = |config: &Config| Values {
+    assert_eq!(
+        off.config.settings(),
+        &config::MergedSettings::default(),
+        "as shipped it sets nothing"
+    );
+    let without_passthrough = |config: &Config| ConfigValues {
         passthrough: config::Passthrough::default(),
         ..(**config).clone()
     };

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use k3s_server::config::{
-    ConfigPaths, ConfigSources, Host, Problems, SourceFile, ValueKind, resolve,
+    ConfigPaths, ConfigSources, HostFacts, Problems, SourceFile, ValueKind, resolve,
 };
-use k3s_server::config::{Loaded, Problem, ProblemSeverity, kinds};
+use k3s_server::config::{LoadedConfig, Problem, ProblemSeverity, kinds};
 use k3s_server::join::start_plan;
 use k3s_server::pki::Names;
 
@@ -15,7 +15,7 @@ use crate::config::{of_bytes, of_text};
 fn problems_of(text: &str) -> Problems {
     match of_text(text) {
         Err(problems) => problems,
-        Ok(Loaded { config, mut problems, .. }) => {
+        Ok(LoadedConfig { config, mut problems, .. }) => {
             if let Err(refused) = start_plan(None, &config) {
                 problems.append(refused.problems().clone());
             }
@@ -64,13 +64,13 @@ fn a_datastore_endpoint_that_names_this_store_is_accepted_without_a_warning() {
     let request = ConfigSources {
         command_line: Vec::new(),
         environment: [].into(),
-        host: Host {
+        host: HostFacts {
             name: Some("pi-1.lan".to_owned()),
             address: Some(IpAddr::from([192, 168, 1, 11])),
             addresses: ["127.0.0.1", "192.168.1.11", "10.0.0.11"]
                 .map(|ip| ip.parse().unwrap())
                 .into(),
-            ..Host::default()
+            ..HostFacts::default()
         },
         paths: ConfigPaths::default(),
     };
@@ -279,10 +279,10 @@ fn tls_san_accepts_exactly_the_names_that_a_certificate_does() {
 
 #[test]
 fn an_address_that_no_interface_has_is_a_warning() {
-    let host = Host {
+    let host = HostFacts {
         name: Some("pi-1".to_owned()),
         addresses: ["127.0.0.1", "192.168.1.11"].map(|ip| ip.parse().unwrap()).into(),
-        ..Host::default()
+        ..HostFacts::default()
     };
     for (text, warned) in [
         ("node-ip: 192.0.2.77\n", true),

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use k3s_server::env::{BoxFuture, Clock, Disk, Entropy, Env, host};
 use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
 use k3s_server::pki::{
-    CertificateIdentity, CertificateOwner, CertificateRole, ClientPaths, Due, IssuedCertificate,
-    Names, Pki, PkiError, Port,
+    CertificateIdentity, CertificateOwner, CertificateRole, ClientPaths, IssueReason,
+    IssuedCertificate, Names, Pki, PkiError, Port,
 };
 use k3s_server::testkit::disk::{DiskOperation, Fate};
 use k3s_server::testkit::{FaultDisk, WatchedDisk};
@@ -320,7 +320,10 @@ async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
     node.clock.0.store(RELEASED + 300 * DAY, Ordering::Relaxed);
     let issued = pki.renew(&Names::loopback()).await.unwrap();
     assert_eq!(issued.iter().map(|one| one.role).collect::<Vec<_>>(), CertificateRole::ALL);
-    assert!(issued.iter().all(|one| one.reason == Due::Ends { days_left: 66 }), "{issued:?}");
+    assert!(
+        issued.iter().all(|one| one.reason == IssueReason::Ends { days_left: 66 }),
+        "{issued:?}"
+    );
 
     let new = handshake(accept, call).await.unwrap();
     assert_ne!(callee(&new), callee(&old));
@@ -343,7 +346,7 @@ async fn changed_address_issues_the_servers_certificates_and_not_the_clients() {
         issued.iter().map(|one| one.role).collect::<Vec<_>>(),
         [CertificateRole::Server, CertificateRole::Peer]
     );
-    assert!(issued.iter().all(|one| one.reason == Due::NamesChanged));
+    assert!(issued.iter().all(|one| one.reason == IssueReason::NamesChanged));
 
     let (_pki, issued) =
         Pki::establish(&node.env, &node.tls(), OWNER, &Names::loopback()).await.unwrap();
@@ -359,14 +362,14 @@ async fn clock_that_jumps_forward_renews_within_the_hour() {
     let (names_sender, names) = watch::channel(Names::loopback());
     let task = tokio::spawn({
         let pki = pki.clone();
-        async move { pki.keep_fresh(names, move |one| issued.send(one.unwrap()).unwrap()).await }
+        async move { pki.renew_periodically(names, move |one| issued.send(one.unwrap()).unwrap()).await }
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(renewals.try_recv().is_err());
 
     let started = tokio::time::Instant::now();
     node.clock.0.store(RELEASED + 2 * LEAF_LIFE, Ordering::Relaxed);
-    assert_eq!(renewals.recv().await.unwrap().reason, Due::Ends { days_left: 0 });
+    assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::Ends { days_left: 0 });
     assert!(started.elapsed() <= Duration::from_secs(3600));
     renewals.recv().await.unwrap();
     renewals.recv().await.unwrap();
@@ -375,7 +378,7 @@ async fn clock_that_jumps_forward_renews_within_the_hour() {
     moved.add("192.168.1.11").unwrap();
     let started = tokio::time::Instant::now();
     names_sender.send(moved).unwrap();
-    assert_eq!(renewals.recv().await.unwrap().reason, Due::NamesChanged);
+    assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::NamesChanged);
     assert!(started.elapsed() < Duration::from_secs(1), "a new address does not wait");
     task.abort();
 }

@@ -65,7 +65,7 @@ async fn five_thousand_idle_connections_do_not_block_peers() {
 
 /// Repeats TLS handshakes without a certificate until `stop` is set, and returns their number.
 async fn flood(address: SocketAddr, stop: Arc<AtomicBool>) -> u64 {
-    let mut config = rustls::ClientConfig::clone(&pki::call_stranger().unwrap());
+    let mut config = rustls::ClientConfig::clone(&pki::unverified_client_config().unwrap());
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     let mut count = 0;

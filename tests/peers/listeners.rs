@@ -225,7 +225,7 @@ async fn peer_service_accepts_only_peer_certificates() {
 
 /// Returns a client configuration that trusts any server and presents this certificate.
 fn config(paths: Option<&ClientPaths>, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
-    let mut config = ClientConfig::clone(&pki::call_stranger().unwrap());
+    let mut config = ClientConfig::clone(&pki::unverified_client_config().unwrap());
     config.alpn_protocols = protocols;
     if let Some(paths) = paths {
         let chain = vec![CertificateDer::from_pem_file(&paths.certificate).unwrap()];

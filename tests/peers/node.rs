@@ -1,4 +1,4 @@
-//! A minimal peer with real certificates and a real port, whose [`Answer`] records and echoes
+//! A minimal peer with real certificates and a real port, whose [`RequestHandler`] records and echoes
 //! requests.
 
 use std::net::SocketAddr;
@@ -14,7 +14,9 @@ use k3s_server::metrics::{Metrics, Versions};
 use k3s_server::peers::{self, CallMetadata, CallingPeer, PeerStatus, PeerStatuses, Peers};
 use k3s_server::pki::{CertificateOwner, Names, Pki, Port};
 use k3s_server::raft::Member;
-use k3s_server::raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
+use k3s_server::raft::transport::{
+    BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod,
+};
 use k3s_server::types::{ClusterId, NodeId};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -108,7 +110,7 @@ impl Node {
         let metrics = Metrics::new(versions, SystemTime::UNIX_EPOCH);
         let acceptors = InboundPeers {
             nodes: pki.accept(Port::Peers).unwrap(),
-            newcomers: pki.accept(Port::Join).unwrap(),
+            joiners: pki.accept(Port::Join).unwrap(),
         };
         let incoming = listeners.accept_peers(acceptors, metrics.connections.clone());
         let (stop, stopped) = oneshot::channel::<()>();
@@ -121,7 +123,7 @@ impl Node {
             })
         };
         let serving = {
-            let (peers, answer) = (peers.clone(), Arc::clone(&echo) as Arc<dyn Answer>);
+            let (peers, answer) = (peers.clone(), Arc::clone(&echo) as Arc<dyn RequestHandler>);
             tokio::spawn(async move {
                 let stopped = async {
                     drop(stopped.await);
@@ -130,10 +132,10 @@ impl Node {
                 };
                 let join = crate::listeners::join_routes();
                 let nodes = peers::serve(&peers, answer, statuses, incoming.nodes);
-                let newcomers = peers::serve_join(join, incoming.newcomers, std::future::pending());
+                let joiners = peers::serve_join(join, incoming.joiners, std::future::pending());
                 tokio::select! {
                     ended = nodes => ended.unwrap(),
-                    ended = newcomers => ended.unwrap(),
+                    ended = joiners => ended.unwrap(),
                     () = stopped => {}
                 }
             })
@@ -210,8 +212,8 @@ impl Echo {
 /// The one method that never gets a response.
 pub const HANG: Method = Method::ReadIndex;
 
-impl Answer for Echo {
-    fn answer(
+impl RequestHandler for Echo {
+    fn handle_call(
         &self,
         from: NodeId,
         method: Method,
@@ -231,7 +233,7 @@ impl Answer for Echo {
 
     /// Echoes each message of an `Append` stream. Both kinds of stream get a final reply with the
     /// byte count.
-    fn answer_stream(
+    fn handle_stream(
         &self,
         _from: NodeId,
         method: StreamMethod,

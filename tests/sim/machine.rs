@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use k3s_server::apply::Reply;
-use k3s_server::boards::{self, Boards};
+use k3s_server::boards::{self, ReportRegistry};
 use k3s_server::command::Command;
 use k3s_server::env::{BoxFuture, Env};
 use k3s_server::identity::{Identity, MembershipPhase};
@@ -32,9 +32,11 @@ use k3s_server::proto::node::{Boot, ClusterChange, StoredMembership};
 use k3s_server::proto::node::{HelloReply, HelloRequest};
 use k3s_server::raft::storage::checkpoint::CheckpointPolicy;
 use k3s_server::raft::transport::{
-    Answer, BoxStream, CallError, Method, Refused, StreamMethod, Transport,
+    BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod, Transport,
 };
-use k3s_server::raft::{self, AppliedBatch, Follow, Member, Node, NodeOptions, NodeParts, Status};
+use k3s_server::raft::{
+    self, AppliedBatch, Member, Node, NodeOptions, NodeParts, Status, StoreObserver,
+};
 use k3s_server::start_check::decision::LocalState;
 use k3s_server::start_check::{
     self, CheckResponder, DataProblem, PeerRecords, RecordingTransport, RunningCheck, StartupCheck,
@@ -122,7 +124,7 @@ struct State {
 /// A running server process.
 struct Process {
     task: AbortHandle,
-    parts: Option<(Node, Boards, Arc<dyn Transport>)>,
+    parts: Option<(Node, ReportRegistry, Arc<dyn Transport>)>,
     down: watch::Sender<bool>,
 }
 
@@ -132,7 +134,7 @@ pub(crate) struct NodeHandle {
     pub(crate) node: Node,
     /// The reports of the boards. Incoming reports are always handled, but a scenario must start
     /// the sending side itself.
-    pub(crate) boards: Boards,
+    pub(crate) boards: ReportRegistry,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) down: watch::Receiver<bool>,
 }
@@ -452,13 +454,13 @@ impl Machine {
         self.sim.oracle.opened(self.id, store.read().map_err(text)?.applied());
         self.sim.oracle.runs(self.id, log.clone());
         let peers = PeerParts::new(&env, wire, identity, &store, &log)?;
-        self.sim.network.listen(who, Arc::clone(&peers.dispatcher) as Arc<dyn Answer>);
+        self.sim.network.listen(who, Arc::clone(&peers.dispatcher) as Arc<dyn RequestHandler>);
         let own = self.run_startup_check(&env, &peers, identity, &store, &log).await?;
         let running_check = own.map(|own| RunningCheck {
             cluster: identity.cluster,
             incarnation: peers.incarnation,
             own,
-            book: Arc::clone(&peers.book),
+            peer_records: Arc::clone(&peers.peer_records),
             transport: Arc::clone(&peers.transport),
         });
         let follower = ApplyObserver { machine: self.clone(), who, store: store.clone() };
@@ -472,16 +474,17 @@ impl Machine {
             store,
             followers: vec![Arc::new(follower)],
             transport: Arc::clone(&peers.transport),
-            led_to: peers.book.led_to(),
+            led_to: peers.peer_records.led_to(),
         };
         let node = Node::start(parts, &self.sim.raft).await.map_err(text)?;
         // This cannot fail, because each process has its own dispatcher and starts one node.
         drop(peers.dispatcher.node.set(node.clone()));
-        let boards = || Boards::new(node.watch_status(), Arc::clone(&env.clock), who.number);
+        let boards =
+            || ReportRegistry::new(node.watch_status(), Arc::clone(&env.clock), who.number);
         let parts =
             (node.clone(), peers.dispatcher.boards.get_or_init(boards).clone(), peers.transport);
         if is_first_server {
-            node.found(&member).await.map_err(text)?;
+            node.bootstrap(&member).await.map_err(text)?;
         }
         node.elect_if_alone().await.map_err(text)?;
         if !self.started(who, parts) {
@@ -515,7 +518,7 @@ impl Machine {
             Some(identity) => identity,
             None => {
                 let phase = if is_first_server {
-                    MembershipPhase::Founding
+                    MembershipPhase::Bootstrapping
                 } else {
                     MembershipPhase::Joining { replaces: None }
                 };
@@ -544,7 +547,7 @@ impl Machine {
         let check_parts = StartupCheckParts {
             env,
             transport: Arc::clone(&peers.transport),
-            book: Arc::clone(&peers.book),
+            peer_records: Arc::clone(&peers.peer_records),
             identity,
             incarnation: peers.incarnation,
             member: &self.member(),
@@ -558,12 +561,12 @@ impl Machine {
         let decision = check.run().await;
         trace!(self.sim.world, "startup check {}: {decision:?}", self.id);
         match decision {
-            StartupDecision::Welcome | StartupDecision::Wait { .. } => Ok(Some(own)),
-            decision @ (StartupDecision::Amnesia { .. }
+            StartupDecision::Proceed | StartupDecision::Wait { .. } => Ok(Some(own)),
+            decision @ (StartupDecision::DataLost { .. }
             | StartupDecision::Retired { .. }
             | StartupDecision::Restored(_)) => {
                 self.give_up(!matches!(&decision, StartupDecision::Retired { reason, .. }
-                    if !raft::Leaving::may_join_again(reason)));
+                    if !raft::RetirementReason::may_join_again(reason)));
                 Err(format!("{decision:?}"))
             }
             decision @ (StartupDecision::Duplicate { .. }
@@ -650,7 +653,7 @@ impl Machine {
         lock(&self.state).discarded
     }
 
-    fn started(&self, who: Incarnation, parts: (Node, Boards, Arc<dyn Transport>)) -> bool {
+    fn started(&self, who: Incarnation, parts: (Node, ReportRegistry, Arc<dyn Transport>)) -> bool {
         let mut state = lock(&self.state);
         let current = state.incarnation == who.number;
         if let Some(process) = state.process.as_mut().filter(|_| current) {
@@ -668,7 +671,7 @@ impl Machine {
 
 /// The components that connect a node to its peers.
 struct PeerParts {
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     dispatcher: Arc<Dispatcher>,
     incarnation: u64,
@@ -682,9 +685,10 @@ impl PeerParts {
         store: &Store,
         log: &Wal,
     ) -> Result<Self, String> {
-        let (book, incarnation) = (Arc::new(PeerRecords::default()), env.entropy.next_u64());
+        let (peer_records, incarnation) =
+            (Arc::new(PeerRecords::default()), env.entropy.next_u64());
         let transport: Arc<dyn Transport> =
-            Arc::new(RecordingTransport::new(wire, Arc::clone(&book)));
+            Arc::new(RecordingTransport::new(wire, Arc::clone(&peer_records)));
         let responder = CheckResponder::new(start_check::responder::ResponderParts {
             cluster: identity.cluster,
             node: identity.node,
@@ -692,7 +696,7 @@ impl PeerParts {
             epoch: identity.epoch,
             store: store.clone(),
             wal: log.clone(),
-            book: Arc::clone(&book),
+            peer_records: Arc::clone(&peer_records),
             transport: Arc::clone(&transport),
             env: env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
@@ -701,7 +705,7 @@ impl PeerParts {
         })?;
         let (node, boards) = (OnceLock::new(), OnceLock::new());
         let dispatcher = Arc::new(Dispatcher { check: Arc::new(responder), node, boards });
-        Ok(Self { book, transport, dispatcher, incarnation })
+        Ok(Self { peer_records, transport, dispatcher, incarnation })
     }
 }
 
@@ -710,11 +714,11 @@ impl PeerParts {
 struct Dispatcher {
     check: Arc<CheckResponder>,
     node: OnceLock<Node>,
-    boards: OnceLock<Boards>,
+    boards: OnceLock<ReportRegistry>,
 }
 
-impl Answer for Dispatcher {
-    fn answer(
+impl RequestHandler for Dispatcher {
+    fn handle_call(
         &self,
         from: NodeId,
         method: Method,
@@ -723,20 +727,20 @@ impl Answer for Dispatcher {
         if method == Method::Hello {
             return self.check.answer(from, &request);
         }
-        if let Err(refused) = self.check.hears(from, method, &request) {
+        if let Err(refused) = self.check.check_member_request(from, method, &request) {
             return Box::pin(async { Err(refused) });
         }
         if let Some(boards) = self.boards.get().filter(|_| method == Method::Report) {
-            let answer = boards::answer(boards, from, &request);
+            let answer = boards::handle_exchange(boards, from, &request);
             return Box::pin(async { Ok(answer) });
         }
         match (method, self.node.get()) {
-            (_, Some(node)) => node.answer(from, method, request),
+            (_, Some(node)) => node.handle_call(from, method, request),
             (_, None) => Box::pin(async { Err(Refused::NotReady("starting".to_owned())) }),
         }
     }
 
-    fn answer_stream(
+    fn handle_stream(
         &self,
         from: NodeId,
         method: StreamMethod,
@@ -746,7 +750,7 @@ impl Answer for Dispatcher {
             return Box::pin(futures_util::stream::iter([Err(refused)]));
         }
         match self.node.get() {
-            Some(node) => node.answer_stream(from, method, requests),
+            Some(node) => node.handle_stream(from, method, requests),
             None => {
                 let refused = Err(Refused::NotReady("starting".to_owned()));
                 Box::pin(futures_util::stream::iter([refused]))
@@ -779,7 +783,7 @@ struct ApplyObserver {
     store: Store,
 }
 
-impl Follow for ApplyObserver {
+impl StoreObserver for ApplyObserver {
     fn applied(&self, batch: &AppliedBatch) {
         if self.machine.is_current(self.who) {
             self.machine.sim.oracle.applied(self.machine.id, batch);

@@ -24,7 +24,7 @@ use futures_util::{Stream, StreamExt as _};
 use k3s_server::env::BoxFuture;
 use k3s_server::raft::Member;
 use k3s_server::raft::transport::{
-    Answer, BoxStream, CallError, Method, Refused, StreamMethod, Transport,
+    BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod, Transport,
 };
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
@@ -90,7 +90,7 @@ struct State {
     narrow: BTreeSet<(NodeId, NodeId)>,
     /// The nodes behind a firewall, which can open connections but cannot accept them.
     closed: BTreeSet<NodeId>,
-    listeners: BTreeMap<u64, (u64, Arc<dyn Answer>)>,
+    listeners: BTreeMap<u64, (u64, Arc<dyn RequestHandler>)>,
     alive: BTreeMap<u64, u64>,
     /// The hosts that are switched off.
     off: BTreeSet<u64>,
@@ -126,7 +126,7 @@ impl Network {
     }
 
     /// Routes the requests for this process to `answer` from now on.
-    pub(crate) fn listen(&self, who: Incarnation, answer: Arc<dyn Answer>) {
+    pub(crate) fn listen(&self, who: Incarnation, answer: Arc<dyn RequestHandler>) {
         let mut state = self.lock();
         if state.alive.get(&who.node.get()) == Some(&who.number) {
             state.listeners.insert(who.node.get(), (who.number, answer));
@@ -207,7 +207,7 @@ impl Network {
         self.lock().cuts.contains(&(from.get(), to.get()))
     }
 
-    fn listener(&self, node: NodeId) -> Option<(Incarnation, Arc<dyn Answer>)> {
+    fn listener(&self, node: NodeId) -> Option<(Incarnation, Arc<dyn RequestHandler>)> {
         let state = self.lock();
         let (number, answer) = state.listeners.get(&node.get())?;
         Some((Incarnation { node, number: *number }, Arc::clone(answer)))
@@ -277,7 +277,7 @@ impl Network {
         self,
         from: Incarnation,
         callee: Incarnation,
-        answer: Arc<dyn Answer>,
+        answer: Arc<dyn RequestHandler>,
         method: Method,
         request: Bytes,
     ) -> Option<Result<Bytes, Refused>> {
@@ -287,7 +287,7 @@ impl Network {
         if !arrived || is_dropped || !self.is_alive(callee) {
             return None;
         }
-        let reply = answer.answer(from.node, method, request.clone()).await;
+        let reply = answer.handle_call(from.node, method, request.clone()).await;
         if !self.is_alive(callee) {
             return None;
         }
@@ -342,7 +342,7 @@ impl Network {
         let requests: BoxStream<Result<Bytes, CallError>> = Box::pin(requests);
         let pump = tokio::spawn(there.pump(requests, request_sender));
         let incoming = ends_with_an_error(incoming);
-        let responses = answer.answer_stream(from.node, method, Box::pin(incoming));
+        let responses = answer.handle_stream(from.node, method, Box::pin(incoming));
         let network = self.clone();
         let responses = responses.map(move |reply| {
             if let Ok(reply) = &reply

@@ -14,7 +14,7 @@ use k3s_server::mvcc::{DrainOn, KeyChange, Store, WrittenValue};
 use k3s_server::proto::mvccpb::event::EventType;
 use k3s_server::proto::node::{HelloRequest, Order, Reset};
 use k3s_server::raft::{self, Member, reset};
-use k3s_server::restore::former::ReplacedHistory;
+use k3s_server::restore::replaced_history::ReplacedHistory;
 use k3s_server::start_check::sides;
 use k3s_server::testkit::{FaultDisk, SeededEntropy};
 use k3s_server::types::{Revision, Term, Vote, unix_millis};
@@ -169,7 +169,7 @@ pub(crate) async fn restore(
     let mut recipients = Vec::new();
     for other in reached {
         if let Some(reply) = other.answer(HelloRequest::default()).await {
-            former.add_answer(machine.id, other.id, &reply);
+            former.add_response(machine.id, other.id, &reply);
             recipients.extend(former.is_on_same_side(other.id).then(|| other.clone()));
         }
     }
@@ -179,8 +179,12 @@ pub(crate) async fn restore(
 
     let image = FaultDisk::with_dir(dir);
     let env = env(machine, Arc::new(image.clone()));
-    let identity =
-        Identity { cluster: CLUSTER, node: machine.id, epoch: 0, phase: MembershipPhase::Founding };
+    let identity = Identity {
+        cluster: CLUSTER,
+        node: machine.id,
+        epoch: 0,
+        phase: MembershipPhase::Bootstrapping,
+    };
     let heir = TargetNode { identity, name: &member.name, succession: Some(&succession) };
     let (state, source) = (dir.join("state.redb"), &mut backup.clone());
     let converted = convert::convert(&env, &state, DrainOn::Task, source, &heir, &mut |_| {}).await;

@@ -36,9 +36,9 @@ pub fn stall(disk: &FaultDisk) -> watch::Sender<()> {
 }
 
 /// Makes the card fail after `operations` more operations, once or permanently.
-pub fn fail_after(disk: &FaultDisk, operations: u64, failure: FailureMode, for_good: bool) {
+pub fn fail_after(disk: &FaultDisk, operations: u64, failure: FailureMode, permanent: bool) {
     let only = |operation| !matches!(operation, DiskOperation::Look | DiskOperation::CreateDir);
-    disk.fail(Fault { nth: operations + 1, only, failure, for_good });
+    disk.fail(Fault { nth: operations + 1, only, failure, permanent });
 }
 
 /// Cuts the power. Each unsynced sector is kept, lost, torn or garbled at random.

@@ -444,13 +444,13 @@ fn work_until_error(disk: &FaultDisk, allowed_states: &mut AllowedStates) -> Res
 #[test]
 fn any_failing_operation_stops_the_backend_and_loses_nothing_durable() {
     for kind in [disk::FailureMode::Eio, disk::FailureMode::Enospc] {
-        for for_good in [false, true] {
+        for permanent in [false, true] {
             for power_cut in [false, true] {
                 let mut k = 0;
                 loop {
                     let disk = card::new();
                     let mut allowed_states = AllowedStates::new(Contents::new());
-                    card::fail_after(&disk, k, kind, for_good);
+                    card::fail_after(&disk, k, kind, permanent);
                     let result = work_until_error(&disk, &mut allowed_states);
                     let failed_operation = disk.failed();
                     let failed = failed_operation.is_some();
@@ -462,7 +462,7 @@ fn any_failing_operation_stops_the_backend_and_loses_nothing_durable() {
                             failed_operation,
                             Some(DiskOperation::Read | DiskOperation::ReadUncached)
                         );
-                    let is_retried = again && !for_good;
+                    let is_retried = again && !permanent;
                     assert!(result.is_err() == failed || is_retried, "operation {k}: {result:?}");
                     if !failed {
                         break;

@@ -63,7 +63,7 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
     assert_eq!(backend.stats().held_bytes, 0);
 }
 
-/// A writer that awaits `eased` continues once enough bytes have reached the card. It does not wait
+/// A writer that awaits `write_ready` continues once enough bytes have reached the card. It does not wait
 /// for whole epochs, or for a card that has failed.
 #[test]
 fn bulk_writer_can_wait_for_the_card_before_it_writes() {
@@ -71,7 +71,7 @@ fn bulk_writer_can_wait_for_the_card_before_it_writes() {
     let disk = card::new();
     let options = BackendOptions {
         epoch_bytes_max: 128 << 10,
-        eased_bytes: 160 << 10,
+        backlog_bytes_max: 160 << 10,
         chunk_bytes: 4096,
         burst_bytes: 16 << 10,
         pause: std::time::Duration::ZERO,
@@ -80,18 +80,18 @@ fn bulk_writer_can_wait_for_the_card_before_it_writes() {
     let (backend, drain) = Backend::open(&card::env(&disk, 1), Path::new(PATH), options).unwrap();
     let mut drain = Box::pin(drain.run());
     let mut context = Context::from_waker(Waker::noop());
-    let mut eased = pin!(backend.eased());
-    assert!(eased.as_mut().poll(&mut context).is_ready());
+    let mut write_ready = pin!(backend.write_ready());
+    assert!(write_ready.as_mut().poll(&mut context).is_ready());
     let stall = card::stall(&disk);
     backend.set_len(BLOCKS * 4096).unwrap();
     let page = Random::new(1).noise(4096);
     (0..BLOCKS).for_each(|block| backend.write(block * 4096, &page).unwrap());
     assert!(drain.as_mut().poll(&mut context).is_pending());
-    let mut eased = pin!(backend.eased());
-    assert!(eased.as_mut().poll(&mut context).is_pending());
+    let mut write_ready = pin!(backend.write_ready());
+    assert!(write_ready.as_mut().poll(&mut context).is_pending());
 
     drop(stall);
-    while eased.as_mut().poll(&mut context).is_pending() {
+    while write_ready.as_mut().poll(&mut context).is_pending() {
         assert!(drain.as_mut().poll(&mut context).is_pending());
     }
 
@@ -103,9 +103,9 @@ fn bulk_writer_can_wait_for_the_card_before_it_writes() {
     );
     assert!(stats.data_bytes >= 96 << 10, "{stats:?}");
     card::fail_after(&disk, 0, disk::FailureMode::Eio, true);
-    let mut eased = pin!(backend.eased());
+    let mut write_ready = pin!(backend.write_ready());
     while drain.as_mut().poll(&mut context).is_pending() {}
-    assert!(eased.as_mut().poll(&mut context).is_ready(), "a failure must end the wait");
+    assert!(write_ready.as_mut().poll(&mut context).is_ready(), "a failure must end the wait");
 }
 
 /// One random write takes an SD card as long as fifteen sequential ones, and the log would have to

@@ -35,7 +35,7 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Caller;
 use k3s_server_cluster::status::NodeStatus;
 use k3s_server_raft as raft;
-use k3s_server_settings::critical_flags::{ChangeRefused, Changed, ClusterFlags, change, line};
+use k3s_server_settings::critical_flags::{ChangeRefused, ClusterFlags, FlagChange, change, line};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
 
@@ -92,7 +92,7 @@ impl AdminService {
         request: &ChangeFlagRequest,
         by: &str,
         deadline: Instant,
-    ) -> Result<Changed, Status> {
+    ) -> Result<FlagChange, Status> {
         for _ in 0..ATTEMPTS {
             let _barrier = self.0.barrier(deadline).await?;
             let expected = self.record()?;
@@ -124,7 +124,7 @@ impl AdminService {
 
 /// Logs a flag change, or its refusal, on the server that received the request. A successful change
 /// is also part of the replicated record on every server.
-fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<Changed, Status>) {
+fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<FlagChange, Status>) {
     match result {
         Ok(changed) => announce!(
             EventId::FlagChanged,
@@ -158,7 +158,7 @@ fn seconds(time: SystemTime) -> i64 {
 fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clock) -> BrokenLink {
     let last_seen = broken.last_seen.and_then(|at| clock.wall().checked_sub(clock.now() - at));
     BrokenLink {
-        what: broken.link.sentence(status),
+        what: broken.link.describe(status),
         remedy: broken.link.remedy().to_owned(),
         last_seen: last_seen.map_or(0, seconds),
     }
@@ -203,7 +203,7 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let result = Self::change_flag(self, &request, &by, deadline).await;
         audit(&request, &by, &from, &result);
-        let Changed { flag, old, new, .. } = result?;
+        let FlagChange { flag, old, new, .. } = result?;
         let (old, line) = (old.to_string(), line(flag, &new));
         Ok(Response::new(ChangeFlagReply { old, new: new.to_string(), line }))
     }
@@ -235,11 +235,11 @@ impl Admin for AdminService {
             revision: stored.revision.get(),
             store_bytes: stored.size.total,
             quota_bytes: parts.settings.quota_bytes.unwrap_or(0),
-            barriers: node_status.log.barrier_micros.count,
-            barrier_p50: node_status.barrier_micros(0.5),
-            barrier_p90: node_status.barrier_micros(0.9),
-            barrier_p99: node_status.barrier_micros(0.99),
-            barrier_slowest: node_status.barrier_micros(1.0),
+            barriers: node_status.log.fsync_latency_micros.count,
+            barrier_p50: node_status.fsync_latency_micros(0.5),
+            barrier_p90: node_status.fsync_latency_micros(0.9),
+            barrier_p99: node_status.fsync_latency_micros(0.99),
+            barrier_slowest: node_status.fsync_latency_micros(1.0),
             written: node_status.written.bytes,
             written_since: seconds(node_status.written.since),
             alarms: stored.alarms.iter().map(alarm).collect(),
@@ -259,7 +259,7 @@ impl Admin for AdminService {
         &self,
         request: Request<BackupsRequest>,
     ) -> Result<Response<BackupsReply>, Status> {
-        Ok(Response::new(self.0.parts().backups.carry_out(request.into_inner()).await?))
+        Ok(Response::new(self.0.parts().backups.execute(request.into_inner()).await?))
     }
 
     async fn boards(&self, _request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {

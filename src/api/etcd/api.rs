@@ -40,7 +40,7 @@ const BACKUPS_MAX: usize = 4;
 
 /// The initial memory reservation for the response to a single-key read.
 const FIRST_BYTES_ONE_KEY: u64 = 4 << 10;
-const FIRST_BYTES_MANY_KEYS: u64 = limits::ANSWER_BYTES_PER_CONNECTION_MIN;
+const FIRST_BYTES_MANY_KEYS: u64 = limits::RESPONSE_MEMORY_PER_CONNECTION_MIN;
 
 /// The state that all etcd services share. Clones refer to the same state.
 #[derive(Clone)]
@@ -315,10 +315,10 @@ impl Api {
                     return Ok((found, revision, meter.into_permit()));
                 }
                 Err(QueryError::Store(error)) => return Err(store_failed(&error)),
-                Err(QueryError::NoRoom) if meter.exceeds_limit() => {
+                Err(QueryError::OverBudget) if meter.exceeds_limit() => {
                     return Err(response_too_large());
                 }
-                Err(QueryError::NoRoom) => bytes = 2 * meter.used().max(bytes),
+                Err(QueryError::OverBudget) => bytes = 2 * meter.used().max(bytes),
             }
         }
     }
@@ -373,7 +373,7 @@ impl Api {
         let cost = request.cost();
         // The alarm has the same effect, but only after it has been replicated. Until then, puts
         // would wait for a card that cannot store them.
-        if 0 < cost && self.parts.node.is_short_of_room() {
+        if 0 < cost && self.parts.node.is_short_of_space() {
             return Err(EtcdError::NoSpace.into());
         }
         let Some(quota) = self.settings().quota_bytes.filter(|_| 0 < cost) else { return Ok(()) };
@@ -409,7 +409,7 @@ pub(super) struct ScanSlot {
 
 /// Returns grpc-go's error for a message above its size limit.
 fn response_too_large() -> Status {
-    let max = limits::ANSWER_BYTES_LARGEST / 2;
+    let max = limits::RESPONSE_MEMORY_SINGLE_MAX / 2;
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({max})"))
 }
 

@@ -88,7 +88,8 @@ impl Api {
         let (mut begun, mut others_write, mut time) = (Some(begun), false, COMPACTION_STEP);
         loop {
             let from = reached;
-            reached = if has_steps { self.look_ahead(from, to, time).await? } else { to };
+            reached =
+                if has_steps { self.prefetch_for_compaction(from, to, time).await? } else { to };
             let step = pb::CompactionRequest { revision: reached.get(), ..request };
             // Once the client has had its response, a step may wait to share the fsync of another
             // write. Before that, each such wait would add to the client's latency.
@@ -128,7 +129,7 @@ impl Api {
         }
     }
 
-    async fn look_ahead(
+    async fn prefetch_for_compaction(
         &self,
         from: Revision,
         to: Revision,
@@ -136,7 +137,7 @@ impl Api {
     ) -> Result<Revision, Status> {
         let node = self.parts().node.clone();
         let looking = tokio::task::spawn_blocking(move || {
-            node.store().read()?.look_ahead(from, to, time, &*node.env().clock)
+            node.store().read()?.prefetch_for_compaction(from, to, time, &*node.env().clock)
         });
         let looked = looking.await.map_err(|_ended| EtcdError::Stopped)?;
         looked.map_err(|error| store_failed(&error))

@@ -175,7 +175,7 @@ async fn admit(api: &Api, path: &str, headers: &HeaderMap) -> Result<(), EtcdErr
         return Err(EtcdError::NotSupportedForLearner);
     }
     let needs_leader = headers.get(NEEDS_LEADER).is_some_and(|value| value == "true");
-    if needs_leader && api.parts().node.silence().borrow().is_some() {
+    if needs_leader && api.parts().node.watch_quorum_loss().borrow().is_some() {
         return Err(EtcdError::NoLeader);
     }
     if needs_leader && leader.is_none() { await_leader(api, headers).await } else { Ok(()) }
@@ -203,10 +203,10 @@ fn wait_limit(api: &Api) -> Duration {
 
 /// Completes when there has been no leader for three election timeouts, or when the quorum is lost.
 pub(super) async fn leader_lost(api: &Api) {
-    let mut silence = api.parts().node.silence();
+    let mut quorum_loss = api.parts().node.watch_quorum_loss();
     tokio::select! {
         () = no_leader(api) => {}
-        _lost = silence.wait_for(Option::is_some) => {}
+        _lost = quorum_loss.wait_for(Option::is_some) => {}
     }
 }
 

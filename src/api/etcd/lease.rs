@@ -205,7 +205,7 @@ impl Api {
         let keys = move |view: &ReadTxn, meter: &Meter| {
             let keys = view.lease_keys(id)?;
             let bytes = keys.iter().map(|key| 2 * key.len() + size_of::<Bytes>()).sum();
-            if meter.keep(bytes) { Ok(Ok(keys)) } else { Err(ReadFailure::NoRoom) }
+            if meter.keep(bytes) { Ok(Ok(keys)) } else { Err(ReadFailure::OverBudget) }
         };
         // Everything that was committed before the confirmation is applied, so the local store is
         // recent enough.

@@ -205,7 +205,7 @@ pub trait LeaderLeases: Send + Sync + 'static {
 pub trait BackupManagement: Send + Sync + 'static {
     /// Executes a backup request. An operation that has started is completed even if the caller
     /// stops waiting.
-    fn carry_out(
+    fn execute(
         &self,
         request: node::BackupsRequest,
     ) -> BoxFuture<'_, Result<node::BackupsReply, Status>>;

@@ -66,7 +66,7 @@ impl Meter {
     /// Returns whether the response exceeds the absolute size limit. No client would accept it, and
     /// a small machine could not hold it.
     pub(super) fn exceeds_limit(&self) -> bool {
-        limits::ANSWER_BYTES_LARGEST < self.used()
+        limits::RESPONSE_MEMORY_SINGLE_MAX < self.used()
     }
 
     pub(super) fn into_permit(self) -> Permit {
@@ -89,7 +89,7 @@ impl ResponseBudget for Meter {
             return true;
         }
         // Reserve ahead, but not so far that the only slot for large responses is taken needlessly.
-        let share = limits::ANSWER_BYTES_PER_CONNECTION_MAX;
+        let share = limits::RESPONSE_MEMORY_PER_CONNECTION_MAX;
         let generous = (used + STEP_BYTES.max(used / 4)).min(share.max(used));
         let granted = [generous, used].into_iter().find(|bytes| permit.grow(*bytes));
         if let Some(granted) = granted {
@@ -387,7 +387,7 @@ mod tests {
         assert_eq!(budget.used(), 1_001 + STEP_BYTES);
         // The permit covers nearly all of the connection's share, but does not take the slot for
         // large responses.
-        let share = usize::try_from(limits::ANSWER_BYTES_PER_CONNECTION_MAX).unwrap();
+        let share = usize::try_from(limits::RESPONSE_MEMORY_PER_CONNECTION_MAX).unwrap();
         assert!(meter.keep(share - 2_000));
         assert_eq!(budget.used(), share as u64);
 
@@ -404,7 +404,7 @@ mod tests {
     fn response_above_the_absolute_limit_is_refused_even_with_free_memory() {
         let budget = budget();
         let meter = Meter::new(permit(&budget, 1), 1);
-        let most = usize::try_from(limits::ANSWER_BYTES_LARGEST).unwrap();
+        let most = usize::try_from(limits::RESPONSE_MEMORY_SINGLE_MAX).unwrap();
         assert!(meter.keep(most) && !meter.exceeds_limit());
         assert!(!meter.keep(usize::MAX / 2) && meter.exceeds_limit());
     }

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::record::RecordError;
-use super::reports::{Boards, ReportedBoard, ServerReport};
+use super::reports::{ReportRegistry, ReportedBoard, ServerReport};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::task_health;
@@ -28,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Exchanges reports with every other member, for as long as the node runs. An unreachable member
 /// does not delay the others.
-pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
+pub async fn exchange(boards: ReportRegistry, transport: Arc<dyn Transport>) {
     let (mut own, mut calls) = (boards.own_changes(), FuturesUnordered::new());
     // A server is in `due` until it is called, and in `called` until that call completes.
     let (mut due, mut called) = (BTreeSet::new(), BTreeSet::new());
@@ -36,7 +36,7 @@ pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
     loop {
         let is_round = tokio::select! {
             () = &mut tick => {
-                tick = boards.clock().sleep(task_health::on_the_beat(INTERVAL));
+                tick = boards.clock().sleep(task_health::align_to_tick(INTERVAL));
                 true
             }
             _ = task_health::idle(own.changed()) => true,
@@ -58,7 +58,7 @@ pub async fn exchange(boards: Boards, transport: Arc<dyn Transport>) {
     }
 }
 
-async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId {
+async fn call(boards: &ReportRegistry, transport: &dyn Transport, to: Member) -> NodeId {
     let own = boards.own_report().encode().into();
     let response = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
     match tokio::time::timeout(CALL_TIMEOUT, response).await {
@@ -75,32 +75,32 @@ async fn call(boards: &Boards, transport: &dyn Transport, to: Member) -> NodeId 
 }
 
 /// Handles a peer's exchange request: stores its report and returns the local one.
-pub fn answer(boards: &Boards, from: NodeId, request: &[u8]) -> Bytes {
+pub fn handle_exchange(boards: &ReportRegistry, from: NodeId, request: &[u8]) -> Bytes {
     boards.record_report(from, ServerReport::decode(request).unwrap_or_default());
     boards.own_report().encode().into()
 }
 
 /// Builds the response to a command's request for all reports.
-pub fn reply(boards: &Boards) -> BoardsReply {
+pub fn reply(boards: &ReportRegistry) -> BoardsReply {
     let report = |board: ReportedBoard| BoardReport {
         member: Some(wire_member(&board.member)),
         learner: board.member.learner,
         own: board.is_own,
         silent_millis: u64::try_from(board.silent_for.as_millis()).unwrap_or(u64::MAX),
-        heard: board.was_heard,
+        heard: board.has_reported,
         report: board.report.encode().into(),
     };
     BoardsReply { boards: boards.all().into_iter().map(report).collect() }
 }
 
 /// Fetches every member's report from the server behind `connection`. Needs no quorum.
-pub async fn ask(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, RecordError> {
+pub async fn fetch_reports(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, RecordError> {
     let reply = AdminClient::new(connection.open().await?).boards(Nothing {}).await?;
     let board = |one: BoardReport| ReportedBoard {
         member: Member { learner: one.learner, ..member_from_wire(one.member.unwrap_or_default()) },
         is_own: one.own,
         silent_for: Duration::from_millis(one.silent_millis),
-        was_heard: one.heard,
+        has_reported: one.heard,
         report: Arc::new(ServerReport::decode(&one.report).unwrap_or_default()),
     };
     Ok(reply.into_inner().boards.into_iter().map(board).collect())

@@ -8,12 +8,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::k3s_probe::ReadinessProbe;
-use super::reports::{Boards, ReportSection};
+use super::reports::{ReportRegistry, ReportSection};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::detect::Installation;
+use k3s_server_k3s::detect::K3sInstallation;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
@@ -97,7 +97,7 @@ pub struct K3sWatch {
     probe: ReadinessProbe,
     has_accepted: bool,
     /// The time and result of the last lookup of K3s' installation.
-    installed: Option<(Instant, Option<Installation>)>,
+    installed: Option<(Instant, Option<K3sInstallation>)>,
     health: K3sHealth,
 }
 
@@ -115,7 +115,7 @@ impl K3sWatch {
     }
 
     /// Publishes [`K3sHealth`] for as long as the node runs.
-    pub async fn run(mut self, boards: Boards) {
+    pub async fn run(mut self, boards: ReportRegistry) {
         loop {
             let health = self.probe_health(boards.clock().now()).await;
             boards.publish(&health);
@@ -154,7 +154,7 @@ impl K3sWatch {
 
     fn is_expected(&mut self, now: Instant) -> bool {
         self.installed.take_if(|(at, _)| *at + ABSENT_INTERVAL <= now);
-        let find = || (now, blocking(|| Installation::of_host(self.is_worker)));
+        let find = || (now, blocking(|| K3sInstallation::of_host(self.is_worker)));
         match &self.installed.get_or_insert_with(find).1 {
             Some(found) => !found.is_masked,
             None => self.health.state != K3sState::Absent && !self.is_worker,

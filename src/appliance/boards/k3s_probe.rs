@@ -14,7 +14,7 @@ use http::header::HOST;
 use http::{Request, StatusCode};
 use hyper::client::conn::http1::SendRequest;
 
-use k3s_server_cluster::pki::call_stranger;
+use k3s_server_cluster::pki::unverified_client_config;
 use k3s_server_host::http_client;
 
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -57,7 +57,7 @@ impl ReadinessProbe {
 }
 
 async fn connect(address: SocketAddr) -> io::Result<SendRequest<String>> {
-    let mut config = Arc::unwrap_or_clone(call_stranger().map_err(io::Error::other)?);
+    let mut config = Arc::unwrap_or_clone(unverified_client_config().map_err(io::Error::other)?);
     config.alpn_protocols.clear();
     http_client::to_k3s(address, Arc::new(config)).await
 }

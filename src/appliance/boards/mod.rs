@@ -1,11 +1,11 @@
 //! The state that servers share with each other: in-memory reports and replicated records.
 //!
-//! # Shape
+//! # Structure
 //!
 //! Each server has a *report* that consists of [`ReportSection`]s, which other modules publish.
-//! [`Boards`] holds the newest report of every member, and `exchange` transfers them between
-//! servers. [`K3sHealth`] is the section that most other modules build on. State that must survive
-//! a power cut is stored as a [`record`].
+//! [`ReportRegistry`] holds the newest report of every member, and `exchange` transfers them
+//! between servers. [`K3sHealth`] is the section that most other modules build on. State that must
+//! survive a power cut is stored as a [`record`].
 //!
 //! # Invariants
 //!
@@ -20,6 +20,6 @@ mod reports;
 pub mod silence;
 pub mod volume_jobs;
 
-pub use exchange::{answer, ask, exchange, reply};
+pub use exchange::{exchange, fetch_reports, handle_exchange, reply};
 pub use k3s_health::{K3sHealth, K3sState, K3sWatch, api_address};
-pub use reports::{Boards, ReportChanges, ReportSection, ReportedBoard};
+pub use reports::{ReportChanges, ReportRegistry, ReportSection, ReportedBoard};

@@ -54,7 +54,7 @@ pub struct ReportedBoard {
     /// first.
     pub silent_for: Duration,
     /// Whether any report has arrived since the observing server started.
-    pub was_heard: bool,
+    pub has_reported: bool,
     pub(super) report: Arc<ServerReport>,
 }
 
@@ -62,7 +62,7 @@ impl ReportedBoard {
     /// Creates a member that has just reported, with no sections.
     pub fn new(member: Member, is_own: bool) -> Self {
         let (silent_for, report) = (Duration::ZERO, Arc::default());
-        Self { member, is_own, silent_for, was_heard: true, report }
+        Self { member, is_own, silent_for, has_reported: true, report }
     }
 
     /// Adds a section to the report.
@@ -88,7 +88,7 @@ struct ReceivedReport {
 
 /// A shared handle to the newest report of every server.
 #[derive(Clone)]
-pub struct Boards {
+pub struct ReportRegistry {
     status: watch::Receiver<Status>,
     clock: Arc<dyn Clock>,
     own: watch::Sender<Arc<ServerReport>>,
@@ -96,7 +96,7 @@ pub struct Boards {
     others: watch::Sender<BTreeMap<NodeId, ReceivedReport>>,
 }
 
-impl std::fmt::Debug for Boards {
+impl std::fmt::Debug for ReportRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Boards").finish_non_exhaustive()
     }
@@ -116,7 +116,7 @@ impl ReportChanges {
     }
 }
 
-impl Boards {
+impl ReportRegistry {
     /// Creates an empty set of reports for the node with this status. `run` must be a random
     /// number.
     pub fn new(status: watch::Receiver<Status>, clock: Arc<dyn Clock>, run: u64) -> Self {
@@ -158,7 +158,7 @@ impl Boards {
                 member: member.clone(),
                 is_own,
                 silent_for: received.map_or(Duration::ZERO, |one| now.duration_since(one.at)),
-                was_heard: report.is_some(),
+                has_reported: report.is_some(),
                 report: report.cloned().unwrap_or_default(),
             }
         };
@@ -232,15 +232,15 @@ mod tests {
         const NAME: &'static str = "fan";
     }
 
-    fn boards(own: u64, run: u64, clock: &Arc<ManualClock>) -> Boards {
+    fn boards(own: u64, run: u64, clock: &Arc<ManualClock>) -> ReportRegistry {
         let member =
             |id| Member { id: NodeId::new(id), name: format!("pi-{id}"), ..<_>::default() };
         let members = [member(2), member(1)].into();
         let status = Status { node: NodeId::new(own), members, ..Status::default() };
-        Boards::new(watch::channel(status).1, Arc::<ManualClock>::clone(clock), run)
+        ReportRegistry::new(watch::channel(status).1, Arc::<ManualClock>::clone(clock), run)
     }
 
-    fn sent(from: &Boards) -> ServerReport {
+    fn sent(from: &ReportRegistry) -> ServerReport {
         ServerReport::decode(&from.own_report().encode()).unwrap()
     }
 
@@ -264,7 +264,11 @@ mod tests {
         let clock = Arc::new(ManualClock::new());
         let (first, other) = (boards(1, 7, &clock), NodeId::new(2));
         let seen = || -> Vec<_> {
-            first.all().iter().map(|board| (board.was_heard, board.silent_for.as_secs())).collect()
+            first
+                .all()
+                .iter()
+                .map(|board| (board.has_reported, board.silent_for.as_secs()))
+                .collect()
         };
         first.expect(&[other]);
         clock.advance(Duration::from_secs(5));

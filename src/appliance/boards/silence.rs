@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 /// The silence up to which a server counts as reachable. After it, the server's host is probed.
-pub const HEARD: Duration = Duration::from_secs(2);
+pub const REACHABLE: Duration = Duration::from_secs(2);
 
 /// The silence after which a rollout starts no step on another node, and `status` no longer shows
 /// "All is well".
 pub const UNRESPONSIVE: Duration = Duration::from_secs(3);
 
 /// The silence after which a server counts as unreachable and the `server-away` condition starts.
-pub const AWAY: Duration = Duration::from_secs(5);
+pub const UNREACHABLE: Duration = Duration::from_secs(5);
 
 /// The silence after which a server is confirmed down, provided that its host has responded to no
 /// probe.
@@ -21,7 +21,7 @@ pub const OFF: Duration = Duration::from_secs(8);
 pub const WORKER_UNRESPONSIVE: Duration = Duration::from_secs(15);
 
 const _: () = {
-    let order = [HEARD, UNRESPONSIVE, AWAY, OFF, WORKER_UNRESPONSIVE];
+    let order = [REACHABLE, UNRESPONSIVE, UNREACHABLE, OFF, WORKER_UNRESPONSIVE];
     let mut at = 1;
     while at < order.len() {
         assert!(order[at - 1].as_millis() < order[at].as_millis());

@@ -9,7 +9,7 @@ use nix::sys::socket::{LinkAddr, bind};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::protocol::{ArpObservations, Mac};
+use super::protocol::{ArpObservations, MacAddress};
 
 const ETHER_TYPE: u16 = 0x0806;
 
@@ -20,12 +20,12 @@ const HEAD: [u8; 9] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0];
 /// The minimum length of an Ethernet frame.
 const FRAME_BYTES: usize = 60;
 
-const BROADCAST: Mac = Mac([0xff; 6]);
-const UNKNOWN: Mac = Mac([0; 6]);
+const BROADCAST: MacAddress = MacAddress([0xff; 6]);
+const UNKNOWN: MacAddress = MacAddress([0; 6]);
 
 /// The target hardware address that marks a probe as an
 /// [`ArpRequest::Demand`](super::protocol::ArpRequest::Demand). Other devices ignore this field.
-const DEMAND: Mac = Mac(*b"\x02k3s\x00\x01");
+const DEMAND: MacAddress = MacAddress(*b"\x02k3s\x00\x01");
 
 /// The maximum number of claiming devices that one response lists.
 const CLAIMS_MAX: usize = 8;
@@ -34,23 +34,23 @@ const CLAIMS_MAX: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ArpPacket {
     is_reply: bool,
-    pub(super) sender: (Mac, Ipv4Addr),
-    target: (Mac, Ipv4Addr),
+    pub(super) sender: (MacAddress, Ipv4Addr),
+    target: (MacAddress, Ipv4Addr),
 }
 
 impl ArpPacket {
     /// Builds a request. It is an announcement if the sender's address is `wanted`, and a probe if
     /// the sender's address is unspecified.
-    pub(super) const fn request(sender: (Mac, Ipv4Addr), wanted: Ipv4Addr) -> Self {
+    pub(super) const fn request(sender: (MacAddress, Ipv4Addr), wanted: Ipv4Addr) -> Self {
         Self { is_reply: false, sender, target: (UNKNOWN, wanted) }
     }
 
-    pub(super) const fn demand(from: Mac, wanted: Ipv4Addr) -> Self {
+    pub(super) const fn demand(from: MacAddress, wanted: Ipv4Addr) -> Self {
         Self { is_reply: false, sender: (from, Ipv4Addr::UNSPECIFIED), target: (DEMAND, wanted) }
     }
 
     /// Returns the reply that `holder` should send, if this packet is a request for its address.
-    pub(super) fn reply_from(&self, holder: (Mac, Ipv4Addr)) -> Option<Self> {
+    pub(super) fn reply_from(&self, holder: (MacAddress, Ipv4Addr)) -> Option<Self> {
         let is_request = !self.is_reply && self.target.1 == holder.1 && self.sender.1 != holder.1;
         is_request.then_some(Self { is_reply: true, sender: holder, target: self.sender })
     }
@@ -58,14 +58,14 @@ impl ArpPacket {
     /// Records what this packet from another device shows about `address`. An ordinary request that
     /// is sent from the address is not a claim, because the kernel of a server that can no longer
     /// receive still sends those for its old connections.
-    pub(super) fn note(&self, address: Ipv4Addr, heard: &mut ArpObservations) {
+    pub(super) fn note(&self, address: Ipv4Addr, observed: &mut ArpObservations) {
         let (mac, from) = self.sender;
         let is_claim = from == address && (self.is_reply || self.target.1 == address);
-        if is_claim && !heard.claims.contains(&mac) && heard.claims.len() < CLAIMS_MAX {
-            heard.claims.push(mac);
+        if is_claim && !observed.claims.contains(&mac) && observed.claims.len() < CLAIMS_MAX {
+            observed.claims.push(mac);
         }
-        heard.demand |= *self == Self::demand(mac, address);
-        heard.anything = true;
+        observed.demand |= *self == Self::demand(mac, address);
+        observed.anything = true;
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -83,7 +83,7 @@ impl ArpPacket {
         let (operation, parties) = frame.get(12..)?.strip_prefix(&HEAD)?.split_first()?;
         let party = |bytes: &[u8]| {
             let (mac, address) = bytes.split_first_chunk::<6>()?;
-            Some((Mac(*mac), Ipv4Addr::from(*address.first_chunk::<4>()?)))
+            Some((MacAddress(*mac), Ipv4Addr::from(*address.first_chunk::<4>()?)))
         };
         let (sender, target) = (party(parties)?, party(parties.get(10..)?)?);
         matches!(operation, 1 | 2).then_some(Self { is_reply: *operation == 2, sender, target })
@@ -123,7 +123,7 @@ mod tests {
 
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
     const OTHER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 7);
-    const MAC: Mac = Mac([2, 0, 0, 0, 0, 7]);
+    const MAC: MacAddress = MacAddress([2, 0, 0, 0, 0, 7]);
 
     #[test]
     fn only_announcements_and_replies_claim_the_address() {
@@ -136,11 +136,14 @@ mod tests {
             (ArpPacket::demand(MAC, ADDRESS), false, true, true),
             (ArpPacket::demand(MAC, OTHER), false, false, false),
         ] {
-            let (packet, mut heard) =
+            let (packet, mut observed) =
                 (ArpPacket::decode(&packet.encode()).unwrap(), ArpObservations::default());
-            packet.note(ADDRESS, &mut heard);
-            let found =
-                (heard.claims == [MAC], heard.demand, packet.reply_from((MAC, ADDRESS)).is_some());
+            packet.note(ADDRESS, &mut observed);
+            let found = (
+                observed.claims == [MAC],
+                observed.demand,
+                packet.reply_from((MAC, ADDRESS)).is_some(),
+            );
             assert_eq!(found, (is_claim, is_demand, is_answered), "{packet:?}");
         }
     }

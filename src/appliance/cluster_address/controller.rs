@@ -1,5 +1,5 @@
-//! The daemon's task that drives the [`Election`], and the two ways to ask it to hand the address
-//! over.
+//! The daemon's task that drives the [`AddressElection`], and the two ways to ask it to hand the
+//! address over.
 //!
 //! Before K3s stops, its unit calls [`hand_over`], which connects to a socket in the runtime
 //! directory. The task closes that connection once the address has moved, or if it has to stay.
@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
-use super::election::{AddressReport, Election, ElectionView, Fitness, OtherServer};
-use super::protocol::{Obstacle, UnitRequest, UnitResponse};
+use super::election::{AddressElection, AddressReport, ElectionView, HolderFitness, OtherServer};
+use super::protocol::{AddressObstacle, UnitRequest, UnitResponse};
 use super::session::UnitSession;
 use super::setting;
-use crate::boards::{Boards, K3sHealth, K3sState, ReportSection, ReportedBoard};
+use crate::boards::{K3sHealth, K3sState, ReportRegistry, ReportSection, ReportedBoard};
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
@@ -98,7 +98,7 @@ pub fn hand_over(runtime_dir: &Path) {
 pub struct AddressController {
     pub node: Node,
     /// The reports of all servers.
-    pub boards: Boards,
+    pub boards: ReportRegistry,
     /// The handle shared with the rest of the daemon.
     pub handle: AddressHandle,
     /// The value of `cluster-address` in the local configuration.
@@ -132,11 +132,11 @@ impl AddressController {
 
 /// The controller's state for one address. It is replaced when the cluster address changes.
 struct AddressTask<'a> {
-    boards: &'a Boards,
+    boards: &'a ReportRegistry,
     clock: Arc<dyn Clock>,
     node: &'a Node,
     address: Ipv4Addr,
-    election: Election,
+    election: AddressElection,
     stops: watch::Receiver<bool>,
     session: Option<UnitSession>,
     /// The time at which the address unit was last started, and its last error.
@@ -153,7 +153,7 @@ impl<'a> AddressTask<'a> {
             clock: Arc::clone(&controller.node.env().clock),
             node: &controller.node,
             address,
-            election: Election::new(address),
+            election: AddressElection::new(address),
             stops: controller.handle.stops.subscribe(),
             session: None,
             started: None,
@@ -170,9 +170,9 @@ impl<'a> AddressTask<'a> {
             let view = self.view();
             self.step(&view).await;
             let is_taken = view.near().any(|other| other.report.holds);
-            let is_wanted = view.near().any(|other| other.report.fitness != Fitness::Unfit);
+            let is_wanted = view.near().any(|other| other.report.fitness != HolderFitness::Unfit);
             if self.election.is_holder() || is_taken || !is_wanted {
-                if view.fitness == Fitness::Unfit {
+                if view.fitness == HolderFitness::Unfit {
                     return;
                 }
                 waiting.clear();
@@ -196,15 +196,15 @@ impl<'a> AddressTask<'a> {
             && self.k3s_stops.is_none_or(|announced| announced + K3S_STOPPING < now)
             && !boards.own::<RolloutSection>().is_some_and(|section| section.is_leaving);
         let fitness = match (*self.stops.borrow(), is_ready) {
-            (true, _) => Fitness::Unfit,
-            (false, false) => Fitness::Alive,
-            (false, true) => Fitness::Ready,
+            (true, _) => HolderFitness::Unfit,
+            (false, false) => HolderFitness::Alive,
+            (false, true) => HolderFitness::Ready,
         };
         let other = |board: ReportedBoard| {
             let report = board.section::<AddressReport>();
             OtherServer {
                 id: board.member.id,
-                silent_for: if board.was_heard { board.silent_for } else { Duration::MAX },
+                silent_for: if board.has_reported { board.silent_for } else { Duration::MAX },
                 report: report.filter(|it| it.address == Some(self.address)).unwrap_or_default(),
             }
         };
@@ -221,7 +221,7 @@ impl<'a> AddressTask<'a> {
             self.boards.publish(self.election.report());
         }
         let response = self.send_request(&order).await;
-        self.election.see(self.clock.now(), response);
+        self.election.handle_response(self.clock.now(), response);
         self.boards.publish(self.election.report());
         if was_holder != self.election.is_holder() {
             self.log_move();
@@ -275,7 +275,8 @@ impl<'a> AddressTask<'a> {
         let (now, address) = (self.clock.now(), self.address);
         let obstacle = self.election.report().obstacle.as_ref();
         // A missing network link affects more than the address, and is logged elsewhere.
-        let Some(obstacle) = obstacle.filter(|it| !matches!(it, Obstacle::NoCarrier(_))) else {
+        let Some(obstacle) = obstacle.filter(|it| !matches!(it, AddressObstacle::NoCarrier(_)))
+        else {
             self.obstacle_since = None;
             return;
         };

@@ -11,7 +11,7 @@
 //! - A server takes the address only while no other device claims it on the network.
 //! - If there are two holders and at least one receives the other's packets, one releases the
 //!   address within [`CONTEST`].
-//! - A holder that is not [`Fitness::Ready`] yields to a server that is, and to no other.
+//! - A holder that is not [`HolderFitness::Ready`] yields to a server that is, and to no other.
 //! - A server that receives nothing never takes the address. If it already holds the address, it
 //!   keeps it but stops announcing it: it may be able to send but not receive, and must not prevent
 //!   the others from taking over.
@@ -25,7 +25,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::protocol::{
-    ArpRequest, DesiredState, LIFETIME, Mac, NetworkLink, Obstacle, UnitRequest, UnitResponse,
+    AddressObstacle, ArpRequest, DesiredState, LIFETIME, MacAddress, NetworkLink, UnitRequest,
+    UnitResponse,
 };
 use crate::boards::ReportSection;
 use k3s_server_base::types::NodeId;
@@ -69,8 +70,8 @@ const CLAIMS_MAX: usize = 16;
 /// A server's suitability as the holder of the address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fitness {
-    /// The server is stopping, or has an [`Obstacle`].
+pub enum HolderFitness {
+    /// The server is stopping, or has an [`AddressObstacle`].
     #[default]
     Unfit,
     /// The server can serve applications and joins.
@@ -85,15 +86,15 @@ pub enum Fitness {
 pub struct AddressReport {
     /// The cluster address as this server knows it.
     pub address: Option<Ipv4Addr>,
-    pub fitness: Fitness,
+    pub fitness: HolderFitness,
     /// Whether the server's kernel has the address, or may still have it.
     pub holds: bool,
     /// The MAC addresses by which the server's ARP claims are recognized.
-    pub macs: Vec<Mac>,
+    pub macs: Vec<MacAddress>,
     /// The reason why the server cannot hold the address.
-    pub obstacle: Option<Obstacle>,
+    pub obstacle: Option<AddressObstacle>,
     /// The MAC address of a device that keeps claiming the address and is not a server.
-    pub conflict: Option<Mac>,
+    pub conflict: Option<MacAddress>,
 }
 
 impl ReportSection for AddressReport {
@@ -116,7 +117,7 @@ pub struct ElectionView {
     /// The local server's id.
     pub own: NodeId,
     /// The local fitness according to the daemon and K3s, before the network is considered.
-    pub fitness: Fitness,
+    pub fitness: HolderFitness,
     /// All other members.
     pub others: Vec<OtherServer>,
 }
@@ -135,7 +136,7 @@ impl ElectionView {
         !self.others.is_empty() && self.near().next().is_none()
     }
 
-    fn is_server(&self, mac: Mac) -> bool {
+    fn is_server(&self, mac: MacAddress) -> bool {
         self.others.iter().any(|other| other.report.macs.contains(&mac))
     }
 }
@@ -146,11 +147,11 @@ pub enum ReleaseReason {
     /// The daemon is stopping.
     Stops,
     /// The server can no longer hold the address.
-    Obstacle(Obstacle),
+    Obstacle(AddressObstacle),
     /// A report or an ARP demand showed that another server is fitter.
     BetterCandidate,
     /// Another device claims the address too.
-    Claimed(Mac),
+    Claimed(MacAddress),
 }
 
 impl fmt::Display for ReleaseReason {
@@ -194,9 +195,9 @@ enum Role {
 }
 
 /// The state machine that decides whether this server holds the cluster address. Each
-/// [`Election::step`] must be followed by an [`Election::see`].
+/// [`AddressElection::step`] must be followed by an [`AddressElection::handle_response`].
 #[derive(Debug)]
-pub struct Election {
+pub struct AddressElection {
     report: AddressReport,
     role: Role,
     /// The network link. `None` before the unit's first response, and while there is an obstacle.
@@ -206,13 +207,13 @@ pub struct Election {
     /// release.
     renewed: Option<Instant>,
     outranked_since: Option<Instant>,
-    claims: BTreeMap<Mac, Claim>,
+    claims: BTreeMap<MacAddress, Claim>,
     /// The last time at which a server was seen claiming the address. `released` is the time at
     /// which a report withdrew such a claim.
     served: Option<Instant>,
     released: Option<Instant>,
     demanded: Option<Instant>,
-    heard: Option<Instant>,
+    observed: Option<Instant>,
     /// The last time at which this server was receiving nothing. Probes before that prove nothing.
     last_not_receiving: Option<Instant>,
     sent: BTreeMap<ArpRequest, Instant>,
@@ -222,7 +223,7 @@ fn is_within(now: Instant, at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| now.duration_since(at) < time)
 }
 
-impl Election {
+impl AddressElection {
     /// Creates the election state of a server that has just learned of `address`.
     pub fn new(address: Ipv4Addr) -> Self {
         Self {
@@ -236,7 +237,7 @@ impl Election {
             served: None,
             released: None,
             demanded: None,
-            heard: None,
+            observed: None,
             last_not_receiving: None,
             sent: BTreeMap::new(),
         }
@@ -260,9 +261,9 @@ impl Election {
     /// Advances the election, and returns the request to send to the address unit.
     pub fn step(&mut self, now: Instant, view: &ElectionView) -> UnitRequest {
         self.report.fitness = match self.link {
-            None => Fitness::Unfit,
+            None => HolderFitness::Unfit,
             Some(_) if view.has_majority() => view.fitness,
-            Some(_) => view.fitness.min(Fitness::Alive),
+            Some(_) => view.fitness.min(HolderFitness::Alive),
         };
         self.review_claims(now, view);
         if !self.has_received(now, view, FRESH) {
@@ -283,30 +284,30 @@ impl Election {
     }
 
     /// Processes the unit's response to the last request, or the error that prevented one.
-    pub fn see(&mut self, now: Instant, response: Result<UnitResponse, String>) {
+    pub fn handle_response(&mut self, now: Instant, response: Result<UnitResponse, String>) {
         if response.is_ok() && !self.is_holder() {
             (self.renewed, self.report.holds) = (None, false);
         }
-        let (link, heard) = match response {
-            Ok(UnitResponse { link, heard }) => (link, heard),
-            Err(failure) => (Err(Obstacle::Unit(failure)), <_>::default()),
+        let (link, observed) = match response {
+            Ok(UnitResponse { link, observed }) => (link, observed),
+            Err(failure) => (Err(AddressObstacle::Unit(failure)), <_>::default()),
         };
         match &link {
             Ok(link) => self.report.macs.clone_from(&link.macs),
             // The address is this host's own, so its ARP replies count like those of any other
             // conflicting device.
-            Err(Obstacle::Own(_)) => self.report.macs.clear(),
+            Err(AddressObstacle::Own(_)) => self.report.macs.clear(),
             Err(_) => {}
         }
         (self.link, self.report.obstacle) = (link.clone().ok(), link.err());
-        for mac in heard.claims {
+        for mac in observed.claims {
             if self.claims.len() < CLAIMS_MAX || self.claims.contains_key(&mac) {
                 let new = Claim { first: now, last: now, unknown_since: now };
                 self.claims.entry(mac).or_insert(new).last = now;
             }
         }
-        self.demanded = heard.demand.then_some(now).or(self.demanded);
-        self.heard = heard.anything.then_some(now).or(self.heard);
+        self.demanded = observed.demand.then_some(now).or(self.demanded);
+        self.observed = observed.anything.then_some(now).or(self.observed);
     }
 
     /// Returns the time to wait before the next step, unless a report changes first.
@@ -326,7 +327,7 @@ impl Election {
     /// Drops expired and withdrawn claims, and detects a claim by a device that is not a server.
     fn review_claims(&mut self, now: Instant, view: &ElectionView) {
         let count = self.claims.len();
-        let is_withdrawn = |mac: &Mac| {
+        let is_withdrawn = |mac: &MacAddress| {
             view.near().any(|other| !other.report.holds && other.report.macs.contains(mac))
         };
         self.claims.retain(|mac, _| !is_withdrawn(mac));
@@ -340,25 +341,25 @@ impl Election {
         // A server's first claim may arrive before its first report, especially after startup.
         let knows_all = view.others.iter().all(|other| other.silent_for < Duration::MAX);
         let grace_period = if knows_all { REPEAT } else { 4 * SILENCE };
-        let is_foreign = |(_, claim): &(&Mac, &Claim)| {
+        let is_foreign = |(_, claim): &(&MacAddress, &Claim)| {
             grace_period <= claim.last.duration_since(claim.unknown_since)
         };
         self.report.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
     }
 
     fn has_better_candidate(&self, now: Instant) -> bool {
-        self.report.fitness < Fitness::Ready && is_within(now, self.demanded, SILENCE)
+        self.report.fitness < HolderFitness::Ready && is_within(now, self.demanded, SILENCE)
     }
 
     /// Returns whether a report or any ARP packet has arrived within `time`.
     fn has_received(&self, now: Instant, view: &ElectionView, time: Duration) -> bool {
         let has_report = view.others.iter().any(|other| other.silent_for < time);
-        view.others.is_empty() || has_report || is_within(now, self.heard, time)
+        view.others.is_empty() || has_report || is_within(now, self.observed, time)
     }
 
     fn reason_to_give_up(&mut self, now: Instant, view: &ElectionView) -> Option<ReleaseReason> {
         let fitness = self.report.fitness;
-        let Some(link) = self.link.as_ref().filter(|_| fitness != Fitness::Unfit) else {
+        let Some(link) = self.link.as_ref().filter(|_| fitness != HolderFitness::Unfit) else {
             return Some(
                 self.report.obstacle.clone().map_or(ReleaseReason::Stops, ReleaseReason::Obstacle),
             );
@@ -367,18 +368,18 @@ impl Election {
         self.outranked_since = is_outranked.then(|| self.outranked_since.unwrap_or(now));
         // Servers notice the loss of the majority at different moments.
         let is_early =
-            view.fitness == Fitness::Ready && is_within(now, self.outranked_since, SILENCE);
+            view.fitness == HolderFitness::Ready && is_within(now, self.outranked_since, SILENCE);
         if is_outranked && !is_early || self.has_better_candidate(now) {
             return Some(ReleaseReason::BetterCandidate);
         }
         // A single packet from another device, such as a Wi-Fi repeater's proxy ARP reply, must not
         // move the address.
-        let grace_period = |mac: Mac| match (mac < link.mac, view.is_server(mac)) {
+        let grace_period = |mac: MacAddress| match (mac < link.mac, view.is_server(mac)) {
             (true, true) => Duration::ZERO,
             (true, false) => REPEAT,
             (false, _) => CONTEST,
         };
-        let wins = |(mac, claim): &(&Mac, &Claim)| grace_period(**mac) <= claim.length();
+        let wins = |(mac, claim): &(&MacAddress, &Claim)| grace_period(**mac) <= claim.length();
         self.claims.iter().find(wins).map(|(mac, _)| ReleaseReason::Claimed(*mac))
     }
 
@@ -388,7 +389,7 @@ impl Election {
         let goes_first = |other: &OtherServer| {
             other.report.holds || rank < (other.report.fitness, Reverse(other.id))
         };
-        if self.report.fitness == Fitness::Unfit || view.near().any(goes_first) {
+        if self.report.fitness == HolderFitness::Unfit || view.near().any(goes_first) {
             return Role::Standby;
         }
         let since = if let Role::Candidate(since) = self.role { since } else { now };
@@ -415,7 +416,7 @@ impl Election {
         let pace = |since, later| if is_within(now, Some(since), BURST) { QUICK } else { later };
         let mut wanted = match self.role {
             Role::Standby => vec![],
-            Role::Candidate(since) if self.report.fitness == Fitness::Ready => {
+            Role::Candidate(since) if self.report.fitness == HolderFitness::Ready => {
                 vec![(ArpRequest::Demand, pace(since, TICK))]
             }
             Role::Candidate(since) => vec![(ArpRequest::Probe, pace(since, TICK))],
@@ -442,21 +443,27 @@ mod tests {
     use super::super::protocol::ArpObservations;
     use super::*;
 
-    const HOLDER: Mac = Mac([2, 0, 0, 0, 0, 2]);
+    const HOLDER: MacAddress = MacAddress([2, 0, 0, 0, 0, 2]);
 
     #[test]
     fn claim_by_a_server_that_stops_reporting_its_mac_is_a_conflict_only_if_it_continues() {
-        let (mut election, start) = (Election::new([10, 0, 0, 50].into()), Instant::now());
-        let mut conflict = |second, macs: &[Mac], claims: &[Mac]| {
+        let (mut election, start) = (AddressElection::new([10, 0, 0, 50].into()), Instant::now());
+        let mut conflict = |second, macs: &[MacAddress], claims: &[MacAddress]| {
             let now = start + Duration::from_secs(second);
             let report =
                 AddressReport { holds: true, macs: macs.to_vec(), ..AddressReport::default() };
             let others =
                 vec![OtherServer { id: NodeId::new(2), silent_for: Duration::ZERO, report }];
-            let heard = ArpObservations { claims: claims.to_vec(), ..ArpObservations::default() };
-            election.see(now, Ok(UnitResponse { link: Err(Obstacle::Unit(String::new())), heard }));
-            election
-                .step(now, &ElectionView { own: NodeId::new(1), fitness: Fitness::Ready, others });
+            let observed =
+                ArpObservations { claims: claims.to_vec(), ..ArpObservations::default() };
+            election.handle_response(
+                now,
+                Ok(UnitResponse { link: Err(AddressObstacle::Unit(String::new())), observed }),
+            );
+            election.step(
+                now,
+                &ElectionView { own: NodeId::new(1), fitness: HolderFitness::Ready, others },
+            );
             election.report().conflict
         };
         assert!((0..5).all(|second| conflict(second, &[HOLDER], &[HOLDER]).is_none()));

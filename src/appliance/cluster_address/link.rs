@@ -8,7 +8,7 @@ use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::{LinkAddr, SockaddrStorage};
 
 use super::interface::INTERFACE;
-use super::protocol::{Mac, NetworkLink, Obstacle};
+use super::protocol::{AddressObstacle, MacAddress, NetworkLink};
 
 /// One IPv4 address of this host, with its interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ struct HostAddress {
     interface: String,
     own: Ipv4Addr,
     mask: Ipv4Addr,
-    mac: Option<Mac>,
+    mac: Option<MacAddress>,
     has_carrier: bool,
 }
 
@@ -37,32 +37,35 @@ pub(super) struct ArpInterface {
     pub(super) gateway: Option<Ipv4Addr>,
     pub(super) link: NetworkLink,
     /// The MAC addresses of all local interfaces, used to ignore this host's own packets.
-    pub(super) own_macs: Vec<Mac>,
+    pub(super) own_macs: Vec<MacAddress>,
 }
 
 /// Chooses the first working interface in the network of `address`. On a Pi, Ethernet comes before
 /// Wi-Fi.
-fn choose(address: Ipv4Addr, all: &[HostAddress]) -> Result<(&HostAddress, NetworkLink), Obstacle> {
+fn choose(
+    address: Ipv4Addr,
+    all: &[HostAddress],
+) -> Result<(&HostAddress, NetworkLink), AddressObstacle> {
     if let Some(own) = all.iter().find(|one| one.own == address) {
-        return Err(Obstacle::Own(own.interface.clone()));
+        return Err(AddressObstacle::Own(own.interface.clone()));
     }
     let inside = || all.iter().filter(|one| one.own & one.mask == address & one.mask);
     let Some(best) = inside().min_by_key(|one| (one.mac.is_none(), !one.has_carrier)) else {
-        return Err(Obstacle::Outside(all.iter().map(HostAddress::network).collect()));
+        return Err(AddressObstacle::Outside(all.iter().map(HostAddress::network).collect()));
     };
-    let Some(mac) = best.mac else { return Err(Obstacle::NoArp(best.interface.clone())) };
+    let Some(mac) = best.mac else { return Err(AddressObstacle::NoArp(best.interface.clone())) };
     if address == address & best.mask || address == address | !best.mask {
-        return Err(Obstacle::Reserved(best.network()));
+        return Err(AddressObstacle::Reserved(best.network()));
     }
     if !best.has_carrier {
-        return Err(Obstacle::NoCarrier(best.interface.clone()));
+        return Err(AddressObstacle::NoCarrier(best.interface.clone()));
     }
     Ok((best, NetworkLink { mac, macs: inside().filter_map(|one| one.mac).collect() }))
 }
 
 /// Inspects the current interfaces, and returns the one to use for `address` or the reason why
 /// there is none.
-pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<ArpInterface, Obstacle>> {
+pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<ArpInterface, AddressObstacle>> {
     let counts = |one: &InterfaceAddress| {
         one.interface_name != INTERFACE && !one.flags.contains(InterfaceFlags::IFF_LOOPBACK)
     };
@@ -79,19 +82,19 @@ pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<ArpInterface, Obstacl
             hardware.hatype() == nix::libc::ARPHRD_ETHER
                 && !one.flags.contains(InterfaceFlags::IFF_NOARP)
         };
-        let mac = hardware_of(&interface).filter(has_arp).and_then(|at| at.addr()).map(Mac);
+        let mac = hardware_of(&interface).filter(has_arp).and_then(|at| at.addr()).map(MacAddress);
         let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
         Some(HostAddress { interface, own, mask, mac, has_carrier })
     };
     let attachments: Vec<HostAddress> = all.iter().filter_map(attachment).collect();
-    let own_macs = all.iter().filter_map(|one| hardware(one)?.addr()).map(Mac).collect();
+    let own_macs = all.iter().filter_map(|one| hardware(one)?.addr()).map(MacAddress).collect();
     Ok(choose(address, &attachments).and_then(|(chosen, link)| {
         let interface = &chosen.interface;
         let gateway = gateway(interface);
         if gateway == Some(address) {
-            return Err(Obstacle::Gateway);
+            return Err(AddressObstacle::Gateway);
         }
-        let hardware = hardware_of(interface).ok_or(Obstacle::NoArp(interface.clone()))?;
+        let hardware = hardware_of(interface).ok_or(AddressObstacle::NoArp(interface.clone()))?;
         Ok(ArpInterface { hardware, own: chosen.own, gateway, link, own_macs })
     }))
 }
@@ -117,7 +120,7 @@ mod tests {
             interface: interface.to_owned(),
             own: own.parse().unwrap(),
             mask: Ipv4Addr::new(255, 255, 255, 0),
-            mac: mac.map(|byte| Mac([byte; 6])),
+            mac: mac.map(|byte| MacAddress([byte; 6])),
             has_carrier,
         };
         let all = [

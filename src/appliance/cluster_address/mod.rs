@@ -1,7 +1,7 @@
 //! A virtual IPv4 address that moves to a working server, so that clients survive the failure of
 //! any server.
 //!
-//! # Shape
+//! # Structure
 //!
 //! The address is stored in the datastore ([`setting`]). On each server, a task
 //! ([`AddressController`]) feeds the other servers' reports and the observed ARP traffic to the

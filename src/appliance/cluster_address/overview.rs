@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 
 use super::election::{AddressReport, SILENCE};
-use super::protocol::{Mac, Obstacle};
+use super::protocol::{AddressObstacle, MacAddress};
 use crate::boards::ReportedBoard;
 
 /// The state of the cluster address, as seen by one server.
@@ -15,9 +15,9 @@ pub struct AddressOverview {
     /// moves.
     pub holder: Option<String>,
     /// The MAC address of another device that is using the address.
-    pub conflict: Option<Mac>,
+    pub conflict: Option<MacAddress>,
     /// The servers that cannot hold the address, each with the reason.
-    pub obstacles: Vec<(String, Obstacle)>,
+    pub obstacles: Vec<(String, AddressObstacle)>,
 }
 
 impl AddressOverview {

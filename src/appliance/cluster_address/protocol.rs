@@ -22,9 +22,9 @@ pub const LIFETIME: Duration = Duration::from_secs(3);
 
 /// An Ethernet hardware address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Mac(pub [u8; 6]);
+pub struct MacAddress(pub [u8; 6]);
 
-impl fmt::Display for Mac {
+impl fmt::Display for MacAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
     }
@@ -69,17 +69,17 @@ pub struct UnitRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkLink {
     /// The MAC address of the interface in use.
-    pub mac: Mac,
+    pub mac: MacAddress,
     /// The MAC addresses of all local interfaces in that network. The kernel replies to ARP on each
     /// of them.
-    pub macs: Vec<Mac>,
+    pub macs: Vec<MacAddress>,
 }
 
 /// The reason why a host cannot hold the address. Its message continues a sentence that begins with
 /// the address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
-pub enum Obstacle {
+pub enum AddressObstacle {
     /// The address is in none of the host's networks, which are listed.
     #[error("is outside this host's networks ({})", listed(.0))]
     Outside(Vec<String>),
@@ -103,7 +103,7 @@ pub enum Obstacle {
     Unit(String),
 }
 
-impl Obstacle {
+impl AddressObstacle {
     /// Returns the suggested fix.
     pub fn remedy(&self) -> &'static str {
         if matches!(self, Self::Unit(_)) {
@@ -121,7 +121,7 @@ fn listed(networks: &[String]) -> String {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArpObservations {
     /// The devices that announced the address or replied for it.
-    pub claims: Vec<Mac>,
+    pub claims: Vec<MacAddress>,
     /// Whether an [`ArpRequest::Demand`] arrived.
     pub demand: bool,
     /// Whether any ARP packet arrived.
@@ -132,8 +132,8 @@ pub struct ArpObservations {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitResponse {
     /// The network link, or an obstacle, in which case the address is not held.
-    pub link: Result<NetworkLink, Obstacle>,
+    pub link: Result<NetworkLink, AddressObstacle>,
     /// The ARP traffic received on that link.
     #[serde(rename = "heard")]
-    pub heard: ArpObservations,
+    pub observed: ArpObservations,
 }

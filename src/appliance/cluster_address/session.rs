@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::election::SILENCE;
 use super::protocol::{
-    ArpRequest, DesiredState, LEASE, Mac, Obstacle, SOCKET, UnitRequest, UnitResponse,
+    AddressObstacle, ArpRequest, DesiredState, LEASE, MacAddress, SOCKET, UnitRequest, UnitResponse,
 };
 
 /// The timeout for the first response, which has to wait for the unit's process to load from the
@@ -52,16 +52,19 @@ impl UnitSession {
 
 /// Checks that this host could hold `address`, and returns the MAC address of another device that
 /// is using it, if any.
-pub async fn probe(address: Ipv4Addr) -> Result<Option<Mac>, Obstacle> {
-    let failed = |error: io::Error| Obstacle::Unit(error.to_string());
+pub async fn probe(address: Ipv4Addr) -> Result<Option<MacAddress>, AddressObstacle> {
+    let failed = |error: io::Error| AddressObstacle::Unit(error.to_string());
     let mut session = UnitSession::open(address).await.map_err(failed)?;
     let (request, mut began) =
         (UnitRequest { want: DesiredState::Unchanged, send: vec![ArpRequest::Probe] }, None);
     loop {
-        let UnitResponse { link, heard } = session.send_request(&request).await.map_err(failed)?;
+        let UnitResponse { link, observed } =
+            session.send_request(&request).await.map_err(failed)?;
         link?;
-        if !heard.claims.is_empty() || SILENCE <= began.get_or_insert_with(Instant::now).elapsed() {
-            return Ok(heard.claims.first().copied());
+        if !observed.claims.is_empty()
+            || SILENCE <= began.get_or_insert_with(Instant::now).elapsed()
+        {
+            return Ok(observed.claims.first().copied());
         }
         sleep(PROBE_INTERVAL).await;
     }

@@ -43,7 +43,7 @@ pub fn stored(store: &Store) -> Option<Ipv4Addr> {
 
 /// Returns the address that the local server has stored or, if there is no record yet, the
 /// configured one that it is about to store.
-pub async fn ask(config: &Config) -> Result<Option<Ipv4Addr>, RecordError> {
+pub async fn fetch(config: &Config) -> Result<Option<Ipv4Addr>, RecordError> {
     let found = record::get_local_through::<AddressSetting>(&ClientTarget::of(config)).await?;
     Ok(found.value.map_or(config.cluster_address, |setting| setting.address))
 }

@@ -43,7 +43,7 @@ pub async fn run() -> io::Result<()> {
 struct Unit {
     address: Ipv4Addr,
     wire: Option<(ArpInterface, ArpSocket)>,
-    heard: ArpObservations,
+    observed: ArpObservations,
     /// The time at which the address was last added or renewed, while it is held.
     renewed: Option<Instant>,
     /// The time of the last request to hold or release the address.
@@ -55,7 +55,7 @@ impl Unit {
         Self {
             address,
             wire: None,
-            heard: ArpObservations::default(),
+            observed: ArpObservations::default(),
             renewed: None,
             last_request: None,
         }
@@ -103,7 +103,10 @@ impl Unit {
             self.keep(request.want == DesiredState::Hold && self.wire.is_some())?;
         }
         request.send.iter().for_each(|request| self.send(*request));
-        Ok(UnitResponse { link: found.map(|port| port.link), heard: mem::take(&mut self.heard) })
+        Ok(UnitResponse {
+            link: found.map(|port| port.link),
+            observed: mem::take(&mut self.observed),
+        })
     }
 
     fn keep(&mut self, holds: bool) -> io::Result<()> {
@@ -144,7 +147,7 @@ impl Unit {
         if port.own_macs.contains(&packet.sender.0) {
             return;
         }
-        packet.note(self.address, &mut self.heard);
+        packet.note(self.address, &mut self.observed);
         // The kernel replies too, except when `arp_ignore` is set, as some load balancers require.
         if let Some(response) = self.renewed.and(packet.reply_from((port.link.mac, self.address))) {
             socket.send(&response);

@@ -10,7 +10,7 @@ use k3s_server_cluster::status::Outage;
 
 use super::condition::{Kind, Severity};
 use super::formatting::span;
-use super::overview::Overview;
+use super::overview::HealthOverview;
 use super::servers::{BoardOverview, RESET_REMEDY, has_quorum, unreachable_server};
 use super::tracker::Finding;
 use k3s_server_raft::majority;
@@ -42,7 +42,11 @@ pub(super) struct ClusterFacts {
 }
 
 /// Returns the cluster-wide problems. Ignores the conditions that `overview` already contains.
-pub(super) fn evaluate(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Vec<Finding> {
+pub(super) fn evaluate(
+    facts: &ClusterFacts,
+    overview: &HealthOverview,
+    now: Instant,
+) -> Vec<Finding> {
     let whole =
         [quorum(facts, overview, now), alarm(facts), backup_age(facts), copy(facts, overview)];
     let has_quorum = whole[0].is_none();
@@ -52,7 +56,7 @@ pub(super) fn evaluate(facts: &ClusterFacts, overview: &Overview, now: Instant) 
 }
 
 /// Checks for a lost quorum. Raft reports no outage to a learner, so the reports are checked too.
-fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Finding> {
+fn quorum(facts: &ClusterFacts, overview: &HealthOverview, now: Instant) -> Option<Finding> {
     let outage = facts.outage.clone().or_else(|| {
         let voters = || overview.boards.iter().filter(|board| board.is_voter);
         let silent = voters().filter(|board| !board.is_reachable());
@@ -75,10 +79,11 @@ fn quorum(facts: &ClusterFacts, overview: &Overview, now: Instant) -> Option<Fin
 }
 
 /// Returns whether the quorum is lost only because a rollout is rebooting one of two servers.
-fn is_planned(overview: &Overview) -> bool {
+fn is_planned(overview: &HealthOverview) -> bool {
     let mut voters = overview.boards.iter().filter(|board| board.is_voter);
     let is_current_step = |board: &BoardOverview| {
-        overview.shared.current_node() == Some(&board.name) && board.away_for < Some(REBOOT_MAX)
+        overview.shared.current_node() == Some(&board.name)
+            && board.unreachable_for < Some(REBOOT_MAX)
     };
     voters.clone().count() == 2 && voters.any(|board| !board.is_own && is_current_step(board))
 }
@@ -113,7 +118,7 @@ fn backup_age(ClusterFacts { backup_overdue, .. }: &ClusterFacts) -> Option<Find
 }
 
 /// Checks that the newest backup has a copy. A missing copy is a warning only if one was expected.
-fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &Overview) -> Option<Finding> {
+fn copy(ClusterFacts { copies, .. }: &ClusterFacts, overview: &HealthOverview) -> Option<Finding> {
     let backup = overview.backup.as_ref().filter(|_| !overview.is_backup_in_s3)?;
     let [server] = backup.servers.as_slice() else { return None };
     let (severity, remedy) = if copies.between_servers && 1 < overview.boards.len() {
@@ -139,10 +144,10 @@ mod tests {
     use crate::conditions::examples::{board, rollout};
     use crate::conditions::sections::BackupSummary;
 
-    fn found(servers: u64, change: impl Fn(&mut ClusterFacts, &mut Overview)) -> Vec<String> {
+    fn found(servers: u64, change: impl Fn(&mut ClusterFacts, &mut HealthOverview)) -> Vec<String> {
         let copies = CopySettings { between_servers: true, ..CopySettings::default() };
         let mut facts = ClusterFacts { copies, ..ClusterFacts::default() };
-        let mut overview = Overview::of(&(1..=servers).map(board).collect::<Vec<_>>());
+        let mut overview = HealthOverview::of(&(1..=servers).map(board).collect::<Vec<_>>());
         change(&mut facts, &mut overview);
         let found = evaluate(&facts, &overview, Instant::now());
         found.iter().map(|one| format!("{} {}", one.severity.word(), one.kind.id())).collect()
@@ -151,9 +156,11 @@ mod tests {
     #[test]
     fn quorum_is_lost_with_half_of_the_voters_but_not_with_a_learner() {
         let with_unreachable = |count: usize| {
-            move |_: &mut ClusterFacts, overview: &mut Overview| {
+            move |_: &mut ClusterFacts, overview: &mut HealthOverview| {
                 let last = overview.boards.iter_mut().rev().take(count);
-                last.for_each(|board| board.away_for = Some(crate::boards::silence::AWAY));
+                last.for_each(|board| {
+                    board.unreachable_for = Some(crate::boards::silence::UNREACHABLE)
+                });
             }
         };
         let (gone, lost) = ("warning server-away", "critical no-quorum");
@@ -192,10 +199,11 @@ mod tests {
 
     #[test]
     fn planned_reboot_of_one_of_two_servers_is_a_notice_until_it_times_out() {
-        let first = |away_for| {
+        let first = |unreachable_for| {
             found(2, |_, overview| {
                 overview.shared.rollout = Some(rollout(crate::rollout::RolloutState::Running));
-                (overview.boards[1].is_own, overview.boards[1].away_for) = (false, Some(away_for));
+                (overview.boards[1].is_own, overview.boards[1].unreachable_for) =
+                    (false, Some(unreachable_for));
             })
             .remove(0)
         };

@@ -131,7 +131,7 @@ impl ClusterOverview {
 /// rollout, and only one can run at a time.
 pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.is_active())?;
-    let (name, limit) = (&rollout.name, Timings::of_process().turn_patience);
+    let (name, limit) = (&rollout.name, Timings::of_process().rollout_step_timeout);
     let (how, grace_period, warning_after) = match (rollout.current_node(), &rollout.state) {
         (Some(board), _) => {
             (format!("is stuck on {board}"), limit * STUCK_STEP_FACTOR, Duration::ZERO)
@@ -207,7 +207,7 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
 mod tests {
     use super::*;
     use crate::cluster_address::AddressReport;
-    use crate::cluster_address::protocol::{Mac, Obstacle};
+    use crate::cluster_address::protocol::{AddressObstacle, MacAddress};
     use crate::conditions::examples::{WALL, board, rollout};
     use crate::rollout::RolloutReport;
 
@@ -255,10 +255,11 @@ mod tests {
             || AddressReport { address: Some([10, 0, 0, 50].into()), ..AddressReport::default() };
         let boards = [
             board(1).with(&AddressReport {
-                obstacle: Some(Obstacle::NoArp("wg0".to_owned())),
+                obstacle: Some(AddressObstacle::NoArp("wg0".to_owned())),
                 ..quiet()
             }),
-            board(2).with(&AddressReport { conflict: Some(Mac([2, 0, 0, 0, 0, 9])), ..quiet() }),
+            board(2)
+                .with(&AddressReport { conflict: Some(MacAddress([2, 0, 0, 0, 0, 9])), ..quiet() }),
         ];
         assert_eq!(
             found(&boards),

@@ -8,7 +8,7 @@ use super::condition::{Condition, Kind, Severity};
 use super::history::{CardHistory, CardUsage};
 use super::sections::{BoardMeasurements, ConditionsSection, IoCounters};
 use crate::boards::ReportedBoard;
-use crate::rollout::{Action, PlannedStep, Rollout, RolloutState, StepStage};
+use crate::rollout::{PlannedStep, Rollout, RolloutAction, RolloutState, StepStage};
 
 /// The wall-clock time used in tests, in Unix seconds.
 pub(crate) const WALL: i64 = 1_800_000_000;
@@ -66,7 +66,8 @@ pub(crate) fn minute_with(fast: u64, micros: u64) -> CardUsage {
 
 /// Returns a rollout that reboots three servers and has reached the second.
 pub(crate) fn rollout(state: RolloutState) -> Rollout {
-    let step = |number| PlannedStep { board: format!("pi-{number}"), action: Action::Reboot };
+    let step =
+        |number| PlannedStep { board: format!("pi-{number}"), action: RolloutAction::Reboot };
     Rollout {
         id: 1,
         name: "reboot".to_owned(),

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::missing_servers::{self, GivenUp};
 use super::sections::MissingServers;
-use crate::boards::Boards;
+use crate::boards::ReportRegistry;
 use crate::boards::{api_address, record};
 use crate::cluster_address;
 use k3s_server_cluster::start_check::PeerRecords;
@@ -38,14 +38,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct IoCheckInputs {
     pub node: Node,
     /// The reports of all servers.
-    pub boards: Boards,
+    pub boards: ReportRegistry,
     pub config: Config,
     /// The data directory.
     pub path: PathBuf,
     /// The progress and findings of the scrub.
     pub scrub: Arc<ScrubProgress>,
     /// The records about peers, including any other partition of a split brain.
-    pub book: Arc<PeerRecords>,
+    pub peer_records: Arc<PeerRecords>,
     /// The channel on which [`run_io_checks`] publishes its results.
     pub io_results: IoCheckResults,
 }
@@ -56,7 +56,7 @@ pub(super) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
     pub(super) last_reset: Option<Reset>,
     pub(super) left_behind: Vec<MissingServers>,
-    pub(super) aside: Vec<QuarantineDirectory>,
+    pub(super) quarantined: Vec<QuarantineDirectory>,
     /// The cluster address, if this server holds it and its K3s accepts connections only on another
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
@@ -74,9 +74,9 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
         match blocking(|| stored(&watched)) {
             Ok(facts) => {
-                let aside = blocking(|| quarantined::list(path)).unwrap_or_default();
+                let quarantined = blocking(|| quarantined::list(path)).unwrap_or_default();
                 let refuses_at = refuses_at(&watched).await;
-                io_results.0.send_replace(Some(SlowFacts { aside, refuses_at, ..facts }));
+                io_results.0.send_replace(Some(SlowFacts { quarantined, refuses_at, ..facts }));
             }
             Err(error) => task_health::failed(error),
         }

@@ -83,7 +83,7 @@ fn unknown(name: &str, state: &BoardState) -> Option<Finding> {
         let remedy = "run `systemctl start k3s-server-turn.path k3s-server-turn` on that node, then \
              check `journalctl -u k3s-server-turn`";
         Finding {
-            grace_period: Timings::of_process().duty_patience,
+            grace_period: Timings::of_process().task_failure_timeout,
             ..Finding::new(Kind::Unknown, sentence, remedy)
         }
     })
@@ -96,7 +96,7 @@ fn files_missing(name: &str, state: &BoardState) -> Option<Finding> {
         let remedy = "restore a masked unit with `systemctl unmask`, or reinstall the package; then \
              reboot that node, which also recreates the files under /run";
         // The units are briefly absent during a package upgrade, and the files while K3s starts.
-        let grace_period = Timings::of_process().duty_patience;
+        let grace_period = Timings::of_process().task_failure_timeout;
         Finding { grace_period, ..Finding::new(Kind::FilesMissing, sentence, remedy) }
     })
 }

@@ -63,7 +63,7 @@ pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that node 
 pub(super) struct BoardFacts {
     pub(super) name: String,
     pub(super) wall: i64,
-    pub(super) vitals: BoardMeasurements,
+    pub(super) measurements: BoardMeasurements,
     /// Whether the card is so full that only deletes are accepted.
     pub(super) is_full: bool,
     /// The time for which the current fsync has been running.
@@ -118,7 +118,7 @@ pub(super) fn evaluate(facts: &BoardFacts, before: &FindingTracker, now: Instant
 }
 
 fn free_space(
-    BoardFacts { name, vitals, is_full, .. }: &BoardFacts,
+    BoardFacts { name, measurements, is_full, .. }: &BoardFacts,
     was_active: bool,
 ) -> Option<Finding> {
     let remedy = super::resets::FREE_SPACE_REMEDY;
@@ -126,7 +126,7 @@ fn free_space(
         let sentence = format!("The card of {name} is full");
         return Some(Finding::new(Kind::CardFull, sentence, remedy).with(Severity::Critical));
     }
-    let (free, total) = vitals.free_bytes.zip(vitals.total_bytes)?;
+    let (free, total) = measurements.free_bytes.zip(measurements.total_bytes)?;
     let limit = (total / 10).min(LOW_SPACE_BYTES);
     (free < if was_active { limit + limit / 4 } else { limit }).then(|| {
         let (free, total) = (size(free), size(total));
@@ -189,9 +189,9 @@ fn voltage(
     Some(Finding::new(Kind::UnderVoltage, sentence, undervoltage::REMEDY))
 }
 
-fn heat(BoardFacts { name, vitals, .. }: &BoardFacts, was_active: bool) -> Option<Finding> {
+fn heat(BoardFacts { name, measurements, .. }: &BoardFacts, was_active: bool) -> Option<Finding> {
     let limit = if was_active { THROTTLING_CELSIUS - COOLING } else { THROTTLING_CELSIUS };
-    let celsius = vitals.celsius.filter(|celsius| limit <= f64::from(*celsius))?;
+    let celsius = measurements.celsius.filter(|celsius| limit <= f64::from(*celsius))?;
     let sentence = format!("The CPU of {name} is hot enough to be throttled: {celsius} °C");
     let remedy = "add a heat sink or a fan to that board, and improve its ventilation";
     Some(Finding::new(Kind::TooHot, sentence, remedy))
@@ -225,7 +225,7 @@ fn k3s_restarts(BoardFacts { name, k3s_restarts, .. }: &BoardFacts) -> Option<Fi
 /// Checks the local clock. A clock that is synchronized with a time server is trusted. Any other
 /// clock is wrong if it disagrees with a synchronized clock or with most other servers.
 fn clock(
-    BoardFacts { name, wall, vitals, is_clock_unset, clocks, .. }: &BoardFacts,
+    BoardFacts { name, wall, measurements, is_clock_unset, clocks, .. }: &BoardFacts,
 ) -> Option<Finding> {
     let differing = || clocks.iter().filter(|(other, _)| CLOCKS_DIFFER < other.abs_diff(*wall));
     let is_outvoted = differing().any(|(_, is_synchronized)| *is_synchronized)
@@ -234,7 +234,7 @@ fn clock(
         let day = to_the_minute(wall - wall.rem_euclid(86_400));
         let day = day.split(' ').next().unwrap_or_default();
         (format!("The clock of {name} is not set: it shows {day}"), Duration::ZERO)
-    } else if is_outvoted && !vitals.is_synchronized {
+    } else if is_outvoted && !measurements.is_synchronized {
         (format!("The clock of {name} differs from the other servers' clocks"), CLOCK_GRACE_PERIOD)
     } else {
         return None;
@@ -293,10 +293,14 @@ mod tests {
     /// conditions after each run.
     fn run_checks(seconds: u64, changes: &[Change]) -> Vec<String> {
         let (mut tracker, mut now) = (FindingTracker::default(), Instant::now());
-        let vitals =
+        let measurements =
             BoardMeasurements { total_bytes: Some(30 << 30), ..BoardMeasurements::default() };
-        let mut facts =
-            BoardFacts { name: "pi-1".to_owned(), wall: WALL, vitals, ..BoardFacts::default() };
+        let mut facts = BoardFacts {
+            name: "pi-1".to_owned(),
+            wall: WALL,
+            measurements,
+            ..BoardFacts::default()
+        };
         let run_check = |change: &Change| {
             change(&mut facts);
             now += Duration::from_secs(seconds);
@@ -311,20 +315,20 @@ mod tests {
     #[test]
     fn value_hovering_around_a_threshold_is_one_condition() {
         let free_space: [Change; 5] = [
-            |facts| facts.vitals.free_bytes = Some(3 << 30),
-            |facts| facts.vitals.free_bytes = Some((3 << 30) - 1),
-            |facts| facts.vitals.free_bytes = Some(3_500 << 20),
+            |facts| facts.measurements.free_bytes = Some(3 << 30),
+            |facts| facts.measurements.free_bytes = Some((3 << 30) - 1),
+            |facts| facts.measurements.free_bytes = Some(3_500 << 20),
             |facts| facts.is_full = true,
-            |facts| (facts.is_full, facts.vitals.free_bytes) = (false, Some(4 << 30)),
+            |facts| (facts.is_full, facts.measurements.free_bytes) = (false, Some(4 << 30)),
         ];
         let full = "warning card-full";
         assert_eq!(run_checks(1, &free_space), ["", full, full, "critical card-full", ""]);
 
         let heat: [Change; 4] = [
-            |facts| facts.vitals.celsius = Some(79),
-            |facts| facts.vitals.celsius = Some(80),
-            |facts| facts.vitals.celsius = Some(75),
-            |facts| facts.vitals.celsius = Some(74),
+            |facts| facts.measurements.celsius = Some(79),
+            |facts| facts.measurements.celsius = Some(80),
+            |facts| facts.measurements.celsius = Some(75),
+            |facts| facts.measurements.celsius = Some(74),
         ];
         assert_eq!(run_checks(1, &heat), ["", "warning too-hot", "warning too-hot", ""]);
     }
@@ -367,7 +371,9 @@ mod tests {
             (|facts| facts.clocks = vec![(OFF, true), (WALL, false)], true),
             (|facts| facts.clocks = vec![(OFF, false); 2], true),
             (
-                |facts| (facts.clocks, facts.vitals.is_synchronized) = (vec![(OFF, false)], true),
+                |facts| {
+                    (facts.clocks, facts.measurements.is_synchronized) = (vec![(OFF, false)], true)
+                },
                 false,
             ),
         ];

@@ -11,7 +11,7 @@ use k3s_server_base::metrics::{Labelled, Page};
 
 use super::condition::Severity;
 use super::monitor::ConditionMonitor;
-use super::overview::Overview;
+use super::overview::HealthOverview;
 use super::servers::BoardOverview;
 use crate::boards::K3sState;
 
@@ -25,7 +25,7 @@ impl Collector for ConditionMonitor {
     }
 }
 
-fn conditions(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
+fn conditions(page: &mut Page<'_>, overview: &HealthOverview) -> fmt::Result {
     let active = overview.conditions.iter().map(|condition| {
         let labels = vec![
             ("id", condition.id.clone()),
@@ -50,7 +50,7 @@ fn conditions(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
     page.gauges(&[(
         "k3s_server_boards_may_fail",
         "Number of server failures that the cluster can tolerate without losing quorum",
-        overview.may_fail as u64,
+        overview.tolerated_failures as u64,
     )])
 }
 
@@ -63,17 +63,17 @@ fn rows<V: Ord>(values: impl Iterator<Item = (String, V)>) -> Vec<Labelled<V>> {
     greatest.into_iter().map(|(name, value)| (vec![("board", name)], value)).collect()
 }
 
-fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
+fn boards(page: &mut Page<'_>, overview: &HealthOverview) -> fmt::Result {
     type Value = fn(&BoardOverview) -> Option<i64>;
     let gauges: [(&str, &str, Value); 4] = [
         ("k3s_server_board_up", "Whether the server is responding. 1 is yes, 0 is no", |board| {
             Some(board.is_reachable().into())
         }),
         ("k3s_server_board_temperature_celsius", "CPU temperature", |board| {
-            board.vitals.as_ref()?.celsius.map(i64::from)
+            board.measurements.as_ref()?.celsius.map(i64::from)
         }),
         ("k3s_server_board_free_bytes", "Free space on the datastore's file system", |board| {
-            board.vitals.as_ref()?.free_bytes?.try_into().ok()
+            board.measurements.as_ref()?.free_bytes?.try_into().ok()
         }),
         (
             "k3s_server_board_k3s_ready",
@@ -91,7 +91,10 @@ fn boards(page: &mut Page<'_>, overview: &Overview) -> fmt::Result {
     Ok(())
 }
 
-fn shared(page: &mut Page<'_>, Overview { boards, shared, .. }: &Overview) -> fmt::Result {
+fn shared(
+    page: &mut Page<'_>,
+    HealthOverview { boards, shared, .. }: &HealthOverview,
+) -> fmt::Result {
     page.gauges_by(
         "k3s_server_board_certificates_end_timestamp_seconds",
         "Earliest expiry of a K3s certificate on the server or worker, in seconds since 1970",

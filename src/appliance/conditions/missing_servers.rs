@@ -7,11 +7,11 @@ use super::sections::MissingServers;
 use k3s_server_base::proto::node::{NodeRecord, Reset};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_raft::Leaving;
+use k3s_server_raft::RetirementReason;
 use serde::{Deserialize, Serialize};
 
 use super::formatting::one_line;
-use super::overview::Overview;
+use super::overview::HealthOverview;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 
 /// The ids of the missing servers that the operator has removed with `member remove`.
@@ -30,7 +30,7 @@ pub(super) fn missed(
     given_up: &GivenUp,
 ) -> Vec<MissingServers> {
     let has_started_since = |name: &String| {
-        let is_later = |record: &NodeRecord| !Leaving::was_reset(&record.retired_reason);
+        let is_later = |record: &NodeRecord| !RetirementReason::was_reset(&record.retired_reason);
         nodes.iter().any(|(_, record)| record.name == *name && is_later(record))
     };
     let left = reset.left.iter().filter(|one| 0 < reset.at_millis && !given_up.0.contains(&one.id));
@@ -40,7 +40,7 @@ pub(super) fn missed(
 
 /// Stops reporting the server with this name as missing. Returns whether it was reported.
 pub async fn give_up(connection: &ClientTarget, name: &str) -> Result<bool, RecordError> {
-    let missed = Overview::of(&crate::boards::ask(connection).await?).left_behind;
+    let missed = HealthOverview::of(&crate::boards::fetch_reports(connection).await?).left_behind;
     let Some(server) = missed.iter().find(|one| one.name == name) else { return Ok(false) };
     record::discard_unreadable::<GivenUp>(connection).await?;
     loop {

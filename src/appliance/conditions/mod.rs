@@ -1,14 +1,14 @@
 //! Computes the list of conditions (current problems) and the state of each server. `status`, the
 //! status page, metrics, D-Bus and notifications all show this same list.
 //!
-//! # Shape
+//! # Structure
 //!
 //! Once a second, [`run`] measures the local server (`sensors`, `io_checks`), checks it
 //! (`local_checks`) and the cluster (`cluster_checks`, `cluster_feature_checks`, `kubernetes`,
 //! `resets`), assigns each finding its start time (`tracker`), and publishes the result in this
-//! server's report (`sections`). [`Overview::of`] combines the reports of all servers; both the
-//! server and the commands use it. The [`ConditionMonitor`] keeps the latest overview, 24 hours of
-//! statistics for each card (`history`) and the recent events (`recent`).
+//! server's report (`sections`). [`HealthOverview::of`] combines the reports of all servers; both
+//! the server and the commands use it. The [`ConditionMonitor`] keeps the latest overview, 24 hours
+//! of statistics for each card (`history`) and the recent events (`recent`).
 //!
 //! # Invariants
 //!
@@ -50,7 +50,7 @@ pub use condition::{Condition, Kind, Severity};
 pub use history::{CardUsage, UsageGraph};
 pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use monitor::{BlockedStartup, ConditionMonitor, MonitorSnapshot};
-pub use overview::Overview;
+pub use overview::HealthOverview;
 pub use recent::RecentEvent;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
@@ -62,7 +62,7 @@ use crate::boards::ReportedBoard;
 
 /// Returns the active conditions according to these reports, most urgent first.
 pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
-    Overview::of(boards).conditions
+    HealthOverview::of(boards).conditions
 }
 
 /// Returns the condition of a joining server that has no data and no contact with a leader.

@@ -11,7 +11,7 @@ use k3s_server_raft::Member;
 
 use super::formatting::unix;
 use super::history::{CardHistory, CardUsage, UsageGraph};
-use super::overview::Overview;
+use super::overview::HealthOverview;
 use super::recent::{self, RecentEvent};
 use super::sections::ConditionsSection;
 use super::tracker::FindingTracker;
@@ -56,7 +56,7 @@ pub struct ConditionMonitor {
 #[derive(Default)]
 struct MonitorState {
     /// The latest overview, even if it is no longer valid.
-    overview: Arc<Overview>,
+    overview: Arc<HealthOverview>,
     /// The time at which `overview` was computed, or `None` if it is no longer valid.
     shown: Option<Instant>,
     histories: BTreeMap<NodeId, CardHistory>,
@@ -68,7 +68,7 @@ struct MonitorState {
 #[derive(Clone, Debug)]
 pub struct MonitorSnapshot {
     /// The cluster overview, or `None` while this server has no information about its cluster.
-    pub overview: Option<Arc<Overview>>,
+    pub overview: Option<Arc<HealthOverview>>,
     /// The I/O history of each server's card.
     pub graphs: BTreeMap<NodeId, UsageGraph>,
     /// The recent events, newest first.
@@ -108,7 +108,7 @@ impl ConditionMonitor {
 
     /// Returns the latest overview, which is usually about a second old. Returns `None` while this
     /// server has no current information about its cluster.
-    pub fn overview(&self) -> Option<Arc<Overview>> {
+    pub fn overview(&self) -> Option<Arc<HealthOverview>> {
         let state = self.state();
         let is_fresh = state.shown.is_some_and(|at| self.clock.now() < at + MAX_OVERVIEW_AGE);
         is_fresh.then(|| Arc::clone(&state.overview))
@@ -141,8 +141,9 @@ impl ConditionMonitor {
         let board = |member: &Member| {
             let mut board = ReportedBoard::new(member.clone(), member.id == own);
             if outage.silent.iter().any(|(name, _)| *name == member.name) {
-                board.silent_for =
-                    now.saturating_duration_since(outage.since).max(crate::boards::silence::AWAY);
+                board.silent_for = now
+                    .saturating_duration_since(outage.since)
+                    .max(crate::boards::silence::UNREACHABLE);
             }
             board
         };
@@ -152,7 +153,7 @@ impl ConditionMonitor {
             outage: (lack.is_none() && order.is_none()).then(|| outage.clone()),
             ..cluster_checks::ClusterFacts::default()
         };
-        let mut found = cluster_checks::evaluate(&facts, &Overview::of(&boards), now);
+        let mut found = cluster_checks::evaluate(&facts, &HealthOverview::of(&boards), now);
         let lacking = members.iter().find(|one| one.id == own).zip(lack);
         found.extend(lacking.map(|(own, lack)| resets::insufficient_space(&own.name, lack)));
         found.extend(order.map(resets::ordered).or_else(|| resets::split(splits)));
@@ -168,11 +169,11 @@ impl ConditionMonitor {
         let section = ConditionsSection { cluster, ..ConditionsSection::default() };
         let boards: Vec<ReportedBoard> =
             boards.into_iter().map(|board| board.with(&section)).collect();
-        self.show(Overview::of(&boards));
+        self.show(HealthOverview::of(&boards));
     }
 
     /// Publishes a new overview, and updates the events and card histories from it.
-    pub(crate) fn show(&self, overview: Overview) {
+    pub(crate) fn show(&self, overview: HealthOverview) {
         let (now, minute) = (self.clock.now(), self.minute());
         let mut state = self.state();
         // A server that is still receiving its initial data has no member list yet.
@@ -186,8 +187,8 @@ impl ConditionMonitor {
         state.events.truncate(EVENTS_MAX);
         state.histories.retain(|id, _| overview.boards.iter().any(|board| board.id == *id));
         for board in &overview.boards {
-            if let Some(vitals) = &board.vitals {
-                state.histories.entry(board.id).or_default().record(minute, &vitals.counters);
+            if let Some(measurements) = &board.measurements {
+                state.histories.entry(board.id).or_default().record(minute, &measurements.counters);
             }
         }
         state.overview = Arc::new(overview);

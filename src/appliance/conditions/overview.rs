@@ -28,13 +28,13 @@ const EXPECTED_DURING_ROLLOUT: [Kind; 7] = [
 
 /// The state of the cluster, as seen by one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overview {
+pub struct HealthOverview {
     /// The servers, sorted by name.
     pub boards: Vec<BoardOverview>,
     /// The active conditions, most urgent first.
     pub conditions: Vec<Condition>,
     /// The number of further server failures that the cluster can tolerate without losing quorum.
-    pub may_fail: usize,
+    pub tolerated_failures: usize,
     /// The newest backup that any server knows of.
     pub backup: Option<BackupSummary>,
     /// Whether the newest backup has been uploaded to S3.
@@ -47,7 +47,7 @@ pub struct Overview {
     pub volumes: Vec<VolumeOverview>,
 }
 
-impl Overview {
+impl HealthOverview {
     /// Builds the overview from the servers' reports.
     pub fn of(reports: &[ReportedBoard]) -> Self {
         let sections: Vec<ConditionsSection> =
@@ -60,8 +60,8 @@ impl Overview {
         let reachable: Vec<&ConditionsSection> = reachable.map(|(_, section)| section).collect();
         let shared = ClusterOverview::of(reports);
         let own_measurements =
-            boards.iter().find(|board| board.is_own).and_then(|own| own.vitals.as_ref());
-        let wall = own_measurements.map_or(0, |vitals| vitals.clock);
+            boards.iter().find(|board| board.is_own).and_then(|own| own.measurements.as_ref());
+        let wall = own_measurements.map_or(0, |measurements| measurements.clock);
         let mut found = own.cluster;
         // Check reachability again: the local findings may be a second old, or their task may be
         // stuck.
@@ -84,16 +84,17 @@ impl Overview {
         found.extend(of_volumes);
         let conditions = merged(found, &reachable, shared.current_node(), wall);
 
-        let vitals = || boards.iter().filter_map(|board| board.vitals.as_ref());
-        let backups = vitals().filter_map(|vitals| vitals.backup.as_ref());
+        let measurements = || boards.iter().filter_map(|board| board.measurements.as_ref());
+        let backups = measurements().filter_map(|measurements| measurements.backup.as_ref());
         let backup = backups.max_by_key(|backup| (backup.made, backup.servers.len())).cloned();
         let name = backup.as_ref().map(|backup| &backup.name);
-        let is_backup_in_s3 = name.is_some() && vitals().any(|one| one.in_s3.as_ref() == name);
-        let may_fail = may_fail(&boards, &conditions);
+        let is_backup_in_s3 =
+            name.is_some() && measurements().any(|one| one.in_s3.as_ref() == name);
+        let tolerated_failures = tolerated_failures(&boards, &conditions);
         Self {
             boards,
             conditions,
-            may_fail,
+            tolerated_failures,
             backup,
             is_backup_in_s3,
             shared,
@@ -109,7 +110,7 @@ impl Overview {
 
     /// Returns whether the cluster is healthy, meaning that there is no warning or critical
     /// condition.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         self.severity().is_none()
     }
 
@@ -128,7 +129,7 @@ impl Overview {
             Some(Severity::Warning) => "The cluster needs attention.",
             Some(Severity::Critical) => "The cluster needs attention now.",
         };
-        match self.may_fail {
+        match self.tolerated_failures {
             0 => format!("{state} No redundancy: a server failure stops writes."),
             1 => format!("{state} The cluster can tolerate 1 server failure."),
             boards => format!("{state} The cluster can tolerate {boards} server failures."),
@@ -163,7 +164,7 @@ fn merged(
     for condition in &mut all {
         let is_expected = EXPECTED_DURING_ROLLOUT.iter().any(|kind| condition.is(*kind));
         // Warn once the step timeout has passed, even if the rollout record still names this node.
-        let is_late = Timings::of_process().turn_patience.as_secs().cast_signed()
+        let is_late = Timings::of_process().rollout_step_timeout.as_secs().cast_signed()
             < wall.saturating_sub(condition.since);
         if is_expected
             && !is_late
@@ -185,7 +186,7 @@ fn merged(
 
 /// Returns how many more voters can fail without losing quorum. A server with a full card counts as
 /// failed, because it responds but cannot store writes.
-fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
+fn tolerated_failures(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
     let is_out = |board: &BoardOverview| {
         conditions.iter().any(|one| {
             let is_full = one.is(Kind::CardFull) && one.severity == Severity::Critical;
@@ -200,10 +201,10 @@ fn may_fail(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::boards::silence::AWAY;
+    use crate::boards::silence::UNREACHABLE;
     use crate::conditions::examples::{board, condition};
 
-    fn condition_lines(overview: &Overview) -> Vec<String> {
+    fn condition_lines(overview: &HealthOverview) -> Vec<String> {
         let line = |one: &Condition| format!("{} {:?} {}", one.id, one.board, one.since);
         overview.conditions.iter().map(line).collect()
     }
@@ -217,10 +218,18 @@ mod tests {
         {
             let mut boards: Vec<ReportedBoard> = (1..=voters + 1).map(board).collect();
             boards.last_mut().unwrap().member.learner = true;
-            boards.iter_mut().skip(1).take(unreachable).for_each(|one| one.silent_for = AWAY);
+            boards
+                .iter_mut()
+                .skip(1)
+                .take(unreachable)
+                .for_each(|one| one.silent_for = UNREACHABLE);
             let own = vec![condition(Kind::CardFull, Some("pi-1"), Severity::Critical, 0); full];
             boards[0] = board(1).with(&ConditionsSection { own, ..ConditionsSection::default() });
-            assert_eq!(Overview::of(&boards).may_fail, expected, "{voters} {unreachable} {full}");
+            assert_eq!(
+                HealthOverview::of(&boards).tolerated_failures,
+                expected,
+                "{voters} {unreachable} {full}"
+            );
         }
     }
 
@@ -240,8 +249,8 @@ mod tests {
             board(4).with(&section(vec![warning(Kind::TooHot, "pi-4", 3)], 4)),
             board(5),
         ];
-        boards[3].silent_for = AWAY;
-        let overview = Overview::of(&boards);
+        boards[3].silent_for = UNREACHABLE;
+        let overview = HealthOverview::of(&boards);
         assert_eq!(
             condition_lines(&overview),
             [
@@ -255,7 +264,7 @@ mod tests {
             overview.headline(),
             "The cluster needs attention now. No redundancy: a server failure stops writes."
         );
-        assert_eq!((overview.boards[3].role(), &overview.boards[3].vitals), ("away", &None));
+        assert_eq!((overview.boards[3].role(), &overview.boards[3].measurements), ("away", &None));
     }
 
     #[test]
@@ -274,12 +283,13 @@ mod tests {
 
     #[test]
     fn healthy_requires_every_server_to_respond_and_report_its_health() {
-        let with_second = |second| condition_lines(&Overview::of(&[board(1), second, board(3)]));
+        let with_second =
+            |second| condition_lines(&HealthOverview::of(&[board(1), second, board(3)]));
         assert_eq!(with_second(board(2)), [""; 0]);
         let unresponsive = ReportedBoard::new(board(2).member, false);
         assert_eq!(with_second(unresponsive), [r#"unknown Some("pi-2") 1800000000"#]);
         let mut silent = board(2);
-        silent.silent_for = AWAY;
+        silent.silent_for = UNREACHABLE;
         assert_eq!(with_second(silent), [r#"server-away Some("pi-2") 1799999995"#]);
         let hangs =
             TaskConditions(vec![condition(Kind::TaskFailing, Some("pi-2"), Severity::Warning, 3)]);

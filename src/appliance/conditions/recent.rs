@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
 use super::formatting::{one_line, size};
-use super::overview::Overview;
+use super::overview::HealthOverview;
 use super::servers::BoardOverview;
 
 /// A change in the cluster that this server observed.
@@ -20,7 +20,11 @@ pub struct RecentEvent {
 }
 
 /// Returns the events that lead from `before` to `now`, in the order in which they are listed.
-pub(super) fn between(before: &Overview, now: &Overview, at: Instant) -> Vec<RecentEvent> {
+pub(super) fn between(
+    before: &HealthOverview,
+    now: &HealthOverview,
+    at: Instant,
+) -> Vec<RecentEvent> {
     let plain = |sentence| RecentEvent { at, severity: None, sentence };
     let began = now.conditions.iter().rev().filter(|new| {
         !is_transient(new)
@@ -52,7 +56,7 @@ fn is_transient(condition: &Condition) -> bool {
 
 /// Describes the end of the condition `old`, if it has ended. The local conditions of an
 /// unreachable server are unknown rather than resolved.
-fn end(old: &Condition, now: &Overview) -> Option<String> {
+fn end(old: &Condition, now: &HealthOverview) -> Option<String> {
     if now.conditions.iter().any(|new| new.key() == old.key()) {
         return None;
     }
@@ -61,14 +65,14 @@ fn end(old: &Condition, now: &Overview) -> Option<String> {
         Some(board) if old.is(Kind::ServerAway) => {
             Some(format!("{} is responding again", board.name))
         }
-        Some(board) if board.vitals.is_none() => None,
+        Some(board) if board.measurements.is_none() => None,
         None if old.is(Kind::ServerAway) => None,
         _ if old.is(Kind::NoQuorum) => Some("The quorum is restored".to_owned()),
         _ => Some(format!("Resolved: {}", old.sentence)),
     }
 }
 
-fn boards(before: &Overview, now: &Overview) -> Vec<String> {
+fn boards(before: &HealthOverview, now: &HealthOverview) -> Vec<String> {
     let mut events = Vec::new();
     if before.boards.is_empty() {
         return events;
@@ -102,12 +106,13 @@ fn shared(before: &ClusterOverview, now: &ClusterOverview) -> Vec<String> {
     events.iter().flatten().map(|sentence| one_line(sentence)).collect()
 }
 
-fn backup(before: &Overview, now: &Overview) -> Option<String> {
+fn backup(before: &HealthOverview, now: &HealthOverview) -> Option<String> {
     let new = now.backup.as_ref()?;
-    let started = before.boards.iter().filter_map(|board| board.vitals.as_ref());
+    let started = before.boards.iter().filter_map(|board| board.measurements.as_ref());
     // A backup that predates the previous measurements is not new; this server only just learned of
     // it.
-    let is_fresh = started.map(|vitals| vitals.clock).min().is_some_and(|then| then <= new.made);
+    let is_fresh =
+        started.map(|measurements| measurements.clock).min().is_some_and(|then| then <= new.made);
     (is_fresh && before.backup.as_ref().is_none_or(|old| old.name != new.name))
         .then(|| format!("A backup of {} was created", size(new.bytes)))
 }
@@ -121,17 +126,19 @@ mod tests {
     #[test]
     fn local_condition_is_not_resolved_while_its_server_is_unreachable() {
         let warning = |kind| vec![condition(kind, Some("pi-2"), Severity::Warning, 0)];
-        let well = Overview::of(&[board(1), board(2)]);
-        let hot = Overview { conditions: warning(Kind::TooHot), ..well.clone() };
-        let mut unreachable = Overview { conditions: warning(Kind::ServerAway), ..well.clone() };
-        (unreachable.boards[1].away_for, unreachable.boards[1].vitals) =
-            (Some(crate::boards::silence::AWAY), None);
+        let well = HealthOverview::of(&[board(1), board(2)]);
+        let hot = HealthOverview { conditions: warning(Kind::TooHot), ..well.clone() };
+        let mut unreachable =
+            HealthOverview { conditions: warning(Kind::ServerAway), ..well.clone() };
+        (unreachable.boards[1].unreachable_for, unreachable.boards[1].measurements) =
+            (Some(crate::boards::silence::UNREACHABLE), None);
         unreachable.boards[0].is_leader = true;
-        let backup = |made| Overview {
+        let backup = |made| HealthOverview {
             backup: Some(BackupSummary { made, bytes: 2_048, ..BackupSummary::default() }),
             ..well.clone()
         };
-        let (old, fresh, alone) = (backup(WALL - 600), backup(WALL + 1), Overview::of(&[board(1)]));
+        let (old, fresh, alone) =
+            (backup(WALL - 600), backup(WALL + 1), HealthOverview::of(&[board(1)]));
         let sequence = [&well, &hot, &hot, &unreachable, &hot, &old, &well, &fresh, &alone, &well];
         let events = sequence.windows(2).flat_map(|two| between(two[0], two[1], Instant::now()));
         assert_eq!(

@@ -69,8 +69,10 @@ pub(super) fn restored(facts: &SlowFacts, wall: i64) -> Option<Finding> {
 
 /// Returns the notice about recently quarantined data, unless the notice about a restore covers it.
 pub(super) fn data_quarantined(name: &str, facts: &SlowFacts, now: SystemTime) -> Option<Finding> {
-    let last =
-        facts.aside.iter().rfind(|one| one.is_quarantine() && one.age(now) < PAST_EVENT_SHOWN_FOR);
+    let last = facts
+        .quarantined
+        .iter()
+        .rfind(|one| one.is_quarantine() && one.age(now) < PAST_EVENT_SHOWN_FOR);
     let last = last.filter(|_| restored(facts, unix(now)).is_none())?;
     let sentence =
         format!("{name} moved its data to {} and resynced from the leader", one_line(&last.name));

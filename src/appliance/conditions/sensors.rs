@@ -35,7 +35,7 @@ impl Sensors {
     /// Detects the hardware of a node whose data is in `directory`.
     pub(super) fn find(node: &Node, directory: PathBuf) -> Self {
         let hardware::BoardHardware { model, card, .. } =
-            blocking(|| hardware::look(Path::new("/"), &directory));
+            blocking(|| hardware::inspect(Path::new("/"), &directory));
         let runtime_dir = run_dir::own().map(PathBuf::from).unwrap_or_default();
         let (run, started) = (node.env().entropy.next_u64(), node.env().clock.now());
         let is_volatile = blocking(|| hardware::is_volatile(&directory));
@@ -51,10 +51,10 @@ impl Sensors {
         PowerSupply::read(Path::new("/"), &self.runtime_dir)
     }
 
-    pub(super) fn vitals(&self, node: &Node) -> BoardMeasurements {
+    pub(super) fn measurements(&self, node: &Node) -> BoardMeasurements {
         let clock = &node.env().clock;
         let file_system = statvfs(&self.directory).ok();
-        let (fsyncs, seen) = (node.wal().stats().barrier_micros, backups::seen());
+        let (fsyncs, seen) = (node.wal().stats().fsync_latency_micros, backups::seen());
         let running = clock.now().saturating_duration_since(self.started);
         #[allow(clippy::cast_possible_truncation, reason = "converted from an i32 of millidegrees")]
         let celsius = hardware::temperature(Path::new("/")).map(|celsius| celsius.floor() as i32);

@@ -9,7 +9,7 @@ use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::sections::BoardMeasurements;
 use super::tracker::Finding;
-use crate::boards::silence::AWAY;
+use crate::boards::silence::UNREACHABLE;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 
 pub(super) const RESET_REMEDY: &str = "if the other servers are permanently lost, stop k3s-server here, remove `server` from the \
@@ -31,17 +31,17 @@ pub struct BoardOverview {
     /// Whether the server is the leader and is responding.
     pub is_leader: bool,
     /// The time since the server's last report, if it counts as unreachable.
-    pub away_for: Option<Duration>,
+    pub unreachable_for: Option<Duration>,
     /// The health of K3s. `None` if the server is unreachable or runs an older release.
     pub k3s: Option<K3sHealth>,
     /// The hardware measurements. `None` if the server is unreachable or runs an older release.
-    pub vitals: Option<BoardMeasurements>,
+    pub measurements: Option<BoardMeasurements>,
 }
 
 impl BoardOverview {
     pub(super) fn of(board: &ReportedBoard, leader: Option<u64>) -> Self {
         let member = &board.member;
-        let away_for = Some(board.silent_for).filter(|silent| AWAY <= *silent);
+        let unreachable_for = Some(board.silent_for).filter(|silent| UNREACHABLE <= *silent);
         let authority =
             member.peer_urls.first().map_or("", |url| url.trim_start_matches("https://"));
         Self {
@@ -53,16 +53,16 @@ impl BoardOverview {
             host: one_line(authority.rsplit_once(':').map_or(authority, |(host, _port)| host)),
             is_own: board.is_own,
             is_voter: !member.learner,
-            is_leader: away_for.is_none() && leader == Some(member.id.get()),
-            away_for,
-            k3s: board.section().filter(|_| away_for.is_none()),
-            vitals: board.section().filter(|_| away_for.is_none()),
+            is_leader: unreachable_for.is_none() && leader == Some(member.id.get()),
+            unreachable_for,
+            k3s: board.section().filter(|_| unreachable_for.is_none()),
+            measurements: board.section().filter(|_| unreachable_for.is_none()),
         }
     }
 
     /// Returns whether the server is responding.
     pub const fn is_reachable(&self) -> bool {
-        self.away_for.is_none()
+        self.unreachable_for.is_none()
     }
 
     /// Returns `away`, `leader`, `follower` or `learner`.
@@ -76,7 +76,7 @@ impl BoardOverview {
     }
 
     /// Returns the state of K3s on this server as one word.
-    pub fn k3s_word(&self) -> Option<&'static str> {
+    pub fn k3s_state_name(&self) -> Option<&'static str> {
         self.k3s.map(|k3s| match k3s.state {
             K3sState::Absent => "absent",
             K3sState::Down => "down",
@@ -114,5 +114,9 @@ pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Opt
     let finding =
         Finding::new(Kind::ServerAway, format!("{name} ({host}) is not responding"), &remedy);
     let severity = if board.is_voter { Severity::Warning } else { Severity::Notice };
-    Some(Finding { board: Some(name.clone()), lasted: board.away_for?, ..finding.with(severity) })
+    Some(Finding {
+        board: Some(name.clone()),
+        lasted: board.unreachable_for?,
+        ..finding.with(severity)
+    })
 }

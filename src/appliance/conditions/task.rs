@@ -15,7 +15,7 @@ use super::cluster_checks::{self, CopySettings};
 use super::formatting::{one_line, unix};
 use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::ConditionMonitor;
-use super::overview::Overview;
+use super::overview::HealthOverview;
 use super::sections::ConditionsSection;
 use super::sections::MissingServers;
 use super::sensors::Sensors;
@@ -40,7 +40,7 @@ const COPY_INTERVALS: u32 = 6;
 pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
     let node = inputs.node.clone();
     let sensors = Sensors::find(&node, inputs.path.clone());
-    inputs.boards.publish(&sensors.vitals(&node));
+    inputs.boards.publish(&sensors.measurements(&node));
     wait_for_first_reports(&inputs).await;
     let name = inputs.config.node_name.clone();
     let mut checker = Checker {
@@ -69,12 +69,13 @@ pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
 /// wrongly look healthy. The wait for the first I/O check is bounded, because the card may be
 /// stuck.
 async fn wait_for_first_reports(IoCheckInputs { node, boards, io_results, .. }: &IoCheckInputs) {
-    let is_known =
-        |board: &ReportedBoard| board.was_heard || crate::boards::silence::AWAY <= board.silent_for;
+    let is_known = |board: &ReportedBoard| {
+        board.has_reported || crate::boards::silence::UNREACHABLE <= board.silent_for
+    };
     let mut slow = io_results.0.subscribe();
     tokio::select! {
         _ = slow.wait_for(Option::is_some) => {}
-        () = node.env().clock.sleep(crate::boards::silence::AWAY) => {}
+        () = node.env().clock.sleep(crate::boards::silence::UNREACHABLE) => {}
     }
     let mut changes = boards.changes();
     while !boards.all().iter().all(is_known) {
@@ -116,9 +117,13 @@ fn without_secrets(text: &str, config: &Config) -> String {
 /// Returns the time to compare certificates against: the clock of the server `board`, which its K3s
 /// uses, or else the median of all clocks. One wrong clock must not make every certificate look
 /// expired.
-fn clock(overview: &Overview, board: Option<&str>, own: i64) -> i64 {
-    let clocks =
-        || overview.boards.iter().filter_map(|one| Some((&*one.name, one.vitals.as_ref()?.clock)));
+fn clock(overview: &HealthOverview, board: Option<&str>, own: i64) -> i64 {
+    let clocks = || {
+        overview
+            .boards
+            .iter()
+            .filter_map(|one| Some((&*one.name, one.measurements.as_ref()?.clock)))
+    };
     let mut all: Vec<i64> = clocks().map(|(_, clock)| clock).collect();
     all.sort_unstable();
     let middle = all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(own);
@@ -153,7 +158,7 @@ impl Checker {
             self.measure();
         }
         let reports = self.inputs.boards.all();
-        let overview = Overview::of(&reports);
+        let overview = HealthOverview::of(&reports);
         self.gather(&overview, now);
         self.facts.refuses_at = slow.refuses_at;
 
@@ -184,7 +189,7 @@ impl Checker {
         of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
-        let splits = self.inputs.book.splits.all(now);
+        let splits = self.inputs.peer_records.splits.all(now);
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
         let is_silent =
@@ -201,44 +206,45 @@ impl Checker {
             self.monitor.show(overview);
         } else {
             boards.publish(&section);
-            self.monitor.show(Overview::of(&boards.all()));
+            self.monitor.show(HealthOverview::of(&boards.all()));
         }
     }
 
     fn measure(&mut self) {
         let (IoCheckInputs { node, boards, config, .. }, facts) = (&self.inputs, &mut self.facts);
-        facts.vitals = self.sensors.vitals(node);
-        boards.publish(&facts.vitals);
+        facts.measurements = self.sensors.measurements(node);
+        boards.publish(&facts.measurements);
         let supply = self.sensors.supply();
         facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
-        facts.last_undervoltage = supply.and_then(|supply| supply.dips?.last);
+        facts.last_undervoltage = supply.and_then(|supply| supply.undervoltage_events?.last);
         (facts.errors, facts.unread) = (trouble::lasting(), config.unread().to_vec());
         facts.backup_error = backups::seen().trouble.map(|text| without_secrets(&text, config));
     }
 
     /// Updates the inputs that are cheap enough to read at every check.
-    fn gather(&mut self, overview: &Overview, now: Instant) {
+    fn gather(&mut self, overview: &HealthOverview, now: Instant) {
         let (IoCheckInputs { node, boards, scrub, .. }, facts) = (&self.inputs, &mut self.facts);
         let (wall, status) = (node.env().clock.wall(), node.status());
         (facts.wall, facts.is_clock_unset) = (unix(wall), clock_is_unset(wall));
         let others = overview.boards.iter().filter(|board| !board.is_own);
-        let others = others.filter_map(|board| board.vitals.as_ref());
-        facts.clocks = others.map(|vitals| (vitals.clock, vitals.is_synchronized)).collect();
+        let others = others.filter_map(|board| board.measurements.as_ref());
+        facts.clocks =
+            others.map(|measurements| (measurements.clock, measurements.is_synchronized)).collect();
         (facts.is_full, facts.damaged) = (node.is_full(), scrub.damaged());
         facts.stalled = node.wal().stalled_for().unwrap_or_default();
         facts.minutes = self.monitor.minutes(status.node, local_checks::PACE_MINUTES);
         let k3s = boards.own::<K3sHealth>();
         facts.k3s = k3s.map(|k3s| k3s.state);
         facts.k3s_restarts = self.restarts.count_recent(k3s.map(|k3s| k3s.restarts), now);
-        let Overview { boards: servers, shared, .. } = overview;
+        let HealthOverview { boards: servers, shared, .. } = overview;
         self.certificates.retain(|name, _| {
-            let has_k3s = |board: &BoardOverview| board.k3s_word() != Some("absent");
+            let has_k3s = |board: &BoardOverview| board.k3s_state_name() != Some("absent");
             servers.iter().any(|board| board.name == *name && has_k3s(board))
                 || shared.workers.iter().any(|(worker, _)| worker == name)
         });
         self.certificates.extend(shared.certificates.clone());
         let broken = node.broken_links().into_iter().find(|broken| broken.last_seen.is_none());
-        facts.link = broken.map(|broken| (broken.link.sentence(&status), broken.link.remedy()));
+        facts.link = broken.map(|broken| (broken.link.describe(&status), broken.link.remedy()));
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::condition::{Condition, Kind};
 use super::formatting::{one_line, unix};
 use super::tracker::{Finding, FindingTracker};
-use crate::boards::{Boards, ReportSection};
+use crate::boards::{ReportRegistry, ReportSection};
 use k3s_server_base::task_health::{TaskFailure, TaskHealth};
 use k3s_server_base::timings::Timings;
 
@@ -26,21 +26,21 @@ impl ReportSection for TaskConditions {
 /// Publishes the background task conditions of the server `name`, for as long as the process runs.
 pub async fn publish_task_conditions(
     task_health: &TaskHealth,
-    boards: &Boards,
+    boards: &ReportRegistry,
     name: &str,
 ) -> Infallible {
     let (mut tracker, clock) = (FindingTracker::default(), boards.clock());
     loop {
-        let found = finding(name, &task_health.ailing()).into_iter().collect();
+        let found = finding(name, &task_health.failing_tasks()).into_iter().collect();
         boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
         clock.sleep(Timings::of_process().pause(CHECK_INTERVAL)).await;
     }
 }
 
 fn finding(name: &str, failures: &[TaskFailure]) -> Option<Finding> {
-    let describe = |TaskFailure { duty, why }: &TaskFailure| match why {
-        Some(why) => format!("\"{duty}\" keeps failing: {why}"),
-        None => format!("\"{duty}\" is stuck"),
+    let describe = |TaskFailure { name: task_name, why }: &TaskFailure| match why {
+        Some(why) => format!("\"{task_name}\" keeps failing: {why}"),
+        None => format!("\"{task_name}\" is stuck"),
     };
     let all = failures.iter().map(describe).reduce(|all, one| format!("{all}; {one}"))?;
     let remedy = "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \

@@ -28,7 +28,7 @@ pub struct DoctorFinding {
     pub test: &'static str,
     /// The outcome of the test.
     #[serde(rename = "verdict")]
-    pub verdict: TestResult,
+    pub result: TestResult,
     /// A description of what the test found.
     pub found: String,
     /// The action that fixes the problem.
@@ -36,8 +36,8 @@ pub struct DoctorFinding {
 }
 
 impl DoctorFinding {
-    pub(super) fn new(test: &'static str, verdict: TestResult, found: impl Into<String>) -> Self {
-        Self { test, verdict, found: found.into(), fix: None }
+    pub(super) fn new(test: &'static str, result: TestResult, found: impl Into<String>) -> Self {
+        Self { test, result, found: found.into(), fix: None }
     }
 
     pub(super) fn fix(self, fix: impl Into<String>) -> Self {
@@ -47,7 +47,7 @@ impl DoctorFinding {
 
 impl fmt::Display for DoctorFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = match self.verdict {
+        let mark = match self.result {
             TestResult::Info => "",
             TestResult::Ok => "ok",
             TestResult::Untested => "untested",
@@ -64,7 +64,7 @@ impl fmt::Display for DoctorFinding {
 
 /// Returns the last line of the report.
 pub fn summary(findings: &[DoctorFinding]) -> String {
-    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
+    let count = |result| findings.iter().filter(|finding| finding.result == result).count();
     format!(
         "{} ok, {} failed, {} with a warning, {} untested",
         count(TestResult::Ok),

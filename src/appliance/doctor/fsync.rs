@@ -70,7 +70,7 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
         return untested(&format!("needs {} MiB of free space", FREE_BYTES_MIN >> 20));
     }
     match measure(env, directory, length) {
-        Ok([in_order, scattered, beside]) => vec![judge(in_order, scattered), shared(beside)],
+        Ok([in_order, scattered, beside]) => vec![evaluate(in_order, scattered), shared(beside)],
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => untested("needs root"),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             untested("the file system cannot create or preallocate an unnamed file")
@@ -126,7 +126,7 @@ fn shared(LatencyStats { count, median, slowest, .. }: LatencyStats) -> DoctorFi
     DoctorFinding::new("shared card", TestResult::Info, found)
 }
 
-fn judge(in_order: LatencyStats, scattered: LatencyStats) -> DoctorFinding {
+fn evaluate(in_order: LatencyStats, scattered: LatencyStats) -> DoctorFinding {
     let row = |name: &str, left: &str, right: &str| format!("\n  {name:<18}{left:>9}{right:>11}");
     let own =
         |name, of: fn(LatencyStats) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn old_and_worn_cards_and_long_pauses_get_a_warning() {
-        let results = PROFILES.map(|(_, left, right)| judge(steady(left), steady(right)).verdict);
+        let results = PROFILES.map(|(_, left, right)| evaluate(steady(left), steady(right)).result);
         assert_eq!(
             results,
             [TestResult::Ok, TestResult::Ok, TestResult::Warning, TestResult::Warning]
@@ -189,7 +189,7 @@ mod tests {
 
         let mut times: Vec<_> = (1..200).rev().map(|at| Duration::from_micros(at * 10)).collect();
         times.insert(7, Duration::from_secs(3));
-        let found = judge(LatencyStats::of(times), steady(1_700));
+        let found = evaluate(LatencyStats::of(times), steady(1_700));
         expect_test::expect![[r#"
             the card paused for 3000.0 ms
               ms for 4 KiB       in order  scattered

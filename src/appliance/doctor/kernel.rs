@@ -122,7 +122,7 @@ mod tests {
     fn a_module_counts_when_the_running_kernel_can_load_it() {
         let tree = Tree::new();
         tree.write("proc/sys/kernel/osrelease", "6.18.1\n");
-        assert_eq!(features(tree.root()).verdict, TestResult::Untested);
+        assert_eq!(features(tree.root()).result, TestResult::Untested);
 
         let config = FEATURES.map(|(_, option)| format!("CONFIG_{option}=m\n")).concat();
         tree.write("boot/config-6.18.1", &config.replace("OVERLAY_FS=m", "OVERLAY_FS=y"));
@@ -133,7 +133,7 @@ mod tests {
         tree.write("lib/modules/6.18.2/modules.dep", "kernel/vxlan.ko.xz:\n");
         let found = features(tree.root());
         assert_eq!(
-            (found.verdict, found.found.as_str()),
+            (found.result, found.found.as_str()),
             (TestResult::Failed, "lacks veth, vxlan, nf_tables, nft_compat")
         );
 
@@ -141,18 +141,18 @@ mod tests {
         tree.write("sys/module/iptable_nat/refcnt", "0\n");
         tree.write("sys/module/veth/refcnt", "0\n");
         tree.write("lib/modules/6.18.1/modules.dep", &(listed + "kernel/vxlan.ko:\n"));
-        assert_eq!(features(tree.root()).verdict, TestResult::Ok);
+        assert_eq!(features(tree.root()).result, TestResult::Ok);
     }
 
     #[test]
     fn the_kubelet_needs_cgroup_v2_with_its_controllers() {
         let tree = Tree::new();
-        assert_eq!(cgroups(tree.root(), None).verdict, TestResult::Failed);
+        assert_eq!(cgroups(tree.root(), None).result, TestResult::Failed);
         tree.write("sys/fs/cgroup/cgroup.controllers", "cpuset cpu io pids\n");
         let found = cgroups(tree.root(), Some("that word"));
         assert!(found.found.starts_with("v2 without memory:"), "{found}");
-        assert_eq!((found.verdict, found.fix.as_deref()), (TestResult::Failed, Some("that word")));
+        assert_eq!((found.result, found.fix.as_deref()), (TestResult::Failed, Some("that word")));
         tree.write("sys/fs/cgroup/cgroup.controllers", "cpuset cpu io memory pids\n");
-        assert_eq!(cgroups(tree.root(), None).verdict, TestResult::Ok);
+        assert_eq!(cgroups(tree.root(), None).result, TestResult::Ok);
     }
 }

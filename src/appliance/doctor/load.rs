@@ -31,7 +31,7 @@ pub(super) fn test(
     };
     let is_hot = || hardware::temperature(root).is_some_and(|now| THROTTLING_CELSIUS <= now);
     let (mut had_under_voltage, mut celsius) = (false, hardware::temperature(root));
-    let is_loaded = !supply.is_weak() && !is_hot();
+    let is_loaded = !supply.has_undervoltage() && !is_hot();
     if is_loaded {
         let end = env.clock.now() + length;
         under_load(|| {
@@ -47,7 +47,7 @@ pub(super) fn test(
         (false, true) => format!("held with all cores busy; {}", supply.sentence()),
         (false, false) => supply.sentence(),
     };
-    let supply = if had_under_voltage || supply.is_weak() {
+    let supply = if had_under_voltage || supply.has_undervoltage() {
         DoctorFinding::new("supply", TestResult::Failed, found).fix(REMEDY)
     } else {
         DoctorFinding::new("supply", TestResult::Ok, found)
@@ -103,7 +103,7 @@ mod tests {
         let tree = Tree::new();
         let results = || -> Vec<_> {
             let found = test(&host::env(), tree.root(), &tree.root().join("run"), SAMPLE);
-            found.iter().map(|finding| finding.verdict).collect()
+            found.iter().map(|finding| finding.result).collect()
         };
         assert_eq!(results(), [TestResult::Untested, TestResult::Untested]);
         tree.write("sys/class/hwmon/hwmon1/name", "rpi_volt\n");

@@ -86,7 +86,7 @@ fn within(
 
 /// Returns the findings that only require reading system files.
 fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
-    let board = hardware::look(root, directory);
+    let board = hardware::inspect(root, directory);
     let info = |test, found: String| DoctorFinding::new(test, TestResult::Info, found);
     let k3s = program::version().map_or("no K3s".to_owned(), |version| format!("K3s {version}"));
     let model = board.model.as_deref().unwrap_or("unknown model");
@@ -107,9 +107,9 @@ fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
     ];
     let others = board.missing.iter().filter(|missing| !missing.is_memory_controller());
     findings.extend(others.map(|missing| {
-        let is_needed = missing.weight == hardware::Weight::Needed;
-        let verdict = if is_needed { TestResult::Failed } else { TestResult::Warning };
-        DoctorFinding::new("card", verdict, &missing.what).fix(&missing.fix)
+        let is_needed = missing.weight == hardware::Importance::Needed;
+        let result = if is_needed { TestResult::Failed } else { TestResult::Warning };
+        DoctorFinding::new("card", result, &missing.what).fix(&missing.fix)
     }));
     findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
     findings.extend(sharing::unconfined_priority());
@@ -202,17 +202,17 @@ mod tests {
     fn hanging_test_fails_and_the_report_continues() {
         let (_never, hang) = mpsc::channel::<Vec<DoctorFinding>>();
         let found = within("fsync", Duration::ZERO, move || hang.recv().unwrap_or_default());
-        assert_eq!((found[0].test, found[0].verdict), ("fsync", TestResult::Failed));
+        assert_eq!((found[0].test, found[0].result), ("fsync", TestResult::Failed));
     }
 
     #[test]
     fn the_kernel_log_is_counted_and_not_quoted() {
         let quiet = "[1.0] eth0: address dc:a6:32:01:02:03\n[2.0] I/O error, dev loop0\n";
-        assert_eq!(count_problems(quiet).verdict, TestResult::Ok);
+        assert_eq!(count_problems(quiet).result, TestResult::Ok);
         let found = count_problems(&format!(
             "{quiet}[3.0] hwmon hwmon1: Undervoltage detected!\n[4.0] I/O error, dev mmcblk0\n"
         ));
-        assert_eq!(found.verdict, TestResult::Warning);
+        assert_eq!(found.result, TestResult::Warning);
         assert_eq!(found.found, "1 lines on under-voltage, 1 on disk errors");
     }
 }

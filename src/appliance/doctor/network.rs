@@ -25,7 +25,7 @@ const TRY: Duration = Duration::from_millis(100);
 
 /// Runs the packet test. The calling thread stays in another network namespace afterwards.
 pub(super) fn bridged_veth() -> DoctorFinding {
-    let finding = |verdict, found: String| DoctorFinding::new("pod network", verdict, found);
+    let finding = |result, found: String| DoctorFinding::new("pod network", result, found);
     let Err(error) = send_through_a_bridge() else {
         return finding(TestResult::Ok, "a packet passed two veths and a bridge".to_owned());
     };
@@ -115,9 +115,9 @@ mod tests {
         tree.write("sys/class/net/veth1a/master/mtu", "1450");
         assert_eq!(running_pods(tree.root()), None);
         tree.write("sys/class/net/cni0/mtu", "1450");
-        assert_eq!(running_pods(tree.root()).unwrap().verdict, TestResult::Ok);
+        assert_eq!(running_pods(tree.root()).unwrap().result, TestResult::Ok);
         tree.write("sys/class/net/veth2b/mtu", "1450");
         let found = running_pods(tree.root()).unwrap();
-        assert_eq!((found.verdict, &found.found[..6]), (TestResult::Warning, "1 of 2"));
+        assert_eq!((found.result, &found.found[..6]), (TestResult::Warning, "1 of 2"));
     }
 }

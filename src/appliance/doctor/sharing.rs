@@ -174,7 +174,7 @@ mod tests {
         set("nr_requests", "128\n");
         set("wbt_lat_usec", "2000\n");
         let stock = settings(tree.root(), &board(Medium::SdCard, "noatime"), false).unwrap();
-        assert_eq!(stock.verdict, TestResult::Warning);
+        assert_eq!(stock.result, TestResult::Warning);
         assert!(stock.found.ends_with(
             "missing: IOSchedulingClass=realtime, scheduler mq-deadline, max_sectors_kb 128, \
              nr_requests 512, prio_aging_expire 600000, wbt_lat_usec 0, lazytime"
@@ -188,15 +188,15 @@ mod tests {
         let made = settings(tree.root(), &board(Medium::SdCard, "lazytime"), true).unwrap();
         assert!(made.found.ends_with(": wbt_lat_usec 0"), "{made}");
         set("wbt_lat_usec", "0\n");
-        let verdict =
-            || settings(tree.root(), &board(Medium::SdCard, "lazytime"), true).unwrap().verdict;
+        let result =
+            || settings(tree.root(), &board(Medium::SdCard, "lazytime"), true).unwrap().result;
         tree.write("sys/block/mmcblk0/mq/0/nr_tags", "32\n");
-        assert_eq!(verdict(), TestResult::Ok);
+        assert_eq!(result(), TestResult::Ok);
 
         tree.write("sys/block/mmcblk0/device/cmdq_en", "1\n");
-        assert_eq!(verdict(), TestResult::Warning, "a deep queue needs few requests");
+        assert_eq!(result(), TestResult::Warning, "a deep queue needs few requests");
         set("nr_requests", &DEEP_REQUESTS_MAX.to_string());
-        assert_eq!(verdict(), TestResult::Ok);
+        assert_eq!(result(), TestResult::Ok);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use super::decision::{
 use super::probe::{ProbeTarget, Prober};
 use super::readability;
 use super::writes::{CONTROLLERS, FailoverWriter, KUBELETS, each_pod, mark_of};
-use crate::boards::{Boards, ReportSection, ReportedBoard, silence};
+use crate::boards::{ReportRegistry, ReportSection, ReportedBoard, silence};
 use crate::rollout::RolloutView;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
@@ -81,7 +81,7 @@ struct StoredObjects {
 pub struct NodeFailureController {
     node: raft::Node,
     store: FailoverWriter,
-    boards: Boards,
+    boards: ReportRegistry,
     prober: Arc<Prober>,
     /// The handover's runtime directory, or `None` without systemd.
     directory: Option<PathBuf>,
@@ -89,7 +89,7 @@ pub struct NodeFailureController {
 
 impl NodeFailureController {
     /// Creates the controller, and publishes its first report.
-    pub fn new(node: raft::Node, boards: Boards) -> Self {
+    pub fn new(node: raft::Node, boards: ReportRegistry) -> Self {
         let (store, directory) = (FailoverWriter(node.clone()), run_dir::of_handover());
         let controller = Self { node, store, boards, prober: Arc::default(), directory };
         controller.report(BTreeSet::new());
@@ -147,7 +147,7 @@ impl NodeFailureController {
     }
 
     fn is_shutting_down(&self) -> bool {
-        self.directory.as_deref().is_some_and(runs::goes_down)
+        self.directory.as_deref().is_some_and(runs::is_shutting_down)
     }
 
     fn report(&self, down: BTreeSet<String>) {
@@ -197,7 +197,7 @@ impl NodeFailureController {
         }
         let workers = RolloutView::of(&boards).boards.into_iter().filter_map(|board| board.state);
         let leaving: Vec<_> =
-            workers.filter(|it| it.goes_down).filter_map(|it| it.facts.node).collect();
+            workers.filter(|it| it.is_shutting_down).filter_map(|it| it.facts.node).collect();
         let status = |(node, kubelet): &(NodeObject, i64)| {
             let name = node.metadata.name.clone();
             let (reachability, is_shutting_down) = match server_of(&servers, &name) {
@@ -266,8 +266,8 @@ fn server(board: &ReportedBoard) -> MemberState {
         name: board.member.name.clone(),
         is_own: board.is_own,
         is_voter: !board.member.learner,
-        is_reporting: board.was_heard && board.silent_for < silence::HEARD,
-        has_reported: board.was_heard,
+        is_reporting: board.has_reported && board.silent_for < silence::REACHABLE,
+        has_reported: board.has_reported,
         reachability: Reachability::Unknown,
         report: board.section(),
     }

@@ -2,7 +2,9 @@
 //! `pi-1`.
 
 use super::*;
-use k3s_server_k3s::handover::lease_policy::{CONTROLLER_MANAGER_LEASE as LEASE, Owners};
+use k3s_server_k3s::handover::lease_policy::{
+    CONTROLLER_MANAGER_LEASE as LEASE, OperatorArguments,
+};
 
 const NODES: [&str; 4] = ["pi-1", "pi-2", "pi-3", "worker"];
 
@@ -22,7 +24,7 @@ fn booted(holder: &str) -> World {
     let server = |number: u64| {
         let name = format!("pi-{number}");
         let report = Some(FailoverSection {
-            policy: Some(Owners::default().terms(&name, &name)),
+            policy: Some(OperatorArguments::default().terms(&name, &name)),
             ..FailoverSection::default()
         });
         let (id, is_own) = (NodeId::new(number), number == 1);

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use k3s_server_k3s::objects::schema::{
-    BatchJob, Claim, Deployment, NodeObject, PersistentVolume, Pod, PodVolume, ReplicaSet,
-    StatefulSet, Taint, Toleration,
+    BatchJob, Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, PodVolume,
+    ReplicaSet, StatefulSet, Taint, Toleration,
 };
 use k3s_server_k3s::objects::{Object, pod};
 
@@ -41,7 +41,7 @@ impl ObjectLookup<'_> {
     /// Returns whether a pod has a volume that its replacement could not use on another node.
     fn has_node_bound_volume(&self, pod: &Pod) -> bool {
         let is_shared = |claim: &str| {
-            let name = self.get::<Claim>(&pod.path_of(claim))?.spec.volume_name;
+            let name = self.get::<PersistentVolumeClaim>(&pod.path_of(claim))?.spec.volume_name;
             let spec = self.get::<PersistentVolume>(&name)?.spec;
             let is_local = spec.affinity.required.is_some() || spec.source != Default::default();
             Some(!is_local && spec.access_modes.iter().any(|mode| mode.ends_with("Many")))
@@ -176,7 +176,7 @@ mod tests {
             let stored = [
                 (ReplicaSet::PREFIX, &set[..]),
                 (Deployment::PREFIX, &case.deployment),
-                (Claim::PREFIX, CLAIM),
+                (PersistentVolumeClaim::PREFIX, CLAIM),
                 (PersistentVolume::PREFIX, case.volume),
             ];
             let get = |key: &[u8]| {

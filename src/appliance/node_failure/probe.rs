@@ -116,7 +116,7 @@ impl Prober {
     /// Probes all targets at a fixed interval. Never returns.
     pub(super) async fn run(&self, clock: &dyn Clock) {
         loop {
-            let interval = clock.sleep(k3s_server_base::task_health::on_the_beat(PROBE_INTERVAL));
+            let interval = clock.sleep(k3s_server_base::task_health::align_to_tick(PROBE_INTERVAL));
             let probed = self.states().clone();
             let results = join_all(probed.values().map(|state| async {
                 responds(&state.target.addresses).await || responds(&state.aliases).await

@@ -1,7 +1,7 @@
 //! Notifies the operator when a condition starts or is resolved, and calls a heartbeat URL while
 //! the cluster is healthy.
 //!
-//! # Shape
+//! # Structure
 //!
 //! `delivery_state` decides which notification is due, `message` formats it, and `post` delivers
 //! it. `service` connects them: every server with a `notify-url` watches the conditions, the first

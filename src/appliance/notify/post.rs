@@ -10,8 +10,8 @@ use thiserror::Error;
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::message::Notification;
-use k3s_server_host::http_client::{self, Trust};
-use k3s_server_settings::config::{Receiver, Secret};
+use k3s_server_host::http_client::{self, TrustedCertificates};
+use k3s_server_settings::config::{NotificationReceiver, Secret};
 
 /// The timeout for a whole request.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -82,11 +82,14 @@ fn client(url: &Secret) -> Agent {
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_global(Some(TIMEOUT));
-    http_client::client(settings, Trust::Board)
+    http_client::client(settings, TrustedCertificates::Board)
 }
 
 /// Sends a notification. Blocks for up to 15 s.
-pub fn send(receiver: &Receiver, message: &Notification) -> Result<DeliveryReceipt, DeliveryError> {
+pub fn send(
+    receiver: &NotificationReceiver,
+    message: &Notification,
+) -> Result<DeliveryReceipt, DeliveryError> {
     let formatted = message.formatted(receiver.format, receiver.url.expose());
     let mut request = with_credentials(client(&receiver.url).post(receiver.url.expose()));
     for (name, value) in formatted.headers {

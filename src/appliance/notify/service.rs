@@ -10,14 +10,14 @@ use tokio::sync::watch;
 use super::delivery_state::{ConditionNotifier, DeliveryState};
 use super::message::Notification;
 use super::post::{self, DeliveryError, DeliveryReceipt};
-use crate::boards::{Boards, K3sHealth, ReportSection, ReportedBoard};
+use crate::boards::{K3sHealth, ReportRegistry, ReportSection, ReportedBoard};
 use crate::conditions::{self, Condition, ConditionMonitor, Kind};
 use k3s_server_base::announce;
 use k3s_server_base::env::{Clock, threads};
 use k3s_server_base::events::EventId;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_settings::config::{Config, Receiver, Secret};
+use k3s_server_settings::config::{Config, NotificationReceiver, Secret};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ pub enum ConditionView {
     /// The server cannot start, and knows only the conditions that block it.
     Waiting(Vec<Condition>),
     /// The server is running as a member, and has all servers' reports.
-    Boards(Boards),
+    Boards(ReportRegistry),
 }
 
 impl ConditionView {
@@ -84,7 +84,7 @@ impl SharedConditionView {
     }
 
     /// Publishes the reports of a running node until this future is dropped.
-    pub async fn follow(self, boards: Boards) {
+    pub async fn follow(self, boards: ReportRegistry) {
         let _shown = self.show(ConditionView::Boards(boards));
         std::future::pending::<()>().await;
     }
@@ -172,7 +172,7 @@ impl NotifyService {
     }
 
     /// Sends notifications as they become due, for as long as the process runs.
-    pub async fn send_messages(self, receiver: Receiver) {
+    pub async fn send_messages(self, receiver: NotificationReceiver) {
         let mut notifier = ConditionNotifier::new(self.timings.pause(DELAY));
         let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
         let (mut missing_url, mut leaderless_since) = (MissingUrlWarning::default(), None);

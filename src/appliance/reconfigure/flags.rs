@@ -25,7 +25,7 @@ pub(super) const STATE: &str = "cred/encryption-state.json";
 const POLLS: u32 = 120;
 const POLL: Duration = Duration::from_millis(500);
 
-/// The handler of [`crate::rollout::Action::ApplyFlags`].
+/// The handler of [`crate::rollout::RolloutAction::ApplyFlags`].
 pub struct ApplyFlagsHandler;
 
 /// Returns the cluster's flags, read from a quorum, and the flags that the local daemon is running

@@ -12,10 +12,10 @@ use k3s_server_k3s::{K3sPaths, program};
 /// configuration. Returns an error if a rollout is needed but cannot start now.
 pub async fn is_by_rollout(
     connection: &ClientTarget,
-    places: &K3sPaths,
+    paths: &K3sPaths,
 ) -> Result<bool, RolloutError> {
-    if Kubectl::on(connection, places).is_none() {
-        let is_unmanaged = program::is_installed() && !places.is_handed_over();
+    if Kubectl::on(connection, paths).is_none() {
+        let is_unmanaged = program::is_installed() && !paths.is_handed_over();
         let runs_k3s = |board: &BoardState| board.k3s != K3sState::Absent && !board.lacks_root;
         // A server of an older release returns no reports.
         let boards = command::view(connection).await.unwrap_or_default().boards;

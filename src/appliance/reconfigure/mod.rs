@@ -1,6 +1,6 @@
 //! Applies a changed flag or token to every node's configuration and K3s.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`plans`] determines the passes of the rollout for a change. In each node's step, the root unit
 //! does the work: [`ApplyFlagsHandler`] and [`ApplyTokenHandler`] rewrite the configuration, and

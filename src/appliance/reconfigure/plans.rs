@@ -1,6 +1,8 @@
 //! Builds the rollout plan for a changed flag or token.
 
-use crate::rollout::{Action, EncryptStep, RolloutPass, RolloutPlan, RolloutView, Scope};
+use crate::rollout::{
+    EncryptStep, PassScope, RolloutAction, RolloutPass, RolloutPlan, RolloutView,
+};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 /// The message that a command prints before it follows its rollout.
@@ -34,7 +36,7 @@ pub const LOSES_SECRETS: &str = "with several servers, K3s can lose Secrets whil
 /// servers write with that key before they restart could never be read again.
 pub fn may_replace_a_key(plan: &RolloutPlan, view: &RolloutView) -> bool {
     let rotates =
-        |pass: &RolloutPass| pass.action == Action::SecretsEncrypt(EncryptStep::RotateKeys);
+        |pass: &RolloutPass| pass.action == RolloutAction::SecretsEncrypt(EncryptStep::RotateKeys);
     let servers = view.boards.iter().filter(|board| !board.is_worker);
     1 < servers.count() && plan.passes.iter().any(rotates)
 }
@@ -42,30 +44,34 @@ pub fn may_replace_a_key(plan: &RolloutPlan, view: &RolloutView) -> bool {
 /// Returns the plan that applies the value of `flag` in `wanted`.
 pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> RolloutPlan {
     use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};
-    let once = |step| RolloutPass { action: Action::SecretsEncrypt(step), on: Scope::OneServer };
-    let restart = |on| RolloutPass { action: Action::RestartK3s, on };
-    let apply = RolloutPass { action: Action::ApplyFlags, on: Scope::Servers };
+    let once = |step| RolloutPass {
+        action: RolloutAction::SecretsEncrypt(step),
+        on: PassScope::OneServer,
+    };
+    let restart = |on| RolloutPass { action: RolloutAction::RestartK3s, on };
+    let apply = RolloutPass { action: RolloutAction::ApplyFlags, on: PassScope::Servers };
     // The other servers load a new key only when they start, and cannot read Secrets until then. So
     // the key is created on the server that restarts last, which in every pass is the leader.
     let servers = view.boards.iter().filter(|board| !board.is_worker);
     let last = servers.max_by_key(|board| board.leads);
-    let on = last.map_or(Scope::OneServer, |board| Scope::Boards(vec![board.name.clone()]));
-    let new_key = [RolloutPass { on, ..once(RotateKeys) }, restart(Scope::Servers), once(Encrypt)];
+    let on = last.map_or(PassScope::OneServer, |board| PassScope::Boards(vec![board.name.clone()]));
+    let new_key =
+        [RolloutPass { on, ..once(RotateKeys) }, restart(PassScope::Servers), once(Encrypt)];
     let is_provider = flag == Flag::SecretsEncryptionProvider;
     let passes = match (records_itself(flag), is_provider, encrypts(wanted)) {
         (true, _, true) => [once(Enable), apply].into_iter().chain(new_key).collect(),
-        (true, _, false) => vec![once(Disable), restart(Scope::Servers), once(Decrypt), apply],
+        (true, _, false) => vec![once(Disable), restart(PassScope::Servers), once(Decrypt), apply],
         (false, true, true) => [apply].into_iter().chain(new_key).collect(),
         (false, true, false) => vec![apply],
         // A worker fetches these flags from a server when it starts.
-        (false, false, _) => vec![apply, restart(Scope::Workers)],
+        (false, false, _) => vec![apply, restart(PassScope::Workers)],
     };
     RolloutPlan::of(&name(flag), passes)
 }
 
 /// Returns the plan that distributes a token that the cluster has already rotated.
 pub fn of_token() -> RolloutPlan {
-    RolloutPlan::one("token rotate", Action::ApplyToken, Scope::All)
+    RolloutPlan::one("token rotate", RolloutAction::ApplyToken, PassScope::All)
 }
 
 #[cfg(test)]
@@ -84,9 +90,12 @@ mod tests {
             passes.into_iter().map(|pass| pass.action).collect::<Vec<_>>()
         };
         let [key, check] =
-            [EncryptStep::RotateKeys, EncryptStep::Encrypt].map(Action::SecretsEncrypt);
+            [EncryptStep::RotateKeys, EncryptStep::Encrypt].map(RolloutAction::SecretsEncrypt);
 
-        assert_eq!(actions(false), [Action::ApplyFlags]);
-        assert_eq!(actions(true), [Action::ApplyFlags, key, Action::RestartK3s, check]);
+        assert_eq!(actions(false), [RolloutAction::ApplyFlags]);
+        assert_eq!(
+            actions(true),
+            [RolloutAction::ApplyFlags, key, RolloutAction::RestartK3s, check]
+        );
     }
 }

@@ -40,7 +40,7 @@ const ROTATION_MINUTES: u32 = 10;
 /// one.
 const ROUNDS: u32 = 3;
 
-/// The handler of [`crate::rollout::Action::SecretsEncrypt`].
+/// The handler of [`crate::rollout::RolloutAction::SecretsEncrypt`].
 pub struct SecretsEncryptHandler(pub EncryptStep);
 
 impl ActionHandler for SecretsEncryptHandler {

@@ -20,7 +20,7 @@ use k3s_server_settings::config::{Config, TokenSource};
 const PLAIN: &str = "/etc/credstore/k3s-server.token";
 const SEALED: &str = "/etc/credstore.encrypted/k3s-server.token-sealed";
 
-/// The handler of [`crate::rollout::Action::ApplyToken`].
+/// The handler of [`crate::rollout::RolloutAction::ApplyToken`].
 pub struct ApplyTokenHandler;
 
 impl ActionHandler for ApplyTokenHandler {

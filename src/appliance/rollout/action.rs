@@ -19,7 +19,7 @@ use k3s_server_settings::config::Config;
 /// The operation that a node performs in its rollout step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Action {
+pub enum RolloutAction {
     /// Restart K3s. Pods keep running.
     RestartK3s,
     /// Drain the node and reboot it.
@@ -52,14 +52,14 @@ pub enum EncryptStep {
     Decrypt,
 }
 
-impl Action {
+impl RolloutAction {
     /// Returns whether a worker needs the cluster's current token to perform this action.
     pub const fn needs_token(&self) -> bool {
         matches!(self, Self::ApplyToken)
     }
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for RolloutAction {
     /// Formats the action as a phrase that follows a node's name, such as "is restarting K3s".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -139,7 +139,7 @@ pub struct JobContext<'a> {
     pub env: &'a Env,
     pub is_worker: bool,
     /// The password of the cluster's token. Set only on a worker, for an action that
-    /// [`Action::needs_token`].
+    /// [`RolloutAction::needs_token`].
     pub token: Option<&'a str>,
     /// A callback that shows a short progress message in `rollout status`. The message follows the
     /// node's name.

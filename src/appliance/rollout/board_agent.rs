@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::action::Action;
+use super::action::RolloutAction;
 use super::certificates;
 use super::job::{BoardState, JobOrder, JobTask, RootState};
 use super::mailbox::{FileMailbox, Mailbox};
@@ -18,7 +18,7 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
 use k3s_server_k3s::existing_config::conflicts;
-use k3s_server_k3s::inventory::Inventory;
+use k3s_server_k3s::inventory::BoardInventory;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
@@ -44,7 +44,7 @@ pub struct BoardAgent {
     /// The time at which K3s will be restarted outside a rollout, unless its certificates are
     /// renewed first.
     renews_alone: Option<Instant>,
-    inventory: Option<Inventory>,
+    inventory: Option<BoardInventory>,
     /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
 }
@@ -67,7 +67,7 @@ impl BoardAgent {
     /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
         let (mailbox, renews) = (FileMailbox::of_daemon(), config.boolean("renew-certificates"));
-        Self { inventory: Inventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
+        Self { inventory: BoardInventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
     }
 
     /// Returns the node's current state. Asks the root unit to refresh its facts daily and whenever
@@ -78,7 +78,7 @@ impl BoardAgent {
             now.saturating_duration_since(*at) < DAILY && (*was_ready || !is_ready)
         });
         if known.is_none()
-            && let Err(error) = self.mailbox.ask_facts()
+            && let Err(error) = self.mailbox.request_facts()
         {
             tracing::debug!(%error, "could not request new facts from the root unit");
         }
@@ -89,7 +89,7 @@ impl BoardAgent {
         let today = certificate_time(self.env.clock.wall());
         let is_due = facts.certificates_end.is_some_and(|end| certificates::is_due(end, today));
         let wants_renewal = self.renews && is_due && is_ready;
-        let goes_down = run_dir::of_handover().is_some_and(|it| runs::goes_down(&it));
+        let is_shutting_down = run_dir::of_handover().is_some_and(|it| runs::is_shutting_down(&it));
         let missing = self.missing(is_ready, now);
         let conflicts =
             run_dir::of_handover().map(|it| conflicts::published(&it)).unwrap_or_default();
@@ -102,7 +102,7 @@ impl BoardAgent {
             facts,
             job,
             wants_renewal,
-            goes_down,
+            is_shutting_down,
         }
     }
 
@@ -146,7 +146,7 @@ impl BoardAgent {
         let at = *self.renews_alone.get_or_insert(now + Duration::from_secs(seconds.into()));
         if at <= now && state.wants_renewal && state.working().is_none() {
             self.renews_alone = Some(now + DAILY);
-            let task = JobTask::Act(Action::RenewCertificates);
+            let task = JobTask::Act(RolloutAction::RenewCertificates);
             self.order(&JobOrder::new(self.env.entropy.next_u64(), task));
         }
     }
@@ -180,7 +180,7 @@ mod tests {
             Ok(())
         }
 
-        fn ask_facts(&self) -> std::io::Result<()> {
+        fn request_facts(&self) -> std::io::Result<()> {
             Ok(())
         }
     }

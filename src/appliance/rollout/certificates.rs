@@ -86,15 +86,15 @@ pub(super) fn authority_end(config: &Config) -> Option<i64> {
     first_end(&config.data_dir.join("server/tls"), AUTHORITIES).filter(|_| !config.boolean("agent"))
 }
 
-/// The handler of [`Action::RenewCertificates`](super::Action::RenewCertificates).
+/// The handler of [`RolloutAction::RenewCertificates`](super::RolloutAction::RenewCertificates).
 #[derive(Clone, Copy, Debug)]
-pub struct Renewal;
+pub struct RenewCertificatesHandler;
 
 fn due_end(context: &JobContext<'_>) -> Option<i64> {
     end(context.config).filter(|end| is_due(*end, certificate_time(context.env.clock.wall())))
 }
 
-impl ActionHandler for Renewal {
+impl ActionHandler for RenewCertificatesHandler {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         Ok(if due_end(context).is_some() { FollowUp::RestartK3s } else { FollowUp::Nothing })
     }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use super::error::RolloutError;
-use super::plan::{Rollout, RolloutPlan, RolloutState, Workers};
+use super::plan::{RegisteredWorkers, Rollout, RolloutPlan, RolloutState};
 use super::sequencing::{self, OperatorRequest};
 use super::view::RolloutView;
 use crate::boards::{self, record};
@@ -15,11 +15,11 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the state of all nodes, as known to the server behind `connection`.
 pub async fn view(connection: &ClientTarget) -> Result<RolloutView, RolloutError> {
-    Ok(RolloutView::of(&boards::ask(connection).await?))
+    Ok(RolloutView::of(&boards::fetch_reports(connection).await?))
 }
 
 /// Returns the latest rollout and the state of all nodes. Needs no quorum.
-pub async fn look(
+pub async fn fetch_state(
     connection: &ClientTarget,
 ) -> Result<(Option<Rollout>, RolloutView), RolloutError> {
     Ok((record::get_local_through(connection).await?.value, view(connection).await?))
@@ -42,7 +42,7 @@ pub async fn begin(
 }
 
 /// Pauses, resumes or cancels the current rollout.
-pub async fn wish(
+pub async fn send_request(
     connection: &ClientTarget,
     request: OperatorRequest,
 ) -> Result<Rollout, RolloutError> {
@@ -52,7 +52,7 @@ pub async fn wish(
 /// Deletes the rollout and worker records if they cannot be parsed, and returns whether any was
 /// deleted. Workers register again automatically.
 pub async fn discard_unreadable(connection: &ClientTarget) -> Result<bool, RolloutError> {
-    let workers = record::discard_unreadable::<Workers>(connection).await?;
+    let workers = record::discard_unreadable::<RegisteredWorkers>(connection).await?;
     Ok(record::discard_unreadable::<Rollout>(connection).await? || workers)
 }
 
@@ -74,7 +74,7 @@ async fn change(
 /// again automatically.
 pub async fn forget(connection: &ClientTarget, name: &str) -> Result<(), RolloutError> {
     loop {
-        let before = record::get_through::<Workers>(connection).await?;
+        let before = record::get_through::<RegisteredWorkers>(connection).await?;
         let mut workers = before.value.unwrap_or_default();
         if workers.keys.remove(name).is_none() {
             let known = workers.keys.into_keys().reduce(|all, one| format!("{all}, {one}"));
@@ -104,7 +104,7 @@ pub async fn follow(
         out.flush()
     };
     loop {
-        match look(connection).await {
+        match fetch_state(connection).await {
             Ok((Some(mut rollout), view)) if rollout.id == id => {
                 // This server may not have applied a resume yet, so confirm with a quorum read.
                 if !rollout.is_active()
@@ -120,7 +120,7 @@ pub async fn follow(
                     RolloutState::Running | RolloutState::Paused | RolloutState::Done => {}
                 }
                 show(0, Some(rollout.summary()))?;
-                show(1, sequencing::doing(&rollout, &view))?;
+                show(1, sequencing::describe_activity(&rollout, &view))?;
                 if rollout.has_ended() {
                     return Ok(());
                 }

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 
-use super::action::Action;
+use super::action::RolloutAction;
 use super::board_agent::{BoardAgent, DAILY};
 use super::error::RolloutError;
 use super::job::{BoardState, JobOrder, RolloutJob};
-use super::plan::{Rollout, RolloutPlan, RolloutState, Scope, StepStage, Workers};
+use super::plan::{PassScope, RegisteredWorkers, Rollout, RolloutPlan, RolloutState, StepStage};
 use super::sequencing::{self, Stopwatch};
 use super::view::{RolloutReport, RolloutView};
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
-use crate::boards::{Boards, K3sHealth};
+use crate::boards::{K3sHealth, ReportRegistry};
 use k3s_server_base::announce;
 use k3s_server_base::env::threads;
 use k3s_server_base::events::{EventId, trouble};
@@ -33,9 +33,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A shared handle to a server's rollout task.
 #[derive(Clone)]
-pub struct Coordinator {
+pub struct RolloutCoordinator {
     pub(super) node: Node,
-    pub(super) boards: Boards,
+    pub(super) boards: ReportRegistry,
     step_timeout: Duration,
     worker_reports: Arc<Mutex<BTreeMap<String, (Instant, BoardState)>>>,
 }
@@ -54,20 +54,20 @@ struct LoopState {
 /// read moves the other tasks to another thread.
 struct StoredRecords {
     rollout: Result<RevisedRecord<Rollout>, RecordError>,
-    workers: RevisedRecord<Workers>,
+    workers: RevisedRecord<RegisteredWorkers>,
     last_reset: Vec<u8>,
 }
 
-impl Coordinator {
+impl RolloutCoordinator {
     /// Creates the coordinator and publishes a first report, because a server without one is taken
     /// for an older release.
-    pub fn new(node: Node, boards: Boards) -> Self {
+    pub fn new(node: Node, boards: ReportRegistry) -> Self {
         let board = BoardState {
             datastore_problem: Some("is starting".to_owned()),
             ..BoardState::default()
         };
         boards.publish(&RolloutReport { board, ..RolloutReport::default() });
-        let step_timeout = Timings::of_process().turn_patience;
+        let step_timeout = Timings::of_process().rollout_step_timeout;
         Self { node, boards, step_timeout, worker_reports: Arc::default() }
     }
 
@@ -192,7 +192,7 @@ impl Coordinator {
         loop_state: &mut LoopState,
         rollout: Option<Rollout>,
         name: &str,
-        known: Option<Workers>,
+        known: Option<RegisteredWorkers>,
         last_reset: &[u8],
     ) -> RolloutReport {
         let status = status::status(&self.node);
@@ -242,7 +242,10 @@ impl Coordinator {
 
     /// Removes workers that have become servers from the worker record, so that they are not
     /// counted twice.
-    async fn forget_promoted(&self, known: RevisedRecord<Workers>) -> Result<(), RecordError> {
+    async fn forget_promoted(
+        &self,
+        known: RevisedRecord<RegisteredWorkers>,
+    ) -> Result<(), RecordError> {
         let RevisedRecord { value: Some(mut workers), revision } = known else { return Ok(()) };
         let (before, members) = (workers.keys.len(), self.node.status().members);
         workers.keys.retain(|name, _| members.iter().all(|member| member.name != *name));
@@ -293,8 +296,11 @@ impl Coordinator {
         let names: Vec<_> = view.boards.iter().map(|one| one.name.clone()).filter(wants).collect();
         let is_early = loop_state.renewal_begun.is_some_and(|at| now < at + DAILY);
         if !names.is_empty() && !is_early && view.unhealthy_reason(None).is_none() {
-            let plan =
-                RolloutPlan::one("certificates", Action::RenewCertificates, Scope::Boards(names));
+            let plan = RolloutPlan::one(
+                "certificates",
+                RolloutAction::RenewCertificates,
+                PassScope::Boards(names),
+            );
             self.begin(plan).await?;
             loop_state.renewal_begun = Some(now);
         }

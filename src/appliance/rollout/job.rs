@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, NodeName};
+use super::action::{NodeName, RolloutAction};
 use crate::boards::K3sState;
 
 /// The work that the root unit is to perform.
@@ -13,7 +13,7 @@ use crate::boards::K3sState;
 #[serde(rename_all = "kebab-case")]
 pub enum JobTask {
     /// Perform the action of a rollout step.
-    Act(Action),
+    Act(RolloutAction),
     /// Reboot, and wait until K3s is ready.
     Reboot,
     /// Cordon the node and evict its pods.
@@ -34,7 +34,7 @@ impl fmt::Display for JobTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Act(action) => action.fmt(f),
-            Self::Reboot => Action::Reboot.fmt(f),
+            Self::Reboot => RolloutAction::Reboot.fmt(f),
             Self::Drain(node) => write!(f, "is draining {node}"),
             Self::Uncordon(node) => write!(f, "is uncordoning {node}"),
         }
@@ -98,7 +98,7 @@ pub struct JobState {
     pub id: u64,
     /// The current activity, as a phrase that follows the node's name.
     #[serde(rename = "doing")]
-    pub doing: String,
+    pub activity: String,
     /// The result, or `None` while the job is running.
     pub outcome: Option<JobOutcome>,
 }
@@ -153,7 +153,7 @@ pub struct BoardState {
     pub wants_renewal: bool,
     /// Whether the host is shutting down.
     #[serde(rename = "goes_down")]
-    pub goes_down: bool,
+    pub is_shutting_down: bool,
 }
 
 impl BoardState {
@@ -170,7 +170,10 @@ impl BoardState {
     /// Returns the reason why this node cannot accept a job now.
     pub fn busy_reason(&self) -> Option<&str> {
         let root = self.lacks_root.then_some("has not run k3s-server-turn.service");
-        self.working().map(|job| job.doing.as_str()).or(self.datastore_problem.as_deref()).or(root)
+        self.working()
+            .map(|job| job.activity.as_str())
+            .or(self.datastore_problem.as_deref())
+            .or(root)
     }
 
     /// Returns the reason why this node is unhealthy, in which case no other node may be taken

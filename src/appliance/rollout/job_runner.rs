@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, ActionHandler, FollowUp, JobContext, NodeName};
+use super::action::{ActionHandler, FollowUp, JobContext, NodeName, RolloutAction};
 use super::certificates;
 use super::cordon::{cordon, uncordon};
 use super::job::{JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
@@ -29,7 +29,7 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
 use k3s_server_host::root_requests::RootRequest;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::drain::Drain;
 use k3s_server_k3s::node_sync::drain::DrainError;
@@ -74,7 +74,7 @@ struct UnfinishedJob {
     was_node_ready: bool,
 }
 
-/// The handler for [`Action::RestartK3s`] and [`Action::Reboot`].
+/// The handler for [`RolloutAction::RestartK3s`] and [`RolloutAction::Reboot`].
 impl ActionHandler for FollowUp {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         if *self == Self::RestartK3s && k3s_unit(context.is_worker).is_none() {
@@ -88,7 +88,7 @@ impl ActionHandler for FollowUp {
 pub struct JobRunner<'a> {
     config: &'a Config,
     env: &'a Env,
-    work_of: &'a dyn Fn(&Action) -> Box<dyn ActionHandler>,
+    handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
     files: FileMailbox,
     state: RefCell<RootState>,
 }
@@ -111,9 +111,9 @@ impl<'a> JobRunner<'a> {
     pub fn new(
         config: &'a Config,
         env: &'a Env,
-        work_of: &'a dyn Fn(&Action) -> Box<dyn ActionHandler>,
+        handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
     ) -> Self {
-        Self { config, env, work_of, files: FileMailbox::of_root(), state: RefCell::default() }
+        Self { config, env, handler_for, files: FileMailbox::of_root(), state: RefCell::default() }
     }
 
     /// Publishes the facts from K3s' files, and runs the pending job if there is one. Must be run
@@ -159,7 +159,7 @@ impl<'a> JobRunner<'a> {
     fn refuse(&self, id: u64, error: &io::Error) -> io::Result<()> {
         let why = format!("{DIRECTORY}: {error}");
         tracing::error!("failed: {why}");
-        let job = JobState { id, doing: String::new(), outcome: Some(JobOutcome::Failed(why)) };
+        let job = JobState { id, activity: String::new(), outcome: Some(JobOutcome::Failed(why)) };
         self.files.show(&RootState { facts: self.facts(), job: Some(job) })?;
         self.files.remove_order()
     }
@@ -176,7 +176,8 @@ impl<'a> JobRunner<'a> {
                 JobOutcome::Failed(why) => tracing::error!("failed: {why}"),
                 JobOutcome::Done | JobOutcome::NeedsReboot => tracing::info!("done"),
             }
-            let ended = JobState { id: job.order.id, doing: String::new(), outcome: Some(outcome) };
+            let ended =
+                JobState { id: job.order.id, activity: String::new(), outcome: Some(outcome) };
             self.store(LAST, &ended)?;
             last = Some(ended);
         }
@@ -197,15 +198,15 @@ impl<'a> JobRunner<'a> {
     }
 
     fn publish_started(&self, UnfinishedJob { order, .. }: &UnfinishedJob) -> io::Result<()> {
-        let job = JobState { id: order.id, doing: order.task.to_string(), outcome: None };
+        let job = JobState { id: order.id, activity: order.task.to_string(), outcome: None };
         self.state.replace(RootState { facts: self.facts(), job: Some(job) });
         self.files.show(&self.state.borrow())
     }
 
-    fn progress(&self, doing: &str) {
-        tracing::info!("this board {doing}");
+    fn progress(&self, activity: &str) {
+        tracing::info!("this board {activity}");
         let mut state = self.state.borrow_mut();
-        state.job.iter_mut().for_each(|job| job.doing = one_line(doing));
+        state.job.iter_mut().for_each(|job| job.activity = one_line(activity));
         // A failure here is ignored, because publishing the outcome would fail in the same way and
         // is checked.
         drop(self.files.show(&state));
@@ -217,7 +218,7 @@ impl<'a> JobRunner<'a> {
             return RootFacts { kept_back, ..RootFacts::default() };
         }
         let node =
-            program::own_node(self.config, &Effective::of(self.config, &K3sPaths::default()))
+            program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()))
                 .parse()
                 .ok();
         RootFacts {
@@ -232,7 +233,7 @@ impl<'a> JobRunner<'a> {
     fn execute(&self, job: &mut UnfinishedJob) -> io::Result<Result<JobOutcome, String>> {
         self.progress(&job.order.task.to_string());
         let done = match job.order.task.clone() {
-            JobTask::Act(action) => return self.act(job, &*(self.work_of)(&action)),
+            JobTask::Act(action) => return self.act(job, &*(self.handler_for)(&action)),
             JobTask::Reboot if job.boot == boot() => self.reboot(),
             JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
             JobTask::Drain(node) => self.drain(&job.order, &node),
@@ -253,7 +254,7 @@ impl<'a> JobRunner<'a> {
             env: self.env,
             is_worker: self.config.boolean("agent"),
             token: token.as_deref(),
-            progress: &|doing| self.progress(doing),
+            progress: &|activity| self.progress(activity),
         };
         let then = match job.performed.map_or_else(|| work.perform(&context), Ok) {
             Ok(then) => then,
@@ -293,7 +294,7 @@ impl<'a> JobRunner<'a> {
 
     fn is_node_ready(&self) -> bool {
         let node =
-            program::own_node(self.config, &Effective::of(self.config, &K3sPaths::default()));
+            program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()));
         Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
     }
 
@@ -303,8 +304,8 @@ impl<'a> JobRunner<'a> {
         let (timings, began) = (Timings::of_process(), self.env.clock.now());
         let mut is_shown = false;
         while !self.is_node_ready() {
-            if began + timings.turn_patience <= self.env.clock.now() {
-                let seconds = timings.turn_patience.as_secs();
+            if began + timings.rollout_step_timeout <= self.env.clock.now() {
+                let seconds = timings.rollout_step_timeout.as_secs();
                 return Err(format!("its Node has not become ready in {seconds} s"));
             }
             if !std::mem::replace(&mut is_shown, true) {
@@ -318,7 +319,7 @@ impl<'a> JobRunner<'a> {
     /// Reboots the board. The shutdown ends this process, so a return is always an error.
     fn reboot(&self) -> Result<(), String> {
         systemctl::run(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
-        std::thread::sleep(Timings::usual().turn_patience);
+        std::thread::sleep(Timings::usual().rollout_step_timeout);
         Err("the board did not reboot".to_owned())
     }
 
@@ -331,7 +332,7 @@ impl<'a> JobRunner<'a> {
             node: node.as_str(),
             ignores_budgets: order.ignores_budgets,
             node_returns: true,
-            timeout: Timings::of_process().turn_patience / 2,
+            timeout: Timings::of_process().rollout_step_timeout / 2,
             is_wanted: &|| !self.files.is_aborted(order.id),
         };
         let progress = &mut |waits: &str| self.progress(&format!("{}: {waits}", order.task));
@@ -379,20 +380,20 @@ impl<'a> JobRunner<'a> {
             let Some((unit, age)) = ages.find(|(_, age)| age.is_none_or(|age| age < steady)) else {
                 return Ok(());
             };
-            let (doing, verb, limit) = match age {
-                None => (format!("is waiting for {unit}"), "become", timings.turn_patience),
+            let (activity, verb, limit) = match age {
+                None => (format!("is waiting for {unit}"), "become", timings.rollout_step_timeout),
                 Some(_) => (
                     format!("is checking that {unit} stays ready"),
                     "stayed",
-                    timings.turn_patience + steady,
+                    timings.rollout_step_timeout + steady,
                 ),
             };
             if began + limit <= self.env.clock.now() {
                 return Err(format!("{unit} has not {verb} ready in {} s", limit.as_secs()));
             }
-            if doing != shown {
-                self.progress(&doing);
-                shown = doing;
+            if activity != shown {
+                self.progress(&activity);
+                shown = activity;
             }
             std::thread::sleep(timings.pause(POLL));
         }

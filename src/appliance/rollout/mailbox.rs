@@ -40,7 +40,7 @@ pub trait Mailbox: Send + Sync {
         Ok(())
     }
     /// Requests that the root unit read K3s' files again.
-    fn ask_facts(&self) -> io::Result<()>;
+    fn request_facts(&self) -> io::Result<()>;
 }
 
 /// The file-based mailbox, used by both the daemon and the root unit.
@@ -98,7 +98,7 @@ impl Mailbox for FileMailbox {
         let bytes = fs::read(self.root.join(STATE)).ok()?;
         let mut state: RootState = serde_json::from_slice(&bytes).ok()?;
         if let Some(JobOrder { id, task, .. }) = waiting {
-            state.job = Some(JobState { id, doing: task.to_string(), outcome: None });
+            state.job = Some(JobState { id, activity: task.to_string(), outcome: None });
         }
         Some(state)
     }
@@ -111,7 +111,7 @@ impl Mailbox for FileMailbox {
         replace(&self.daemon()?.join(ABORT), &id, 0o600)
     }
 
-    fn ask_facts(&self) -> io::Result<()> {
+    fn request_facts(&self) -> io::Result<()> {
         RootRequest::ReadCertificates.make()
     }
 }

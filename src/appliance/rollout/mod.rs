@@ -1,13 +1,13 @@
 //! Restarts, reboots or reconfigures the nodes one at a time.
 //!
-//! # Shape
+//! # Structure
 //!
 //! A [`Rollout`] is one record in the datastore. It holds the steps, the number that are done, and
 //! the *job* of the node whose step is in progress. The leader advances it ([`sequencing`]) based
 //! on the nodes' reports ([`RolloutView`]). Each daemon passes its own job to the root unit through
-//! a [`Mailbox`], and reports the result: a [`Coordinator`] reports to the other servers, and a
-//! [`worker`] to a server's [`WorkerEndpoint`]. [`job_runner`] executes the job with the
-//! [`ActionHandler`] of its [`Action`].
+//! a [`Mailbox`], and reports the result: a [`RolloutCoordinator`] reports to the other servers,
+//! and a [`worker`] to a server's [`WorkerEndpoint`]. [`job_runner`] executes the job with the
+//! [`ActionHandler`] of its [`RolloutAction`].
 //!
 //! Draining or uncordoning a node is a *delegated job*, which any server can run. Workers are not
 //! permitted to drain, and a node that is powered off cannot uncordon itself.
@@ -21,8 +21,8 @@
 //! - The record names a node from before it is cordoned until after it is uncordoned, even if the
 //!   rollout has stopped or was cancelled.
 //! - A record that a restore brought back never starts a step.
-//! - The root unit accepts from the cluster only an [`Action`], a [`NodeName`] and, on a worker,
-//!   the token.
+//! - The root unit accepts from the cluster only an [`RolloutAction`], a [`NodeName`] and, on a
+//!   worker, the token.
 
 mod action;
 mod board_agent;
@@ -41,16 +41,17 @@ mod view;
 pub mod worker;
 mod worker_endpoint;
 
-pub use action::{Action, ActionHandler, EncryptStep, FollowUp, JobContext, NodeName};
+pub use action::{ActionHandler, EncryptStep, FollowUp, JobContext, NodeName, RolloutAction};
 pub use board_agent::BoardAgent;
-pub use coordinator::Coordinator;
+pub use coordinator::RolloutCoordinator;
 pub use error::{RolloutError, STOPPED_REMEDY};
 pub use job::{
     BoardState, JobOrder, JobOutcome, JobState, JobTask, RolloutJob, RootFacts, RootState,
 };
 pub use mailbox::Mailbox;
 pub use plan::{
-    PlannedStep, Rollout, RolloutPass, RolloutPlan, RolloutState, Scope, StepStage, Workers,
+    PassScope, PlannedStep, RegisteredWorkers, Rollout, RolloutPass, RolloutPlan, RolloutState,
+    StepStage,
 };
 pub use view::{RolloutBoard, RolloutReport, RolloutView};
 pub use worker_endpoint::WorkerEndpoint;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, NodeName};
+use super::action::{NodeName, RolloutAction};
 use super::job::RolloutJob;
 use crate::boards::record::ClusterRecord;
 
@@ -22,7 +22,7 @@ pub struct RolloutPlan {
 
 impl RolloutPlan {
     /// Creates a plan with a single pass.
-    pub fn one(name: &str, action: Action, on: Scope) -> Self {
+    pub fn one(name: &str, action: RolloutAction, on: PassScope) -> Self {
         Self::of(name, vec![RolloutPass { action, on }])
     }
 
@@ -36,14 +36,14 @@ impl RolloutPlan {
 /// server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolloutPass {
-    pub action: Action,
+    pub action: RolloutAction,
     /// The nodes to apply the action to.
-    pub on: Scope,
+    pub on: PassScope,
 }
 
 /// The set of nodes that a pass applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum PassScope {
     /// All servers and workers.
     All,
     Servers,
@@ -59,7 +59,7 @@ pub enum Scope {
 pub struct PlannedStep {
     /// The node's name.
     pub board: String,
-    pub action: Action,
+    pub action: RolloutAction,
 }
 
 /// The overall state of a rollout.
@@ -178,11 +178,11 @@ impl Rollout {
 /// The record of the workers that have authenticated with the token. A cluster without workers has
 /// no such record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Workers {
+pub struct RegisteredWorkers {
     /// The SHA-256 of the key with which each worker reports, by worker name.
     pub keys: BTreeMap<String, String>,
 }
 
-impl ClusterRecord for Workers {
+impl ClusterRecord for RegisteredWorkers {
     const NAME: &'static str = "workers";
 }

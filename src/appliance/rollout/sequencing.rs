@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::action::Action;
+use super::action::RolloutAction;
 use super::error::RolloutError;
 use super::job::{JobOutcome, JobTask, RolloutJob};
-use super::plan::{PlannedStep, Rollout, RolloutPlan, RolloutState, Scope, StepStage};
+use super::plan::{PassScope, PlannedStep, Rollout, RolloutPlan, RolloutState, StepStage};
 use super::view::{RolloutBoard, RolloutView};
 use crate::boards::K3sState;
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -47,7 +47,7 @@ pub fn begin(
         servers().min_by_key(|board| board.unhealthy_reason().is_some()).map(|board| &board.name);
     let mut steps = Vec::new();
     for pass in &plan.passes {
-        if let Scope::Boards(names) = &pass.on
+        if let PassScope::Boards(names) = &pass.on
             && let Some(name) = names.iter().find(|name| view.board(name).is_none())
         {
             let known: Vec<&str> = view.boards.iter().map(|board| board.name.as_str()).collect();
@@ -55,11 +55,11 @@ pub fn begin(
             return Err(RolloutError::Unknown { kind: "board", name, known });
         }
         let chosen = boards.iter().filter(|board| match &pass.on {
-            Scope::All => true,
-            Scope::Servers => !board.is_worker,
-            Scope::Workers => board.is_worker,
-            Scope::OneServer => Some(&board.name) == one,
-            Scope::Boards(names) => names.contains(&board.name),
+            PassScope::All => true,
+            PassScope::Servers => !board.is_worker,
+            PassScope::Workers => board.is_worker,
+            PassScope::OneServer => Some(&board.name) == one,
+            PassScope::Boards(names) => names.contains(&board.name),
         });
         let step = |board: &RolloutBoard| PlannedStep {
             board: board.name.clone(),
@@ -157,15 +157,16 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
 }
 
 /// Describes what a running or paused rollout is currently doing or waiting for.
-pub fn doing(rollout: &Rollout, view: &RolloutView) -> Option<String> {
+pub fn describe_activity(rollout: &Rollout, view: &RolloutView) -> Option<String> {
     let board = &rollout.step().filter(|_| rollout.is_active())?.board;
     if let Some(delegated_job) = &rollout.delegated_job {
         let working = view.state(&delegated_job.board).and_then(|state| state.working());
-        let doing = working.map_or_else(|| delegated_job.task.to_string(), |job| job.doing.clone());
-        return Some(format!("{} {doing}", delegated_job.board));
+        let activity =
+            working.map_or_else(|| delegated_job.task.to_string(), |job| job.activity.clone());
+        return Some(format!("{} {activity}", delegated_job.board));
     }
     if let Some(working) = view.state(board).and_then(|state| state.working()) {
-        return Some(format!("{board} {}", working.doing));
+        return Some(format!("{board} {}", working.activity));
     }
     let why = match rollout.stage {
         StepStage::Returning => view.board(board)?.unhealthy_reason(),
@@ -395,7 +396,7 @@ fn end_step(rollout: &mut Rollout) {
 fn skip_removed_node(rollout: &mut Rollout, view: &RolloutView) {
     let substitute = view.boards.iter().find(|board| !board.is_worker);
     match (&mut rollout.steps[rollout.done], substitute) {
-        (PlannedStep { board, action: Action::SecretsEncrypt(_) }, Some(substitute)) => {
+        (PlannedStep { board, action: RolloutAction::SecretsEncrypt(_) }, Some(substitute)) => {
             board.clone_from(&substitute.name);
             (rollout.stage, rollout.job) = (StepStage::Waiting, None);
         }
@@ -426,7 +427,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
     let is_clear = rollout.cordoned.is_none() || runner.is_none();
     match rollout.stage {
         StepStage::Waiting if is_safe && is_clear && rollout.state == RolloutState::Running => {
-            if action == Action::Reboot {
+            if action == RolloutAction::Reboot {
                 rollout.stage = StepStage::Draining;
             } else {
                 rollout.stage = StepStage::Acting;

@@ -24,9 +24,10 @@ fn boards() -> RolloutView {
 }
 
 impl Scenario {
-    fn of(action: Action) -> Self {
+    fn of(action: RolloutAction) -> Self {
         let view = boards();
-        let rollout = begin(None, &view, &RolloutPlan::one("test", action, Scope::All), 7).unwrap();
+        let rollout =
+            begin(None, &view, &RolloutPlan::one("test", action, PassScope::All), 7).unwrap();
         let mut scenario = Self { view, rollout };
         scenario.settle();
         scenario
@@ -76,7 +77,7 @@ impl Scenario {
     /// Lets the node with the due job report `outcome`, and returns a description of that job.
     fn report(&mut self, outcome: Option<JobOutcome>) -> String {
         let job = self.due().unwrap_or_else(|| panic!("nothing is due: {:?}", self.rollout));
-        let state = JobState { id: job.id, doing: job.task.to_string(), outcome };
+        let state = JobState { id: job.id, activity: job.task.to_string(), outcome };
         self.board(&job.board).state.as_mut().unwrap().job = Some(state);
         self.settle();
         format!("{} {}", job.board, job.task)
@@ -98,9 +99,10 @@ impl Scenario {
 
 #[test]
 fn passes_go_through_followers_then_the_leader_then_workers() {
-    let pass = |on| RolloutPass { action: Action::RestartK3s, on };
-    let named = Scope::Boards(vec!["w".into(), "c".into(), "c".into()]);
-    let scopes = [Scope::OneServer, Scope::All, Scope::Servers, Scope::Workers, named];
+    let pass = |on| RolloutPass { action: RolloutAction::RestartK3s, on };
+    let named = PassScope::Boards(vec!["w".into(), "c".into(), "c".into()]);
+    let scopes =
+        [PassScope::OneServer, PassScope::All, PassScope::Servers, PassScope::Workers, named];
     let plan = RolloutPlan::of("test", scopes.map(pass).into());
 
     let order = |view: &RolloutView| -> String {
@@ -119,25 +121,27 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
 
 #[test]
 fn rollout_is_rejected_during_another_or_with_an_older_release_or_an_unknown_node() {
-    let plan = |on| RolloutPlan::one("test", Action::Reboot, on);
+    let plan = |on| RolloutPlan::one("test", RolloutAction::Reboot, on);
     let refusal = |before: Option<&Rollout>, view: &RolloutView, on| {
         begin(before, view, &plan(on), 7).unwrap_err().to_string()
     };
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.request(OperatorRequest::Pause);
-    assert!(refusal(Some(&scenario.rollout), &boards(), Scope::All).contains("has not finished"));
+    assert!(
+        refusal(Some(&scenario.rollout), &boards(), PassScope::All).contains("has not finished")
+    );
     assert_eq!(
-        refusal(None, &boards(), Scope::Boards(vec!["x".into()])),
+        refusal(None, &boards(), PassScope::Boards(vec!["x".into()])),
         "found no board \"x\", expected one of: a, b, c, w"
     );
     *scenario.board("c") =
         RolloutBoard { name: "c".into(), is_older: true, ..RolloutBoard::default() };
-    assert!(refusal(None, &scenario.view, Scope::All).starts_with("c runs a release"));
+    assert!(refusal(None, &scenario.view, PassScope::All).starts_with("c runs a release"));
 }
 
 #[test]
 fn only_a_reboot_needs_a_drain_and_another_server_runs_it() {
-    let mut scenario = Scenario::of(Action::RestartK3s);
+    let mut scenario = Scenario::of(RolloutAction::RestartK3s);
     assert_eq!(scenario.succeed(), "b is restarting K3s");
     assert_eq!(scenario.report(Some(JobOutcome::NeedsReboot)), "c is restarting K3s");
     let rest = [
@@ -160,12 +164,12 @@ fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
         |board| board.state.as_mut().unwrap().k3s = K3sState::Starting,
         |board| board.state.as_mut().unwrap().datastore_problem = Some("has no leader".into()),
         |board| {
-            let job = JobState { id: 1, doing: "reboots".into(), outcome: None };
+            let job = JobState { id: 1, activity: "reboots".into(), outcome: None };
             board.state.as_mut().unwrap().job = Some(job);
         },
     ];
     for (at, fault) in faults.into_iter().enumerate() {
-        let mut scenario = Scenario::of(Action::RestartK3s);
+        let mut scenario = Scenario::of(RolloutAction::RestartK3s);
         scenario.board("b").state.as_mut().unwrap().k3s = K3sState::Down;
         assert!(scenario.due().is_some(), "its own K3s may be down");
         fault(scenario.board("c"));
@@ -177,7 +181,7 @@ fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
 
 #[test]
 fn node_that_stays_down_stops_the_rollout_keeps_its_step_and_is_uncordoned() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     assert_eq!([scenario.succeed(), scenario.report(None)], ["a is draining b", "b is rebooting"]);
     scenario.board("b").state = None;
     scenario.wait(STEP_TIMEOUT / 2);
@@ -198,7 +202,7 @@ fn node_that_stays_down_stops_the_rollout_keeps_its_step_and_is_uncordoned() {
 
 #[test]
 fn failed_or_stuck_job_stops_the_rollout_and_resume_retries_a_failed_job() {
-    let mut scenario = Scenario::of(Action::RestartK3s);
+    let mut scenario = Scenario::of(RolloutAction::RestartK3s);
     scenario.report(Some(JobOutcome::Failed("no room".into())));
     assert_eq!((scenario.stopped(), scenario.due()), ("b: no room", None));
     scenario.request(OperatorRequest::Resume);
@@ -216,7 +220,7 @@ fn pause_finishes_the_step_but_cancel_finishes_only_delegated_jobs() {
         (OperatorRequest::Pause, &["a is draining b", "b is rebooting", "a is uncordoning b"][..]),
         (OperatorRequest::Cancel, &["a is draining b", "a is uncordoning b"]),
     ] {
-        let mut scenario = Scenario::of(Action::Reboot);
+        let mut scenario = Scenario::of(RolloutAction::Reboot);
         scenario.request(request);
         assert_eq!(scenario.rest(), expected);
         assert_eq!(scenario.rollout.is_over(), request == OperatorRequest::Cancel);
@@ -225,7 +229,7 @@ fn pause_finishes_the_step_but_cancel_finishes_only_delegated_jobs() {
 
 #[test]
 fn drain_blocked_by_a_budget_stops_the_rollout_until_budgets_are_ignored() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.report(Some(JobOutcome::Failed("the budget web".to_owned())));
     assert_eq!(scenario.stopped(), "the job \"a is draining b\" failed: the budget web");
     assert_eq!(scenario.rest(), ["a is uncordoning b"]);
@@ -243,7 +247,7 @@ fn drain_blocked_by_a_budget_stops_the_rollout_until_budgets_are_ignored() {
 
 #[test]
 fn node_that_fails_before_its_drain_stops_the_rollout() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.report(Some(JobOutcome::Failed("no API".to_owned())));
     scenario.rest();
     scenario.board("b").state = None;
@@ -254,9 +258,9 @@ fn node_that_fails_before_its_drain_stops_the_rollout() {
 
 #[test]
 fn next_rollout_takes_over_the_cordon_of_a_cancelled_one() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.request(OperatorRequest::Cancel);
-    let plan = RolloutPlan::one("next", Action::Reboot, Scope::Workers);
+    let plan = RolloutPlan::one("next", RolloutAction::Reboot, PassScope::Workers);
     scenario.rollout = begin(Some(&scenario.rollout), &scenario.view, &plan, 100).unwrap();
 
     let rest = [
@@ -271,7 +275,7 @@ fn next_rollout_takes_over_the_cordon_of_a_cancelled_one() {
 
 #[test]
 fn failure_of_another_server_during_the_drain_postpones_the_reboot() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.board("c").state = None;
     assert_eq!(scenario.rest(), ["a is draining b"]);
     scenario.wait(STEP_TIMEOUT);
@@ -285,7 +289,7 @@ fn failure_of_another_server_during_the_drain_postpones_the_reboot() {
 
 #[test]
 fn delegated_job_of_an_unreachable_server_moves_to_another() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.report(None);
     scenario.board("a").state = None;
     scenario.wait(STEP_TIMEOUT / DELEGATED_RETRY_DIVISOR);
@@ -294,7 +298,7 @@ fn delegated_job_of_an_unreachable_server_moves_to_another() {
 
 #[test]
 fn restored_record_starts_no_step_and_its_node_is_uncordoned() {
-    let mut scenario = Scenario::of(Action::Reboot);
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.succeed();
     let backup = scenario.rollout.clone();
     assert_eq!([scenario.succeed(), scenario.succeed()], ["b is rebooting", "a is uncordoning b"]);

@@ -93,7 +93,7 @@ impl RolloutView {
         let (mut view, mut known) = (Self::default(), Vec::new());
         let mut reported = BTreeMap::<String, BoardState>::new();
         for board in boards {
-            let is_reachable = board.was_heard && board.silent_for < silence::UNRESPONSIVE;
+            let is_reachable = board.has_reported && board.silent_for < silence::UNRESPONSIVE;
             let name = board.member.name.clone();
             let Some(report) = board.section::<RolloutReport>().filter(|_| is_reachable) else {
                 view.boards.push(RolloutBoard {

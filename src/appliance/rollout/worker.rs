@@ -19,7 +19,7 @@ use crate::boards::K3sWatch;
 use crate::boards::volume_jobs::AgentRequest;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::join::worker_session::{VisitError, WorkerSession};
+use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
 use k3s_server_k3s::own_address;
@@ -106,10 +106,10 @@ pub async fn run(config: &Config, env: &Env) {
 }
 
 /// Reports to a server that this board is shutting down, if it is.
-pub async fn farewell(config: &Config, env: &Env) {
+pub async fn report_shutdown(config: &Config, env: &Env) {
     let state = BoardAgent::of_host(env, config).state(K3sState::Down);
     let sent = async { Worker::new(config, env).report(&state).await };
-    if state.goes_down
+    if state.is_shutting_down
         && !tokio::time::timeout(SHUTDOWN_REPORT_TIMEOUT, sent).await.is_ok_and(|it| it.is_ok())
     {
         tracing::info!("cannot report the shutdown of this board to the cluster");
@@ -218,8 +218,8 @@ impl<'a> Worker<'a> {
         {
             Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
-            Err(VisitError::Refused(status)) if status.code() == Code::Unauthenticated => {}
-            Err(VisitError::Refused(status)) if status.code() == Code::Unimplemented => {
+            Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unauthenticated => {}
+            Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unimplemented => {
                 return Err("the server's release does not support rollouts".to_owned());
             }
             Err(error) => return Err(text(error)),

@@ -9,9 +9,9 @@ use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::action::NodeName;
-use super::coordinator::Coordinator;
+use super::coordinator::RolloutCoordinator;
 use super::job::{BoardState, JobOrder, JobTask};
-use super::plan::Workers;
+use super::plan::RegisteredWorkers;
 use super::sequencing;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::volume_jobs::VolumeJobs;
@@ -53,7 +53,7 @@ pub(super) struct WorkerResponse {
 
 /// The handler of workers' registrations and reports.
 pub struct WorkerEndpoint {
-    pub server: Coordinator,
+    pub server: RolloutCoordinator,
     /// The password of the cluster's token.
     pub password: Current,
 }
@@ -78,7 +78,7 @@ impl WorkerEndpoint {
             )));
         }
         let RevisedRecord { value, revision } =
-            record::get::<Workers>(node).map_err(unavailable)?;
+            record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
         let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
         // A known worker that lost its key was reinstalled, and K3s would reject its new node
         // password.
@@ -103,7 +103,7 @@ impl WorkerEndpoint {
         &self,
         WorkerRequest { name, key, state, addresses }: WorkerRequest,
     ) -> Result<WorkerResponse, Status> {
-        let workers = record::get::<Workers>(&self.server.node).map_err(unavailable)?;
+        let workers = record::get::<RegisteredWorkers>(&self.server.node).map_err(unavailable)?;
         if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
             return Err(Status::unauthenticated("no worker is registered with this name and key"));
         }
@@ -134,7 +134,11 @@ impl WorkerEndpoint {
 }
 
 impl WorkerHandler for WorkerEndpoint {
-    fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>> {
+    fn handle_message(
+        &self,
+        knows_token: bool,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, Status>> {
         Box::pin(async move {
             let request: WorkerRequest = serde_json::from_slice(&message).map_err(|_| {
                 Status::invalid_argument("the request is not a valid worker report")

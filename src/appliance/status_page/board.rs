@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use super::graph;
 use crate::conditions::formatting::{size, span};
-use crate::conditions::{BoardMeasurements, BoardOverview, Overview, UsageGraph};
+use crate::conditions::{BoardMeasurements, BoardOverview, HealthOverview, UsageGraph};
 use crate::rollout::certificates::day;
 
 /// The placeholder for a value that the server does not report.
@@ -12,12 +12,12 @@ const UNKNOWN: &str = "–";
 
 pub(super) fn board(
     board: &BoardOverview,
-    overview: &Overview,
+    overview: &HealthOverview,
     graph: Option<&UsageGraph>,
 ) -> Markup {
     let own = overview.conditions.iter().find(|one| one.board.as_ref() == Some(&board.name));
     let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
-    let vitals = board.vitals.as_ref();
+    let measurements = board.measurements.as_ref();
     html! {
         article class={ "panel board " (tone) } {
             header {
@@ -27,21 +27,21 @@ pub(super) fn board(
             }
             p.quiet {
                 (board.host)
-                @if let Some(model) = vitals.and_then(|vitals| vitals.model.as_ref()) { " · " (model) }
+                @if let Some(model) = measurements.and_then(|measurements| measurements.model.as_ref()) { " · " (model) }
             }
-            @match (board.away_for, vitals) {
+            @match (board.unreachable_for, measurements) {
                 (Some(silent), _) => p.note { "No response for " (span(silent.as_secs())) "." },
                 (None, None) => p.note { "No report yet: the server is starting, or runs an older release." },
-                (None, Some(vitals)) => (facts(board, vitals)),
+                (None, Some(measurements)) => (facts(board, measurements)),
             }
             @if let Some(graph) = graph {
                 (graph::fsyncs(graph))
-                (graph::bytes(graph, vitals.is_none_or(|vitals| vitals.counters.card_bytes.is_some())))
+                (graph::bytes(graph, measurements.is_none_or(|measurements| measurements.counters.card_bytes.is_some())))
             }
-            @if let Some(vitals) = vitals {
+            @if let Some(measurements) = measurements {
                 p.quiet.last {
-                    @if let Some(card) = &vitals.card { (card) " · " }
-                    "k3s-server " (vitals.release)
+                    @if let Some(card) = &measurements.card { (card) " · " }
+                    "k3s-server " (measurements.release)
                     @if let Some(end) = overview.shared.certificates.get(&board.name) {
                         br; "K3s' certificates valid until " (day(*end))
                     }
@@ -51,14 +51,14 @@ pub(super) fn board(
     }
 }
 
-fn facts(board: &BoardOverview, vitals: &BoardMeasurements) -> Markup {
-    let space = vitals.free_bytes.zip(vitals.total_bytes);
+fn facts(board: &BoardOverview, measurements: &BoardMeasurements) -> Markup {
+    let space = measurements.free_bytes.zip(measurements.total_bytes);
     html! {
         dl.facts {
             div {
                 dt { "K3s" }
                 dd {
-                    (board.k3s_word().unwrap_or(UNKNOWN))
+                    (board.k3s_state_name().unwrap_or(UNKNOWN))
                     @if let Some(k3s) = board.k3s.filter(|k3s| 0 < k3s.restarts) {
                         small { (k3s.restarts) "× restarted" }
                     }
@@ -66,7 +66,7 @@ fn facts(board: &BoardOverview, vitals: &BoardMeasurements) -> Markup {
             }
             div {
                 dt { "Temperature" }
-                dd { @if let Some(celsius) = vitals.celsius { (celsius) " °C" } @else { (UNKNOWN) } }
+                dd { @if let Some(celsius) = measurements.celsius { (celsius) " °C" } @else { (UNKNOWN) } }
             }
             div {
                 dt { "Free space" }

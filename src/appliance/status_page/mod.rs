@@ -1,7 +1,7 @@
 //! Serves the status page at `/` on port 2381. It shows whether the cluster is healthy and how many
 //! server failures it can tolerate.
 //!
-//! # Shape
+//! # Structure
 //!
 //! `view` renders the page from a [`crate::conditions::MonitorSnapshot`], `board` renders one
 //! server's panel, and `graph` draws the history of its card.

@@ -11,7 +11,7 @@ use crate::boards::ReportedBoard;
 use crate::conditions::examples::{board, condition, counters, rollout};
 use crate::conditions::formatting::one_line;
 use crate::conditions::{
-    BackupSummary, BoardMeasurements, ConditionMonitor, Kind, Overview, Severity,
+    BackupSummary, BoardMeasurements, ConditionMonitor, HealthOverview, Kind, Severity,
 };
 use crate::rollout::RolloutState;
 
@@ -24,7 +24,7 @@ fn worst_page(text: &str) -> String {
     for step in 0..100 {
         let backup =
             BackupSummary { name: hostile(), servers: vec![hostile()], ..BackupSummary::default() };
-        let vitals = BoardMeasurements {
+        let measurements = BoardMeasurements {
             release: hostile(),
             model: Some(hostile()),
             card: Some(hostile()),
@@ -34,9 +34,9 @@ fn worst_page(text: &str) -> String {
         };
         let named = |mut board: ReportedBoard| {
             (board.member.name, board.member.peer_urls) = (hostile(), vec![hostile()]);
-            board.with(&vitals)
+            board.with(&measurements)
         };
-        let mut overview = Overview::of(&(1..=7).map(board).map(named).collect::<Vec<_>>());
+        let mut overview = HealthOverview::of(&(1..=7).map(board).map(named).collect::<Vec<_>>());
         let mut stopped = rollout(RolloutState::Stopped(hostile()));
         (stopped.name, stopped.steps[1].board) = (hostile(), hostile());
         (overview.shared.rollout, overview.shared.workers) =

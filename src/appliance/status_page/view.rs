@@ -7,7 +7,7 @@ use k3s_server_base::systemd::phase::PhaseReport;
 
 use super::board::board;
 use crate::conditions::formatting::{one_line, size, span, to_the_minute};
-use crate::conditions::{ClusterOverview, Condition, MonitorSnapshot, Overview, Severity};
+use crate::conditions::{ClusterOverview, Condition, HealthOverview, MonitorSnapshot, Severity};
 use crate::rollout::Rollout;
 use crate::rollout::certificates::day;
 
@@ -107,7 +107,7 @@ pub(super) fn page(name: &str, snapshot: &MonitorSnapshot, phase: &PhaseReport) 
     }
 }
 
-fn summary(overview: &Overview) -> String {
+fn summary(overview: &HealthOverview) -> String {
     let responding = overview.boards.iter().filter(|board| board.is_reachable()).count();
     let mut parts = vec![match (responding, overview.boards.len()) {
         (1, 1) => "1 server".to_owned(),
@@ -120,7 +120,7 @@ fn summary(overview: &Overview) -> String {
     parts.join(" · ")
 }
 
-fn cluster(overview: &Overview, snapshot: &MonitorSnapshot) -> Markup {
+fn cluster(overview: &HealthOverview, snapshot: &MonitorSnapshot) -> Markup {
     let unshown = overview.conditions.len().saturating_sub(CONDITIONS_MAX);
     // List servers with problems first, because a phone shows only one panel at a time.
     let mut boards: Vec<_> = overview.boards.iter().collect();
@@ -222,7 +222,7 @@ fn workers(shared: &ClusterOverview) -> Markup {
     }
 }
 
-fn backups(overview: &Overview, wall: i64) -> Markup {
+fn backups(overview: &HealthOverview, wall: i64) -> Markup {
     let Some(backup) = &overview.backup else {
         return html! { p.quiet { "No backup has been reported yet." } };
     };

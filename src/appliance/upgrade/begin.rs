@@ -15,7 +15,7 @@ use super::installed::{self, InstalledSoftware};
 use super::{hold, k3s};
 use crate::boards::{self, ReportedBoard};
 use crate::rollout::upgrade::{PublicKey, Upgrade};
-use crate::rollout::{Action, RolloutError, RolloutPass, RolloutPlan, Scope, command};
+use crate::rollout::{PassScope, RolloutAction, RolloutError, RolloutPass, RolloutPlan, command};
 use k3s_server_k3s::install::release::K3sVersion;
 
 /// The name prefix of the backups taken before an upgrade.
@@ -114,7 +114,7 @@ pub async fn check(
     command::check_can_start(connection).await?;
     let mut attempts = 1;
     loop {
-        let boards = boards::ask(connection).await.map_err(RolloutError::from)?;
+        let boards = boards::fetch_reports(connection).await.map_err(RolloutError::from)?;
         match check_servers(&boards, k3s, key) {
             Err(_) if attempts < CHECK_ATTEMPTS => env.clock.sleep(installed::INTERVAL).await,
             result => return result.map(|()| boards),
@@ -141,7 +141,8 @@ pub async fn prepare(
     if upgrades.iter().any(Upgrade::uses_apt) {
         hold::hold_format(connection).await.map_err(RolloutError::from)?;
     }
-    let pass = |upgrade| RolloutPass { action: Action::Upgrade(upgrade), on: Scope::All };
+    let pass =
+        |upgrade| RolloutPass { action: RolloutAction::Upgrade(upgrade), on: PassScope::All };
     Ok((RolloutPlan::of(name, upgrades.into_iter().map(pass).collect()), backup))
 }
 

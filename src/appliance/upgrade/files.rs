@@ -27,7 +27,7 @@ use k3s_server_base::proto::node::{ReadUpgradeFile, UpgradeFilePiece};
 use k3s_server_cluster::peers::{join, names};
 use k3s_server_settings::config::ServerUrl;
 
-use crate::rollout::upgrade::{Signed, Statement, is_file_name};
+use crate::rollout::upgrade::{FileStatement, SignedStatement, is_file_name};
 use k3s_server_k3s::install::release::Checksum;
 
 /// The directory for upgrades. It is outside the data directory, which the unprivileged daemon
@@ -57,13 +57,13 @@ pub(super) fn prepare(env: &Env) -> io::Result<()> {
     Ok(())
 }
 
-fn path_of(signed: &Signed) -> PathBuf {
+fn path_of(signed: &SignedStatement) -> PathBuf {
     Path::new(FILES).join(signed.file_name())
 }
 
 /// Deletes everything except `files`: files of earlier upgrades, and partial copies left by a power
 /// cut.
-pub(super) fn keep_only(files: &[Signed]) -> io::Result<()> {
+pub(super) fn keep_only(files: &[SignedStatement]) -> io::Result<()> {
     let wanted: Vec<PathBuf> = files.iter().map(path_of).collect();
     for entry in fs::read_dir(FILES).into_iter().flatten() {
         let path = entry?.path();
@@ -142,7 +142,7 @@ impl IncomingFile {
     }
 
     /// Renames the file to the final name under which the other nodes request it.
-    pub fn keep(self, env: &Env, signed: &Signed) -> io::Result<PathBuf> {
+    pub fn keep(self, env: &Env, signed: &SignedStatement) -> io::Result<PathBuf> {
         let path = path_of(signed);
         env.disk.rename(&self.path, &path)?;
         env.disk.sync_dir(Path::new(FILES))?;
@@ -161,8 +161,8 @@ impl Drop for IncomingFile {
 /// been verified.
 pub(super) async fn obtain(
     env: &Env,
-    signed: &Signed,
-    statement: &Statement,
+    signed: &SignedStatement,
+    statement: &FileStatement,
 ) -> io::Result<PathBuf> {
     if path_of(signed).exists() {
         return Ok(path_of(signed));
@@ -195,7 +195,7 @@ pub(super) async fn obtain(
 async fn read_from(
     url: &str,
     name: &str,
-    statement: &Statement,
+    statement: &FileStatement,
     incoming: &mut IncomingFile,
 ) -> io::Result<Result<(), String>> {
     let mut server = match connect(url).await {

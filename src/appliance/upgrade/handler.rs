@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys};
-use crate::rollout::upgrade::{FileKind, K3sSource, Signed, Upgrade};
+use crate::rollout::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_k3s::unpacked;
 
@@ -16,12 +16,12 @@ impl ActionHandler for Upgrade {
         match self {
             Self::Updates => apt::install_updates(context.progress)?,
             Self::Packages(packages) => {
-                let paths = packages.iter().map(|file| fetch(context, file, FileKind::Deb));
+                let paths = packages.iter().map(|file| fetch(context, file, UpgradeFileKind::Deb));
                 apt::install_files(&paths.collect::<Result<Vec<_>, _>>()?, context.progress)?;
             }
             Self::K3s(version, source) => {
                 let file = || match source {
-                    K3sSource::File(file) => fetch(context, file, FileKind::K3s).map(Some),
+                    K3sSource::File(file) => fetch(context, file, UpgradeFileKind::K3s).map(Some),
                     K3sSource::Release | K3sSource::Patch => Ok(None),
                 };
                 return k3s::replace(context, *version, source, file);
@@ -50,7 +50,11 @@ impl ActionHandler for Upgrade {
     }
 }
 
-fn fetch(context: &JobContext<'_>, file: &Signed, kind: FileKind) -> Result<PathBuf, String> {
+fn fetch(
+    context: &JobContext<'_>,
+    file: &SignedStatement,
+    kind: UpgradeFileKind,
+) -> Result<PathBuf, String> {
     let Some(statement) = file.verified(kind, &keys::trusted()) else {
         // Do not suggest trusting the file's key: it belongs to whatever wrote the rollout.
         return Err(format!(

@@ -13,7 +13,7 @@ use k3s_server_raft::{Node, Role};
 
 use crate::boards::ReportChanges;
 use crate::boards::record::{self, ClusterRecord, RecordError, RevisedRecord};
-use crate::rollout::{Action, Rollout, RolloutState};
+use crate::rollout::{Rollout, RolloutAction, RolloutState};
 use k3s_server_base::task_health;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -37,7 +37,8 @@ pub(super) async fn hold_format(connection: &ClientTarget) -> Result<(), RecordE
 }
 
 fn releases(rollout: &RevisedRecord<Rollout>, held_at: i64) -> bool {
-    let uses_apt = |action: &Action| matches!(action, Action::Upgrade(what) if what.uses_apt());
+    let uses_apt =
+        |action: &RolloutAction| matches!(action, RolloutAction::Upgrade(what) if what.uses_apt());
     rollout.value.as_ref().is_some_and(|ended| {
         held_at < rollout.revision
             && ended.state == RolloutState::Done
@@ -76,7 +77,7 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 mod tests {
     use super::*;
     use crate::rollout::upgrade::{K3sSource, Upgrade};
-    use crate::rollout::{RolloutBoard, RolloutPlan, RolloutView, Scope, sequencing};
+    use crate::rollout::{PassScope, RolloutBoard, RolloutPlan, RolloutView, sequencing};
     use k3s_server_k3s::install::release::PINNED;
 
     #[test]
@@ -92,7 +93,7 @@ mod tests {
             history: Some(1),
             ..RolloutView::default()
         };
-        let updates = || Action::Upgrade(Upgrade::Updates);
+        let updates = || RolloutAction::Upgrade(Upgrade::Updates);
         for (action, state, revision, expected) in [
             (updates(), RolloutState::Done, 11, true),
             (updates(), RolloutState::Done, 9, false),
@@ -100,15 +101,15 @@ mod tests {
             (updates(), RolloutState::Stopped(String::new()), 11, false),
             (updates(), RolloutState::Cancelled(String::new()), 11, false),
             (
-                Action::Upgrade(Upgrade::K3s(PINNED, K3sSource::Release)),
+                RolloutAction::Upgrade(Upgrade::K3s(PINNED, K3sSource::Release)),
                 RolloutState::Done,
                 11,
                 false,
             ),
-            (Action::Reboot, RolloutState::Done, 11, false),
+            (RolloutAction::Reboot, RolloutState::Done, 11, false),
         ] {
             let begun =
-                sequencing::begin(None, &view, &RolloutPlan::one("", action, Scope::All), 1)
+                sequencing::begin(None, &view, &RolloutPlan::one("", action, PassScope::All), 1)
                     .unwrap();
             let found = RevisedRecord { value: Some(Rollout { state, ..begun }), revision };
             assert_eq!(releases(&found, 10), expected, "{found:?}");

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use k3s_server_base::env::Clock;
 
 use super::{k3s, keys};
-use crate::boards::{Boards, ReportSection};
+use crate::boards::{ReportRegistry, ReportSection};
 use crate::rollout::upgrade::PublicKey;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::task_health;
@@ -42,7 +42,7 @@ impl ReportSection for InstalledSoftware {
 
 impl InstalledSoftware {
     /// Keeps this section up to date, for as long as the node runs.
-    pub async fn publish(boards: Boards, clock: Arc<dyn Clock>) {
+    pub async fn publish(boards: ReportRegistry, clock: Arc<dyn Clock>) {
         let stamp = |path: &Path| {
             let file = fs::metadata(path).ok()?;
             Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))

@@ -1,6 +1,6 @@
 //! Upgrades the packages and K3s on all nodes, as a rollout.
 //!
-//! # Shape
+//! # Structure
 //!
 //! A command, or the `auto-upgrade` window (`schedule`), requests an
 //! [`Upgrade`](crate::rollout::upgrade::Upgrade). [`begin`] does the preparation: the checks

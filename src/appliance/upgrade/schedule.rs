@@ -20,10 +20,10 @@ use k3s_server_settings::config::{Config, UpgradeWindow};
 
 use super::begin::{self, BeginError};
 use super::installed::InstalledSoftware;
-use crate::boards::Boards;
+use crate::boards::ReportRegistry;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::rollout::upgrade::{K3sSource, Upgrade};
-use crate::rollout::{Coordinator, Rollout, sequencing};
+use crate::rollout::{Rollout, RolloutCoordinator, sequencing};
 use k3s_server_base::task_health;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_k3s::install::newest_patch;
@@ -68,8 +68,8 @@ pub struct UpgradeScheduler {
     channels: String,
     connection: ClientTarget,
     node: Node,
-    boards: Boards,
-    rollouts: Coordinator,
+    boards: ReportRegistry,
+    rollouts: RolloutCoordinator,
 }
 
 impl UpgradeScheduler {
@@ -77,8 +77,8 @@ impl UpgradeScheduler {
     pub fn of(
         config: &Config,
         node: &Node,
-        boards: &Boards,
-        rollouts: &Coordinator,
+        boards: &ReportRegistry,
+        rollouts: &RolloutCoordinator,
     ) -> Option<Self> {
         let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
         Some(Self {

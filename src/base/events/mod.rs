@@ -7,7 +7,7 @@
 //! Log an event with [`announce!`](crate::announce), which adds its level, id and suggested fix.
 //! [`fields`] names the structured fields.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Log output and formatting are in `telemetry`. This module is in the lowest layer so that every
 //! other module can use it.

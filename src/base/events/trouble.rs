@@ -16,7 +16,7 @@ const TRANSIENT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// An error that this process has logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct LoggedError {
     /// The logged message.
     pub text: String,
     /// The wall-clock time at which the error was logged.
@@ -58,12 +58,12 @@ pub const fn is_state(event: EventId) -> bool {
 /// The latest error for each event, oldest first. All errors without an event id share the key
 /// `None`.
 #[derive(Debug, Default)]
-struct Errors(Vec<(Option<EventId>, Instant, Trouble)>);
+struct Errors(Vec<(Option<EventId>, Instant, LoggedError)>);
 
 impl Errors {
     fn remember(&mut self, event: Option<EventId>, text: &str, clock: &dyn Clock) {
         self.0.retain(|(known, ..)| *known != event);
-        self.0.push((event, clock.now(), Trouble { text: text.to_owned(), at: clock.wall() }));
+        self.0.push((event, clock.now(), LoggedError { text: text.to_owned(), at: clock.wall() }));
     }
 
     fn end(&mut self, over: &[EventId]) {
@@ -76,7 +76,7 @@ impl Errors {
         });
     }
 
-    fn last(&self) -> Option<Trouble> {
+    fn last(&self) -> Option<LoggedError> {
         self.0.last().map(|(.., trouble)| trouble.clone())
     }
 }
@@ -94,7 +94,7 @@ pub fn remember(event: Option<EventId>, text: &str, clock: &dyn Clock) {
 }
 
 /// Resolves the errors that this event ends. Called for each event logged below the error level.
-pub fn heard(event: EventId) {
+pub fn resolve_by(event: EventId) {
     errors().end(ended_by(event));
 }
 
@@ -114,7 +114,7 @@ pub fn notice(text: Option<String>) {
 }
 
 /// Returns the current notice, as set by [`notice`].
-pub fn standing() -> Option<String> {
+pub fn current_notice() -> Option<String> {
     NOTICE.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
@@ -124,7 +124,7 @@ pub fn lasting() -> Vec<EventId> {
 }
 
 /// Returns this process's most recent unresolved error.
-pub fn last() -> Option<Trouble> {
+pub fn last() -> Option<LoggedError> {
     errors().last()
 }
 

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 pub use card::{Card, Medium};
 pub use mount::Mount;
-pub use prerequisites::{Missing, Weight};
+pub use prerequisites::{Importance, Missing};
 pub use sensors::{THROTTLING_CELSIUS, VoltageAlarm, temperature};
 pub use volatile::is_volatile;
 
@@ -32,7 +32,7 @@ pub struct BoardHardware {
 }
 
 /// Inspects the board for a datastore in `directory`. `root` is `/`, except in tests.
-pub fn look(root: &Path, directory: &Path) -> BoardHardware {
+pub fn inspect(root: &Path, directory: &Path) -> BoardHardware {
     let mount = mount::of(root, directory);
     let card = card_under(root, directory, mount.as_ref());
     let missing = prerequisites::missing(&prerequisites::KernelFacts {
@@ -146,24 +146,24 @@ mod tests {
         assert_eq!((card.medium, card.bytes), (Medium::SdCard, Some(62_333_952 * 512)));
         assert_eq!(card.identity.as_deref(), Some("035344534333324780abcdef0123456b"));
 
-        let board = look(root.path(), Path::new("/var/lib/k3s-server"));
+        let board = inspect(root.path(), Path::new("/var/lib/k3s-server"));
         assert_eq!(board.model.as_deref(), Some("Raspberry Pi 4 Model B Rev 1.4"));
         assert_eq!(serial(root.path()).as_deref(), Some("10000000a1b2c3d4"));
         let memory = &board.missing[0];
-        assert_eq!(memory.weight, Weight::Needed);
+        assert_eq!(memory.weight, Importance::Needed);
         assert!(memory.fix.contains("/boot/firmware/cmdline.txt"), "{}", memory.fix);
         assert!(memory.fix.contains("cgroup_enable=memory"), "{}", memory.fix);
 
         let line = "console=tty1 root=PARTUUID=1 cgroup_enable=memory\n";
         fs::write(root.path().join("boot/firmware/cmdline.txt"), line).unwrap();
-        let memory = &look(root.path(), Path::new("/")).missing[0];
+        let memory = &inspect(root.path(), Path::new("/")).missing[0];
         assert!(memory.is_memory_controller() && memory.fix.starts_with("reboot"), "{memory:?}");
     }
 
     #[test]
     fn empty_root_yields_no_hardware_and_no_advice() {
         let root = tempfile::tempdir().unwrap();
-        assert_eq!(look(root.path(), Path::new("/nowhere")), BoardHardware::default());
+        assert_eq!(inspect(root.path(), Path::new("/nowhere")), BoardHardware::default());
     }
 
     #[test]

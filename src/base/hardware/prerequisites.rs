@@ -17,7 +17,7 @@ const NO_MEMORY_CONTROLLER: &str =
 
 /// The importance of a missing prerequisite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
+pub enum Importance {
     /// K3s does not start, or the card is about to fail.
     Needed,
     /// The board works, but wears its card more than necessary or is short of memory.
@@ -28,7 +28,7 @@ pub enum Weight {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
     /// Whether the prerequisite is required or only advised.
-    pub weight: Weight,
+    pub weight: Importance,
     /// The description of the problem.
     pub what: String,
     /// The advice for the operator, including the file to edit.
@@ -131,14 +131,18 @@ pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
             }
         };
         missing.push(Missing {
-            weight: Weight::Needed,
+            weight: Importance::Needed,
             what: NO_MEMORY_CONTROLLER.to_owned(),
             fix,
         });
     }
     if let Some(worn) = &facts.worn {
         let fix = "install a new card, and configure it as before, with `server` and the token";
-        missing.push(Missing { weight: Weight::Needed, what: worn.clone(), fix: fix.to_owned() });
+        missing.push(Missing {
+            weight: Importance::Needed,
+            what: worn.clone(),
+            fix: fix.to_owned(),
+        });
     }
     if let Some(mib) = facts.memory_mib.filter(|mib| *mib < SERVER_MEMORY_MIB) {
         let what = format!(
@@ -146,7 +150,7 @@ pub(super) fn missing(facts: &KernelFacts<'_>) -> Vec<Missing> {
              without any workloads"
         );
         let fix = "use a board with at least 2 GB as a server; this one can be a worker".to_owned();
-        missing.push(Missing { weight: Weight::Advised, what, fix });
+        missing.push(Missing { weight: Importance::Advised, what, fix });
     }
     if let Some(mount) = facts.mount
         && facts.medium.is_some_and(Medium::wears)
@@ -167,7 +171,7 @@ fn mount_options(mount: &Mount) -> Option<Missing> {
     }
     let point = mount.point.display();
     (!wanted.is_empty()).then(|| Missing {
-        weight: Weight::Advised,
+        weight: Importance::Advised,
         what: format!(
             "{point} is mounted without {}, which causes unnecessary wear on the card",
             wanted.join(",")

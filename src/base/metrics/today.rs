@@ -1,7 +1,7 @@
 //! Counts the bytes that this process has written to the card since midnight (UTC).
 //!
 //! Card wear is measured in bytes per day, but the process counts from its start. Periodic calls of
-//! [`Today::look`] therefore record the total at midnight. Any bytes that were written before
+//! [`Today::update`] therefore record the total at midnight. Any bytes that were written before
 //! the first call count towards the day of that call.
 
 use std::sync::{Mutex, PoisonError};
@@ -47,7 +47,7 @@ impl Today {
     }
 
     /// Returns today's count. `total` is the number of bytes written since the process started.
-    pub fn look(&self, wall: SystemTime, total: u64) -> BytesWritten {
+    pub fn update(&self, wall: SystemTime, total: u64) -> BytesWritten {
         let seconds = unix_seconds(wall);
         let day = seconds / DAY;
         let mut mark = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,16 +77,19 @@ mod tests {
     #[test]
     fn a_new_day_begins_at_zero_and_a_clock_that_is_set_does_not() {
         let today = Today::new();
-        assert_eq!(today.look(at(0, 5), 10).bytes, 10);
-        assert_eq!(today.look(at(20_000, 5), 30), BytesWritten { bytes: 30, since: at(20_000, 5) });
+        assert_eq!(today.update(at(0, 5), 10).bytes, 10);
         assert_eq!(
-            today.look(at(20_000, 100), 90),
+            today.update(at(20_000, 5), 30),
+            BytesWritten { bytes: 30, since: at(20_000, 5) }
+        );
+        assert_eq!(
+            today.update(at(20_000, 100), 90),
             BytesWritten { bytes: 90, since: at(20_000, 5) }
         );
         assert_eq!(
-            today.look(at(20_001, 60), 100),
+            today.update(at(20_001, 60), 100),
             BytesWritten { bytes: 0, since: at(20_001, 0) }
         );
-        assert_eq!(today.look(at(20_001, 90), 107).bytes, 7);
+        assert_eq!(today.update(at(20_001, 90), 107).bytes, 7);
     }
 }

@@ -25,7 +25,7 @@ use super::phase::{PhaseReport, StartupPhase};
 pub const STEADY: Duration = Duration::from_secs(10);
 
 /// The default timeout of the health decision.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
 const POLL: Duration = Duration::from_millis(500);
 
@@ -33,7 +33,7 @@ const POLL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReleaseHealth {
     /// The release may stay, for the given reason.
-    Well(String),
+    Healthy(String),
     /// The release should be rolled back, for the given reason.
     Broken(String),
 }
@@ -46,7 +46,7 @@ fn evaluate(
     steady: Duration,
     time_is_up: bool,
 ) -> Option<ReleaseHealth> {
-    let healthy = |why: String| Some(ReleaseHealth::Well(why));
+    let healthy = |why: String| Some(ReleaseHealth::Healthy(why));
     let late = |why: String| time_is_up.then_some(ReleaseHealth::Broken(why));
     let Some(report) = seen else {
         return late("k3s-server has not started: see `systemctl status k3s-server`".to_owned());
@@ -58,7 +58,7 @@ fn evaluate(
         }
         (StartupPhase::Failed, _) => late(format!("k3s-server has failed: {detail}")),
         (StartupPhase::Stopping, _) => {
-            time_is_up.then(|| ReleaseHealth::Well("k3s-server was stopped cleanly".to_owned()))
+            time_is_up.then(|| ReleaseHealth::Healthy("k3s-server was stopped cleanly".to_owned()))
         }
         (_, false) => late(format!("k3s-server exited in the phase `{}`", report.phase.word())),
         (StartupPhase::Ready, true) => healthy("k3s-server is serving clients".to_owned()),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     fn is_healthy(health: Option<ReleaseHealth>) -> Option<bool> {
-        health.map(|health| matches!(health, ReleaseHealth::Well(_)))
+        health.map(|health| matches!(health, ReleaseHealth::Healthy(_)))
     }
 
     /// Columns: phase, exit status, alive, and the result immediately, when steady, and at the
@@ -145,8 +145,8 @@ mod tests {
         let silent = watch(dir.path(), &HostClock, Duration::from_secs(20)).await;
         assert!(matches!(silent, ReleaseHealth::Broken(_)), "{silent:?}");
         Phases::new(Some(dir.path().to_owned())).set(StartupPhase::Meeting, "contacting pi-2");
-        let waits = watch(dir.path(), &HostClock, PATIENCE).await;
-        let ReleaseHealth::Well(why) = waits else { panic!("{waits:?}") };
+        let waits = watch(dir.path(), &HostClock, DEFAULT_TIMEOUT).await;
+        let ReleaseHealth::Healthy(why) = waits else { panic!("{waits:?}") };
         assert!(why.ends_with("contacting pi-2"), "{why}");
     }
 }

@@ -87,7 +87,7 @@ impl Notifier {
 
     /// Removes the inherited sockets from systemd's store. Otherwise they would keep accepting
     /// connections after a crash.
-    pub fn has_taken_over(self) {
+    pub fn remove_stored_sockets(self) {
         if self.has_socket
             && let Err(error) = sd_notify::notify(&[NotifyState::FdStoreRemove, SOCKETS])
         {
@@ -169,7 +169,7 @@ pub(crate) mod tests {
         notifier.extend_timeout(Duration::from_hours(24));
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         notifier.keep(&[socket.into()]);
-        notifier.has_taken_over();
+        notifier.remove_stored_sockets();
         notifier.stopping();
         assert_eq!(
             listener.drain(),

@@ -80,7 +80,7 @@ impl PhaseReport {
     }
 
     /// Returns whether the process that wrote the report is alive and still starting.
-    pub fn is_on_its_way(&self) -> bool {
+    pub fn is_still_starting(&self) -> bool {
         let is_starting = match self.phase {
             StartupPhase::Opening
             | StartupPhase::Joining

@@ -25,7 +25,7 @@ pub enum StopReason {
 
 impl StopReason {
     /// Returns whether the stop was requested, as opposed to caused by a failure.
-    pub const fn is_asked(&self) -> bool {
+    pub const fn is_requested(&self) -> bool {
         match self {
             Self::Signal(_) | Self::Requested(_) => true,
             Self::Failed(_) => false,

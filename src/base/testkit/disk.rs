@@ -94,23 +94,23 @@ pub struct Fault {
     /// The kind of failure.
     pub failure: FailureMode,
     /// Whether all later operations fail too.
-    pub for_good: bool,
+    pub permanent: bool,
 }
 
 impl Fault {
     /// Returns a fault in which the n-th operation of any kind fails once.
     pub const fn once(nth: u64, failure: FailureMode) -> Self {
-        Self { nth, only: |_| true, failure, for_good: false }
+        Self { nth, only: |_| true, failure, permanent: false }
     }
 
     /// Returns a fault in which all operations from the n-th on fail.
-    pub const fn for_good(nth: u64, failure: FailureMode) -> Self {
-        Self { nth, only: |_| true, failure, for_good: true }
+    pub const fn permanent(nth: u64, failure: FailureMode) -> Self {
+        Self { nth, only: |_| true, failure, permanent: true }
     }
 
     /// Returns a fault in which the power fails at the n-th modifying operation.
     pub const fn power_loss(nth: u64) -> Self {
-        Self { nth, only: changes, failure: FailureMode::PowerLoss, for_good: true }
+        Self { nth, only: changes, failure: FailureMode::PowerLoss, permanent: true }
     }
 }
 

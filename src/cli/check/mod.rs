@@ -13,11 +13,11 @@ use std::sync::Arc;
 use clap::Args;
 
 pub(super) use self::outcome::refusal;
-use self::outcome::{CheckOutcome, NotAsked, RecordSources, ask_cluster};
+use self::outcome::{CheckOutcome, FlagsFetchError, RecordSources, query_cluster_flags};
 pub(super) use self::report::origin;
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
-use super::options::{AFTER_HELP, ConfigFlags, Format, TextOrJson};
+use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TextOrJson};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::identity::Identity;
@@ -25,11 +25,13 @@ use k3s_server_cluster::join::{self, flags};
 use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
 use k3s_server_data::recovery::configured_server::RelationQuery;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, conflicts, differences};
 use k3s_server_k3s::install::companions;
 use k3s_server_k3s::{K3sPaths, worker};
-use k3s_server_settings::config::{self, Config, Loaded, Origin, Problem, ProblemSeverity};
+use k3s_server_settings::config::{
+    self, Config, LoadedConfig, Problem, ProblemSeverity, ValueOrigin,
+};
 
 /// Validate the configuration and compare it with the cluster's
 ///
@@ -49,30 +51,30 @@ pub(super) struct CheckArgs {
     format: TextOrJson,
 }
 
-pub(super) fn run(args: &CheckArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (mut result, format, places) =
-        (config::load(&call.request()), args.format.output, call.places());
-    let carried = result.as_ref().ok().and_then(|loaded| carry::plan(loaded, &places));
+pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let (mut result, format, paths) =
+        (config::load(&call.request()), args.format.output, call.paths());
+    let carried = result.as_ref().ok().and_then(|loaded| carry::plan(loaded, &paths));
     if let Some(carried) = &carried {
         let mut loaded = carried.loaded.clone();
-        let refusal = carried.refusal.as_ref().map(|why| Problem::error(Origin::Default, why));
+        let refusal = carried.refusal.as_ref().map(|why| Problem::error(ValueOrigin::Default, why));
         loaded.problems.extend(refusal.map(|it| it.fix("correct K3s' configuration")));
         result = Ok(loaded);
     }
     let is_worker = result.as_ref().is_ok_and(|loaded| worker::is_worker(&loaded.config));
     if let Some(loaded) = result.as_mut().ok().filter(|_| is_worker) {
-        loaded.problems.extend(worker_problem(&loaded.config, &places));
+        loaded.problems.extend(worker_problem(&loaded.config, &paths));
     }
-    let effective = Effective::of_role(&places, is_worker);
+    let effective = EffectiveConfig::of_role(&paths, is_worker);
     let is_named = call.given.iter().any(|given| given.key.name == "server");
     let valid = result.as_ref().ok().filter(|loaded| !loaded.problems.has_errors());
     // A worker has no datastore, and its K3s gets the critical flags from a server.
-    let verdict =
-        valid.filter(|_| !is_worker).map(|loaded| judge(&loaded.config, &effective, is_named));
-    report::check(&result, verdict.as_ref(), format, call.out)?;
-    if let (Some(Loaded { config, .. }), Format::Text) = (valid, format) {
+    let check_outcome =
+        valid.filter(|_| !is_worker).map(|loaded| evaluate(&loaded.config, &effective, is_named));
+    report::check(&result, check_outcome.as_ref(), format, call.out)?;
+    if let (Some(LoadedConfig { config, .. }), OutputFormat::Text) = (valid, format) {
         carried.iter().try_for_each(|carried| carried.show(call.out))?;
-        let is_handed_over = places.is_handed_over();
+        let is_handed_over = paths.is_handed_over();
         let mut remarks = if is_worker {
             Vec::new()
         } else {
@@ -86,21 +88,21 @@ pub(super) fn run(args: &CheckArgs, call: &mut Call<'_>) -> Result<(), CommandFa
     if is_worker && valid.is_some() {
         return Ok(());
     }
-    match verdict {
-        Some(verdict) if verdict.is_good() => Ok(()),
-        Some(verdict) if !verdict.is_configuration() => Err(CommandFailure::failed("")),
+    match check_outcome {
+        Some(check_outcome) if check_outcome.is_good() => Ok(()),
+        Some(check_outcome) if !check_outcome.is_configuration() => Err(CommandFailure::failed("")),
         Some(_) | None => Err(CommandFailure::configuration("")),
     }
 }
 
 /// Returns the reason why a worker cannot start. A data directory that this user cannot read counts
 /// as empty.
-fn worker_problem(config: &Config, places: &K3sPaths) -> Option<Problem> {
+fn worker_problem(config: &Config, paths: &K3sPaths) -> Option<Problem> {
     let is_member = matches!(Identity::load(&host::env(), &config.db_dir), Ok(Some(_)));
     let mut problem = worker::obstacle(config, is_member)?;
     // Provisioning tools install a worker first, and write its token afterwards.
-    let environment_file = companions::environment_file(places, true);
-    if !is_member && environment_file.exists() && !places.is_handed_over() {
+    let environment_file = companions::environment_file(paths, true);
+    if !is_member && environment_file.exists() && !paths.is_handed_over() {
         problem.severity = ProblemSeverity::Warning;
         problem =
             problem.fix(format!("set K3S_URL and K3S_TOKEN in {}", environment_file.display()));
@@ -110,25 +112,25 @@ fn worker_problem(config: &Config, places: &K3sPaths) -> Option<Problem> {
 
 /// Gathers the facts about this host and predicts the start. If `server_named` is set, the flags
 /// are compared with the cluster of `server`, even if there is a datastore on disk.
-fn judge(config: &Config, effective: &Effective, server_named: bool) -> CheckOutcome {
+fn evaluate(config: &Config, effective: &EffectiveConfig, server_named: bool) -> CheckOutcome {
     let identity = Identity::load(&host::env(), &config.db_dir);
     let on_disk = identity.as_ref().ok().copied().flatten();
     let disk = || match &identity {
-        Err(error) => Err(NotAsked::for_now(error)),
-        Ok(_) => data_dir::recorded_flags(&config.db_dir).map_err(NotAsked::for_now),
+        Err(error) => Err(FlagsFetchError::for_now(error)),
+        Ok(_) => data_dir::recorded_flags(&config.db_dir).map_err(FlagsFetchError::for_now),
     };
-    let cluster = || ask_cluster(config, Arc::new(join::NetworkDialer));
+    let cluster = || query_cluster_flags(config, Arc::new(join::NetworkDialer));
     let seen = flags::seen(&host::env(), &config.db_dir).ok().flatten().unwrap_or_default();
     let others = seen.client_urls;
     let neighbour = || {
         let identity = on_disk?;
         let own = CertificateOwner { cluster: identity.cluster, node: identity.node };
-        let question = RelationQuery::of(config, own)?;
-        block_on(question.ask(&join::NetworkDialer)).ok().flatten()
+        let query = RelationQuery::of(config, own)?;
+        block_on(query.send(&join::NetworkDialer)).ok().flatten()
     };
     let removed = || {
-        let asked = ClientTarget::of(config);
-        block_on(asked.ask_any_removed(&others)).ok().flatten()
+        let target = ClientTarget::of(config);
+        block_on(target.fetch_removal_reason(&others)).ok().flatten()
     };
     let sources = RecordSources {
         on_disk,
@@ -137,7 +139,7 @@ fn judge(config: &Config, effective: &Effective, server_named: bool) -> CheckOut
         cluster: &cluster,
         neighbour: &neighbour,
         removed: &removed,
-        objection: &|| differences::objection(config, effective),
+        import_blocker: &|| differences::import_blocker(config, effective),
         named: server_named,
     };
     outcome::check(config, &sources)

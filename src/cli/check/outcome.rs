@@ -9,7 +9,7 @@
 //!    the disk may be out of date.
 //! 4. The cluster that the configuration says to join.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Validating the configuration on its own (`config`), and reading the datastore of a stopped
 //! server (`data_dir`).
@@ -51,7 +51,7 @@ pub struct CheckOutcome {
     /// The result of comparing the critical flags with the cluster's.
     pub flags: FlagComparison,
     /// Warnings and notes that would not prevent the start.
-    pub doubts: Problems,
+    pub warnings: Problems,
 }
 
 /// The result of comparing this server's critical flags with the cluster's.
@@ -77,14 +77,14 @@ pub enum FlagComparison {
     Unavailable {
         /// A description of the source that was queried, for messages.
         source: String,
-        reason: NotAsked,
+        reason: FlagsFetchError,
     },
 }
 
 /// A failure to fetch the cluster's record of critical flags.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{text}")]
-pub struct NotAsked {
+pub struct FlagsFetchError {
     /// The error message, including the suggested fix.
     pub text: String,
     /// Whether a start with this configuration would certainly fail in the same way, as it does
@@ -92,20 +92,20 @@ pub struct NotAsked {
     pub certain: bool,
 }
 
-impl NotAsked {
+impl FlagsFetchError {
     /// Creates a transient failure, which a retry may resolve.
     pub fn for_now(error: impl ToString) -> Self {
         Self { text: error.to_string(), certain: false }
     }
 }
 
-impl From<JoinError> for NotAsked {
+impl From<JoinError> for FlagsFetchError {
     fn from(error: JoinError) -> Self {
-        Self { text: format!("{error}\n  fix: {}", error.remedy()), certain: !error.may_pass() }
+        Self { text: format!("{error}\n  fix: {}", error.remedy()), certain: !error.is_transient() }
     }
 }
 
-impl From<ObtainError> for NotAsked {
+impl From<ObtainError> for FlagsFetchError {
     fn from(error: ObtainError) -> Self {
         Self { text: format!("{error}\n  fix: {}", error.remedy()), certain: true }
     }
@@ -131,7 +131,7 @@ impl CheckOutcome {
             Err(error) => error.problems().clone(),
         };
         problems.extend(self.token.clone());
-        problems.append(self.doubts.clone());
+        problems.append(self.warnings.clone());
         problems.append(self.refusals.clone());
         problems
     }
@@ -154,7 +154,7 @@ impl FlagComparison {
 }
 
 /// The encoded record of critical flags, or `None` if the source has no record yet.
-pub type FlagsRecord = Result<Option<Bytes>, NotAsked>;
+pub type FlagsRecord = Result<Option<Bytes>, FlagsFetchError>;
 
 /// A function that fetches the record of critical flags from one source.
 pub type RecordSource<'a> = &'a dyn Fn() -> FlagsRecord;
@@ -175,7 +175,7 @@ pub struct RecordSources<'a> {
     pub removed: &'a dyn Fn() -> Option<String>,
     /// Returns the reason and the fix if this board's K3s data cannot be imported with this
     /// configuration.
-    pub objection: &'a dyn Fn() -> Option<(String, String)>,
+    pub import_blocker: &'a dyn Fn() -> Option<(String, String)>,
     /// Whether `server` was given on the command line. Its cluster is then used for the comparison,
     /// even if there is a datastore on disk.
     pub named: bool,
@@ -190,20 +190,20 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let removed = if goes_on && runs.is_none() { (sources.removed)() } else { None };
     let flags = compare(config, sources, runs, plan.is_ok());
     let token = match plan {
-        Ok(StartPlan::Found) => bootstrap_token(config),
+        Ok(StartPlan::Bootstrap) => bootstrap_token(config),
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) => kept_token(config),
         Ok(StartPlan::Join(_)) | Err(_) => None,
     };
-    let (mut doubts, mut refusals) = (Problems::default(), rights::refused(config));
-    doubts.extend(other_cluster_warning(config, sources));
-    doubts.extend(no_place_for_backups(config));
-    doubts.extend(rights::closed_to_backups(config));
-    if let Ok(StartPlan::Found) = plan {
-        doubts.extend(awaited_token(config));
+    let (mut warnings, mut refusals) = (Problems::default(), rights::refused(config));
+    warnings.extend(other_cluster_warning(config, sources));
+    warnings.extend(missing_backup_directory(config));
+    warnings.extend(rights::unwritable_backup_directory(config));
+    if let Ok(StartPlan::Bootstrap) = plan {
+        warnings.extend(awaited_token(config));
         match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
             Ok(None) => {}
-            Ok(Some(text)) => match (sources.objection)() {
-                None => doubts.push(Problem::note(config.origin("cluster-init"), text)),
+            Ok(Some(text)) => match (sources.import_blocker)() {
+                None => warnings.push(Problem::note(config.origin("cluster-init"), text)),
                 Some((why, fix)) => {
                     refusals.push(Problem::error(config.origin("cluster-init"), why).fix(fix));
                 }
@@ -213,13 +213,13 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
         }
     }
     if let Ok(StartPlan::Reset { .. }) = plan {
-        refusals.extend(reset_that_was_done(config));
+        refusals.extend(completed_reset(config));
     }
     refusals.extend(removed.map(|reason| {
         let what = format!("this server was removed from the cluster: {reason}");
         Problem::error(config.origin("db-dir"), what).fix(remedy_of_removal())
     }));
-    CheckOutcome { plan, token, refusals, flags, doubts }
+    CheckOutcome { plan, token, refusals, flags, warnings }
 }
 
 /// Warns if `server` is set but the datastore on disk belongs to another cluster. The datastore
@@ -257,7 +257,7 @@ fn other_cluster_warning(config: &Config, sources: &RecordSources<'_>) -> Option
 
 /// Reports a `cluster-reset` that has already been carried out. The next start would fail while the
 /// key is still set.
-fn reset_that_was_done(config: &Config) -> Option<Problem> {
+fn completed_reset(config: &Config) -> Option<Problem> {
     let error = reset_flag::check(&host::env(), &config.db_dir).err()?;
     let problem = Problem::error(config.origin("cluster-reset"), error.to_string());
     Some(problem.fix("remove `cluster-reset`, then run `systemctl start k3s-server`"))
@@ -288,7 +288,7 @@ fn awaited_token(config: &Config) -> Option<Problem> {
 
 /// Warns if `etcd-snapshot-dir` is not an existing directory. The server does not create it,
 /// because the disk that should be mounted there may be missing.
-fn no_place_for_backups(config: &Config) -> Option<Problem> {
+fn missing_backup_directory(config: &Config) -> Option<Problem> {
     let dir = config.backups.dir.as_ref().filter(|dir| **dir != config.db_dir.join(BACKUPS))?;
     let found = match dir.try_exists().ok()? {
         true if dir.is_dir() => return None,
@@ -316,7 +316,7 @@ fn bootstrap_token(config: &Config) -> Option<Problem> {
     match client::block_on(obtain(&host::env(), source)).ok()? {
         Err(error) => Some(refused(config, &error, error.remedy())),
         Ok(token) => {
-            let error = token.check_founding(None).err()?;
+            let error = token.check_for_bootstrap(None).err()?;
             Some(refused(config, error, error.remedy()))
         }
     }
@@ -333,7 +333,7 @@ fn kept_token(config: &Config) -> Option<Problem> {
     };
     // If this user cannot read the stored token, there is nothing to compare with.
     let kept = token::load(&env, &config.db_dir).ok()??;
-    if token::is_or_was(&env, &config.db_dir, &configured, &kept) {
+    if token::is_current_or_previous(&env, &config.db_dir, &configured, &kept) {
         return None;
     }
     // The cluster may have rotated to the configured token while this server was down.
@@ -384,7 +384,7 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
         return local;
     }
     let connection = ClientTarget::of(config);
-    match client::block_on(connection.ask_any_flags(&sources.others)) {
+    match client::block_on(connection.fetch_cluster_flags(&sources.others)) {
         Ok(Some(reply)) => {
             let source = format!("another server of the cluster ({})", reply.name);
             outcome(own, source, Ok(Some(reply.record)))
@@ -396,7 +396,7 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
             );
             FlagComparison::Unavailable {
                 source: "the other servers".to_owned(),
-                reason: NotAsked::for_now(text),
+                reason: FlagsFetchError::for_now(text),
             }
         }
     }
@@ -439,28 +439,28 @@ fn compare_for_join(own: &CriticalFlags, source: String, record: FlagsRecord) ->
 /// in which case the disk may be read.
 fn running(config: &Config) -> Option<(String, FlagsRecord)> {
     let connection = ClientTarget::of(config);
-    let asked = client::block_on(async {
+    let call = client::block_on(async {
         let channel = connection.open().await?;
         let mut client = AdminClient::new(channel);
         let reply = client.flags(FlagsRequest { local: true }).await?.into_inner();
         Ok::<_, AdminError>((reply.name, reply.record))
     });
     let source = "the server running on this host".to_owned();
-    match asked {
+    match call {
         Ok(Ok((name, record))) => Some((format!("{source} ({name})"), Ok(Some(record)))),
         Ok(Err(AdminError::Connection(
             ConnectionError::Unreachable(_) | ConnectionError::Files(_),
         ))) => None,
-        Ok(Err(error)) => Some((source, Err(NotAsked::for_now(error)))),
-        Err(error) => Some((source, Err(NotAsked::for_now(error)))),
+        Ok(Err(error)) => Some((source, Err(FlagsFetchError::for_now(error)))),
+        Err(error) => Some((source, Err(FlagsFetchError::for_now(error)))),
     }
 }
 
 /// Authenticates with the token to the server named by `server`, and returns the record from its
 /// response. Nothing is stored.
-pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
+pub fn query_cluster_flags(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
     let (StartMode::Join(server), Some(source)) = (&config.start, &config.token) else {
-        return Err(NotAsked {
+        return Err(FlagsFetchError {
             text: "both `server` and `token` must be set".to_owned(),
             certain: true,
         });
@@ -469,28 +469,35 @@ pub fn ask_cluster(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
         && !path.exists()
     {
         // A start would wait for the file, but a check reports it immediately.
-        return Err(NotAsked::for_now(format!("there is no token in {} yet", path.display())));
+        return Err(FlagsFetchError::for_now(format!(
+            "there is no token in {} yet",
+            path.display()
+        )));
     }
     let (listens, local) =
         (config.peer_listen.addresses(&config.node_ips), config.node_ips.clone());
-    let asked = client::block_on(async {
+    let call = client::block_on(async {
         let env = host::env();
         let token = obtain(&env, source).await?;
         let is_own = Box::new(move |address| is_own(address, &listens, &local));
         let server = server.clone();
-        let enrolment = Enrolment { env, dial, server, token, is_own, seeker: None };
+        let enrolment = Enrolment { env, dial, server, token, is_own, discovery: None };
         let enrolled = enrolment.attempt().await?;
         Ok((!enrolled.flags.is_empty()).then_some(enrolled.flags))
     });
-    asked.unwrap_or_else(|error| Err(NotAsked::for_now(error)))
+    call.unwrap_or_else(|error| Err(FlagsFetchError::for_now(error)))
 }
 
 /// Returns the reason why the cluster named by `server` would not admit this server now. If the
 /// reason is marked `certain`, it holds until the configuration changes.
-pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<NotAsked> {
-    match compare_for_join(&CriticalFlags::of(config), String::new(), ask_cluster(config, dial)) {
+pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<FlagsFetchError> {
+    match compare_for_join(
+        &CriticalFlags::of(config),
+        String::new(),
+        query_cluster_flags(config, dial),
+    ) {
         FlagComparison::With { result: Err(error), .. } => {
-            Some(NotAsked { text: error.to_string(), certain: error.is_configuration() })
+            Some(FlagsFetchError { text: error.to_string(), certain: error.is_configuration() })
         }
         FlagComparison::Unavailable { reason, .. } => Some(reason),
         FlagComparison::With { result: Ok(()), .. }
@@ -507,7 +514,7 @@ mod tests {
     use super::*;
     use k3s_server_base::types::{ClusterId, NodeId};
     use k3s_server_cluster::identity::MembershipPhase;
-    use k3s_server_settings::config::{ConfigPaths, ConfigSources, Host, resolve};
+    use k3s_server_settings::config::{ConfigPaths, ConfigSources, HostFacts, resolve};
 
     const DISK: Option<Identity> = Some(Identity {
         cluster: ClusterId::new(1),
@@ -523,7 +530,7 @@ mod tests {
         let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
-            host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+            host: HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() },
             paths: ConfigPaths::default(),
         };
         let bytes = format!("{NOBODY}{text}").into_bytes();
@@ -539,7 +546,7 @@ mod tests {
         CriticalFlags::of(&config(text)).found(UNIX_EPOCH, "pi-1").0.encode().into()
     }
 
-    fn verdict(
+    fn check_outcome(
         text: &str,
         on_disk: Option<Identity>,
         named: bool,
@@ -555,14 +562,14 @@ mod tests {
             cluster: &cluster,
             neighbour: &|| Some(ServerRelation::SameCluster),
             removed: &|| None,
-            objection: &|| None,
+            import_blocker: &|| None,
             named,
         };
         check(&config(text), &sources)
     }
 
-    fn source(verdict: &CheckOutcome) -> &str {
-        match &verdict.flags {
+    fn source(check_outcome: &CheckOutcome) -> &str {
+        match &check_outcome.flags {
             FlagComparison::Nothing(why) => why,
             FlagComparison::With { source, .. }
             | FlagComparison::Outdated { source, .. }
@@ -574,48 +581,55 @@ mod tests {
 
     #[test]
     fn flags_are_compared_with_the_disk_unless_a_server_is_named() {
-        let own = verdict(JOIN, DISK, false, "", "disable: traefik\n");
+        let own = check_outcome(JOIN, DISK, false, "", "disable: traefik\n");
         assert!(own.is_good() && source(&own) == "the datastore in /nowhere", "{own:?}");
-        let named = verdict(JOIN, DISK, true, "", "disable: traefik\n");
+        let named = check_outcome(JOIN, DISK, true, "", "disable: traefik\n");
         assert_eq!(source(&named), "the cluster of https://pi-9:6443");
         assert!(named.is_configuration() && !named.is_good());
     }
 
     #[test]
     fn without_a_datastore_the_cluster_to_join_is_asked() {
-        let good = verdict(JOIN, None, false, "", "");
+        let good = check_outcome(JOIN, None, false, "", "");
         assert!(good.is_good() && matches!(good.plan, Ok(StartPlan::Join(_))), "{good:?}");
-        let differs = verdict(JOIN, None, false, "", "cluster-domain: k8s.local\n");
+        let differs = check_outcome(JOIN, None, false, "", "cluster-domain: k8s.local\n");
         assert!(differs.is_configuration());
     }
 
     #[test]
     fn a_first_server_has_nothing_to_compare_with() {
-        let founder = verdict("cluster-init: true\n", None, false, "", "");
-        assert!(founder.is_good() && source(&founder).starts_with("there is no datastore yet"));
+        let first_server = check_outcome("cluster-init: true\n", None, false, "", "");
+        assert!(
+            first_server.is_good()
+                && source(&first_server).starts_with("there is no datastore yet")
+        );
     }
 
     #[test]
     fn an_unusable_bootstrap_token_is_reported_with_its_line() {
         let others = format!("K10{}::server:abcdefgh12345678", "0".repeat(64));
-        for (token, said) in [
+        for (token, message) in [
             ("a secret with spaces", "not printable ASCII"),
             ("SECRET", "too short"),
-            (others.as_str(), "belongs to a cluster that exists"),
+            (others.as_str(), "the token of an existing cluster"),
         ] {
             let inline = format!("cluster-init: true\ntoken: {token}\n");
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, format!("{token}\n")).unwrap();
             let named = format!("cluster-init: true\ntoken-file: {}\n", file.path().display());
             for text in [inline, named] {
-                let verdict = verdict(&text, None, false, "", "");
-                assert!(verdict.is_configuration() && !verdict.is_good(), "{verdict:?}");
-                let problems = verdict.problems().to_string();
+                let check_outcome = check_outcome(&text, None, false, "", "");
+                assert!(
+                    check_outcome.is_configuration() && !check_outcome.is_good(),
+                    "{check_outcome:?}"
+                );
+                let problems = check_outcome.problems().to_string();
                 assert!(problems.starts_with("config.yaml:5:"), "{problems}");
-                assert!(problems.contains(said) && problems.contains("fix: "), "{problems}");
+                assert!(problems.contains(message) && problems.contains("fix: "), "{problems}");
             }
         }
-        let good = verdict("cluster-init: true\ntoken: abcdefgh12345678\n", None, false, "", "");
+        let good =
+            check_outcome("cluster-init: true\ntoken: abcdefgh12345678\n", None, false, "", "");
         assert!(good.is_good(), "{good:?}");
     }
 
@@ -628,11 +642,11 @@ mod tests {
             [("first-secret-1234", true), ("second-secret-1234", false), ("short", false)]
         {
             let text = format!("db-dir: {}\ntoken: {token}\n", dir.path().display());
-            let verdict = verdict(&text, DISK, false, "", "");
+            let check_outcome = check_outcome(&text, DISK, false, "", "");
             assert_eq!(
-                (verdict.is_good(), verdict.is_configuration()),
+                (check_outcome.is_good(), check_outcome.is_configuration()),
                 (good, !good),
-                "{verdict:?}"
+                "{check_outcome:?}"
             );
         }
     }
@@ -642,7 +656,7 @@ mod tests {
         let disk = || Ok(Some(record("")));
         let other = Some(ServerRelation::OtherCluster(ClusterId::new(9)));
         let url = || vec!["https://pi-9:2379".to_owned()];
-        for (neighbour, others, told) in [
+        for (neighbour, others, is_mentioned) in [
             (other, url(), true),
             (other, Vec::new(), true),
             (None, Vec::new(), true),
@@ -656,26 +670,29 @@ mod tests {
                 cluster: &disk,
                 neighbour: &|| neighbour,
                 removed: &|| None,
-                objection: &|| None,
+                import_blocker: &|| None,
                 named: false,
             };
-            let verdict = check(&config(JOIN), &sources);
-            assert!(verdict.is_good(), "{verdict:?}");
-            let said = verdict.problems().to_string();
-            assert_eq!(said.contains("to join https://pi-9:6443, run `k3s-server join`"), told);
+            let check_outcome = check(&config(JOIN), &sources);
+            assert!(check_outcome.is_good(), "{check_outcome:?}");
+            let message = check_outcome.problems().to_string();
+            assert_eq!(
+                message.contains("to join https://pi-9:6443, run `k3s-server join`"),
+                is_mentioned
+            );
         }
     }
 
     #[test]
     fn no_cluster_is_queried_if_the_start_would_fail_anyway() {
-        let refused = verdict("server: https://pi-9:6443\n", None, false, "", "");
+        let refused = check_outcome("server: https://pi-9:6443\n", None, false, "", "");
         assert!(refused.is_configuration() && refused.problems().has_errors());
         assert!(matches!(refused.flags, FlagComparison::Nothing(_)));
     }
 
     #[test]
     fn an_unreachable_source_fails_the_check_but_is_no_configuration_error() {
-        let disk = || Err(NotAsked::for_now("permission denied"));
+        let disk = || Err(FlagsFetchError::for_now("permission denied"));
         let cluster = || panic!("nobody asked for that");
         let sources = RecordSources {
             on_disk: DISK,
@@ -684,12 +701,12 @@ mod tests {
             cluster: &cluster,
             neighbour: &|| None,
             removed: &|| None,
-            objection: &|| None,
+            import_blocker: &|| None,
             named: false,
         };
-        let verdict = check(&config(""), &sources);
+        let check_outcome = check(&config(""), &sources);
 
-        assert!(!verdict.is_good() && !verdict.is_configuration());
-        assert!(matches!(verdict.flags, FlagComparison::Unavailable { .. }));
+        assert!(!check_outcome.is_good() && !check_outcome.is_configuration());
+        assert!(matches!(check_outcome.flags, FlagComparison::Unavailable { .. }));
     }
 }

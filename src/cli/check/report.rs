@@ -5,40 +5,40 @@ use std::io::{self, Write};
 use serde_json::{Value as Json, json};
 
 use k3s_server_settings::config::{
-    FIRST_STEPS, Loaded, Origin, Problem, ProblemSeverity, Problems,
+    FIRST_STEPS, LoadedConfig, Problem, ProblemSeverity, Problems, ValueOrigin,
 };
 
 use super::outcome::{CheckOutcome, FlagComparison};
-use crate::cli::options::Format;
+use crate::cli::options::OutputFormat;
 use k3s_server_cluster::join::StartPlan;
 use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
 
 /// Prints the configuration's problems and the predicted outcome of a start.
 pub fn check(
-    result: &Result<Loaded, Problems>,
-    verdict: Option<&CheckOutcome>,
-    format: Format,
+    result: &Result<LoadedConfig, Problems>,
+    check_outcome: Option<&CheckOutcome>,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let (mut problems, files) = match result {
         Ok(loaded) => (loaded.problems.clone(), loaded.config.files()),
         Err(problems) => (problems.clone(), [].as_slice()),
     };
-    if let Some(verdict) = verdict {
-        problems.append(verdict.problems());
+    if let Some(check_outcome) = check_outcome {
+        problems.append(check_outcome.problems());
     }
     let problems = problems.sorted();
-    let refused = verdict.is_some_and(CheckOutcome::is_configuration);
+    let refused = check_outcome.is_some_and(CheckOutcome::is_configuration);
     let (valid, configured) = (!problems.has_errors() && !refused, !files.is_empty());
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let listed: Vec<Json> = problems.iter().map(problem).collect();
         let report = json!({
             "valid": valid,
             "files": files,
             "problems": listed,
-            "start": verdict.and_then(|verdict| verdict.plan.as_ref().ok()).map(start),
-            "token": verdict.and_then(|verdict| verdict.token.as_ref()).map(|wrong| &wrong.what),
-            "flags": verdict.map(|verdict| compared(&verdict.flags)),
+            "start": check_outcome.and_then(|check_outcome| check_outcome.plan.as_ref().ok()).map(start),
+            "token": check_outcome.and_then(|check_outcome| check_outcome.token.as_ref()).map(|wrong| &wrong.what),
+            "flags": check_outcome.map(|check_outcome| compared(&check_outcome.flags)),
         });
         return writeln!(out, "{report:#}");
     }
@@ -59,15 +59,19 @@ pub fn check(
             counted(", ", warnings, "warning")
         )?;
     }
-    verdict.map_or(Ok(()), |verdict| verdict_text(verdict, configured, out))
+    check_outcome.map_or(Ok(()), |check_outcome| print_outcome(check_outcome, configured, out))
 }
 
-fn verdict_text(verdict: &CheckOutcome, configured: bool, out: &mut dyn Write) -> io::Result<()> {
-    let Ok(plan) = &verdict.plan else { return Ok(()) };
-    if !verdict.flags.is_refused() {
+fn print_outcome(
+    check_outcome: &CheckOutcome,
+    configured: bool,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let Ok(plan) = &check_outcome.plan else { return Ok(()) };
+    if !check_outcome.flags.is_refused() {
         writeln!(out, "a start would {}", start(plan)["text"].as_str().unwrap_or_default())?;
     }
-    if !configured && *plan == StartPlan::Found {
+    if !configured && *plan == StartPlan::Bootstrap {
         // The unit does not start unconfigured, so that installing the package never bootstraps a
         // cluster.
         writeln!(out, "the service will not start automatically: {FIRST_STEPS}")?;
@@ -75,13 +79,13 @@ fn verdict_text(verdict: &CheckOutcome, configured: bool, out: &mut dyn Write) -
     if let Some(note) = plan.note() {
         writeln!(out, "note: {note}")?;
     }
-    if verdict.token.is_some() {
+    if check_outcome.token.is_some() {
         return writeln!(out, "but the start would fail with this token");
     }
-    if !verdict.refusals.is_empty() {
+    if !check_outcome.refusals.is_empty() {
         return writeln!(out, "but the start would fail until the errors above are fixed");
     }
-    match &verdict.flags {
+    match &check_outcome.flags {
         FlagComparison::Nothing(why) => writeln!(out, "critical flags not compared: {why}"),
         FlagComparison::With { source, result: Ok(()) } => {
             writeln!(out, "the critical flags match those of {source}")
@@ -102,7 +106,7 @@ fn verdict_text(verdict: &CheckOutcome, configured: bool, out: &mut dyn Write) -
 
 fn start(plan: &StartPlan) -> Json {
     let (word, text) = match plan {
-        StartPlan::Found => ("found", "bootstrap a new cluster".to_owned()),
+        StartPlan::Bootstrap => ("found", "bootstrap a new cluster".to_owned()),
         StartPlan::Join(url) => ("join", format!("join the cluster of {url}")),
         StartPlan::Continue { .. } => ("continue", "use the existing datastore on disk".to_owned()),
         StartPlan::Reset { .. } => ("reset", "make this server the only member".to_owned()),
@@ -169,17 +173,17 @@ fn problem(problem: &Problem) -> Json {
     })
 }
 
-pub fn origin(origin: &Origin) -> Json {
+pub fn origin(origin: &ValueOrigin) -> Json {
     match origin {
-        Origin::File(position) => json!({
+        ValueOrigin::File(position) => json!({
             "source": "file",
             "file": &*position.file,
             "line": position.line,
             "column": position.column,
         }),
-        Origin::CommandLine => json!({ "source": "command line" }),
-        Origin::Environment(name) => json!({ "source": "environment", "variable": name }),
-        Origin::Default => json!({ "source": "default" }),
+        ValueOrigin::CommandLine => json!({ "source": "command line" }),
+        ValueOrigin::Environment(name) => json!({ "source": "environment", "variable": name }),
+        ValueOrigin::Default => json!({ "source": "default" }),
     }
 }
 
@@ -188,34 +192,34 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::cli::check::outcome::NotAsked;
+    use crate::cli::check::outcome::FlagsFetchError;
     use k3s_server_settings::config::{
-        self, ConfigPaths, ConfigSources, Host, SourceFile, Variables,
+        self, ConfigPaths, ConfigSources, EnvVariables, HostFacts, SourceFile,
     };
     use k3s_server_settings::critical_flags::CriticalFlags;
 
-    fn loaded(text: &str) -> Loaded {
+    fn loaded(text: &str) -> LoadedConfig {
         let file = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
-        let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
-        let (command_line, environment) = (Vec::new(), Variables::new());
+        let host = HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() };
+        let (command_line, environment) = (Vec::new(), EnvVariables::new());
         let request =
             ConfigSources { command_line, environment, host, paths: ConfigPaths::default() };
         config::resolve(&[file], Problems::default(), &request).unwrap()
     }
 
-    fn printed(text: &str, flags: FlagComparison, format: Format) -> String {
-        let (refusals, doubts, mut out) = (Problems::default(), Problems::default(), Vec::new());
+    fn printed(text: &str, flags: FlagComparison, format: OutputFormat) -> String {
+        let (refusals, warnings, mut out) = (Problems::default(), Problems::default(), Vec::new());
         let plan = Ok(StartPlan::Continue { ignored: Vec::new() });
-        let verdict = CheckOutcome { plan, token: None, refusals, doubts, flags };
-        check(&Ok(loaded(text)), Some(&verdict), format, &mut out).unwrap();
+        let check_outcome = CheckOutcome { plan, token: None, refusals, warnings, flags };
+        check(&Ok(loaded(text)), Some(&check_outcome), format, &mut out).unwrap();
         String::from_utf8(out).unwrap()
     }
 
     #[test]
     fn every_flag_that_differs_is_shown_with_the_line_to_write() {
-        let founder = loaded("disable: traefik\ncluster-domain: k8s.local\n").config;
-        let founded = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
-        let cluster = CriticalFlags::of(&founder).found(founded, "pi-1").0;
+        let first_server = loaded("disable: traefik\ncluster-domain: k8s.local\n").config;
+        let bootstrapped_at = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
+        let cluster = CriticalFlags::of(&first_server).found(bootstrapped_at, "pi-1").0;
         let compared = |text, format| {
             let result = CriticalFlags::of(&loaded(text).config).matches(&cluster).map(drop);
             let source = "the server running on this host (pi-2)".to_owned();
@@ -225,12 +229,12 @@ mod tests {
                 format,
             )
         };
-        let both = [Format::Text, Format::Json]
+        let both = [OutputFormat::Text, OutputFormat::Json]
             .map(|format| compared("debug: true\ndisable: [servicelb]\n", format));
         let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/check-differs.txt");
         expect_test::expect_file![golden].assert_eq(&both.join("\n"));
 
-        let fixed = compared("disable: [traefik]\ncluster-domain: k8s.local\n", Format::Text);
+        let fixed = compared("disable: [traefik]\ncluster-domain: k8s.local\n", OutputFormat::Text);
         assert!(
             fixed.ends_with("match those of the server running on this host (pi-2)\n"),
             "{fixed}"
@@ -239,8 +243,9 @@ mod tests {
 
     #[test]
     fn unreachable_server_is_named() {
-        let (source, reason) = ("pi-1".to_owned(), NotAsked::for_now("refused"));
-        let said = printed("", FlagComparison::Unavailable { source, reason }, Format::Text);
-        assert!(said.ends_with("critical flags not compared: cannot query pi-1: refused\n"));
+        let (source, reason) = ("pi-1".to_owned(), FlagsFetchError::for_now("refused"));
+        let output =
+            printed("", FlagComparison::Unavailable { source, reason }, OutputFormat::Text);
+        assert!(output.ends_with("critical flags not compared: cannot query pi-1: refused\n"));
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::layout::TOKEN;
-use k3s_server_settings::config::{Config, Origin, Problem, Problems, TokenSource};
+use k3s_server_settings::config::{Config, Problem, Problems, TokenSource, ValueOrigin};
 
 /// The service account that the package creates.
 const SERVICE: &str = "k3s-server";
@@ -47,7 +47,7 @@ impl Runner {
         self.account.access(path).unwrap_or(Access::Reads)
     }
 
-    fn refused(&self, origin: Origin, path: &Path) -> Option<Problem> {
+    fn refused(&self, origin: ValueOrigin, path: &Path) -> Option<Problem> {
         let fix = match self.access(path) {
             Access::Reads => return None,
             Access::Closed => self.account.admission(path, "640"),
@@ -65,7 +65,7 @@ impl Runner {
 
     /// Reports an unreadable file in the data directory. systemd gives the directory and its
     /// contents to the service account, but not files that another account created there later.
-    fn shut_out(&self, config: &Config) -> Option<Problem> {
+    fn unreadable_data_file(&self, config: &Config) -> Option<Problem> {
         let (account, dir) = (&self.account, &config.db_dir);
         if !account.owns(dir) {
             return None;
@@ -76,7 +76,7 @@ impl Runner {
         Some(self.problem(config.origin("db-dir"), &closed).fix(fix))
     }
 
-    fn problem(&self, origin: Origin, path: &Path) -> Problem {
+    fn problem(&self, origin: ValueOrigin, path: &Path) -> Problem {
         let (path, name) = (path.display(), &self.account.name);
         Problem::error(
             origin,
@@ -90,18 +90,18 @@ pub(super) fn refused(config: &Config) -> Problems {
     let mut problems = Problems::default();
     let Some(runner) = Runner::of(config) else { return problems };
     let files = config.files().iter().map(Path::new);
-    problems.extend(files.filter_map(|file| runner.refused(Origin::Default, file)));
+    problems.extend(files.filter_map(|file| runner.refused(ValueOrigin::Default, file)));
     if let Some(TokenSource::File(path)) = &config.token
         && !config.db_dir.join(TOKEN).exists()
     {
         problems.extend(runner.refused(config.origin("token-file"), path));
     }
-    problems.extend(runner.shut_out(config));
+    problems.extend(runner.unreadable_data_file(config));
     problems
 }
 
 /// Warns if the backup directory exists but the server cannot write to it.
-pub(super) fn closed_to_backups(config: &Config) -> Option<Problem> {
+pub(super) fn unwritable_backup_directory(config: &Config) -> Option<Problem> {
     let (Runner { account, .. }, dir) = (Runner::of(config)?, config.backups.dir.as_ref()?);
     if !dir.is_dir() || account.writes_in(dir)? {
         return None;

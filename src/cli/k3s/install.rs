@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 
-use crate::cli::call::Call;
+use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
 use k3s_server_base::env::host;
@@ -63,7 +63,10 @@ fn parse_mirror(text: &str) -> Result<String, &'static str> {
     is_http.then(|| text.to_owned()).ok_or("expected a URL such as https://mirror.lan/k3s")
 }
 
-pub(super) fn run(args: InstallK3sArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    args: InstallK3sArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let InstallK3sArgs { file, version, sha256, mirror, replace, wait, no_start } = args;
     let releases = mirror.unwrap_or_else(|| RELEASES.to_owned());
     let request = InstallRequest { file, version, checksum: sha256, releases, replace };
@@ -112,7 +115,7 @@ pub(super) fn install_failure(error: InstallError) -> CommandFailure {
 }
 
 /// Gives K3s the proxy of this command's environment.
-pub(in crate::cli) fn save_proxy(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(in crate::cli) fn save_proxy(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let saved = client::block_on(install::keep_proxy(&host::env(), &call.world.variables))?;
     if let Some(file) = saved.map_err(install_failure)? {
         progress(call.out)(format!("K3s uses the same proxy: see {}", file.display()));
@@ -126,7 +129,7 @@ pub(in crate::cli) fn is_startable(report: &mut dyn FnMut(String)) -> Result<boo
         report("systemd is not running, so K3s starts when this system boots".to_owned());
         return Ok(false);
     }
-    let board = hardware::look(Path::new("/"), Path::new("/"));
+    let board = hardware::inspect(Path::new("/"), Path::new("/"));
     board.missing.into_iter().find(Missing::is_memory_controller).map_or(Ok(true), Err)
 }
 

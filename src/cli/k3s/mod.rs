@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{ConfigFlags, DirectoryArgument};
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_k3s::existing_config::adopt;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::members;
 use k3s_server_k3s::token::rotate;
-use k3s_server_k3s::token::store::Tokens as _;
+use k3s_server_k3s::token::store::TokenStore as _;
 use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
@@ -81,8 +81,11 @@ pub(super) enum K3sCommand {
     FollowSettings,
 }
 
-pub(super) fn run(command: K3sCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (places, own_file) = (call.places(), &call.world.paths.default_file);
+pub(super) fn run(
+    command: K3sCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    let (paths, own_file) = (call.paths(), &call.world.paths.default_file);
     let done = match command {
         K3sCommand::Install(args) => return install::run(args, call),
         K3sCommand::Uninstall(args) => return uninstall::run(&args, call),
@@ -94,14 +97,14 @@ pub(super) fn run(command: K3sCommand, call: &mut Call<'_>) -> Result<(), Comman
         K3sCommand::WaitForDisk => return units::wait_for_disk(call),
         K3sCommand::FollowSettings => return units::follow_settings(call),
         K3sCommand::ShowRole { .. } => {
-            return label_node(&call.config_of_k3s()?, &places, call.out);
+            return label_node(&call.config_of_k3s()?, &paths, call.out);
         }
         K3sCommand::Adopt { .. } => {
             let config = call.config_of_k3s()?;
             let holds = client::block_on(holds_data_of_k3s(&config))??;
-            adopt::adopt(&config, &places, own_file, holds)
+            adopt::adopt(&config, &paths, own_file, holds)
         }
-        K3sCommand::Release { .. } => adopt::release(&places, own_file),
+        K3sCommand::Release { .. } => adopt::release(&paths, own_file),
     };
     Ok(write!(call.out, "{}", done.map_err(failed)?)?)
 }
@@ -121,11 +124,11 @@ async fn holds_data_of_k3s(config: &Config) -> Result<bool, CommandFailure> {
 /// Labels this board's node. K3s is ready some time before the node is registered, so this retries.
 fn label_node(
     config: &Config,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     // Without a kubelet there is no node.
-    let own = program::own_node(config, &Effective::read(places));
+    let own = program::own_node(config, &EffectiveConfig::read(paths));
     let own = (!config.boolean("disable-agent")).then_some(&*own);
     let (connection, kubectl) = (ClientTarget::of(config), Kubectl::of(config));
     let report =

@@ -1,6 +1,6 @@
 //! `k3s prepare`: runs the handover before every start of K3s, for `k3s-server-handover.service`.
 
-use crate::cli::call::Call;
+use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::server;
 use k3s_server_appliance::cluster_address::setting;
@@ -8,21 +8,21 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::handover::sequence::{self, HandoverSequence};
 use k3s_server_k3s::worker;
 
-pub(super) fn run(starts_k3s: bool, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (config, sources, places) = (call.config_of_k3s()?, call.request(), call.places());
+pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let (config, sources, paths) = (call.config_of_k3s()?, call.request(), call.paths());
     let mut resolved_server = None;
     if worker::is_worker(&config) {
-        resolved_server = sequence::resolve_server(&config, &places, starts_k3s)
+        resolved_server = sequence::resolve_server(&config, &paths, starts_k3s)
             .map_err(|error| failed(format!("cannot find the server's address: {error}")))?;
         resolved_server.iter().try_for_each(|server| writeln!(call.out, "{server}"))?;
     }
     let handover = HandoverSequence {
         config: &config,
         sources: &sources,
-        places: &places,
+        paths: &paths,
         resolved_server: resolved_server.as_ref(),
         // If the datastore does not respond, the handover itself reports that.
-        cluster_address: block_on(setting::ask(&config))?.unwrap_or(config.cluster_address),
+        cluster_address: block_on(setting::fetch(&config))?.unwrap_or(config.cluster_address),
         default_address: server::address_of_default_route,
         interfaces: server::addresses_of_interfaces,
         starts_k3s,

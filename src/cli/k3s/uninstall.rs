@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::install::{install_failure, progress};
-use crate::cli::call::{Call, confirm};
+use crate::cli::call::{CommandContext, confirm};
 use crate::cli::failure::CommandFailure;
 use crate::cli::options::ConfigFlags;
 use k3s_server_base::env::host;
@@ -27,11 +27,14 @@ pub(in crate::cli) struct UninstallArgs {
     purge: bool,
 }
 
-pub(super) fn run(args: &UninstallArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (env, config, places) = (host::env(), call.config_of_k3s()?, call.places());
+pub(super) fn run(
+    args: &UninstallArgs,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    let (env, config, paths) = (host::env(), call.config_of_k3s()?, call.paths());
     let mut report = progress(call.out);
     if args.purge {
-        purge::purge(&env, &config, &places, &mut report).map_err(install_failure)?;
+        purge::purge(&env, &config, &paths, &mut report).map_err(install_failure)?;
         report("K3s and the datastore are removed. If the cluster has other servers, run \
                 `k3s-server member remove` there for a server, or `kubectl delete node` for a worker".to_owned());
         return Ok(());

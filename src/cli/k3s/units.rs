@@ -3,45 +3,45 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::cli::call::Call;
+use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_cluster::identity;
 use k3s_server_host::systemctl::{self, DATASTORE};
-use k3s_server_k3s::detect::{self, Installation};
+use k3s_server_k3s::detect::{self, K3sInstallation};
 use k3s_server_k3s::existing_config::carry;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::{disks, empty_keys, grant, program, units, unpacked, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
-use k3s_server_settings::config::{self, Settings, Variables, read_layer};
+use k3s_server_settings::config::{self, EnvVariables, MergedSettings, read_layer};
 
-pub(super) fn locate(call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn locate(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
-    if let Some((why, fix)) = detect::doubt(&call.places(), is_worker) {
+    if let Some((why, fix)) = detect::unit_problem(&call.paths(), is_worker) {
         writeln!(call.out, "{why}\n  fix: {fix}")?;
     }
-    let found = Installation::find(&call.places(), is_worker);
-    let Installation { unit, program, .. } = found.ok_or_else(|| CommandFailure::failed(""))?;
+    let found = K3sInstallation::find(&call.paths(), is_worker);
+    let K3sInstallation { unit, program, .. } = found.ok_or_else(|| CommandFailure::failed(""))?;
     Ok(writeln!(call.out, "K3s is {}, in {unit}", program.display())?)
 }
 
-pub(super) fn alias(directory: &Path, call: &Call<'_>) -> Result<(), CommandFailure> {
-    detect::write_aliases(&call.places(), directory).map_err(failed)
+pub(super) fn alias(directory: &Path, call: &CommandContext<'_>) -> Result<(), CommandFailure> {
+    detect::write_aliases(&call.paths(), directory).map_err(failed)
 }
 
 /// Runs in K3s' unit with K3s' variables, and therefore reads K3s' configuration rather than ours.
-pub(super) fn unpack(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let places = call.places();
-    let (handed_over, _) = read_layer("", &fs::read(places.file()).unwrap_or_default());
-    let handed_over = Settings::merge(&[handed_over], &[], &Variables::new());
-    let effective = Effective::of_role(&places, handed_over.one("server").is_some());
+pub(super) fn unpack(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let paths = call.paths();
+    let (handed_over, _) = read_layer("", &fs::read(paths.file()).unwrap_or_default());
+    let handed_over = MergedSettings::merge(&[handed_over], &[], &EnvVariables::new());
+    let effective = EffectiveConfig::of_role(&paths, handed_over.one("server").is_some());
     let ours = handed_over.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
     let data_dir = ours.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
     let report = &mut |line| drop(writeln!(call.out, "{line}"));
-    let unpacked = unpacked::make_whole(&program::path(), data_dir.as_deref(), report);
-    if places.is_handed_over() {
+    let unpacked = unpacked::ensure_unpacked(&program::path(), data_dir.as_deref(), report);
+    if paths.is_handed_over() {
         empty_keys::delete(data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR)), report)
             .map_err(|error| failed(format!("cannot delete an empty key file of K3s: {error}")))?;
     }
@@ -55,19 +55,21 @@ fn wait_until_mounted(directories: &[&Path]) -> Result<(), CommandFailure> {
 
 /// Runs as root before every start of the daemon. The daemon itself reports an invalid
 /// configuration.
-pub(super) fn prepare_datastore(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let (Ok(loaded), places) = (call.load(), call.places()) else { return Ok(()) };
-    let plan = || carry::plan(&loaded, &places);
+pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let (Ok(loaded), paths) = (call.load(), call.paths()) else { return Ok(()) };
+    let plan = || carry::plan(&loaded, &paths);
     let config = plan().map_or_else(|| loaded.config.clone(), |carried| carried.loaded.config);
     wait_until_mounted(&[&loaded.config.db_dir, &config.db_dir])?;
     // A new server imports from K3s' data directory, or places its datastore there. A member starts
     // without that disk, so that the cluster keeps its quorum.
     if !worker::is_worker(&config) && !config.db_dir.join(identity::FILE).exists() {
-        wait_until_mounted(&[&Effective::of(&config, &places).with_data_dir(&config).data_dir])?;
+        wait_until_mounted(&[&EffectiveConfig::of(&config, &paths)
+            .with_data_dir(&config)
+            .data_dir])?;
     }
     // The plan depends on what is on the disks, which may have been mounted only now.
     let config = match plan() {
-        Some(carry::Carried { refusal: Some(why), .. }) => {
+        Some(carry::CarriedSettings { refusal: Some(why), .. }) => {
             // `status` shows the unit's status text.
             Notifier::from_environment().status(&why);
             return Err(CommandFailure::configuration(why).fix("correct K3s' configuration"));
@@ -75,8 +77,8 @@ pub(super) fn prepare_datastore(call: &mut Call<'_>) -> Result<(), CommandFailur
         Some(carried) => carried.loaded.config,
         None => loaded.config.clone(),
     };
-    let config = Effective::of(&config, &places).with_data_dir(&config);
-    grant::db_dir(&config, &places, call.out).map_err(|error| {
+    let config = EffectiveConfig::of(&config, &paths).with_data_dir(&config);
+    grant::db_dir(&config, &paths, call.out).map_err(|error| {
         failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
     })?;
     if let Err(error) = disks::record_mounts(&config) {
@@ -86,14 +88,14 @@ pub(super) fn prepare_datastore(call: &mut Call<'_>) -> Result<(), CommandFailur
 }
 
 /// Runs before the handover and before K3s. A K3s that k3s-server does not configure is left alone.
-pub(super) fn wait_for_disk(call: &Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn wait_for_disk(call: &CommandContext<'_>) -> Result<(), CommandFailure> {
     // In K3s' unit, this variable names K3s' file.
     let mut sources = call.request();
     sources.environment.remove("K3S_CONFIG_FILE");
     let loaded = config::load_to_run(&sources).ok().filter(|_| is_configured(&call.world.paths));
-    let (Some(loaded), places) = (loaded, call.places()) else { return Ok(()) };
-    let effective = Effective::of(&loaded.config, &places);
-    if !places.is_handed_over() && effective.names_datastore().is_some() {
+    let (Some(loaded), paths) = (loaded, call.paths()) else { return Ok(()) };
+    let effective = EffectiveConfig::of(&loaded.config, &paths);
+    if !paths.is_handed_over() && effective.names_datastore().is_some() {
         return Ok(());
     }
     wait_until_mounted(&[&effective.with_data_dir(&loaded.config).data_dir])
@@ -101,8 +103,8 @@ pub(super) fn wait_for_disk(call: &Call<'_>) -> Result<(), CommandFailure> {
 
 /// Restarts a running daemon whose copy of K3s' settings is outdated, on a board that has not
 /// joined.
-pub(super) fn follow_settings(call: &mut Call<'_>) -> Result<(), CommandFailure> {
-    let carried = call.load().ok().and_then(|loaded| carry::plan(&loaded, &call.places()));
+pub(super) fn follow_settings(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let carried = call.load().ok().and_then(|loaded| carry::plan(&loaded, &call.paths()));
     if !(carried.is_some_and(|carried| carried.is_outdated()) && units::runs(DATASTORE)) {
         return Ok(());
     }

@@ -18,10 +18,10 @@ use tonic::transport::Channel;
 use self::node::NodeOfMember;
 use super::admin::MemberError;
 use super::admin::{AdminError, majority};
-use super::call::Call;
+use super::call::CommandContext;
 use super::call::confirm;
 use super::failure::CommandFailure;
-use super::options::{AFTER_HELP, Format, TableOrJson, TargetFlags};
+use super::options::{AFTER_HELP, OutputFormat, TableOrJson, TargetFlags};
 use super::rollout::BudgetsFlag;
 use super::table;
 use k3s_server_appliance::conditions::missing_servers;
@@ -75,7 +75,10 @@ pub(super) enum MemberCommand {
     },
 }
 
-pub(super) fn run(command: MemberCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: MemberCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     let done = match command {
         MemberCommand::List { target, format } => {
             block_on(list(&call.connection(&target)?, format.output, call.out))
@@ -101,18 +104,18 @@ struct MemberStatus {
 
 /// A member, with its recorded and its current status.
 #[derive(Clone, Debug)]
-struct Row {
+struct MemberEntry {
     member: pb::Member,
     /// The record that the member wrote at its last start.
     record: Option<NodeRecord>,
     /// The member's current status, or `None` if it is unreachable.
-    answer: Option<MemberStatus>,
+    live_status: Option<MemberStatus>,
 }
 
 /// All members of the cluster, with their status.
 #[derive(Clone, Debug)]
-pub(super) struct Roll {
-    rows: Vec<Row>,
+pub(super) struct ClusterMembers {
+    rows: Vec<MemberEntry>,
     /// Whether the list may be out of date, because no quorum confirmed it.
     may_be_old: bool,
 }
@@ -121,7 +124,7 @@ pub(super) struct Roll {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Quorum {
     voters: usize,
-    answering: usize,
+    reachable: usize,
 }
 
 impl Quorum {
@@ -133,8 +136,8 @@ impl Quorum {
 impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let voters = if self.voters == 1 { "voter" } else { "voters" };
-        let Self { voters: count, answering } = self;
-        write!(f, "{count} {voters}, {} needed for a quorum, {answering} online", self.needed())
+        let Self { voters: count, reachable } = self;
+        write!(f, "{count} {voters}, {} needed for a quorum, {reachable} online", self.needed())
     }
 }
 
@@ -158,7 +161,7 @@ impl fmt::Display for Lag {
     }
 }
 
-impl Row {
+impl MemberEntry {
     fn id(&self) -> NodeId {
         NodeId::new(self.member.id)
     }
@@ -169,10 +172,10 @@ impl Row {
     }
 }
 
-impl Roll {
+impl ClusterMembers {
     /// Returns whether the member is unreachable.
     pub(super) fn misses(&self, id: NodeId) -> bool {
-        self.rows.iter().any(|row| row.id() == id && row.answer.is_none())
+        self.rows.iter().any(|row| row.id() == id && row.live_status.is_none())
     }
 
     /// Returns the member's replication lag as text, or `None` if it is unreachable.
@@ -182,15 +185,20 @@ impl Roll {
 
     /// Returns the leader's id, as reported by the reachable members.
     fn leader(&self) -> Option<u64> {
-        let said = |row: &Row| row.answer.map(|answer| answer.leader).filter(|id| *id != 0);
+        let reported_leader = |row: &MemberEntry| {
+            row.live_status.map(|live_status| live_status.leader).filter(|id| *id != 0)
+        };
         // Prefer a member that reports itself as the leader.
-        let own =
-            self.rows.iter().find(|row| said(row) == Some(row.member.id)).map(|row| row.member.id);
-        own.or_else(|| self.rows.iter().find_map(said))
+        let own = self
+            .rows
+            .iter()
+            .find(|row| reported_leader(row) == Some(row.member.id))
+            .map(|row| row.member.id);
+        own.or_else(|| self.rows.iter().find_map(reported_leader))
     }
 
-    fn role(&self, row: &Row) -> &'static str {
-        match (row.member.is_learner, row.answer) {
+    fn role(&self, row: &MemberEntry) -> &'static str {
+        match (row.member.is_learner, row.live_status) {
             (true, _) => "learner",
             (false, _) if self.leader() == Some(row.member.id) => "leader",
             (false, Some(_)) => "follower",
@@ -199,9 +207,14 @@ impl Roll {
     }
 
     /// Returns how far a member is behind the member with the longest log.
-    fn lag(&self, row: &Row) -> Option<Lag> {
-        let last = self.rows.iter().filter_map(|row| row.answer).map(|answer| answer.last).max()?;
-        let MemberStatus { last: received, applied, .. } = row.answer?;
+    fn lag(&self, row: &MemberEntry) -> Option<Lag> {
+        let last = self
+            .rows
+            .iter()
+            .filter_map(|row| row.live_status)
+            .map(|live_status| live_status.last)
+            .max()?;
+        let MemberStatus { last: received, applied, .. } = row.live_status?;
         Some(Lag {
             entries: last.saturating_sub(applied),
             not_received: last.saturating_sub(received),
@@ -210,8 +223,8 @@ impl Roll {
 
     fn quorum(&self) -> Quorum {
         let voters = || self.rows.iter().filter(|row| !row.member.is_learner);
-        let answering = voters().filter(|row| row.answer.is_some()).count();
-        Quorum { voters: voters().count(), answering }
+        let reachable = voters().filter(|row| row.live_status.is_some()).count();
+        Quorum { voters: voters().count(), reachable }
     }
 
     /// Returns the voter counts that would remain after removing this member.
@@ -220,9 +233,10 @@ impl Roll {
         Self { rows, ..*self }.quorum()
     }
 
-    fn find(&self, wanted: &str) -> Result<&Row, MemberError> {
+    fn find(&self, wanted: &str) -> Result<&MemberEntry, MemberError> {
         let wanted_id = u64::from_str_radix(wanted.trim_start_matches("0x"), 16).ok();
-        let named: Vec<&Row> = self.rows.iter().filter(|row| row.member.name == wanted).collect();
+        let named: Vec<&MemberEntry> =
+            self.rows.iter().filter(|row| row.member.name == wanted).collect();
         match named.as_slice() {
             [one] => return Ok(one),
             [] => {}
@@ -255,20 +269,25 @@ impl Roll {
             Err(_) => Vec::new(),
         };
         let members = list.into_inner().members;
-        let answers = join_all(members.iter().map(|member| ask(connection, member))).await;
-        let row = |(member, answer): (pb::Member, _)| {
+        let statuses =
+            join_all(members.iter().map(|member| query_status(connection, member))).await;
+        let row = |(member, live_status): (pb::Member, _)| {
             let record = records.iter().find(|known| known.id == member.id);
-            Row { record: record.and_then(|known| known.record.clone()), answer, member }
+            MemberEntry {
+                record: record.and_then(|known| known.record.clone()),
+                live_status,
+                member,
+            }
         };
-        let mut rows: Vec<Row> = members.into_iter().zip(answers).map(row).collect();
+        let mut rows: Vec<MemberEntry> = members.into_iter().zip(statuses).map(row).collect();
         rows.sort_by(|a, b| (a.name(), a.member.id).cmp(&(b.name(), b.member.id)));
         Ok(Self { rows, may_be_old })
     }
 }
 
 /// Queries a member for its own status.
-async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<MemberStatus> {
-    let ask = async {
+async fn query_status(connection: &ClientTarget, member: &pb::Member) -> Option<MemberStatus> {
+    let query_status = async {
         let channel = connection.to(&member.client_ur_ls).open().await.ok()?;
         let mut client = MaintenanceClient::new(channel);
         let status = client.status(pb::StatusRequest {}).await.ok()?.into_inner();
@@ -277,32 +296,32 @@ async fn ask(connection: &ClientTarget, member: &pb::Member) -> Option<MemberSta
         let (leader, last, applied) = (status.leader, status.raft_index, status.raft_applied_index);
         itself.then_some(MemberStatus { leader, last, applied })
     };
-    tokio::time::timeout(RESPONSE_TIMEOUT, ask).await.ok().flatten()
+    tokio::time::timeout(RESPONSE_TIMEOUT, query_status).await.ok().flatten()
 }
 
 /// Runs `member list`.
 async fn list(
     connection: &ClientTarget,
-    format: Format,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
-    let roll = Roll::gather(connection, connection.open().await?).await?;
+    let roll = ClusterMembers::gather(connection, connection.open().await?).await?;
     match format {
-        Format::Json | Format::Yaml => writeln!(out, "{:#}", as_json(&roll))?,
-        Format::Text => print(&roll, out)?,
+        OutputFormat::Json | OutputFormat::Yaml => writeln!(out, "{:#}", as_json(&roll))?,
+        OutputFormat::Text => print(&roll, out)?,
     }
     Ok(())
 }
 
-pub(super) fn print(roll: &Roll, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn print(roll: &ClusterMembers, out: &mut dyn Write) -> io::Result<()> {
     let unknown = || "-".to_owned();
-    let row = |row: &Row| {
+    let row = |row: &MemberEntry| {
         let release = row.record.as_ref().map(|record| record.release.clone());
         [
             row.id().to_string(),
             row.name().to_owned(),
             roll.role(row).to_owned(),
-            if row.answer.is_some() { "yes" } else { "NO" }.to_owned(),
+            if row.live_status.is_some() { "yes" } else { "NO" }.to_owned(),
             roll.lag(row).map_or_else(unknown, |lag| lag.to_string()),
             addresses(&row.member),
             release.filter(|release| !release.is_empty()).unwrap_or_else(unknown),
@@ -314,16 +333,16 @@ pub(super) fn print(roll: &Roll, out: &mut dyn Write) -> io::Result<()> {
     print_quorum(roll, |id| !roll.misses(id), out)
 }
 
-/// Prints the quorum summary below the table. `answers` must agree with the table about which
+/// Prints the quorum summary below the table. `is_reachable` must agree with the table about which
 /// members are reachable.
 pub(super) fn print_quorum(
-    roll: &Roll,
-    answers: impl Fn(NodeId) -> bool,
+    roll: &ClusterMembers,
+    is_reachable: impl Fn(NodeId) -> bool,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let voters = roll.rows.iter().filter(|row| !row.member.is_learner);
-    let answering = voters.filter(|row| answers(row.id())).count();
-    let quorum = Quorum { answering, ..roll.quorum() };
+    let reachable = voters.filter(|row| is_reachable(row.id())).count();
+    let quorum = Quorum { reachable, ..roll.quorum() };
     writeln!(out, "{quorum}")?;
     for advice in advice(quorum) {
         writeln!(out, "{advice}")?;
@@ -355,12 +374,12 @@ fn addresses(member: &pb::Member) -> String {
 
 /// Returns warnings about a lost quorum, missing redundancy or an even number of voters.
 fn advice(quorum: Quorum) -> Vec<String> {
-    let Quorum { voters, answering } = quorum;
-    if answering < quorum.needed() {
+    let Quorum { voters, reachable } = quorum;
+    if reachable < quorum.needed() {
         let advice = "writes are blocked without a quorum: start the unreachable servers";
         return vec![advice.to_owned()];
     }
-    let thin = answering == quorum.needed() && voters > 1;
+    let thin = reachable == quorum.needed() && voters > 1;
     let even = (voters % 2 == 0).then(|| {
         format!(
             "{voters} voters tolerate no more failures than {} would: add one, or remove one",
@@ -373,14 +392,14 @@ fn advice(quorum: Quorum) -> Vec<String> {
         .collect()
 }
 
-pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
+pub(super) fn as_json(roll: &ClusterMembers) -> serde_json::Value {
     let members = roll.rows.iter().map(|row| {
         json!({
             "id": row.id().to_string(),
             "name": row.member.name,
             "role": roll.role(row),
             "learner": row.member.is_learner,
-            "answers": row.answer.is_some(),
+            "answers": row.live_status.is_some(),
             "lag": roll.lag(row).map(|lag| lag.entries),
             "not_received": roll.lag(row).map(|lag| lag.not_received),
             "peer_urls": row.member.peer_ur_ls,
@@ -395,7 +414,7 @@ pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
         "leader": roll.leader().map(|id| NodeId::new(id).to_string()),
         "voters": quorum.voters,
         "needed": quorum.needed(),
-        "answering": quorum.answering,
+        "answering": quorum.reachable,
         "may_be_old": roll.may_be_old,
     })
 }
@@ -404,13 +423,13 @@ pub(super) fn as_json(roll: &Roll) -> serde_json::Value {
 async fn remove(
     connection: &ClientTarget,
     wanted: &str,
-    is_sure: bool,
+    is_certain: bool,
     ignores_budgets: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
     majority(&channel).await?;
-    let roll = Roll::gather(connection, channel).await?;
+    let roll = ClusterMembers::gather(connection, channel).await?;
     if roll.find(wanted).is_err()
         && missing_servers::give_up(connection, wanted)
             .await
@@ -430,13 +449,17 @@ async fn remove(
          member. Remove it?",
         row.name()
     );
-    if !is_sure && !confirm(&question) {
+    if !is_certain && !confirm(&question) {
         return Err(AdminError::NotConfirmed);
     }
     let after = roll.without(row.id());
     // Skip the drain if the cluster will reject the removal, or if the board is down and cannot
     // stop its pods.
-    node.prepare(row.answer.is_some() && after.needed() <= after.answering, ignores_budgets, out)?;
+    node.prepare(
+        row.live_status.is_some() && after.needed() <= after.reachable,
+        ignores_budgets,
+        out,
+    )?;
     let removal = async {
         // Reconnect, because the connection may have timed out during the prompt and the drain.
         let mut client = ClusterClient::new(connection.open().await?);
@@ -446,7 +469,7 @@ async fn remove(
     let through = match removal.await {
         Ok(reply) => reply.into_inner().header.map(|header| header.member_id),
         Err(error) => {
-            node.take_back(out)?;
+            node.undo_cordon(out)?;
             return Err(error);
         }
     };
@@ -457,10 +480,10 @@ async fn remove(
 }
 
 /// Describes the member, and the quorum before and after its removal.
-fn consequence(roll: &Roll, row: &Row) -> String {
-    let answers = if row.answer.is_some() { "is online" } else { "is unreachable" };
+fn consequence(roll: &ClusterMembers, row: &MemberEntry) -> String {
+    let reachability = if row.live_status.is_some() { "is online" } else { "is unreachable" };
     format!(
-        "{} ({}) is a {} and {answers}.\nnow:   {}\nafter: {}",
+        "{} ({}) is a {} and {reachability}.\nnow:   {}\nafter: {}",
         row.name(),
         row.id(),
         roll.role(row),
@@ -480,7 +503,7 @@ async fn promote(
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
-    let roll = Roll::gather(connection, channel.clone()).await?;
+    let roll = ClusterMembers::gather(connection, channel.clone()).await?;
     let row = roll.find(wanted)?;
     let behind = roll.lag(row).map_or_else(
         || "it is unreachable".to_owned(),
@@ -500,7 +523,7 @@ mod tests {
 
     use super::*;
 
-    fn row(id: u64, name: &str, answer: Option<(u64, u64, u64)>) -> Row {
+    fn row(id: u64, name: &str, live_status: Option<(u64, u64, u64)>) -> MemberEntry {
         let urls = |port| vec![format!("https://10.0.0.{id}:{port}")];
         let member = pb::Member {
             id,
@@ -511,11 +534,12 @@ mod tests {
         };
         let record =
             NodeRecord { epoch: id + 4, release: "0.2.0".to_owned(), ..NodeRecord::default() };
-        let answer = answer.map(|(leader, last, applied)| MemberStatus { leader, last, applied });
-        Row { member, record: Some(record), answer }
+        let live_status =
+            live_status.map(|(leader, last, applied)| MemberStatus { leader, last, applied });
+        MemberEntry { member, record: Some(record), live_status }
     }
 
-    fn roll() -> Roll {
+    fn roll() -> ClusterMembers {
         let mut learner = row(0xc, "pi-4", Some((1, 100, 40)));
         learner.member.is_learner = true;
         learner.record = None;
@@ -525,7 +549,7 @@ mod tests {
             row(3, "pi-3", None),
             learner,
         ];
-        Roll { rows, may_be_old: false }
+        ClusterMembers { rows, may_be_old: false }
     }
 
     #[test]
@@ -590,7 +614,7 @@ mod tests {
 
     #[test]
     fn advice_warns_of_lost_quorum_no_redundancy_and_even_voters() {
-        let of = |voters, answering| advice(Quorum { voters, answering });
+        let of = |voters, reachable| advice(Quorum { voters, reachable });
 
         let thin = "the cluster cannot tolerate another voter failure";
         let even = |voters: usize| {

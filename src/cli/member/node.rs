@@ -10,13 +10,13 @@ use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::kubectl::Kubectl;
-use k3s_server_k3s::node_sync::departure::{DRAIN_LIMIT, Departure};
+use k3s_server_k3s::node_sync::departure::{DRAIN_LIMIT, DepartingNode};
 use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::node_sync::volumes;
-use k3s_server_k3s::token::store::Tokens as _;
+use k3s_server_k3s::token::store::TokenStore as _;
 
 /// The member's Kubernetes Node, if it exists and this board can access it.
-pub(super) struct NodeOfMember(Option<Departure>);
+pub(super) struct NodeOfMember(Option<DepartingNode>);
 
 impl NodeOfMember {
     /// Finds the Node and prints the local volumes that would be lost with it. `name` is the
@@ -28,7 +28,7 @@ impl NodeOfMember {
         out: &mut dyn Write,
     ) -> io::Result<Self> {
         let found = match Kubectl::on(connection, &K3sPaths::default()) {
-            Some(kubectl) => Departure::find(kubectl, member, name),
+            Some(kubectl) => DepartingNode::find(kubectl, member, name),
             None if connection.look().await.is_ok_and(|seen| seen.bootstrap.is_empty()) => Ok(None),
             None => Err(io::Error::other(
                 "draining requires root, on a server whose K3s is managed by k3s-server",
@@ -39,7 +39,7 @@ impl NodeOfMember {
         }
         let found = found.ok().flatten();
         let node = found.as_ref().map(|found| &*found.node).or(name);
-        match volumes::ask(connection).await {
+        match volumes::fetch(connection).await {
             Ok(all) => {
                 let lost: Vec<_> = all.iter().filter(|one| Some(&*one.node) == node).collect();
                 if !lost.is_empty() {
@@ -79,7 +79,7 @@ impl NodeOfMember {
         match departure.drain(ignores_budgets, progress) {
             Ok(()) => Ok(()),
             Err(error @ DrainError::Budget { .. }) => {
-                self.take_back(out)?;
+                self.undo_cordon(out)?;
                 let way = "use --ignore-budgets to stop its pods anyway";
                 Err(AdminError::Refused(format!("nothing was removed: {error}; {way}")))
             }
@@ -92,8 +92,8 @@ impl NodeOfMember {
     }
 
     /// Undoes [`Self::prepare`] after a failed removal.
-    pub(super) fn take_back(&self, out: &mut dyn Write) -> io::Result<()> {
-        match self.0.as_ref().map(|departure| (&departure.node, departure.take_back())) {
+    pub(super) fn undo_cordon(&self, out: &mut dyn Write) -> io::Result<()> {
+        match self.0.as_ref().map(|departure| (&departure.node, departure.undo_cordon())) {
             Some((node, Err(error))) => {
                 writeln!(out, "the Node {node} may still be cordoned: {error}")
             }

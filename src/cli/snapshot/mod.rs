@@ -9,11 +9,11 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
 use self::requests::{SnapshotCommand, SnapshotOperation};
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::failure::failed;
 use super::options::{
-    AFTER_HELP, ConfigFlags, Format, TARGET_HEADING, TableJsonOrYaml, TargetFlags,
+    AFTER_HELP, ConfigFlags, OutputFormat, TARGET_HEADING, TableJsonOrYaml, TargetFlags,
 };
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
@@ -34,7 +34,7 @@ const TO_SERVER: [&str; 5] = ["config", "db-dir", "client-listen", "node-ip", "i
 /// The way a subcommand treats a configuration key that is given as a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    Obeyed,
+    Applied,
     /// The flag is rejected. It concerns backups, so ignoring it could save or delete the wrong
     /// ones.
     Refused,
@@ -45,10 +45,10 @@ enum Effect {
 
 fn effect(key: &ConfigKey, subcommand: &str) -> Effect {
     match (key.name, subcommand) {
-        (DIR, _) | (NAME, "save" | "prune") | (COMPRESS, "save") => Effect::Obeyed,
-        (RETENTION | S3_RETENTION, "prune") => Effect::Obeyed,
+        (DIR, _) | (NAME, "save" | "prune") | (COMPRESS, "save") => Effect::Applied,
+        (RETENTION | S3_RETENTION, "prune") => Effect::Applied,
         (S3_RETENTION, _) => Effect::Needless,
-        (name, _) if name.starts_with("etcd-s3") || TO_SERVER.contains(&name) => Effect::Obeyed,
+        (name, _) if name.starts_with("etcd-s3") || TO_SERVER.contains(&name) => Effect::Applied,
         (name, _) if name.contains("-snapshot") || name == "backup-copies" => Effect::Refused,
         _ => Effect::Needless,
     }
@@ -62,8 +62,8 @@ fn strict(command: clap::Command) -> clap::Command {
         let effect = effect(key, &subcommand);
         let check = move |text: &str| match effect {
             Effect::Refused => Err(format!("`{subcommand}` does not use this flag; remove it")),
-            Effect::Obeyed | Effect::Needless if text.is_empty() => Err("expected a value".into()),
-            Effect::Obeyed | Effect::Needless => kinds::check(key.kind, text)
+            Effect::Applied | Effect::Needless if text.is_empty() => Err("expected a value".into()),
+            Effect::Applied | Effect::Needless => kinds::check(key.kind, text)
                 .map(|()| text.to_owned())
                 .map_err(|wrong| format!("expected {}", wrong.expected)),
         };
@@ -182,7 +182,10 @@ impl FromArgMatches for SnapshotKeys {
     }
 }
 
-pub(super) fn run(command: EtcdSnapshotCommand, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(
+    command: EtcdSnapshotCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
     match Task::from(command) {
         Task::Verify(backup) => {
             let report = block_on(restore::verify(&call.config()?, &host::env(), &backup))?;
@@ -197,7 +200,7 @@ pub(super) fn run(command: EtcdSnapshotCommand, call: &mut Call<'_>) -> Result<(
 }
 
 /// Returns the S3 settings that this command sends to the server, as `k3s etcd-snapshot` does.
-fn s3(call: &Call<'_>) -> S3Texts {
+fn s3(call: &CommandContext<'_>) -> S3Texts {
     let flags = call.given.iter().filter_map(|given| Some((given.key.name, given.items.last()?)));
     let flags = S3Texts::new(flags.map(|(name, item)| (name, &item.text)));
     // Without a readable configuration, for example on a workstation, only the flags are used.
@@ -209,12 +212,12 @@ enum Task {
     /// Read a backup in this process.
     Verify(PathBuf),
     /// Send a request to a server.
-    Request { request: Box<SnapshotCommand>, target: TargetFlags, format: Format },
+    Request { request: Box<SnapshotCommand>, target: TargetFlags, format: OutputFormat },
 }
 
 impl From<EtcdSnapshotCommand> for Task {
     fn from(command: EtcdSnapshotCommand) -> Self {
-        let mut format = Format::Text;
+        let mut format = OutputFormat::Text;
         let (subcommand, task, flags) = match command {
             EtcdSnapshotCommand::Verify { backup, .. } => return Self::Verify(backup),
             EtcdSnapshotCommand::Save { flags, name } => {
@@ -247,7 +250,7 @@ impl From<EtcdSnapshotCommand> for Task {
             dir: keys.get(DIR).unwrap_or_default().to_owned(),
             task,
             s3: S3Texts::default(),
-            s3_flags: S3Texts::given(given(Effect::Obeyed)),
+            s3_flags: S3Texts::given(given(Effect::Applied)),
             needless: needless.chain(etcd_token.map(|_| "etcd-token")).collect(),
         });
         Self::Request { request, target, format }

@@ -12,7 +12,7 @@ use jiff::tz::TimeZone;
 use serde_json::{Value as Json, json};
 
 use crate::cli::admin::AdminError;
-use crate::cli::options::Format;
+use crate::cli::options::OutputFormat;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -93,7 +93,7 @@ impl SnapshotCommand {
 pub(super) async fn run(
     connection: &ClientTarget,
     order: &SnapshotCommand,
-    format: Format,
+    format: OutputFormat,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     for flag in &order.needless {
@@ -109,13 +109,13 @@ pub(super) async fn run(
             done(reply.trouble)?;
         }
         SnapshotOperation::List => {
-            let Gathered { mut files, trouble } = everywhere(connection, order).await?;
+            let CombinedResponses { mut files, trouble } = everywhere(connection, order).await?;
             files.sort_by(|a, b| (a.made, &a.name, &a.server).cmp(&(b.made, &b.name, &b.server)));
             print(&files, format, out)?;
             done(trouble)?;
         }
         SnapshotOperation::Delete(names) => {
-            let Gathered { files, trouble } = everywhere(connection, order).await?;
+            let CombinedResponses { files, trouble } = everywhere(connection, order).await?;
             let is_found = |name: &&String| files.iter().any(|file| file.name == **name);
             for name in names.iter().filter(is_found) {
                 writeln!(out, "Snapshot {name} deleted.")?;
@@ -129,7 +129,7 @@ pub(super) async fn run(
             }
         }
         SnapshotOperation::Prune { .. } => {
-            let Gathered { files, trouble } = everywhere(connection, order).await?;
+            let CombinedResponses { files, trouble } = everywhere(connection, order).await?;
             for file in files {
                 writeln!(out, "Snapshot {} deleted.", file.name)?;
             }
@@ -140,7 +140,7 @@ pub(super) async fn run(
 }
 
 /// The combined responses of all members: the affected files, and any errors.
-struct Gathered {
+struct CombinedResponses {
     files: Vec<BackupFile>,
     trouble: String,
 }
@@ -154,21 +154,21 @@ fn done(trouble: String) -> Result<(), AdminError> {
 async fn everywhere(
     connection: &ClientTarget,
     order: &SnapshotCommand,
-) -> Result<Gathered, AdminError> {
+) -> Result<CombinedResponses, AdminError> {
     let channel = connection.open_for(SAVE_TIMEOUT).await?;
-    let asked = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
-    let BackupsReply { mut files, mut trouble, .. } = asked.into_inner();
+    let first_response = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
+    let BackupsReply { mut files, mut trouble, .. } = first_response.into_inner();
     let request = pb::MemberListRequest { linearizable: false };
     let list = ClusterClient::new(channel).member_list(request).await?.into_inner();
     let own = list.header.map_or(0, |header| header.member_id);
     let others: Vec<_> = list.members.iter().filter(|member| member.id != own).collect();
-    let answers = others.iter().map(|member| async {
+    let responses = others.iter().map(|member| async {
         let channel = connection.to(&member.client_ur_ls).open().await?;
         let reply = AdminClient::new(channel).backups(order.request()).await?;
         Ok::<_, AdminError>(reply.into_inner())
     });
-    for (member, answer) in others.iter().zip(join_all(answers).await) {
-        match answer {
+    for (member, response) in others.iter().zip(join_all(responses).await) {
+        match response {
             Ok(theirs) => {
                 let host = format!("file://{}", member.name);
                 let located = |file: BackupFile| BackupFile {
@@ -186,19 +186,19 @@ async fn everywhere(
             }
         }
     }
-    Ok(Gathered { files, trouble: trouble.trim_start().to_owned() })
+    Ok(CombinedResponses { files, trouble: trouble.trim_start().to_owned() })
 }
 
-fn print(files: &[BackupFile], format: Format, out: &mut dyn Write) -> io::Result<()> {
+fn print(files: &[BackupFile], format: OutputFormat, out: &mut dyn Write) -> io::Result<()> {
     match format {
-        Format::Text => table(files, out),
-        Format::Json => {
+        OutputFormat::Text => table(files, out),
+        OutputFormat::Json => {
             let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
             let mut serializer = serde_json::Serializer::with_formatter(&mut *out, formatter);
             serde::Serialize::serialize(&list(files), &mut serializer)?;
             writeln!(out)
         }
-        Format::Yaml => {
+        OutputFormat::Yaml => {
             let text = serde_yaml::to_string(&list(files)).map_err(io::Error::other)?;
             out.write_all(text.as_bytes())
         }
@@ -228,12 +228,12 @@ fn table(files: &[BackupFile], out: &mut dyn Write) -> io::Result<()> {
 /// Formats the backups as a list of K3s' `ETCDSnapshotFile` objects, for tools that read those.
 fn list(files: &[BackupFile]) -> Json {
     let item = |file: &BackupFile| {
-        let place = if file.location.starts_with("s3://") { "s3" } else { "local" };
+        let location = if file.location.starts_with("s3://") { "s3" } else { "local" };
         json!({
             "apiVersion": "k3s.cattle.io/v1",
             "kind": "ETCDSnapshotFile",
             "metadata": {
-                "name": format!("{place}-{}", file.name),
+                "name": format!("{location}-{}", file.name),
                 "labels": { "etcd.k3s.cattle.io/snapshot-storage-node": file.server },
             },
             "spec": {
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn backups_are_listed_as_k3s_lists_them() {
         let mut out = Vec::new();
-        print(&files(), Format::Json, &mut out).unwrap();
+        print(&files(), OutputFormat::Json, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         expect![[r#"
             {

@@ -17,15 +17,15 @@ use clap::Args;
 use serde_json::{Value as Json, json};
 
 use super::admin::AdminError;
-use super::call::Call;
+use super::call::CommandContext;
 use super::failure::CommandFailure;
-use super::member::{self, Roll};
-use super::options::{Format, TableOrJson, TargetFlags};
+use super::member::{self, ClusterMembers};
+use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
-use k3s_server_appliance::conditions::Overview;
+use k3s_server_appliance::conditions::HealthOverview;
 use k3s_server_appliance::conditions::formatting::{micros, size, to_the_minute};
 use k3s_server_base::env::host;
-use k3s_server_base::hardware::{self, BoardHardware, Card, Mount, THROTTLING_CELSIUS, Weight};
+use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
 use k3s_server_base::run_dir;
@@ -38,8 +38,8 @@ use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 use k3s_server_host::systemctl;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_host::undervoltage::{self, PowerSupply};
-use k3s_server_k3s::detect::Installation;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::detect::K3sInstallation;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_k3s::worker::{is_worker, link};
 use k3s_server_k3s::{K3sPaths, disks, program};
@@ -51,9 +51,9 @@ const NO_K3S: &str = "not installed; `k3s-server k3s install` installs and start
 struct Page {
     /// The server URL, if this board is a worker and therefore has no datastore.
     worker_of: Option<String>,
-    server: Result<(ServerStatus, Option<Roll>), String>,
+    server: Result<(ServerStatus, Option<ClusterMembers>), String>,
     /// The state of all boards, or `None` if the server does not respond or runs an older release.
-    overview: Option<Overview>,
+    overview: Option<HealthOverview>,
     /// The volumes that exist on only one board.
     volumes: Vec<LocalVolume>,
     /// Whether there is a configuration file.
@@ -66,7 +66,7 @@ struct Page {
     has_k3s: bool,
     synchronized: Option<bool>,
     disk: Disk,
-    aside: Vec<QuarantineDirectory>,
+    quarantined: Vec<QuarantineDirectory>,
     board: BoardHardware,
     celsius: Option<f64>,
     supply: Option<PowerSupply>,
@@ -80,7 +80,7 @@ struct K3s {
 }
 
 impl K3s {
-    fn of(Installation { unit, program, .. }: &Installation) -> Option<Self> {
+    fn of(K3sInstallation { unit, program, .. }: &K3sInstallation) -> Option<Self> {
         Some(Self { unit: UnitState::of(unit)?, version: program::version_of(program) })
     }
 
@@ -124,14 +124,16 @@ const EXIT_STATUS: &str = "Exit status: 0 the server is serving, 1 it is not, 64
 
 /// Prints the status, repeatedly with `--watch`. Fails unless the server is serving or, on a
 /// worker, K3s is running.
-pub(super) fn run(args: &StatusArgs, call: &mut Call<'_>) -> Result<(), CommandFailure> {
+pub(super) fn run(args: &StatusArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let (config, connection) = (call.config()?, call.connection(&args.target)?);
     client::block_on(async {
         loop {
             let page = Page::gather(&config, &connection).await;
             match args.format.output {
-                Format::Json | Format::Yaml => writeln!(call.out, "{:#}", page.as_json())?,
-                Format::Text => page.print(call.out)?,
+                OutputFormat::Json | OutputFormat::Yaml => {
+                    writeln!(call.out, "{:#}", page.as_json())?
+                }
+                OutputFormat::Text => page.print(call.out)?,
             }
             call.out.flush()?;
             let Some(seconds) = args.watch else {
@@ -146,11 +148,13 @@ pub(super) fn run(args: &StatusArgs, call: &mut Call<'_>) -> Result<(), CommandF
 
 /// Fetches the server's status and the member list. As in etcd, a learner does not list the
 /// members.
-async fn ask(connection: &ClientTarget) -> Result<(ServerStatus, Option<Roll>), AdminError> {
+async fn fetch_status(
+    connection: &ClientTarget,
+) -> Result<(ServerStatus, Option<ClusterMembers>), AdminError> {
     let channel = connection.open().await?;
     let mut client = AdminClient::new(channel.clone());
     let status = client.status(ServerStatusRequest {}).await?.into_inner();
-    Ok((status, Roll::gather(connection, channel).await.ok()))
+    Ok((status, ClusterMembers::gather(connection, channel).await.ok()))
 }
 
 /// Fetches the reports of all boards. The server needs several seconds to declare a board
@@ -158,25 +162,25 @@ async fn ask(connection: &ClientTarget) -> Result<(ServerStatus, Option<Roll>), 
 /// neither to this command nor to the server's next request.
 async fn reports(
     connection: &ClientTarget,
-    roll: Option<&Roll>,
+    roll: Option<&ClusterMembers>,
 ) -> Option<Vec<boards::ReportedBoard>> {
-    let mut all = boards::ask(connection).await.ok()?;
+    let mut all = boards::fetch_reports(connection).await.ok()?;
     let is_silent =
         |one: &boards::ReportedBoard| roll.is_some_and(|roll| roll.misses(one.member.id));
-    if all.iter().any(|one| is_silent(one) && one.silent_for < silence::HEARD) {
-        tokio::time::sleep(silence::HEARD).await;
-        all = boards::ask(connection).await.ok()?;
+    if all.iter().any(|one| is_silent(one) && one.silent_for < silence::REACHABLE) {
+        tokio::time::sleep(silence::REACHABLE).await;
+        all = boards::fetch_reports(connection).await.ok()?;
     }
-    for one in all.iter_mut().filter(|one| is_silent(one) && silence::HEARD <= one.silent_for) {
-        one.silent_for = one.silent_for.max(silence::AWAY);
+    for one in all.iter_mut().filter(|one| is_silent(one) && silence::REACHABLE <= one.silent_for) {
+        one.silent_for = one.silent_for.max(silence::UNREACHABLE);
     }
     Some(all)
 }
 
 /// Returns the board's hardware. An unmounted disk and a blocked port count as missing too.
 fn inspect_board(config: &Config) -> BoardHardware {
-    let mut board = hardware::look(Path::new("/"), &config.db_dir);
-    let effective = Effective::of(config, &K3sPaths::default());
+    let mut board = hardware::inspect(Path::new("/"), &config.db_dir);
+    let effective = EffectiveConfig::of(config, &K3sPaths::default());
     let data_dir = effective.with_data_dir(config).data_dir.clone();
     let disk = disks::find_missing(&[&config.db_dir, &data_dir]);
     let disk = disk.map(|missing| (missing.to_string(), missing.fix()));
@@ -184,7 +188,7 @@ fn inspect_board(config: &Config) -> BoardHardware {
     let port = port.map(|error| (error, link::FIREWALL_FIX.to_owned()));
     let found = disk.into_iter().chain(port);
     board.missing.extend(found.map(|(what, fix)| hardware::Missing {
-        weight: Weight::Needed,
+        weight: Importance::Needed,
         what,
         fix,
     }));
@@ -194,7 +198,7 @@ fn inspect_board(config: &Config) -> BoardHardware {
 impl Page {
     async fn gather(config: &Config, connection: &ClientTarget) -> Self {
         let unit = UnitState::of(systemctl::DATASTORE);
-        let installed = Installation::of_host(is_worker(config));
+        let installed = K3sInstallation::of_host(is_worker(config));
         let k3s = installed.as_ref().and_then(K3s::of);
         let has_k3s = installed.is_some();
         let directory = &config.db_dir;
@@ -202,7 +206,7 @@ impl Page {
         let worker_of = is_worker(config).then(|| config.text("server").to_owned());
         let server = match &worker_of {
             Some(_) => Err("a worker has no datastore".to_owned()),
-            None => ask(connection).await.map_err(|error| {
+            None => fetch_status(connection).await.map_err(|error| {
                 if let AdminError::Connection(ConnectionError::Files(files)) = &error
                     && files.is_missing()
                 {
@@ -215,12 +219,12 @@ impl Page {
             Ok((_, roll)) => reports(connection, roll.as_ref()).await,
             Err(_) => None,
         };
-        let volumes = if reports.is_some() { volumes::ask(connection).await.ok() } else { None };
+        let volumes = if reports.is_some() { volumes::fetch(connection).await.ok() } else { None };
         Self {
             volumes: volumes.unwrap_or_default(),
             worker_of,
             server,
-            overview: reports.filter(|all| !all.is_empty()).map(|all| Overview::of(&all)),
+            overview: reports.filter(|all| !all.is_empty()).map(|all| HealthOverview::of(&all)),
             configured: !config.files().is_empty(),
             report: PhaseReport::read(Path::new(run_dir::DAEMON)),
             unit,
@@ -228,7 +232,7 @@ impl Page {
             has_k3s,
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
-            aside: quarantined::list(directory).unwrap_or_default(),
+            quarantined: quarantined::list(directory).unwrap_or_default(),
             board: inspect_board(config),
             celsius: hardware::temperature(Path::new("/")),
             supply: PowerSupply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
@@ -280,7 +284,7 @@ impl Page {
         if let Some(server) = &self.worker_of {
             return format!("this board is a worker of {server}, and has no datastore\n");
         }
-        let on_its_way = self.report.as_ref().filter(|report| report.is_on_its_way());
+        let on_its_way = self.report.as_ref().filter(|report| report.is_still_starting());
         let mut text = String::new();
         match on_its_way {
             Some(report) => {
@@ -338,7 +342,7 @@ impl Page {
         }
         if let Some(supply) = &self.supply {
             line(&mut text, "power", &supply.sentence());
-            if supply.is_weak() {
+            if supply.has_undervoltage() {
                 line(&mut text, "fix", undervoltage::REMEDY);
             }
         }
@@ -348,7 +352,7 @@ impl Page {
         if let Some(mount) = &self.board.mount {
             line(&mut text, "mount", &mounted(mount, self.free_bytes));
         }
-        for one in &self.aside {
+        for one in &self.quarantined {
             line(&mut text, "quarantined", &super::quarantine::sentence(one));
         }
         line(&mut text, "clock", clock(self.synchronized));
@@ -385,7 +389,7 @@ impl Page {
             })
         });
         let missing = self.board.missing.iter().map(|missing| {
-            let needed = missing.weight == Weight::Needed;
+            let needed = missing.weight == Importance::Needed;
             json!({ "needed": needed, "what": missing.what, "fix": missing.fix })
         });
         json!({
@@ -408,7 +412,7 @@ impl Page {
                 "cluster": self.disk.known().map(|identity| identity.cluster.to_string()),
                 "starts": self.disk.known().map(|identity| identity.epoch),
             },
-            "aside": super::quarantine::as_json(&self.aside),
+            "aside": super::quarantine::as_json(&self.quarantined),
             "board": self.board.model,
             "temperature_celsius": self.celsius,
             "supply": self.supply.map(supply_json),
@@ -606,8 +610,8 @@ fn server_json(status: &ServerStatus) -> Json {
 fn supply_json(supply: PowerSupply) -> Json {
     json!({
         "under_voltage_now": supply.is_low,
-        "under_voltage_count": supply.dips.map(|dips| dips.count),
-        "under_voltage_last": supply.dips.and_then(|dips| dips.last),
+        "under_voltage_count": supply.undervoltage_events.map(|events| events.count),
+        "under_voltage_last": supply.undervoltage_events.and_then(|events| events.last),
     })
 }
 
@@ -645,9 +649,9 @@ const fn clock(synchronized: Option<bool>) -> &'static str {
 /// Lists the board's missing settings with their fixes, the required ones first.
 fn advice(board: &BoardHardware) -> String {
     let mut text = String::new();
-    for weight in [Weight::Needed, Weight::Advised] {
+    for weight in [Importance::Needed, Importance::Advised] {
         for missing in board.missing.iter().filter(|missing| missing.weight == weight) {
-            let mark = if weight == Weight::Needed { "MISSING" } else { "advice" };
+            let mark = if weight == Importance::Needed { "MISSING" } else { "advice" };
             let what = hanging(&format!("{mark}: "), &missing.what);
             let _always = writeln!(text, "{what}\n{}", hanging("  fix: ", &missing.fix));
         }
@@ -722,16 +726,16 @@ mod tests {
                 options: vec!["noatime".to_owned(), "commit=60".to_owned()],
             }),
             missing: vec![Missing {
-                weight: Weight::Needed,
+                weight: Importance::Needed,
                 what: "the kernel's memory controller is off, and K3s does not start without it".to_owned(),
                 fix: "add ` cgroup_enable=memory` at the end of the one line in /boot/firmware/cmdline.txt, and reboot".to_owned(),
             }],
         }
     }
 
-    fn page(server: Result<(ServerStatus, Option<Roll>), String>) -> Page {
+    fn page(server: Result<(ServerStatus, Option<ClusterMembers>), String>) -> Page {
         Page {
-            aside: Vec::new(),
+            quarantined: Vec::new(),
             worker_of: None,
             server,
             overview: None,

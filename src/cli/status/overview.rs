@@ -4,10 +4,10 @@ use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
-use crate::cli::member::{self, Roll};
+use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
-use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, Overview};
+use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, HealthOverview};
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
@@ -15,16 +15,17 @@ use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 /// Prints the overview. The health summary and the conditions come last, because the end of a long
 /// output is what stays visible in a terminal.
 pub(super) fn print(
-    overview: &Overview,
-    roll: Option<&Roll>,
+    overview: &HealthOverview,
+    roll: Option<&ClusterMembers>,
     volumes: &[LocalVolume],
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let rows: Vec<_> = overview.boards.iter().map(|board| row(board, roll)).collect();
     table::draw(["BOARD", "ADDRESS", "ROLE", "ONLINE", "LAG", "K3S", "TEMP", "FREE"], &rows, out)?;
     if let Some(roll) = roll {
-        let answers = |id| overview.boards.iter().any(|it| it.id == id && it.away_for.is_none());
-        member::print_quorum(roll, answers, out)?;
+        let is_reachable =
+            |id| overview.boards.iter().any(|it| it.id == id && it.unreachable_for.is_none());
+        member::print_quorum(roll, is_reachable, out)?;
     }
     for (name, text) in shared(&overview.shared) {
         writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
@@ -45,8 +46,8 @@ pub(super) fn print(
 }
 
 fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
-    let worker = |(name, answers): &(String, bool)| {
-        if *answers { name.clone() } else { format!("{name} (unreachable)") }
+    let worker = |(name, reachability): &(String, bool)| {
+        if *reachability { name.clone() } else { format!("{name} (unreachable)") }
     };
     let workers: Vec<String> = shared.workers.iter().map(worker).collect();
     let first = shared.certificates.iter().min_by_key(|(_, end)| **end);
@@ -64,9 +65,9 @@ fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
     lines.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
 }
 
-fn row(board: &BoardOverview, roll: Option<&Roll>) -> [String; 8] {
-    let vitals = board.vitals.as_ref();
-    let (role, answers) = match (board.away_for, board.is_voter) {
+fn row(board: &BoardOverview, roll: Option<&ClusterMembers>) -> [String; 8] {
+    let measurements = board.measurements.as_ref();
+    let (role, reachability) = match (board.unreachable_for, board.is_voter) {
         (None, _) => (board.role(), "yes"),
         (Some(_), true) => ("voter", "NO"),
         (Some(_), false) => ("learner", "NO"),
@@ -75,11 +76,13 @@ fn row(board: &BoardOverview, roll: Option<&Roll>) -> [String; 8] {
         Some(board.name.clone()),
         Some(board.host.clone()),
         Some(role.to_owned()),
-        Some(answers.to_owned()),
+        Some(reachability.to_owned()),
         roll.and_then(|roll| roll.lag_of(board.id)),
-        board.k3s_word().map(str::to_owned),
-        vitals.and_then(|vitals| vitals.celsius).map(|celsius| format!("{celsius} °C")),
-        vitals.and_then(|vitals| vitals.free_bytes).map(size),
+        board.k3s_state_name().map(str::to_owned),
+        measurements
+            .and_then(|measurements| measurements.celsius)
+            .map(|celsius| format!("{celsius} °C")),
+        measurements.and_then(|measurements| measurements.free_bytes).map(size),
     ]
     .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
@@ -91,32 +94,32 @@ fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "{}\n{}", hanging(&lead, &what), hanging("  fix: ", remedy))
 }
 
-pub(super) fn as_json(overview: &Overview, volumes: &[LocalVolume]) -> Json {
+pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Json {
     let shared = &overview.shared;
     let board = |board: &BoardOverview| {
-        let vitals = board.vitals.as_ref();
+        let measurements = board.measurements.as_ref();
         json!({
             "name": board.name,
             "node": board.id.to_string(),
             "host": board.host,
             "role": board.role(),
-            "away_seconds": board.away_for.map(|silent| silent.as_secs()),
-            "k3s": board.k3s_word(),
+            "away_seconds": board.unreachable_for.map(|silent| silent.as_secs()),
+            "k3s": board.k3s_state_name(),
             "k3s_restarts": board.k3s.map(|k3s| k3s.restarts),
-            "release": vitals.map(|vitals| &vitals.release),
-            "temperature_celsius": vitals.and_then(|vitals| vitals.celsius),
-            "free_bytes": vitals.and_then(|vitals| vitals.free_bytes),
+            "release": measurements.map(|measurements| &measurements.release),
+            "temperature_celsius": measurements.and_then(|measurements| measurements.celsius),
+            "free_bytes": measurements.and_then(|measurements| measurements.free_bytes),
             "certificates_end": shared.certificates.get(&board.name),
         })
     };
     json!({
-        "well": overview.is_well(),
+        "well": overview.is_healthy(),
         "headline": overview.headline(),
-        "boards_may_fail": overview.may_fail,
+        "boards_may_fail": overview.tolerated_failures,
         "conditions": overview.conditions,
         "boards": overview.boards.iter().map(board).collect::<Vec<_>>(),
-        "workers": shared.workers.iter().map(|(name, answers)| json!({
-            "name": name, "answers": answers, "certificates_end": shared.certificates.get(name),
+        "workers": shared.workers.iter().map(|(name, reachability)| json!({
+            "name": name, "answers": reachability, "certificates_end": shared.certificates.get(name),
         })).collect::<Vec<_>>(),
         "address": shared.address.as_ref().map(|seen| json!({
             "address": seen.address,
@@ -153,16 +156,16 @@ mod tests {
             is_voter: true,
             ..BoardOverview::default()
         };
-        let vitals = BoardMeasurements {
+        let measurements = BoardMeasurements {
             celsius: Some(52),
             free_bytes: Some(20 << 30),
             ..BoardMeasurements::default()
         };
         let k3s = Some(K3sHealth { state: K3sState::Ready, restarts: 0 });
-        let overview = Overview {
+        let overview = HealthOverview {
             boards: vec![
-                BoardOverview { vitals: Some(vitals), k3s, ..named("pi-1") },
-                BoardOverview { away_for: Some(Duration::from_secs(600)), ..named("pi-2") },
+                BoardOverview { measurements: Some(measurements), k3s, ..named("pi-1") },
+                BoardOverview { unreachable_for: Some(Duration::from_secs(600)), ..named("pi-2") },
                 named("pi-3"),
             ],
             conditions: vec![Condition {
@@ -173,7 +176,7 @@ mod tests {
                 sentence: "pi-2 (10.0.0.2) does not answer".to_owned(),
                 remedy: "check its cable".to_owned(),
             }],
-            ..Overview::default()
+            ..HealthOverview::default()
         };
         let mut out = Vec::new();
         let [node, claim, name, size, path] =

@@ -56,7 +56,7 @@ impl HardwareId {
 
     /// Logs a message if the data was on other hardware when this node last took part in the
     /// cluster.
-    pub fn tell(&self, env: &Env, directory: &Path) {
+    pub fn log_if_moved(&self, env: &Env, directory: &Path) {
         // An unreadable file is treated as absent. Code that depends on the card reports read
         // errors.
         let before = Self::load(env, directory).ok().flatten().unwrap_or_default();
@@ -78,7 +78,7 @@ impl HardwareId {
 
     /// Writes the hardware ids to the data directory if they have changed. A failure is only
     /// logged, because nothing depends on the file.
-    pub async fn keep(&self, env: &Env, directory: &Path) {
+    pub async fn store(&self, env: &Env, directory: &Path) {
         if let Err(error) = self.try_store(env, directory).await {
             tracing::info!("{}: {error}", directory.join(FILE).display());
         }
@@ -148,16 +148,16 @@ mod tests {
         let disk = FaultDisk::with_dir(dir);
         let env = testkit::env(&disk, &ManualClock::new(), 1);
         let load = || HardwareId::load(&env, dir).unwrap();
-        testkit::wait(HardwareId::default().keep(&env, dir));
+        testkit::wait(HardwareId::default().store(&env, dir));
         assert_eq!(load(), None, "no file is written if no id is known");
 
         let first = hardware_id("SC32G 0353", "10000000");
-        testkit::wait(first.keep(&env, dir));
+        testkit::wait(first.store(&env, dir));
         assert_eq!(load(), Some(first.clone()));
         let written =
             || disk.operations(|kind| matches!(kind, DiskOperation::Write | DiskOperation::Sync));
         let before = written();
-        testkit::wait(first.keep(&env, dir));
+        testkit::wait(first.store(&env, dir));
         assert_eq!(written(), before, "a start writes nothing if the ids are unchanged");
 
         testkit::wait(small_file::replace(&env, &dir.join(FILE), b"{")).unwrap();

@@ -32,7 +32,7 @@ const FORMAT_OLDEST: u32 = 1;
 pub enum MembershipPhase {
     /// The node is bootstrapping a cluster. Every step is repeated until the first membership is
     /// applied.
-    Founding,
+    Bootstrapping,
     /// The node has the cluster's credentials and is waiting for admission.
     Joining {
         /// The node's previous id, which the admission replaces.
@@ -40,12 +40,12 @@ pub enum MembershipPhase {
     },
     /// The node no longer trusts its data. It will quarantine its log and state, and then join
     /// under a new id.
-    SettingAside {
+    Quarantining {
         /// The node's previous id, which the admission replaces.
         replaces: NodeId,
     },
     /// The node was dropped from the cluster before it became a voter. It proceeds as in
-    /// [`MembershipPhase::SettingAside`], but its data will never be needed.
+    /// [`MembershipPhase::Quarantining`], but its data will never be needed.
     GivenUp {
         /// The node's previous id, which the admission replaces.
         replaces: NodeId,
@@ -63,9 +63,9 @@ impl MembershipPhase {
 
     const fn name(self) -> &'static str {
         match self {
-            Self::Founding => Self::BOOTSTRAPPING,
+            Self::Bootstrapping => Self::BOOTSTRAPPING,
             Self::Joining { .. } => Self::JOINING,
-            Self::SettingAside { .. } => Self::QUARANTINING,
+            Self::Quarantining { .. } => Self::QUARANTINING,
             Self::GivenUp { .. } => Self::GIVEN_UP,
             Self::Member => Self::MEMBER,
         }
@@ -75,8 +75,8 @@ impl MembershipPhase {
     /// quarantined.
     pub const fn joins(self) -> bool {
         match self {
-            Self::Joining { .. } | Self::SettingAside { .. } | Self::GivenUp { .. } => true,
-            Self::Founding | Self::Member => false,
+            Self::Joining { .. } | Self::Quarantining { .. } | Self::GivenUp { .. } => true,
+            Self::Bootstrapping | Self::Member => false,
         }
     }
 
@@ -84,16 +84,16 @@ impl MembershipPhase {
     pub const fn replaces(self) -> Option<NodeId> {
         match self {
             Self::Joining { replaces } => replaces,
-            Self::SettingAside { replaces } | Self::GivenUp { replaces } => Some(replaces),
-            Self::Founding | Self::Member => None,
+            Self::Quarantining { replaces } | Self::GivenUp { replaces } => Some(replaces),
+            Self::Bootstrapping | Self::Member => None,
         }
     }
 
     fn of(name: &str, replaces: Option<NodeId>) -> Option<Self> {
         match (name, replaces) {
-            (Self::BOOTSTRAPPING, None) => Some(Self::Founding),
+            (Self::BOOTSTRAPPING, None) => Some(Self::Bootstrapping),
             (Self::JOINING, replaces) => Some(Self::Joining { replaces }),
-            (Self::QUARANTINING, Some(replaces)) => Some(Self::SettingAside { replaces }),
+            (Self::QUARANTINING, Some(replaces)) => Some(Self::Quarantining { replaces }),
             (Self::GIVEN_UP, Some(replaces)) => Some(Self::GivenUp { replaces }),
             (Self::MEMBER, None) => Some(Self::Member),
             _ => None,
@@ -180,7 +180,8 @@ impl IdentityFile {
         let cluster = ClusterId::new(id("cluster", &self.cluster)?);
         let node = NodeId::new(id("node", &self.node)?);
         if self.format == FORMAT_OLDEST {
-            let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Founding };
+            let identity =
+                Identity { cluster, node, epoch: 0, phase: MembershipPhase::Bootstrapping };
             return if self.check == crc32c::crc32c(&id_bytes(&identity)) {
                 Ok(identity)
             } else {
@@ -206,7 +207,7 @@ impl Identity {
     /// on the wire.
     pub fn random(env: &Env) -> Self {
         let cluster = ClusterId::new(nonzero(env));
-        Self { cluster, node: random_node(env), epoch: 0, phase: MembershipPhase::Founding }
+        Self { cluster, node: random_node(env), epoch: 0, phase: MembershipPhase::Bootstrapping }
     }
 
     /// Reads the identity from a data directory. Returns `None` if the node has no identity yet.
@@ -291,10 +292,10 @@ mod tests {
     fn phases() -> [MembershipPhase; 6] {
         let replaces = NodeId::new(0xdead);
         [
-            MembershipPhase::Founding,
+            MembershipPhase::Bootstrapping,
             MembershipPhase::Joining { replaces: None },
             MembershipPhase::Joining { replaces: Some(replaces) },
-            MembershipPhase::SettingAside { replaces },
+            MembershipPhase::Quarantining { replaces },
             MembershipPhase::GivenUp { replaces },
             MembershipPhase::Member,
         ]
@@ -347,12 +348,12 @@ mod tests {
     #[test]
     fn format_1_is_read_as_an_unfinished_bootstrap() {
         let dir = tempfile::tempdir().unwrap();
-        let ids = id_bytes(&identity(MembershipPhase::Founding));
+        let ids = id_bytes(&identity(MembershipPhase::Bootstrapping));
         let check = crc32c::crc32c(&ids);
         let text = format!(r#"{{"format":1,"cluster":"feed","node":"beef","check":{check}}}"#);
         std::fs::write(dir.path().join(FILE), text).unwrap();
         let found = Identity::load(&host::env(), dir.path()).unwrap().unwrap();
-        assert_eq!(found, Identity { epoch: 0, ..identity(MembershipPhase::Founding) });
+        assert_eq!(found, Identity { epoch: 0, ..identity(MembershipPhase::Bootstrapping) });
     }
 
     /// After any power cut, the next start has an epoch that no earlier start has sent to a peer.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::start_check::lost_quorum::stranded;
+use crate::start_check::lost_quorum::lost_quorum_message;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::admit_reply::Result as AdmitResult;
 use k3s_server_base::proto::node::{AdmitReply, AdmitRequest};
@@ -109,7 +109,7 @@ impl PendingReplacements {
         pending.voters.retain(|id| status.members.iter().any(|one| one.id == *id && !one.learner));
         // Nothing is known about voters that sent no request, so they count as available.
         let all = status.members.iter().map(|member| member.id).collect();
-        let text = stranded(&status.members, &pending.voters, &all)?;
+        let text = lost_quorum_message(&status.members, &pending.voters, &all)?;
         if pending.last_logged.as_ref() == Some(&text) {
             return None;
         }
@@ -119,7 +119,7 @@ impl PendingReplacements {
 }
 
 /// Handles an admission request from the node `from`. Only the leader can grant it.
-pub async fn answer(
+pub async fn handle_request(
     node: &Node,
     waiting: &PendingReplacements,
     from: NodeId,
@@ -180,7 +180,7 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     let record = apply::flags(&view).map_err(|error| not_ready(error.to_string()))?;
     let _matched = match matching::admission(&record.unwrap_or_default(), &request.flags) {
         Ok(matched) => matched,
-        Err(NotAdmitted::Answer(reply)) => return Ok(reply),
+        Err(NotAdmitted::Rejected(reply)) => return Ok(reply),
         Err(NotAdmitted::Malformed(error)) => return Err(Refused::Malformed(error.to_string())),
         Err(NotAdmitted::Damaged(error)) => return Err(not_ready(error.to_string())),
     };
@@ -207,19 +207,19 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
 #[derive(Debug)]
 pub enum AdmissionAttempt {
     /// The leader responded with this reply.
-    Answered(AdmitReply),
+    Responded(AdmitReply),
     /// No member could process the request.
-    Nobody {
+    Unavailable {
         /// The error from the last member that was tried.
         why: String,
         /// The members that responded under their known node id, and so have not lost their data.
-        there: BTreeSet<NodeId>,
+        responding: BTreeSet<NodeId>,
     },
 }
 
 /// Requests admission from each of `contacts` in turn, trying next whichever member is named as the
 /// leader.
-pub async fn ask(
+pub async fn request_admission(
     transport: &dyn Transport,
     contacts: &[Member],
     request: &AdmitRequest,
@@ -231,7 +231,7 @@ pub async fn ask(
         let timeout = ADMISSION_TIMEOUT + Duration::from_secs(2);
         match transport.call(to, Method::Admit, bytes.clone(), timeout).await {
             Ok(response) => match AdmitReply::decode(response) {
-                Ok(reply) => return AdmissionAttempt::Answered(reply),
+                Ok(reply) => return AdmissionAttempt::Responded(reply),
                 Err(error) => last = format!("{}: {error}", to.name),
             },
             Err(CallError::Refused(Refused::NotLeader(Some(leader)))) => {
@@ -251,7 +251,7 @@ pub async fn ask(
             }
         }
     }
-    AdmissionAttempt::Nobody { why: last, there: responding }
+    AdmissionAttempt::Unavailable { why: last, responding }
 }
 
 /// Builds the admission request of this node.

@@ -134,7 +134,7 @@ pub async fn store_contacts(
 
 /// Updates the contacts file if the membership has changed. The file remains readable when the
 /// state and the log are damaged.
-pub async fn keep_contacts(
+pub async fn update_contacts(
     env: &Env,
     dir: &Path,
     membership: &StoredMembership,

@@ -21,7 +21,7 @@ pub struct OwnCredentials {
     /// The store from which the membership and the critical flags are read.
     pub store: Store,
     /// The peer records, in which discovery requests from previous members are noted.
-    pub book: Arc<PeerRecords>,
+    pub peer_records: Arc<PeerRecords>,
 }
 
 impl JoinGrant for OwnCredentials {
@@ -44,8 +44,8 @@ impl JoinGrant for OwnCredentials {
     }
 
     fn record_discovery(&self, former: PreviousMember) {
-        if former.seeker.cluster != self.cluster {
-            self.book.note_former(former);
+        if former.discovery.cluster != self.cluster {
+            self.peer_records.note_former(former);
         }
     }
 

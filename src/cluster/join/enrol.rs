@@ -217,7 +217,7 @@ pub enum JoinError {
 
 impl JoinError {
     /// Returns whether the error is transient, so that a retry may succeed without operator action.
-    pub const fn may_pass(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Unknown { .. } | Self::Later { .. })
     }
 
@@ -280,7 +280,7 @@ pub struct Enrolment {
     pub is_own: Box<dyn Fn(SocketAddr) -> bool + Send + Sync>,
     /// The discovery request to send if the caller is looking for its own cluster instead of
     /// joining; see `recovery::former_cluster`.
-    pub seeker: Option<DiscoveryRequest>,
+    pub discovery: Option<DiscoveryRequest>,
 }
 
 impl Enrolment {
@@ -294,7 +294,7 @@ impl Enrolment {
                 Ok(enrolled) => return Ok(enrolled),
                 Err(error) => error,
             };
-            if !error.may_pass() {
+            if !error.is_transient() {
                 return Err(error);
             }
             on_retry(&error);
@@ -317,7 +317,8 @@ impl Enrolment {
         let (first, port) =
             match (self.attempt_at(self.server.join_port()).await, self.server.fallback_port()) {
                 (Err(error), Some(port))
-                    if error.may_pass() || matches!(error, JoinError::InvalidResponse { .. }) =>
+                    if error.is_transient()
+                        || matches!(error, JoinError::InvalidResponse { .. }) =>
                 {
                     (error, port)
                 }
@@ -351,7 +352,7 @@ impl Enrolment {
             last = match connection {
                 Ok(connection) => match self.request_credentials(&connection).await {
                     Ok(enrolled) => return Ok(enrolled),
-                    Err(error) if error.may_pass() => error,
+                    Err(error) if error.is_transient() => error,
                     Err(error) => return Err(error),
                 },
                 Err(found) => self.unreachable(format!("{address}: {found}")),
@@ -472,7 +473,7 @@ impl Enrolment {
         let theirs = reply.wire_version_min..=reply.wire_version_max;
         let ours = &versions::own().wire;
         if versions::common(ours, &theirs).is_none() {
-            let (theirs, ours) = (versions::in_words(&theirs), versions::in_words(ours));
+            let (theirs, ours) = (versions::format_range(&theirs), versions::format_range(ours));
             let found = format!(
                 "release {} supports {theirs}, but this release supports {ours}",
                 reply.release
@@ -499,8 +500,8 @@ impl Enrolment {
         let begun = self.call(connection.calls.begin(BeginRequest { exchange })).await?;
         let (expecting, confirmation) =
             joiner.finish(&begun.exchange).map_err(|error| invalid(error.to_string()))?;
-        let (member_of, member_urls) = match &self.seeker {
-            Some(seeker) => (seeker.cluster.get(), seeker.urls.clone()),
+        let (member_of, member_urls) = match &self.discovery {
+            Some(discovery) => (discovery.cluster.get(), discovery.urls.clone()),
             None => (0, Vec::new()),
         };
         let session = begun.session;

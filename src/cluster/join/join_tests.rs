@@ -20,7 +20,9 @@ use super::enrol::{
 };
 use super::service::{JoinGrant, JoinService, JoinServiceState};
 use crate::identity::{Identity, MembershipPhase};
-use crate::pki::{Caller, CertificateOwner, ChannelBinding, Names, Pki, Port, call_stranger};
+use crate::pki::{
+    Caller, CertificateOwner, ChannelBinding, Names, Pki, Port, unverified_client_config,
+};
 use crate::token::rotation;
 use crate::token::{self, AuthorityHash, Token};
 use k3s_server_base::env::{BoxFuture, Env};
@@ -90,7 +92,7 @@ fn server(cluster: u64, password: &str) -> Server {
 /// Completes a TLS handshake with a server. Returns both channel bindings and the server's chain.
 fn handshake(server: &Server) -> (ChannelBinding, ChannelBinding, Vec<CertificateDer<'static>>) {
     let name = ServerName::try_from("join").unwrap();
-    let mut client = ClientConnection::new(call_stranger().unwrap(), name).unwrap();
+    let mut client = ClientConnection::new(unverified_client_config().unwrap(), name).unwrap();
     let mut served = ServerConnection::new(server.pki.accept(Port::Join).unwrap()).unwrap();
     while client.is_handshaking() || served.is_handshaking() {
         let mut bytes = Vec::new();
@@ -210,7 +212,7 @@ fn enrolment(
         server: ServerUrl::parse("https://pi-1:6443").unwrap(),
         token: Token::parse(token).unwrap(),
         is_own: Box::new(|_| false),
-        seeker: None,
+        discovery: None,
     }
 }
 
@@ -262,7 +264,7 @@ fn wrong_password_is_a_permanent_error() {
     let server = server(0xc1, PASSWORD);
     let error = join(&server, "another-password", &Fixture::default()).unwrap_err();
     assert!(matches!(error, JoinError::WrongPassword { .. }), "{error}");
-    assert!(!error.may_pass() && !error.to_string().contains("another"));
+    assert!(!error.is_transient() && !error.to_string().contains("another"));
 }
 
 #[test]
@@ -346,7 +348,7 @@ fn own_address_is_detected_before_connecting() {
         Box::new(|address| is_own(address, &["192.168.1.1:2380".parse().unwrap()], &[]));
     let error = testkit::wait(enrolment.attempt()).unwrap_err();
     assert!(matches!(error, JoinError::OwnAddress { .. }), "{error}");
-    assert!(!error.may_pass());
+    assert!(!error.is_transient());
 }
 
 /// Round-robin DNS is one of the ways to a fixed registration address in K3s.
@@ -481,9 +483,9 @@ fn matched() -> k3s_server_settings::critical_flags::MatchedFlags {
     let request = k3s_server_settings::config::ConfigSources {
         command_line: Vec::new(),
         environment: std::collections::BTreeMap::new(),
-        host: k3s_server_settings::config::Host {
+        host: k3s_server_settings::config::HostFacts {
             name: Some("pi-2".to_owned()),
-            ..k3s_server_settings::config::Host::default()
+            ..k3s_server_settings::config::HostFacts::default()
         },
         paths: k3s_server_settings::config::ConfigPaths::default(),
     };

@@ -5,7 +5,7 @@
 //! prove this, the joiner's first. An active attacker can test one password per online attempt and
 //! learns nothing else. A passive attacker can test none.
 //!
-//! The steps are [`Joiner::begin`] → message → [`answer`] → message → [`Joiner::finish`] →
+//! The steps are [`Joiner::begin`] → message → [`respond`] → message → [`Joiner::finish`] →
 //! confirmation → [`Session::confirm`] → confirmation and encrypted credentials →
 //! [`Confirmed::open`]. Each step consumes the state of the previous one, so no state is used
 //! twice. The module does no I/O.
@@ -199,7 +199,7 @@ pub struct Session {
 
 /// Processes a joiner's first message. Returns the server's state and the message to send back.
 /// This costs a few curve multiplications, so check the rate limit in `attempts` first.
-pub fn answer(
+pub fn respond(
     entropy: &dyn Entropy,
     password: &Password,
     context: &ExchangeContext,
@@ -328,7 +328,7 @@ mod tests {
     ) -> Result<Vec<u8>, PakeError> {
         let entropy = SeededEntropy::new(3);
         let (state, message) = Joiner::begin(&entropy, &password(joiner.0), joiner.1);
-        let (session, message) = answer(&entropy, &password(server.0), &server.1, &message)?;
+        let (session, message) = respond(&entropy, &password(server.0), &server.1, &message)?;
         let (state, confirmation) = state.finish(&message)?;
         let (confirmed, confirmation) = session.confirm(&confirmation)?;
         let sealed = confirmed.seal(b"credentials")?;
@@ -366,7 +366,7 @@ mod tests {
         let word = password("correct-horse");
         let (_, message) = Joiner::begin(&entropy, &word, context());
         for length in 0..message.len() {
-            let refused = answer(&entropy, &word, &context(), &message[..length]).err();
+            let refused = respond(&entropy, &word, &context(), &message[..length]).err();
             assert_eq!(refused, Some(PakeError::Malformed), "{length} bytes");
         }
         // A joiner rejects its own message if it is reflected.
@@ -376,7 +376,7 @@ mod tests {
         let no_points = (0..100).filter(|first| {
             let mut bad = message.to_vec();
             bad[1] = *first;
-            answer(&entropy, &word, &context(), &bad).err() == Some(PakeError::Malformed)
+            respond(&entropy, &word, &context(), &bad).err() == Some(PakeError::Malformed)
         });
         assert!((20..80).contains(&no_points.count()));
     }
@@ -386,7 +386,7 @@ mod tests {
         let entropy = SeededEntropy::new(6);
         let word = password("correct-horse");
         let (state, message) = Joiner::begin(&entropy, &word, context());
-        let (_, message) = answer(&entropy, &word, &context(), &message).unwrap();
+        let (_, message) = respond(&entropy, &word, &context(), &message).unwrap();
         let (state, confirmation) = state.finish(&message).unwrap();
         assert_eq!(state.confirm(&confirmation).err(), Some(PakeError::NotConfirmed));
     }
@@ -396,10 +396,10 @@ mod tests {
         let entropy = SeededEntropy::new(7);
         let word = password("correct-horse");
         let (state, first) = Joiner::begin(&entropy, &word, context());
-        let (_, reply) = answer(&entropy, &word, &context(), &first).unwrap();
+        let (_, reply) = respond(&entropy, &word, &context(), &first).unwrap();
         let (_, recorded) = state.finish(&reply).unwrap();
         // When the first message is replayed, the server's share is new, and so is every key.
-        let (session, again) = answer(&entropy, &word, &context(), &first).unwrap();
+        let (session, again) = respond(&entropy, &word, &context(), &first).unwrap();
         assert_ne!(reply, again);
         assert_eq!(session.confirm(&recorded).err(), Some(PakeError::NotConfirmed));
     }
@@ -410,7 +410,7 @@ mod tests {
         let word = password("correct-horse");
         for bit in [0, 7, 40, 88, 200] {
             let (state, message) = Joiner::begin(&entropy, &word, context());
-            let (session, message) = answer(&entropy, &word, &context(), &message).unwrap();
+            let (session, message) = respond(&entropy, &word, &context(), &message).unwrap();
             let (state, confirmation) = state.finish(&message).unwrap();
             let (confirmed, confirmation) = session.confirm(&confirmation).unwrap();
             let mut sealed = confirmed.seal(b"credentials").unwrap().to_vec();

@@ -11,7 +11,7 @@
 //! | nothing | `server` and `cluster-init` | error, because a cluster bootstrapped by mistake is expensive |
 //! | nothing | `datastore-endpoint` | error, because this daemon is the datastore |
 //! | nothing | `cluster-reset` | error, unless a backup is named |
-//! | nothing | a line that looks like a misspelling of one of these | error; see `Config::doubts` |
+//! | nothing | a line that looks like a misspelling of one of these | error; see `Config::first_start_errors` |
 //! | nothing | a token that no server could join with | error |
 //!
 //! The decision does no I/O. It returns either a plan or all problems at once.
@@ -23,15 +23,15 @@ use std::path::PathBuf;
 use crate::identity::{Identity, MembershipPhase};
 use crate::token::Token;
 use k3s_server_settings::config::{
-    Config, DatastoreArgument, Problem, Problems, ServerUrl, StartMode, TokenSource, disguised,
-    is_unfilled,
+    Config, DatastoreArgument, Problem, Problems, ServerUrl, StartMode, TokenSource,
+    first_misleading_character, is_unfilled,
 };
 
 /// The action that a starting server takes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartPlan {
     /// Bootstrap a new cluster with this server as its first member.
-    Found,
+    Bootstrap,
     /// Join a cluster through the server with this URL.
     Join(ServerUrl),
     /// Continue with the datastore on disk.
@@ -92,12 +92,12 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     if let Some(on_disk) = on_disk {
         return Ok(match start {
             StartMode::Reset { restore } => StartPlan::Reset { restore },
-            StartMode::Standalone | StartMode::Found | StartMode::Join(_) => {
+            StartMode::Standalone | StartMode::Bootstrap | StartMode::Join(_) => {
                 StartPlan::Continue { ignored: ignored(on_disk.phase, config) }
             }
         });
     }
-    let mut problems = config.doubts().clone();
+    let mut problems = config.first_start_errors().clone();
     problems.extend(unusable_token(config, &start));
     for argument in &config.datastore_arguments {
         if argument.name == "datastore-endpoint" {
@@ -107,7 +107,7 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     match &start {
         StartMode::Join(url) => refuse_join(url, config, &mut problems),
         StartMode::Reset { restore: None } => problems.push(nothing_to_reset(config)),
-        StartMode::Standalone | StartMode::Found | StartMode::Reset { restore: Some(_) } => {}
+        StartMode::Standalone | StartMode::Bootstrap | StartMode::Reset { restore: Some(_) } => {}
     }
     if !problems.is_empty() {
         return Err(PlanError(problems.sorted()));
@@ -115,14 +115,14 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     Ok(match start {
         StartMode::Join(url) => StartPlan::Join(url),
         StartMode::Reset { restore } => StartPlan::Reset { restore },
-        StartMode::Standalone | StartMode::Found => StartPlan::Found,
+        StartMode::Standalone | StartMode::Bootstrap => StartPlan::Bootstrap,
     })
 }
 
 /// Returns the arguments that this start ignores. `server` and `cluster-init` still apply while the
 /// join or the bootstrap is unfinished.
 fn ignored(phase: MembershipPhase, config: &Config) -> Vec<DatastoreArgument> {
-    let bootstraps = phase == MembershipPhase::Founding;
+    let bootstraps = phase == MembershipPhase::Bootstrapping;
     let joins = phase.joins();
     let mut ignored = Vec::new();
     for (name, set, in_progress) in [
@@ -147,7 +147,7 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
         let fix = "write the token itself, name its file in `token-file`, or leave `token` out and set K3S_TOKEN in the service's environment";
         return Some(problem("token contains a variable that was not expanded").fix(fix));
     }
-    if let Some(name) = disguised(text) {
+    if let Some(name) = first_misleading_character(text) {
         return Some(
             problem("token contains a non-ASCII character that looks like an ASCII one")
                 .found(name)
@@ -162,7 +162,7 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
     if matches!(start, StartMode::Join(_)) {
         return None;
     }
-    let another = token.check_founding(None).err()?;
+    let another = token.check_for_bootstrap(None).err()?;
     Some(problem(&another.to_string()).fix(another.remedy()))
 }
 
@@ -262,7 +262,7 @@ mod tests {
 
     use super::*;
     use k3s_server_base::types::{ClusterId, NodeId};
-    use k3s_server_settings::config::{ConfigPaths, ConfigSources, Host, SourceFile, resolve};
+    use k3s_server_settings::config::{ConfigPaths, ConfigSources, HostFacts, SourceFile, resolve};
 
     const DISK: Option<Identity> = Some(Identity {
         cluster: ClusterId::new(0xc1),
@@ -275,10 +275,10 @@ mod tests {
         let request = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
-            host: Host {
+            host: HostFacts {
                 name: Some("pi-2".to_owned()),
                 address: "10.0.0.2".parse().ok(),
-                ..Host::default()
+                ..HostFacts::default()
             },
             paths: ConfigPaths::default(),
         };
@@ -298,10 +298,10 @@ mod tests {
 
     #[test]
     fn server_without_data_bootstraps_or_joins() {
-        assert_eq!(plan(None, ""), Ok(StartPlan::Found));
+        assert_eq!(plan(None, ""), Ok(StartPlan::Bootstrap));
         assert_eq!(
             plan(None, "cluster-init: true\ntoken: abcdefgh12345678\n"),
-            Ok(StartPlan::Found)
+            Ok(StartPlan::Bootstrap)
         );
         let url = ServerUrl::parse("https://pi-1:6443").unwrap();
         let joined = plan(None, "server: https://pi-1:6443\ntoken: abcdefgh12345678\n");
@@ -342,10 +342,10 @@ mod tests {
 
         for (phase, text, silent) in [
             (phase(MembershipPhase::Joining { replaces: None }), join, true),
-            (phase(MembershipPhase::SettingAside { replaces }), join, true),
+            (phase(MembershipPhase::Quarantining { replaces }), join, true),
             (phase(MembershipPhase::Member), join, false),
-            (phase(MembershipPhase::Founding), join, false),
-            (phase(MembershipPhase::Founding), found, true),
+            (phase(MembershipPhase::Bootstrapping), join, false),
+            (phase(MembershipPhase::Bootstrapping), found, true),
             (phase(MembershipPhase::Joining { replaces: None }), found, false),
             (phase(MembershipPhase::Member), found, false),
         ] {
@@ -403,7 +403,7 @@ mod tests {
         );
         assert_eq!(
             plan(None, "datastore-endpoint: https://127.0.0.1:2379\n"),
-            Ok(StartPlan::Found)
+            Ok(StartPlan::Bootstrap)
         );
     }
 

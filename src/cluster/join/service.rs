@@ -153,8 +153,8 @@ impl JoinService {
             return Err(JoinRefused::Incompatible(format!(
                 "this server's release {} supports {}, but the joining release {name} supports {}",
                 own.name,
-                versions::in_words(&own.wire),
-                versions::in_words(&theirs)
+                versions::format_range(&own.wire),
+                versions::format_range(&theirs)
             )));
         }
         let (cluster, reads) = (self.grant.format(), versions::announced(request.format));
@@ -187,7 +187,7 @@ impl JoinService {
         })?;
         let entropy = &*self.env.entropy;
         let context = self.context(&caller.binding);
-        let (session, message) = pake::answer(
+        let (session, message) = pake::respond(
             entropy,
             &self.cluster_info.password.password(),
             &context,
@@ -209,8 +209,8 @@ impl JoinService {
             self.confirm(purpose(request), caller, &request.session, &request.confirmation)?;
         if request.member_of != 0 {
             let cluster = ClusterId::new(request.member_of);
-            let seeker = DiscoveryRequest { cluster, urls: request.member_urls.clone() };
-            self.grant.record_discovery(PreviousMember { address: caller.address, seeker });
+            let discovery = DiscoveryRequest { cluster, urls: request.member_urls.clone() };
+            self.grant.record_discovery(PreviousMember { address: caller.address, discovery });
             return Err(JoinRefused::NotReady(
                 "this server is not a member of the requested cluster".to_owned(),
             ));

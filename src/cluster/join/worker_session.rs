@@ -35,21 +35,28 @@ const REQUEST_BYTES_MAX: usize = 8 * 1024;
 pub trait WorkerHandler: Send + Sync + 'static {
     /// Handles one message. `knows_token` is true if the caller proved on this connection that it
     /// knows the token.
-    fn answer(&self, knows_token: bool, message: Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
+    fn handle_message(
+        &self,
+        knows_token: bool,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<Bytes, Status>>;
 }
 
 /// The slot that receives the [`WorkerHandler`] once the node runs. The port opens earlier.
-pub type DeskSlot = Arc<OnceLock<Box<dyn WorkerHandler>>>;
+pub type WorkerHandlerSlot = Arc<OnceLock<Box<dyn WorkerHandler>>>;
 
 /// The gRPC service that receives the messages of workers.
 pub struct WorkerListener {
     join_service: Arc<JoinService>,
-    handler: DeskSlot,
+    handler: WorkerHandlerSlot,
 }
 
 impl WorkerListener {
     /// Returns the gRPC server, which is served on the same port as the Join service.
-    pub fn service(join_service: Arc<JoinService>, handler: DeskSlot) -> VisitsServer<Self> {
+    pub fn service(
+        join_service: Arc<JoinService>,
+        handler: WorkerHandlerSlot,
+    ) -> VisitsServer<Self> {
         VisitsServer::new(Self { join_service, handler })
             .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
@@ -63,12 +70,12 @@ impl Visits for WorkerListener {
         let handler =
             self.handler.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
         if session.is_empty() {
-            let message = handler.answer(false, message).await?;
+            let message = handler.handle_message(false, message).await?;
             return Ok(Response::new(VisitReply { confirmation: Bytes::new(), message }));
         }
         let (confirmed, confirmation) =
             self.join_service.confirm("a worker", &caller, &session, &confirmation)?;
-        let response = handler.answer(true, message).await?;
+        let response = handler.handle_message(true, message).await?;
         let message =
             confirmed.seal(&response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(VisitReply { confirmation, message }))
@@ -77,7 +84,7 @@ impl Visits for WorkerListener {
 
 /// An error in a worker's request to a server.
 #[derive(Debug, Error)]
-pub enum VisitError {
+pub enum WorkerRequestError {
     /// The connection failed.
     #[error(transparent)]
     Connect(#[from] std::io::Error),
@@ -102,7 +109,7 @@ pub struct WorkerSession {
 impl WorkerSession {
     /// Connects to a server, and verifies that its certificate was issued by the CA that it
     /// presents.
-    pub async fn open(env: &Env, address: SocketAddr) -> Result<Self, VisitError> {
+    pub async fn open(env: &Env, address: SocketAddr) -> Result<Self, WorkerRequestError> {
         let connection = peers::join::connect(address).await?;
         let own = versions::own();
         let request = IntroduceRequest {
@@ -131,7 +138,7 @@ impl WorkerSession {
     }
 
     /// Sends a message without proving knowledge of the token, and returns the response.
-    pub async fn send(&self, message: Bytes) -> Result<Bytes, VisitError> {
+    pub async fn send(&self, message: Bytes) -> Result<Bytes, WorkerRequestError> {
         let request = VisitRequest { message, ..VisitRequest::default() };
         let mut visits = VisitsClient::new(self.channel.clone());
         Ok(visits.visit(request).await?.into_inner().message)
@@ -144,7 +151,7 @@ impl WorkerSession {
         env: &Env,
         password: &Password,
         message: Bytes,
-    ) -> Result<Vec<u8>, VisitError> {
+    ) -> Result<Vec<u8>, WorkerRequestError> {
         let (joiner, exchange) = Joiner::begin(&*env.entropy, password, self.context);
         let mut join = JoinClient::new(self.channel.clone());
         let begun = join.begin(BeginRequest { exchange }).await?.into_inner();

@@ -8,8 +8,8 @@
 //! # Invariants
 //!
 //! - An established connection is never evicted, however many handshakes are open. The exception is
-//!   a port whose handshake authenticates no caller ([`Caps::evictable_after`]): there the network
-//!   with the most connections loses its oldest one.
+//!   a port whose handshake authenticates no caller ([`ConnectionLimits::evictable_after`]): there
+//!   the network with the most connections loses its oldest one.
 //! - When too many handshakes are open, the oldest is aborted in favour of the newest. A fast
 //!   client therefore gets in even during a connection flood.
 //! - Memory is bounded by the caps.
@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 
 /// The limits on concurrent connections of one port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Caps {
+pub struct ConnectionLimits {
     /// The maximum number of established connections.
     pub total: usize,
     /// The share of `total` that is reserved for loopback.
@@ -41,7 +41,7 @@ pub struct Caps {
     pub evictable_after: Option<Duration>,
 }
 
-impl Caps {
+impl ConnectionLimits {
     /// The limits of the etcd API: more than any cluster of Pis needs, and well below the file
     /// descriptor limit.
     pub const CLIENTS: Self = Self {
@@ -98,7 +98,7 @@ const BUCKETS: usize = 512;
 /// The connections of one port. Clones share the counts.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlots {
-    caps: Caps,
+    caps: ConnectionLimits,
     counts: Arc<Mutex<Counts>>,
 }
 
@@ -145,7 +145,7 @@ pub struct ConnectionSlot {
 
 impl ConnectionSlots {
     /// Creates the counts for a port without connections.
-    pub fn new(caps: Caps) -> Self {
+    pub fn new(caps: ConnectionLimits) -> Self {
         let counts = Counts {
             established: 0,
             by_address: HashMap::new(),
@@ -269,7 +269,7 @@ impl Drop for ConnectionSlot {
     }
 }
 
-impl Caps {
+impl ConnectionLimits {
     /// Returns the address under which a connection is counted: its /64 network where that applies.
     fn counted(&self, address: IpAddr) -> IpAddr {
         match address {
@@ -294,7 +294,7 @@ impl Counts {
 
     /// Selects the connection to evict. Among those that are old enough, it is the oldest of the
     /// network with the most connections.
-    fn eviction_candidate(&self, caps: Caps, now: Instant) -> Option<u64> {
+    fn eviction_candidate(&self, caps: ConnectionLimits, now: Instant) -> Option<u64> {
         let old = caps.evictable_after?;
         let is_old_enough =
             |evictable: &EvictableConnection| old <= now.saturating_duration_since(evictable.since);
@@ -305,12 +305,12 @@ impl Counts {
             .map(|(number, _)| *number)
     }
 
-    fn can_evict(&self, caps: Caps, now: Instant) -> bool {
+    fn can_evict(&self, caps: ConnectionLimits, now: Instant) -> bool {
         self.eviction_candidate(caps, now).is_some()
     }
 
     /// Evicts a connection and frees its slot at once. Returns false if none can be evicted.
-    fn evict_one(&mut self, caps: Caps, now: Instant) -> bool {
+    fn evict_one(&mut self, caps: ConnectionLimits, now: Instant) -> bool {
         let Some(gone) =
             self.eviction_candidate(caps, now).and_then(|gone| self.evictable.remove(&gone))
         else {
@@ -388,7 +388,7 @@ impl Failures {
 mod tests {
     use super::*;
 
-    const CAPS: Caps = Caps {
+    const CAPS: ConnectionLimits = ConnectionLimits {
         for_loopback: 0,
         total: 5,
         per_address: 3,
@@ -512,7 +512,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn old_joiners_are_evicted_from_the_busiest_network_first() {
-        let caps = Caps { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
+        let caps = ConnectionLimits { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
         let (slots, start) = (ConnectionSlots::new(caps), Instant::now());
         let one = held(&slots, "10.0.0.1", start).unwrap();
         let mut many: Vec<_> = (0..3).map(|_| held(&slots, "10.0.0.2", start).unwrap()).collect();
@@ -535,7 +535,7 @@ mod tests {
 
     #[test]
     fn joiners_from_one_ipv6_network_share_its_slots() {
-        let caps = Caps { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
+        let caps = ConnectionLimits { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
         let (slots, now) = (ConnectionSlots::new(caps), Instant::now());
         let from = |host: u16| format!("2001:db8:1:2::{host:x}");
         let taken: Vec<_> = (0..9).filter_map(|host| held(&slots, &from(host), now)).collect();
@@ -555,7 +555,7 @@ mod tests {
 
     #[test]
     fn slots_are_reserved_for_loopback() {
-        let (slots, now) = (ConnectionSlots::new(Caps::OBSERVERS), Instant::now());
+        let (slots, now) = (ConnectionSlots::new(ConnectionLimits::OBSERVERS), Instant::now());
         let connect = |address: [u8; 4]| {
             let mut slot = slots.enter(address.into(), now)?;
             slot.established(now).then_some(slot)

@@ -56,7 +56,7 @@ mod inherited;
 mod outbox;
 mod port_owner;
 
-pub use connection_slots::{Caps, ConnectionSlot, ConnectionSlots};
+pub use connection_slots::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
 pub use inherited::Inherited;
 use outbox::Outbox;
 
@@ -107,7 +107,7 @@ pub enum Security {
 
 /// Whether an address must already be assigned to this host when it is bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub enum AddressPresence {
     /// The address must be assigned now, or binding fails.
     Now,
     /// The address may be assigned later (`IP_FREEBIND`).
@@ -208,7 +208,7 @@ impl Listeners {
         security: Security,
         purpose: &'static str,
     ) -> Result<Self, ListenError> {
-        Self::bind_at(addresses, &Inherited::default(), Presence::Now, security, purpose)
+        Self::bind_at(addresses, &Inherited::default(), AddressPresence::Now, security, purpose)
     }
 
     /// Binds like [`Listeners::bind`], but reuses inherited sockets and can bind addresses that
@@ -216,7 +216,7 @@ impl Listeners {
     pub fn bind_at(
         addresses: &[SocketAddr],
         inherited: &Inherited,
-        presence: Presence,
+        presence: AddressPresence,
         security: Security,
         purpose: &'static str,
     ) -> Result<Self, ListenError> {
@@ -264,7 +264,7 @@ impl Listeners {
 
     /// Starts accepting connections. Dropping the returned stream closes the sockets and aborts
     /// unfinished handshakes, but leaves open the connections that it has already yielded.
-    pub fn accept(self, caps: Caps, metrics: ConnectionMetrics) -> IncomingConnections {
+    pub fn accept(self, caps: ConnectionLimits, metrics: ConnectionMetrics) -> IncomingConnections {
         let tls = match &self.security {
             Security::Tls(config) => Some(Arc::clone(config)),
             Security::PlainLoopback | Security::PlainReadOnly => None,
@@ -281,26 +281,27 @@ impl Listeners {
     /// Starts accepting members, which have a certificate, and joining nodes, which do not.
     /// Dropping the members' stream closes the sockets for both.
     pub fn accept_peers(self, configs: InboundPeers, metrics: ConnectionMetrics) -> PeersIncoming {
-        let (sender, newcomers) = mpsc::channel(QUEUE);
+        let (sender, joiners) = mpsc::channel(QUEUE);
         let for_joiners = JoinAcceptor {
-            tls: configs.newcomers,
-            slots: ConnectionSlots::new(Caps::JOINERS),
+            tls: configs.joiners,
+            slots: ConnectionSlots::new(ConnectionLimits::JOINERS),
             sender,
         };
-        let nodes = self.run(Some(configs.nodes), Some(for_joiners), Caps::PEERS, metrics);
-        let newcomers = IncomingConnections {
-            receiver: newcomers,
+        let nodes =
+            self.run(Some(configs.nodes), Some(for_joiners), ConnectionLimits::PEERS, metrics);
+        let joiners = IncomingConnections {
+            receiver: joiners,
             handle: ListenerHandle::default(),
             _loops: JoinSet::new(),
         };
-        PeersIncoming { nodes, newcomers }
+        PeersIncoming { nodes, joiners }
     }
 
     fn run(
         self,
         tls: Option<Arc<ServerConfig>>,
         for_joiners: Option<JoinAcceptor>,
-        caps: Caps,
+        caps: ConnectionLimits,
         metrics: ConnectionMetrics,
     ) -> IncomingConnections {
         let (sender, receiver) = mpsc::channel(QUEUE);
@@ -327,7 +328,7 @@ pub struct InboundPeers {
     /// The configuration for members: [`Port::Peers`](crate::pki::Port::Peers).
     pub nodes: Arc<ServerConfig>,
     /// The configuration for joining nodes: [`Port::Join`](crate::pki::Port::Join).
-    pub newcomers: Arc<ServerConfig>,
+    pub joiners: Arc<ServerConfig>,
 }
 
 /// The two streams of established connections on port 2380.
@@ -336,14 +337,14 @@ pub struct PeersIncoming {
     /// The connections of members, which are identified by their certificates.
     pub nodes: IncomingConnections,
     /// The unauthenticated connections of joining nodes. [`Caller::binding`] is set for these.
-    pub newcomers: IncomingConnections,
+    pub joiners: IncomingConnections,
 }
 
-fn listen_on(address: SocketAddr, presence: Presence) -> io::Result<TcpListener> {
+fn listen_on(address: SocketAddr, presence: AddressPresence) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Connections of the previous process may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
-    if presence == Presence::Later {
+    if presence == AddressPresence::Later {
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
     }
     socket.bind(address)?;
@@ -380,7 +381,7 @@ pub struct IncomingConnections {
 
 impl IncomingConnections {
     /// Returns a handle that can close the ports gracefully before this stream is dropped.
-    pub fn door(&self) -> ListenerHandle {
+    pub fn handle(&self) -> ListenerHandle {
         self.handle.clone()
     }
 }
@@ -471,7 +472,7 @@ impl Acceptor {
             let listener = now.map(|ip| SocketAddr::new(ip, port)).and_then(|at| {
                 let log_error =
                     |source| tracing::warn!("{}", listen_error(self.purpose, at, source));
-                listen_on(at, Presence::Later).map_err(log_error).ok()
+                listen_on(at, AddressPresence::Later).map_err(log_error).ok()
             });
             let (acceptor, mut closing) = (self.clone(), closing.clone());
             let accepts = async move {

@@ -14,7 +14,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::metrics::{Metrics, Versions};
 use k3s_server_base::types::{ClusterId, NodeId};
 
-const CAPS: Caps = Caps {
+const CAPS: ConnectionLimits = ConnectionLimits {
     for_loopback: 0,
     total: 100,
     per_address: 100,
@@ -34,7 +34,7 @@ fn loopback() -> SocketAddr {
 
 async fn listen(
     security: Security,
-    caps: Caps,
+    caps: ConnectionLimits,
     metrics: &Metrics,
 ) -> (SocketAddr, IncomingConnections) {
     let listeners = Listeners::bind(&[loopback()], security, "the test").unwrap();
@@ -144,7 +144,7 @@ async fn stalled_handshakes_do_not_delay_other_clients() {
 #[tokio::test]
 async fn connections_above_the_cap_are_closed_and_slots_are_released() {
     let metrics = metrics();
-    let caps = Caps { total: 2, ..CAPS };
+    let caps = ConnectionLimits { total: 2, ..CAPS };
     let (address, mut incoming) = listen(Security::PlainLoopback, caps, &metrics).await;
     let mut clients = Vec::new();
     let mut servers = Vec::new();
@@ -192,7 +192,7 @@ async fn graceful_close_lets_handshakes_in_progress_finish() {
     let (_second, accepted) = tokio::join!(connector.connect(name(), stream), incoming.next());
     accepted.unwrap().unwrap();
 
-    let closing = tokio::spawn(incoming.door().close());
+    let closing = tokio::spawn(incoming.handle().close());
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -207,7 +207,7 @@ async fn graceful_close_lets_handshakes_in_progress_finish() {
 async fn backlog_holds_the_burst_of_reconnections_after_a_restart() {
     let inherited = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = take_over(inherited).unwrap();
-    for listener in [taken, listen_on(loopback(), Presence::Now).unwrap()] {
+    for listener in [taken, listen_on(loopback(), AddressPresence::Now).unwrap()] {
         let address = listener.local_addr().unwrap();
         let mut waiting = Vec::new();
         for _ in 0..300 {

@@ -60,9 +60,9 @@ impl CallMetadata {
             Refused::Incompatible(format!(
                 "release {} supports {}, but release {} supports {}",
                 theirs.release,
-                versions::in_words(&theirs.wire),
+                versions::format_range(&theirs.wire),
                 self.release,
-                versions::in_words(&self.wire),
+                versions::format_range(&self.wire),
             ))
         })
     }
@@ -72,7 +72,7 @@ impl CallMetadata {
         if self.wire.contains(&version) {
             return Ok(());
         }
-        let (release, reads) = (&self.release, versions::in_words(&self.wire));
+        let (release, reads) = (&self.release, versions::format_range(&self.wire));
         let text = format!(
             "received a message in version {version}, but release {release} supports {reads}"
         );

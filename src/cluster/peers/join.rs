@@ -34,7 +34,7 @@ pub struct JoinConnection {
 /// Connects to the join service at `address`, without verifying the server's identity.
 pub async fn connect(address: SocketAddr) -> io::Result<JoinConnection> {
     let connecting = async {
-        let config = pki::call_stranger().map_err(io::Error::other)?;
+        let config = pki::unverified_client_config().map_err(io::Error::other)?;
         let stream = dial::tls(address, config).await?;
         let connection = stream.get_ref().1;
         if connection.alpn_protocol() != Some(pki::ALPN_JOIN) {

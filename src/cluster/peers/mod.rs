@@ -8,8 +8,8 @@
 //!
 //! [`serve`] is the server side. It identifies the caller by its certificate, looks up its status
 //! in [`PeerStatuses`], and passes messages to a
-//! [`raft::transport::Answer`](k3s_server_raft::transport::Answer). [`join`] connects nodes that
-//! have no certificate yet.
+//! [`raft::transport::RequestHandler`](k3s_server_raft::transport::RequestHandler). [`join`]
+//! connects nodes that have no certificate yet.
 //!
 //! A connection is only used after both sides have exchanged a greeting. A rejected certificate, an
 //! incompatible release or a different cluster is therefore detected before any message is sent,

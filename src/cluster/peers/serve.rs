@@ -28,7 +28,7 @@ use super::tracked::Tracked;
 use super::transport::Peers;
 use crate::pki::Caller;
 use k3s_server_base::proto::node::peers_server::PeersServer;
-use k3s_server_raft::transport::Answer;
+use k3s_server_raft::transport::RequestHandler;
 
 /// The maximum number of concurrent calls and streams on one connection.
 const STREAMS_MAX: u32 = 256;
@@ -52,7 +52,7 @@ const JOIN_WINDOW_BYTES: u32 = 64 << 10;
 /// caller disconnects or its deadline passes.
 pub async fn serve<IO>(
     peers: &Peers,
-    answer: Arc<dyn Answer>,
+    answer: Arc<dyn RequestHandler>,
     statuses: Arc<dyn PeerStatuses>,
     incoming: impl Stream<Item = io::Result<IO>>,
 ) -> Result<(), tonic::transport::Error>

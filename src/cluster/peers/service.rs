@@ -23,7 +23,9 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::Envelope;
 use k3s_server_base::proto::node::peers_server::Peers as PeersService;
 use k3s_server_base::types::NodeId;
-use k3s_server_raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
+use k3s_server_raft::transport::{
+    BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod,
+};
 
 /// The timeout for a stream's first envelope, which a caller sends immediately.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +52,7 @@ pub enum PeerStatus {
     Member,
     /// The caller is certainly not a member. It may only run the startup check and request
     /// admission.
-    Stranger,
+    NotAMember,
     /// The caller was permanently removed, for the given reason. The startup check informs it.
     Removed(String),
     /// Another process with the same id is running at the given location. The startup check informs
@@ -61,15 +63,15 @@ pub enum PeerStatus {
 /// A source of the membership status of callers.
 pub trait PeerStatuses: Send + Sync + 'static {
     /// Returns the status of a caller. This runs for every call and stream, so it must not do I/O.
-    fn standing(&self, calling_peer: &CallingPeer) -> PeerStatus;
+    fn status_of(&self, calling_peer: &CallingPeer) -> PeerStatus;
 
     /// Reports a request that the caller's status does not allow, which shows that the caller still
     /// considers itself a member.
-    fn turned_away(&self, _calling_peer: &CallingPeer, _why: &Refused) {}
+    fn request_refused(&self, _calling_peer: &CallingPeer, _why: &Refused) {}
 }
 
 impl<F: Fn(&CallingPeer) -> PeerStatus + Send + Sync + 'static> PeerStatuses for F {
-    fn standing(&self, calling_peer: &CallingPeer) -> PeerStatus {
+    fn status_of(&self, calling_peer: &CallingPeer) -> PeerStatus {
         self(calling_peer)
     }
 }
@@ -96,7 +98,7 @@ fn admit(peer_status: PeerStatus, method: Method) -> Result<(), Refused> {
 fn require_member(peer_status: PeerStatus) -> Result<(), Refused> {
     match peer_status {
         PeerStatus::Member => Ok(()),
-        PeerStatus::Stranger => Err(Refused::NotAMember),
+        PeerStatus::NotAMember => Err(Refused::NotAMember),
         PeerStatus::Removed(why) => Err(Refused::Removed(why)),
         PeerStatus::Duplicate(other) => Err(Refused::Duplicate(other)),
     }
@@ -110,7 +112,7 @@ type Replies = BoxStream<Result<Bytes, Refused>>;
 /// The handler of peer requests, over gRPC and over raw streams.
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
-    pub(super) answer: Arc<dyn Answer>,
+    pub(super) answer: Arc<dyn RequestHandler>,
     pub(super) statuses: Arc<dyn PeerStatuses>,
 }
 
@@ -170,10 +172,10 @@ impl Service {
         calling_peer: CallingPeer,
         envelope: Envelope,
     ) -> Result<Bytes, Refused> {
-        let peer_status = self.statuses.standing(&calling_peer);
+        let peer_status = self.statuses.status_of(&calling_peer);
         if envelope.method == 0 {
             // Ignore the addresses that a removed node or a duplicate announces.
-            if matches!(peer_status, PeerStatus::Member | PeerStatus::Stranger) {
+            if matches!(peer_status, PeerStatus::Member | PeerStatus::NotAMember) {
                 let from = calling_peer.remote.ip();
                 self.shared.greeted(calling_peer.node, from, &envelope.body);
             }
@@ -183,12 +185,12 @@ impl Service {
         let method = Method::of_number(envelope.method);
         let method = method.ok_or_else(|| unknown(envelope.method))?;
         admit(peer_status, method)
-            .inspect_err(|why| self.statuses.turned_away(&calling_peer, why))?;
+            .inspect_err(|why| self.statuses.request_refused(&calling_peer, why))?;
         let peer = self.shared.peer(calling_peer.node);
         if let Some(peer) = &peer {
             peer.traffic.received(envelope.body.len());
         }
-        let reply = self.answer.answer(calling_peer.node, method, envelope.body).await?;
+        let reply = self.answer.handle_call(calling_peer.node, method, envelope.body).await?;
         if let Some(peer) = &peer {
             peer.traffic.sent(reply.len());
         }
@@ -205,8 +207,8 @@ impl Service {
         self.reads(opening.wire_version)?;
         let method = StreamMethod::of_number(opening.method);
         let method = method.ok_or_else(|| unknown(opening.method))?;
-        require_member(self.statuses.standing(calling_peer))
-            .inspect_err(|why| self.statuses.turned_away(calling_peer, why))?;
+        require_member(self.statuses.status_of(calling_peer))
+            .inspect_err(|why| self.statuses.request_refused(calling_peer, why))?;
         let traffic = self.shared.peer(calling_peer.node).map(|peer| Arc::clone(&peer.traffic));
         let incoming = Incoming { requests: Some(requests), traffic: traffic.clone() };
         let requests: BoxStream<_> = match method {
@@ -215,7 +217,7 @@ impl Service {
             StreamMethod::Append => Box::pin(incoming.take_until(self.shared.closed())),
             StreamMethod::Snapshot | StreamMethod::Propose => Box::pin(incoming),
         };
-        let replies = self.answer.answer_stream(calling_peer.node, method, requests);
+        let replies = self.answer.handle_stream(calling_peer.node, method, requests);
         Ok(Box::pin(replies.inspect(move |reply| {
             if let (Ok(body), Some(traffic)) = (reply, &traffic) {
                 traffic.sent(body.len());
@@ -354,7 +356,7 @@ mod tests {
     #[test]
     fn non_members_may_only_call_hello_and_admit() {
         let out = [
-            (PeerStatus::Stranger, Refused::NotAMember),
+            (PeerStatus::NotAMember, Refused::NotAMember),
             (PeerStatus::Removed("retired".to_owned()), Refused::Removed("retired".to_owned())),
             (PeerStatus::Duplicate("pi-2".to_owned()), Refused::Duplicate("pi-2".to_owned())),
         ];

@@ -301,7 +301,7 @@ impl Transport for Peers {
         })
     }
 
-    fn greetings(&self) -> BoxStream<NodeId> {
+    fn peer_announcements(&self) -> BoxStream<NodeId> {
         let greetings = self.0.greetings.subscribe();
         Box::pin(stream::unfold(greetings, |mut greetings| async {
             loop {
@@ -342,12 +342,12 @@ impl Transport for Peers {
         })
     }
 
-    fn strangers(&self) -> Vec<NodeId> {
+    fn unexpected_peers(&self) -> Vec<NodeId> {
         let sighted = lock(&self.0.dialer.sightings);
         sighted.keys().copied().filter(|node| *node != self.0.node).collect()
     }
 
-    fn hang_up(&self, node: NodeId) {
+    fn disconnect(&self, node: NodeId) {
         if let Some(peer) = self.0.peer(node) {
             peer.hang_up();
         }

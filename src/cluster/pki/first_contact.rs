@@ -22,7 +22,7 @@ use super::{CertificateIdentity, CertificateRole, WrongIdentity};
 
 /// Returns the TLS configuration of a joining node, which accepts any certificate whose key the
 /// server holds.
-pub fn call_stranger() -> Result<Arc<ClientConfig>, Error> {
+pub fn unverified_client_config() -> Result<Arc<ClientConfig>, Error> {
     let provider = Arc::new(provider());
     let algorithms = provider.signature_verification_algorithms;
     let mut config = ClientConfig::builder_with_provider(provider)

@@ -16,7 +16,7 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use super::identity::{authority_uri, uris};
 use super::issue::{self, Serial, Signer};
 use super::tls::{LiveCertificate, Port, Tls};
-use super::validity::{self, CertificateClock, CertificateFacts, Due};
+use super::validity::{self, CertificateClock, CertificateFacts, IssueReason};
 use super::{
     CertificateIdentity, CertificateOwner, CertificateRole, Names, PkiError, WrongIdentity, files,
 };
@@ -27,7 +27,7 @@ use k3s_server_base::task_health;
 pub struct IssuedCertificate {
     pub role: CertificateRole,
     /// The reason why a new certificate was needed.
-    pub reason: Due,
+    pub reason: IssueReason,
     pub path: PathBuf,
 }
 
@@ -156,7 +156,7 @@ impl Pki {
 
     /// Renews certificates every hour and whenever the names change. Never returns. `report`
     /// receives each issued certificate and each error. A failed renewal is retried an hour later.
-    pub async fn keep_fresh(
+    pub async fn renew_periodically(
         &self,
         mut names: watch::Receiver<Names>,
         report: impl Fn(Result<IssuedCertificate, PkiError>),
@@ -288,7 +288,7 @@ impl Dir {
         Serial(bytes)
     }
 
-    fn issued(&self, role: CertificateRole, reason: Due) -> IssuedCertificate {
+    fn issued(&self, role: CertificateRole, reason: IssueReason) -> IssuedCertificate {
         IssuedCertificate { role, reason, path: self.certificate(role) }
     }
 
@@ -391,7 +391,7 @@ impl Dir {
             None => self.load_or_make_key(&self.key(role)).await?,
         };
         let reason = match &found {
-            None => Some(Due::Missing),
+            None => Some(IssueReason::Missing),
             Some(certificate) => {
                 check_match(&path, certificate, &self.key(role), &key)?;
                 self.check_owner(&path, certificate, role)?;
@@ -417,7 +417,7 @@ impl Dir {
         path: &Path,
         facts: &CertificateFacts,
         wanted: &Names,
-    ) -> Result<Option<Due>, PkiError> {
+    ) -> Result<Option<IssueReason>, PkiError> {
         let now = self.now();
         if authority.can_sign {
             return Ok(validity::due(facts, wanted, authority.ends, now));

@@ -99,7 +99,7 @@ pub(super) fn unix(seconds: i64) -> UnixTime {
 
 /// The reason why a certificate has to be issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum IssueReason {
     /// The certificate does not exist.
     Missing,
     /// The certificate has expired or expires soon.
@@ -111,7 +111,7 @@ pub enum Due {
     NamesChanged,
 }
 
-impl fmt::Display for Due {
+impl fmt::Display for IssueReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Missing => f.write_str("the certificate did not exist"),
@@ -140,12 +140,12 @@ pub(super) fn due(
     wanted: &Names,
     authority_ends: i64,
     now: i64,
-) -> Option<Due> {
+) -> Option<IssueReason> {
     let left = facts.not_after.saturating_sub(now);
     if left < RENEWAL_WINDOW && (facts.not_after < authority_ends || left < 0) {
-        return Some(Due::Ends { days_left: left.max(0) / DAY });
+        return Some(IssueReason::Ends { days_left: left.max(0) / DAY });
     }
-    (facts.names != *wanted).then_some(Due::NamesChanged)
+    (facts.names != *wanted).then_some(IssueReason::NamesChanged)
 }
 
 #[cfg(test)]
@@ -173,16 +173,16 @@ mod tests {
         let wanted = Names::loopback();
         assert_eq!(due(&facts(RENEWAL_WINDOW), &wanted, FAR, RELEASED), None);
         let soon = due(&facts(RENEWAL_WINDOW - 1), &wanted, FAR, RELEASED);
-        assert_eq!(soon, Some(Due::Ends { days_left: 119 }));
+        assert_eq!(soon, Some(IssueReason::Ends { days_left: 119 }));
         let gone = due(&facts(-5 * DAY), &wanted, FAR, RELEASED);
-        assert_eq!(gone, Some(Due::Ends { days_left: 0 }));
+        assert_eq!(gone, Some(IssueReason::Ends { days_left: 0 }));
     }
 
     #[test]
     fn changed_names_cause_an_immediate_renewal() {
         let mut wanted = Names::loopback();
         wanted.add("192.168.1.10").unwrap();
-        assert_eq!(due(&facts(LEAF_LIFE), &wanted, FAR, RELEASED), Some(Due::NamesChanged));
+        assert_eq!(due(&facts(LEAF_LIFE), &wanted, FAR, RELEASED), Some(IssueReason::NamesChanged));
     }
 
     /// Without this rule, a new certificate would be issued every hour during a CA's last months.

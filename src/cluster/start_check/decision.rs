@@ -38,7 +38,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::{NodeRecord, Reset, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_base::versions;
-use k3s_server_raft::Leaving;
+use k3s_server_raft::RetirementReason;
 
 /// The resets and restores that a node's data has on record.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -52,7 +52,8 @@ pub struct ResetHistory {
 impl ResetHistory {
     /// Collects the history from the records of a state.
     pub fn new(resets: Vec<Reset>, nodes: &[(NodeId, NodeRecord)]) -> Self {
-        let retired = nodes.iter().filter(|(_, one)| Leaving::was_reset(&one.retired_reason));
+        let retired =
+            nodes.iter().filter(|(_, one)| RetirementReason::was_reset(&one.retired_reason));
         Self { resets, left_behind: retired.map(|(node, _)| *node).collect() }
     }
 }
@@ -202,14 +203,14 @@ impl std::fmt::Display for LostState {
 #[derive(Clone, Debug, PartialEq)]
 pub enum StartupDecision {
     /// The node may take part.
-    Welcome,
+    Proceed,
     /// Too few peers have responded so far.
     Wait {
         /// The voters that have not responded.
         missing: BTreeSet<NodeId>,
     },
     /// The node has lost a start, a vote or an acknowledged entry.
-    Amnesia {
+    DataLost {
         /// The lost state.
         what: LostState,
         /// The peer that remembers it.
@@ -253,8 +254,8 @@ impl StartupDecision {
         match self {
             // Another peer may report that the node is running elsewhere. In that case the card is
             // a copy, not an old image.
-            Self::Welcome | Self::Wait { .. } | Self::Amnesia { .. } => true,
-            Self::Retired { reason, .. } => Leaving::was_reset(reason),
+            Self::Proceed | Self::Wait { .. } | Self::DataLost { .. } => true,
+            Self::Retired { reason, .. } => RetirementReason::was_reset(reason),
             Self::Restored(_)
             | Self::Duplicate { .. }
             | Self::Incompatible { .. }
@@ -266,13 +267,13 @@ impl StartupDecision {
     /// modules.
     pub fn announce(&self) {
         match self {
-            Self::Welcome | Self::Wait { .. } | Self::Restored(_) | Self::FlagsDiffer { .. } => {}
-            Self::Amnesia { what, who } => announce!(
+            Self::Proceed | Self::Wait { .. } | Self::Restored(_) | Self::FlagsDiffer { .. } => {}
+            Self::DataLost { what, who } => announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
                 "this node has lost data that node {who} remembers: {what}"
             ),
-            Self::Retired { reason, who } if Leaving::may_join_again(reason) => announce!(
+            Self::Retired { reason, who } if RetirementReason::may_join_again(reason) => announce!(
                 EventId::LearnerGivenUp,
                 { fields::PEER } = %who,
                 "node {who} reports that this node was {reason}; it rejoins under a new id"
@@ -300,7 +301,8 @@ impl StartupDecision {
 /// Returns the decision for the responses received so far.
 pub fn decide(own: &LocalState, responses: &BTreeMap<NodeId, PeerResponse>) -> StartupDecision {
     for (who, response) in responses {
-        if let Some(reason) = response.retired.clone().filter(|reason| !Leaving::was_reset(reason))
+        if let Some(reason) =
+            response.retired.clone().filter(|reason| !RetirementReason::was_reset(reason))
         {
             return StartupDecision::Retired { reason, who: *who };
         }
@@ -325,7 +327,7 @@ pub fn decide(own: &LocalState, responses: &BTreeMap<NodeId, PeerResponse>) -> S
     }
     for (who, response) in responses {
         if let Some(what) = lost_state(own, response) {
-            return StartupDecision::Amnesia { what, who: *who };
+            return StartupDecision::DataLost { what, who: *who };
         }
     }
     let counts = |(who, response): &(&NodeId, &PeerResponse)| {
@@ -475,7 +477,7 @@ fn check_quorum(
     if enough {
         let silent = leaders_without_response(own, responses);
         return if silent.is_empty() {
-            StartupDecision::Welcome
+            StartupDecision::Proceed
         } else {
             StartupDecision::Wait { missing: silent }
         };
@@ -518,8 +520,8 @@ fn describe_versions(own: &LocalState, response: &PeerResponse) -> String {
         Some(theirs) => format!(
             "release {} supports {}, but this one supports {}",
             response.release,
-            versions::in_words(theirs),
-            versions::in_words(&own.wire_versions)
+            versions::format_range(theirs),
+            versions::format_range(&own.wire_versions)
         ),
         None => format!("the peer rejected this release: {}", response.release),
     }

@@ -64,8 +64,8 @@ fn one(response: PeerResponse) -> StartupDecision {
 
 #[test]
 fn node_that_matches_the_peers_records_may_take_part() {
-    assert_eq!(one(response()), StartupDecision::Welcome);
-    assert_eq!(decide(&own(), &by([(B, response()), (C, response())])), StartupDecision::Welcome);
+    assert_eq!(one(response()), StartupDecision::Proceed);
+    assert_eq!(decide(&own(), &by([(B, response()), (C, response())])), StartupDecision::Proceed);
 }
 
 #[test]
@@ -84,20 +84,23 @@ fn node_waits_without_a_majority() {
 fn node_waits_until_the_leader_has_responded() {
     let led = |leader| PeerResponse { leader: Some(leader), ..response() };
     assert_eq!(one(led(C)), StartupDecision::Wait { missing: BTreeSet::from([C]) });
-    assert_eq!(decide(&own(), &by([(B, led(C)), (C, response())])), StartupDecision::Welcome);
+    assert_eq!(decide(&own(), &by([(B, led(C)), (C, response())])), StartupDecision::Proceed);
     // The peers still report this node as their leader.
-    assert_eq!(one(led(ME)), StartupDecision::Welcome);
+    assert_eq!(one(led(ME)), StartupDecision::Proceed);
     let joiner = LocalState { joining: true, ..own() };
-    assert_eq!(decide(&joiner, &by([(B, led(C))])), StartupDecision::Welcome);
+    assert_eq!(decide(&joiner, &by([(B, led(C))])), StartupDecision::Proceed);
     // A refusal does not wait for the leader.
     let what = LostState::Epoch { here: 5, known: 9 };
-    assert_eq!(one(PeerResponse { epoch: 9, ..led(C) }), StartupDecision::Amnesia { what, who: B });
+    assert_eq!(
+        one(PeerResponse { epoch: 9, ..led(C) }),
+        StartupDecision::DataLost { what, who: B }
+    );
 }
 
 #[test]
 fn single_voter_needs_no_response() {
     let alone = LocalState { voters: voters(1, &[ME]), ..own() };
-    assert_eq!(decide(&alone, &by([])), StartupDecision::Welcome);
+    assert_eq!(decide(&alone, &by([])), StartupDecision::Proceed);
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn joint_membership_needs_both_majorities() {
     let own = LocalState { voters: changing, ..own() };
     let missing = BTreeSet::from([C, NodeId::new(4)]);
     assert_eq!(decide(&own, &by([(B, response())])), StartupDecision::Wait { missing });
-    assert_eq!(decide(&own, &by([(B, response()), (C, response())])), StartupDecision::Welcome);
+    assert_eq!(decide(&own, &by([(B, response()), (C, response())])), StartupDecision::Proceed);
 }
 
 /// Covers a week-old image, and a copied card that is started after its original.
@@ -118,7 +121,7 @@ fn reused_epoch_is_lost_state() {
         let what = LostState::Epoch { here: 5, known };
         assert_eq!(
             one(PeerResponse { epoch: known, ..response() }),
-            StartupDecision::Amnesia { what, who: B }
+            StartupDecision::DataLost { what, who: B }
         );
     }
 }
@@ -128,17 +131,17 @@ fn missing_vote_is_lost_state() {
     for known in [vote(4, 1), vote(3, 3)] {
         let what = LostState::Vote { here: own().vote, known };
         let decision = one(PeerResponse { vote: Some(known), ..response() });
-        assert_eq!(decision, StartupDecision::Amnesia { what, who: B });
+        assert_eq!(decision, StartupDecision::DataLost { what, who: B });
     }
     let none = LocalState { vote: None, last: None, ..own() };
     let decision = decide(&none, &by([(B, response())]));
-    assert!(matches!(decision, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }));
+    assert!(matches!(decision, StartupDecision::DataLost { what: LostState::Vote { .. }, .. }));
 }
 
 #[test]
 fn committed_flag_of_a_vote_is_ignored() {
     let known = Vote { committed: true, ..vote(3, 2) };
-    assert_eq!(one(PeerResponse { vote: Some(known), ..response() }), StartupDecision::Welcome);
+    assert_eq!(one(PeerResponse { vote: Some(known), ..response() }), StartupDecision::Proceed);
 }
 
 #[test]
@@ -147,28 +150,28 @@ fn missing_acknowledged_entry_is_lost_state() {
     let what = LostState::Entry { here: own().last, known };
     assert_eq!(
         one(PeerResponse { acknowledged: Some(known), ..response() }),
-        StartupDecision::Amnesia { what, who: B }
+        StartupDecision::DataLost { what, who: B }
     );
     let empty = LocalState { last: None, ..own() };
     let decision = decide(&empty, &by([(B, response())]));
-    assert!(matches!(decision, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }));
+    assert!(matches!(decision, StartupDecision::DataLost { what: LostState::Entry { .. }, .. }));
 }
 
 /// The leader of term 3 truncated an entry that the leader of term 2 had sent and never committed.
 #[test]
 fn entry_that_a_later_leader_truncated_is_not_lost_state() {
     let replaced = PeerResponse { acknowledged: Some(id(2, 3, 140)), ..response() };
-    assert_eq!(one(replaced.clone()), StartupDecision::Welcome);
+    assert_eq!(one(replaced.clone()), StartupDecision::Proceed);
     // The power failed between the truncation and the first new entry.
     let cut = LocalState { last: Some(id(2, 3, 90)), ..own() };
-    assert_eq!(decide(&cut, &by([(B, replaced)])), StartupDecision::Welcome);
+    assert_eq!(decide(&cut, &by([(B, replaced)])), StartupDecision::Proceed);
 }
 
 #[test]
 fn one_peer_is_enough_to_detect_lost_state() {
     let remembers = PeerResponse { epoch: 9, ..response() };
     for response in [[(B, remembers.clone()), (C, response())], [(B, response()), (C, remembers)]] {
-        assert!(matches!(decide(&own(), &by(response)), StartupDecision::Amnesia { .. }));
+        assert!(matches!(decide(&own(), &by(response)), StartupDecision::DataLost { .. }));
     }
 }
 
@@ -181,7 +184,7 @@ fn removal_takes_precedence_over_other_decisions() {
     assert!(matches!(one(others.clone()), StartupDecision::Retired { .. }));
     // A membership from before this node was added proves nothing.
     let newer = LocalState { voters: voters(60, &[ME, B, C]), ..own() };
-    assert_eq!(decide(&newer, &by([(B, others)])), StartupDecision::Welcome);
+    assert_eq!(decide(&newer, &by([(B, others)])), StartupDecision::Proceed);
 }
 
 /// The original is running. Its starts are on record too, but the copy must be refused as a copy.
@@ -205,7 +208,7 @@ fn release_that_is_incompatible_with_a_majority_is_refused() {
     // One of three may have an incompatible release: the others are a quorum.
     assert_eq!(
         decide(&own(), &by([(B, newer.clone()), (C, response())])),
-        StartupDecision::Welcome
+        StartupDecision::Proceed
     );
     assert!(
         matches!(one(newer.clone()), StartupDecision::Wait { .. }),
@@ -222,7 +225,7 @@ fn one_response_refuses_a_release_that_cannot_read_the_format() {
     let StartupDecision::Incompatible { found, who: B } = decision else { panic!("{decision:?}") };
     assert!(found.contains("format 2") && found.contains("format 1"), "{found}");
     let newer = LocalState { format: 2, ..own() };
-    assert_eq!(decide(&newer, &by([(B, raised)])), StartupDecision::Welcome);
+    assert_eq!(decide(&newer, &by([(B, raised)])), StartupDecision::Proceed);
 }
 
 #[test]
@@ -232,7 +235,7 @@ fn flags_are_compared_with_the_peer_that_is_furthest_ahead() {
     let behind =
         PeerResponse { flags_differ: differs.clone(), last: Some(id(2, 2, 50)), ..response() };
     let ahead = PeerResponse { last: Some(id(3, 2, 200)), ..response() };
-    assert_eq!(decide(&own(), &by([(B, behind), (C, ahead.clone())])), StartupDecision::Welcome);
+    assert_eq!(decide(&own(), &by([(B, behind), (C, ahead.clone())])), StartupDecision::Proceed);
     let ahead = PeerResponse { flags_differ: differs, ..ahead };
     let decision = decide(&own(), &by([(B, response()), (C, ahead)]));
     assert_eq!(decision, StartupDecision::FlagsDiffer { found, who: C });
@@ -256,7 +259,7 @@ fn joiner_needs_one_response() {
         voters: voters(1, &[B, C]),
         ..response()
     };
-    assert_eq!(decide(&joiner, &by([(C, fresh.clone())])), StartupDecision::Welcome);
+    assert_eq!(decide(&joiner, &by([(C, fresh.clone())])), StartupDecision::Proceed);
     assert!(matches!(decide(&joiner, &by([])), StartupDecision::Wait { .. }));
     let retired = PeerResponse { retired: Some("stuck".to_owned()), ..fresh };
     assert!(matches!(decide(&joiner, &by([(C, retired)])), StartupDecision::Retired { .. }));
@@ -267,7 +270,7 @@ fn joiner_needs_one_response() {
 fn first_server_without_a_membership_takes_part() {
     let first_server =
         LocalState { epoch: 1, vote: None, last: None, voters: Voters::default(), ..own() };
-    assert_eq!(decide(&first_server, &by([])), StartupDecision::Welcome);
+    assert_eq!(decide(&first_server, &by([])), StartupDecision::Proceed);
 }
 
 /// All three cards lose power and return in any order, so each node responds while it is checking.
@@ -275,7 +278,7 @@ fn first_server_without_a_membership_takes_part() {
 fn whole_cluster_that_lost_power_comes_back() {
     // The peers have restarted too, and remember only the epoch.
     let outdated = PeerResponse { vote: None, acknowledged: None, ..response() };
-    assert_eq!(one(outdated), StartupDecision::Welcome);
+    assert_eq!(one(outdated), StartupDecision::Proceed);
 }
 
 /// The first server's card was imaged before the others joined. The image is alone in its
@@ -297,12 +300,12 @@ fn response_of_an_old_image_is_ignored() {
     assert_eq!(one(predates_this_node.clone()), StartupDecision::Wait { missing });
     assert_eq!(
         decide(&own(), &by([(B, predates_this_node), (C, response())])),
-        StartupDecision::Welcome
+        StartupDecision::Proceed
     );
     // The peer's card has fewer starts than this node has on record.
     let older = PeerResponse { own_epoch: Some(6), ..response() };
     assert!(matches!(one(older), StartupDecision::Wait { .. }));
-    assert_eq!(one(PeerResponse { own_epoch: Some(7), ..response() }), StartupDecision::Welcome);
+    assert_eq!(one(PeerResponse { own_epoch: Some(7), ..response() }), StartupDecision::Proceed);
 }
 
 /// One of three was off while another was replaced. It does not know the new member, and is needed
@@ -313,7 +316,7 @@ fn lagging_node_counts_towards_the_quorum() {
     let behind =
         PeerResponse { epoch: 0, voters: voters(1, &[B, C, NodeId::new(4)]), ..response() };
     let behind = PeerResponse { vote: None, acknowledged: None, ..behind };
-    assert_eq!(decide(&replaced, &by([(C, behind)])), StartupDecision::Welcome);
+    assert_eq!(decide(&replaced, &by([(C, behind)])), StartupDecision::Proceed);
 }
 
 #[test]
@@ -332,7 +335,7 @@ fn image_from_before_a_member_joined_is_lost_state() {
         ..response()
     };
     let what = LostState::Member { known: d };
-    assert_eq!(decide(&own, &by([(B, later.clone())])), StartupDecision::Amnesia { what, who: B });
+    assert_eq!(decide(&own, &by([(B, later.clone())])), StartupDecision::DataLost { what, who: B });
     assert_eq!(own.forgot_while_running(&later), Some(what));
     // A node that was removed since is on record.
     let known = BTreeMap::from([(ME, 4), (B, 7), (d, 2)]);
@@ -349,7 +352,7 @@ fn reset_on_another_server_does_not_stop_a_majority() {
     let reset = "the cluster was reset to pi-2 (2) alone";
     let left =
         PeerResponse { retired: Some(reset.to_owned()), voters: voters(90, &[B]), ..response() };
-    assert_eq!(decide(&own(), &by([(B, left.clone()), (C, response())])), StartupDecision::Welcome);
+    assert_eq!(decide(&own(), &by([(B, left.clone()), (C, response())])), StartupDecision::Proceed);
     let alone = one(left);
     assert!(alone.may_change(), "the other peers may still respond");
     assert_eq!(alone, StartupDecision::Retired { reason: reset.to_owned(), who: B });

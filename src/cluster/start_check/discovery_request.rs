@@ -22,14 +22,14 @@ pub struct PreviousMember {
     /// The source address of the call.
     pub address: IpAddr,
     /// The caller's request.
-    pub seeker: DiscoveryRequest,
+    pub discovery: DiscoveryRequest,
 }
 
 impl PreviousMember {
     /// Returns the URL through which to join the caller's cluster. The source address of the call
     /// is preferred, because it is known to be reachable.
     pub fn server(&self) -> Option<ServerUrl> {
-        let urls = self.seeker.urls.iter().filter_map(|url| ServerUrl::parse(url).ok());
+        let urls = self.discovery.urls.iter().filter_map(|url| ServerUrl::parse(url).ok());
         let urls: Vec<ServerUrl> = urls.collect();
         let caller = self.address.to_string();
         let same = urls.iter().find(|url| url.host() == caller).or(urls.first());
@@ -53,8 +53,8 @@ mod tests {
             ("fd00::2", &[], "[fd00::2]:2380"),
         ] {
             let urls = urls.iter().map(|url| (*url).to_owned()).collect();
-            let seeker = DiscoveryRequest { cluster: ClusterId::new(1), urls };
-            let former = PreviousMember { address: address.parse().unwrap(), seeker };
+            let discovery = DiscoveryRequest { cluster: ClusterId::new(1), urls };
+            let former = PreviousMember { address: address.parse().unwrap(), discovery };
             assert_eq!(former.server().unwrap().to_string(), format!("https://{expected}"));
         }
     }

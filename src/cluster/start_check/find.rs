@@ -24,7 +24,7 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client for single requests to other servers.
 #[derive(Clone)]
-pub struct Finder {
+pub struct ProbeClient {
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The caller's node id.
@@ -35,21 +35,21 @@ pub struct Finder {
     pub transport: Arc<dyn Transport>,
 }
 
-impl Finder {
+impl ProbeClient {
     /// Returns the members that have contacted `via` since it started, with their current
     /// addresses.
-    pub async fn ask(&self, via: &Member) -> Vec<Member> {
+    pub async fn members_seen_by(&self, via: &Member) -> Vec<Member> {
         let seen = self.probe(via).await.unwrap_or_default().seen;
         seen.iter().map(|member| wire::member(member, false)).collect()
     }
 
     /// Returns the ids of the members that respond under their own identity.
-    pub async fn answering(&self, members: &[Member]) -> BTreeSet<NodeId> {
-        self.answers(members).await.into_iter().map(|(id, _)| id).collect()
+    pub async fn responding(&self, members: &[Member]) -> BTreeSet<NodeId> {
+        self.responses(members).await.into_iter().map(|(id, _)| id).collect()
     }
 
     /// Returns the responses of the members that respond under their own identity.
-    pub async fn answers(&self, members: &[Member]) -> Vec<(NodeId, HelloReply)> {
+    pub async fn responses(&self, members: &[Member]) -> Vec<(NodeId, HelloReply)> {
         let probes = members.iter().filter(|member| member.id != self.node);
         let probes = probes.map(|member| async { Some((member.id, self.probe(member).await?)) });
         futures_util::future::join_all(probes).await.into_iter().flatten().collect()

@@ -18,7 +18,7 @@ use k3s_server_raft::majority;
 /// Returns the message for the operator if no leader can be elected. `lost_data` are the voters
 /// that will not return under their old ids, and `responding` are the voters that respond under
 /// theirs.
-pub fn stranded(
+pub fn lost_quorum_message(
     members: &[Member],
     lost_data: &BTreeSet<NodeId>,
     responding: &BTreeSet<NodeId>,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn message(voters: u64, lost_data: &[u64], responding: &[u64]) -> Option<String> {
-        stranded(&members(voters, 2), &ids(lost_data), &ids(responding))
+        lost_quorum_message(&members(voters, 2), &ids(lost_data), &ids(responding))
     }
 
     #[test]

@@ -202,7 +202,7 @@ impl PeerRecords {
     }
 
     /// Returns the shortage of space that keeps this node from joining, if any.
-    pub fn lack(&self) -> Option<LackOfSpace> {
+    pub fn lack_of_space(&self) -> Option<LackOfSpace> {
         *self.lack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -216,7 +216,7 @@ impl PeerRecords {
     }
 
     /// Returns the newest membership that a peer has reported.
-    pub fn told(&self) -> Option<StoredMembership> {
+    pub fn reported_membership(&self) -> Option<StoredMembership> {
         self.reported.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

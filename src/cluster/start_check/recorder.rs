@@ -24,31 +24,31 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::{
     BoxStream, CallError, Method, Opening, Refused, StreamMethod, Transport,
 };
-use k3s_server_raft::{Leaving, Member};
+use k3s_server_raft::{Member, RetirementReason};
 
 /// A transport that records the votes and acknowledgements in the peers' replies.
 pub struct RecordingTransport {
     transport: Arc<dyn Transport>,
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
 }
 
 impl RecordingTransport {
     /// Wraps `transport`, and records the peers' votes and acknowledgements in `peer_records`.
-    pub const fn new(transport: Arc<dyn Transport>, book: Arc<PeerRecords>) -> Self {
-        Self { transport, book }
+    pub const fn new(transport: Arc<dyn Transport>, peer_records: Arc<PeerRecords>) -> Self {
+        Self { transport, peer_records }
     }
 }
 
 /// Records the vote or acknowledgement in a reply. A malformed reply is ignored here, and the
 /// caller reports it.
-fn note(book: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
+fn note(peer_records: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
     match method {
-        Method::Append => note_appended(book, node, reply),
+        Method::Append => note_appended(peer_records, node, reply),
         Method::Vote => {
             if let Ok(VoteReply { vote: Some(vote), granted: true, .. }) =
                 VoteReply::decode(reply.clone())
             {
-                book.note_vote(node, wire::vote(&vote));
+                peer_records.note_vote(node, wire::vote(&vote));
             }
         }
         Method::PreVote
@@ -85,48 +85,48 @@ const fn proves_removal(method: Method) -> bool {
 
 /// Handles a peer's report that this node was removed. If the reason is a reset on the peer's side,
 /// the peer is only queried.
-fn note_removal(book: &PeerRecords, node: NodeId, reason: &str, proves_removal: bool) {
-    if Leaving::was_reset(reason) {
-        book.note_caller(node);
+fn note_removal(peer_records: &PeerRecords, node: NodeId, reason: &str, proves_removal: bool) {
+    if RetirementReason::was_reset(reason) {
+        peer_records.note_caller(node);
     } else if proves_removal {
-        book.note_removed(reason.to_owned());
+        peer_records.note_removed(reason.to_owned());
     }
 }
 
-fn note_appended(book: &PeerRecords, node: NodeId, reply: &Bytes) {
+fn note_appended(peer_records: &PeerRecords, node: NodeId, reply: &Bytes) {
     if let Ok(AppendReply { result: Some(Appended::Appended(appended)) }) =
         AppendReply::decode(reply.clone())
         && let Some(upto) = appended.upto
     {
-        book.note_acknowledged(node, wire::log_id(&upto));
+        peer_records.note_acknowledged(node, wire::log_id(&upto));
     }
 }
 
 impl RecordingTransport {
     /// Records the replies of `node` in a stream.
     fn listen(&self, node: NodeId, method: StreamMethod, stream: Opening) -> Opening {
-        let book = Arc::clone(&self.book);
+        let peer_records = Arc::clone(&self.peer_records);
         match method {
             StreamMethod::Snapshot => stream,
             StreamMethod::Propose => Box::pin(async move {
                 let opened = stream.await;
                 if let Err(CallError::Refused(Refused::Removed(reason))) = &opened {
-                    note_removal(&book, node, reason, true);
+                    note_removal(&peer_records, node, reason, true);
                 }
                 opened
             }),
             StreamMethod::Append => Box::pin(async move {
                 let opened = stream.await;
                 match &opened {
-                    Err(CallError::Refused(Refused::NotAMember)) => book.note_caller(node),
+                    Err(CallError::Refused(Refused::NotAMember)) => peer_records.note_caller(node),
                     Err(CallError::Refused(Refused::Removed(reason))) => {
-                        note_removal(&book, node, reason, false);
+                        note_removal(&peer_records, node, reason, false);
                     }
                     Ok(_) | Err(_) => {}
                 }
                 let replies = opened?.inspect(move |reply| {
                     if let Ok(reply) = reply {
-                        note_appended(&book, node, reply);
+                        note_appended(&peer_records, node, reply);
                     }
                 });
                 let replies: BoxStream<Result<Bytes, CallError>> = Box::pin(replies);
@@ -145,15 +145,15 @@ impl Transport for RecordingTransport {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let (call, node) = (self.transport.call(to, method, request, timeout), to.id);
-        let book = Arc::clone(&self.book);
+        let peer_records = Arc::clone(&self.peer_records);
         Box::pin(async move {
             let reply = call.await;
             match &reply {
-                Ok(reply) => note(&book, node, method, reply),
+                Ok(reply) => note(&peer_records, node, method, reply),
                 Err(CallError::Refused(Refused::Removed(reason))) => {
-                    note_removal(&book, node, reason, proves_removal(method));
+                    note_removal(&peer_records, node, reason, proves_removal(method));
                 }
-                Err(CallError::Refused(Refused::NotAMember)) => book.note_caller(node),
+                Err(CallError::Refused(Refused::NotAMember)) => peer_records.note_caller(node),
                 Err(_) => {}
             }
             reply
@@ -173,8 +173,8 @@ impl Transport for RecordingTransport {
         self.listen(to.id, method, self.transport.lasting_stream(to, method, requests))
     }
 
-    fn greetings(&self) -> BoxStream<NodeId> {
-        self.transport.greetings()
+    fn peer_announcements(&self) -> BoxStream<NodeId> {
+        self.transport.peer_announcements()
     }
 
     fn gone(&self, node: NodeId) -> BoxFuture<'static, ()> {
@@ -189,11 +189,11 @@ impl Transport for RecordingTransport {
         self.transport.runs(member, incarnation)
     }
 
-    fn strangers(&self) -> Vec<NodeId> {
-        self.transport.strangers()
+    fn unexpected_peers(&self) -> Vec<NodeId> {
+        self.transport.unexpected_peers()
     }
 
-    fn hang_up(&self, node: NodeId) {
-        self.transport.hang_up(node);
+    fn disconnect(&self, node: NodeId) {
+        self.transport.disconnect(node);
     }
 }

@@ -23,13 +23,13 @@ use prost::Message;
 use super::decision::{
     LocalState, LostState, PeerResponse, ResetHistory, Restored, StartupDecision, decide,
 };
-use super::find::Finder;
+use super::find::ProbeClient;
 use super::peer_records::{Incarnation, LackOfSpace, PeerRecords};
 use super::sides::{self, Side};
 use super::successor::Successor;
 use super::wire;
 use crate::identity::Identity;
-use crate::start_check::lost_quorum::stranded;
+use crate::start_check::lost_quorum::lost_quorum_message;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -38,7 +38,7 @@ use k3s_server_base::types::NodeId;
 use k3s_server_base::{announce, versions};
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
-use k3s_server_raft::{self as raft, Leaving, Member};
+use k3s_server_raft::{self as raft, Member, RetirementReason};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
@@ -69,7 +69,7 @@ pub type CompareFlags = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
 pub struct StartupCheck {
     env: Env,
     transport: Arc<dyn Transport>,
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
     own: LocalState,
     /// This node's current name and addresses.
     member: Member,
@@ -78,7 +78,7 @@ pub struct StartupCheck {
     others: Vec<Member>,
     compare: CompareFlags,
     responses: BTreeMap<NodeId, PeerResponse>,
-    finder: Finder,
+    finder: ProbeClient,
     /// The member that has replaced this node, as reported by each peer.
     successors: BTreeMap<NodeId, Successor>,
     /// The number of bytes by which the cluster's state exceeds this node's.
@@ -93,7 +93,7 @@ pub struct StartupCheckParts<'a> {
     /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
     /// The records of the peers, which the check updates.
-    pub book: Arc<PeerRecords>,
+    pub peer_records: Arc<PeerRecords>,
     /// This node's identity, with this start counted.
     pub identity: Identity,
     /// The random number that identifies this run of the process.
@@ -137,7 +137,7 @@ impl StartupCheck {
         let StartupCheckParts {
             env,
             transport,
-            book,
+            peer_records,
             identity,
             incarnation,
             member,
@@ -155,7 +155,7 @@ impl StartupCheck {
         let nodes = apply::nodes(&view).map_err(|error| error.to_string())?;
         let mut reset_history = ResetHistory::new(tail.resets, &nodes);
         // A new reset is only in the log until this start applies it.
-        let left = tail.retired.iter().filter(|(_, reason)| Leaving::was_reset(reason));
+        let left = tail.retired.iter().filter(|(_, reason)| RetirementReason::was_reset(reason));
         reset_history.left_behind.extend(left.map(|(node, _)| *node));
         for (node, record) in nodes {
             let epoch = known.entry(node).or_default();
@@ -177,20 +177,20 @@ impl StartupCheck {
         if !own.joining {
             let known =
                 own.known.keys().filter(|node| !own.reset_history.left_behind.contains(node));
-            book.meet(own.voters.members.iter().chain(known).copied());
+            peer_records.meet(own.voters.members.iter().chain(known).copied());
         }
-        book.note_own(member);
+        peer_records.note_own(member);
         let others = wire::others(&membership, identity.node);
         let (env, request) = (env.clone(), request.encode_to_vec().into());
         let (compare, responses, successors) = (parts.compare, BTreeMap::new(), BTreeMap::new());
         let is_voter = own.voters.all().contains(&identity.node);
         let member = Member { learner: !is_voter, ..member.clone() };
         let (cluster, node) = (identity.cluster, identity.node);
-        let finder = Finder { cluster, node, incarnation, transport: Arc::clone(&transport) };
+        let finder = ProbeClient { cluster, node, incarnation, transport: Arc::clone(&transport) };
         Ok(Self {
             env,
             transport,
-            book,
+            peer_records,
             own,
             member,
             request,
@@ -214,7 +214,7 @@ impl StartupCheck {
         let mut pause = BACKOFF_MIN;
         let (mut rounds, mut grace_end, mut last_logged) = (0u32, None, None);
         loop {
-            if let Some(order) = self.book.order() {
+            if let Some(order) = self.peer_records.order() {
                 if let Some(restored) = self.find_target(&order).await {
                     return StartupDecision::Restored(restored);
                 }
@@ -222,11 +222,11 @@ impl StartupCheck {
                 continue;
             }
             let decision = self.round().await;
-            if decision == StartupDecision::Welcome && self.lacks_space() {
+            if decision == StartupDecision::Proceed && self.lacks_space() {
                 self.env.clock.sleep(BACKOFF_MAX).await;
                 continue;
             }
-            if decision == StartupDecision::Welcome && self.has_silent_voter() {
+            if decision == StartupDecision::Proceed && self.has_silent_voter() {
                 // After a power cut all servers start at once, and the one that remembers most may
                 // be the last to open its port.
                 let now = self.env.clock.now();
@@ -241,8 +241,9 @@ impl StartupCheck {
             if rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
                 self.log_missing(missing);
                 // In the first round, the peers may still be starting.
-                let text =
-                    self.stranded().filter(|text| 0 < rounds && last_logged.as_ref() != Some(text));
+                let text = self
+                    .lost_quorum_message()
+                    .filter(|text| 0 < rounds && last_logged.as_ref() != Some(text));
                 if let Some(text) = text {
                     announce!(EventId::MajorityForgot, "{text}");
                     last_logged = Some(text);
@@ -276,7 +277,7 @@ impl StartupCheck {
         let needed = self.lacking_bytes + SPARE_BYTES;
         let free = self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX);
         let lacks = self.own.joining && 0 < self.lacking_bytes && free < needed;
-        self.book.note_lack_of_space(lacks.then_some(LackOfSpace { needed, free }));
+        self.peer_records.note_lack_of_space(lacks.then_some(LackOfSpace { needed, free }));
         lacks
     }
 
@@ -294,12 +295,12 @@ impl StartupCheck {
             return decision;
         };
         for _ in 0..SUCCESSOR_CALLS {
-            if !self.finder.answering(std::slice::from_ref(member)).await.is_empty() {
+            if !self.finder.responding(std::slice::from_ref(member)).await.is_empty() {
                 return decision;
             }
         }
-        self.book.note_reported_membership(membership);
-        StartupDecision::Amnesia { what: LostState::Member { known: member.id }, who }
+        self.peer_records.note_reported_membership(membership);
+        StartupDecision::DataLost { what: LostState::Member { known: member.id }, who }
     }
 
     fn log_missing(&self, missing: &BTreeSet<NodeId>) {
@@ -320,7 +321,7 @@ impl StartupCheck {
 
     /// Returns the message for the operator if no quorum can form, because voters have lost their
     /// data and wait for admission under new ids.
-    pub(super) fn stranded(&self) -> Option<String> {
+    pub(super) fn lost_quorum_message(&self) -> Option<String> {
         if self.own.joining {
             return None;
         }
@@ -329,7 +330,7 @@ impl StartupCheck {
         let mut members = self.others.clone();
         members.push(self.member.clone());
         let is_member = |id: NodeId| members.iter().any(|member| member.id == id);
-        let mut seen = self.book.seen();
+        let mut seen = self.peer_records.seen();
         seen.retain(|seen| has_responded(seen.id) && !is_member(seen.id));
         let (mut lost_data, mut responding) = (BTreeSet::new(), BTreeSet::from([self.own.node]));
         for other in &self.others {
@@ -339,7 +340,7 @@ impl StartupCheck {
                 lost_data.insert(other.id);
             }
         }
-        stranded(&members, &lost_data, &responding)
+        lost_quorum_message(&members, &lost_data, &responding)
     }
 
     /// Queries every known node once, and returns the decision. The responses from earlier rounds
@@ -360,7 +361,7 @@ impl StartupCheck {
         let mut decision = decide(&self.own, &self.responses);
         let mut grace = None;
         loop {
-            if decision != StartupDecision::Welcome {
+            if decision != StartupDecision::Proceed {
                 grace = None;
             } else if grace.is_none() {
                 grace = Some(self.env.clock.sleep(GRACE));
@@ -385,7 +386,7 @@ impl StartupCheck {
     /// Returns the members and all nodes that have called, because the known members may all have
     /// moved or been replaced.
     fn reachable(&self) -> Vec<Member> {
-        let mut reachable = self.book.seen();
+        let mut reachable = self.peer_records.seen();
         reachable.retain(|seen| seen.id != self.own.node);
         for other in &self.others {
             if reachable.iter().all(|seen| seen.id != other.id) {
@@ -393,7 +394,7 @@ impl StartupCheck {
             }
         }
         // A restored server responds at its old address under a new id.
-        for id in self.transport.strangers() {
+        for id in self.transport.unexpected_peers() {
             if reachable.iter().all(|known| known.id != id) {
                 reachable.push(Member { id, ..Member::default() });
             }
@@ -409,8 +410,8 @@ impl StartupCheck {
                 return;
             }
             if !self.own.joining {
-                self.book.meet(members.iter().copied());
-                self.book.note_reported_membership(membership);
+                self.peer_records.meet(members.iter().copied());
+                self.peer_records.note_reported_membership(membership);
             }
             let known = self.responses.values().map(|response| response.voters.log_id);
             if known.fold(self.own.voters.log_id, Option::max) < wire::voters(membership).log_id {
@@ -423,9 +424,9 @@ impl StartupCheck {
     /// report of this node's removal counts.
     fn read(&mut self, other: &Member, reply: &HelloReply) -> Option<PeerResponse> {
         let is_known = self.others.iter().any(|known| known.id == other.id);
-        let has_called = || self.book.seen().iter().any(|seen| seen.id == other.id);
+        let has_called = || self.peer_records.seen().iter().any(|seen| seen.id == other.id);
         let side = sides::compare(&self.own, self.own.joining, other.id, reply);
-        self.book.splits.record(other, reply, &side, self.env.clock.now());
+        self.peer_records.splits.record(other, reply, &side, self.env.clock.now());
         match side {
             Side::Same if is_known || has_called() => Some(self.take(other, reply)),
             Side::Retired(reason) => {
@@ -435,7 +436,7 @@ impl StartupCheck {
             }
             Side::Other(_) if is_planted(Mutant::RestoreAlwaysFollowed) => {
                 let target = sides::resets(reply).last()?.id;
-                self.book.order.send_replace(Some(Order { target, ..Order::default() }));
+                self.peer_records.order.send_replace(Some(Order { target, ..Order::default() }));
                 None
             }
             Side::Same | Side::Other(_) => None,
@@ -448,7 +449,7 @@ impl StartupCheck {
         let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
         let member = named.map_or_else(|| other.clone(), |own| wire::member(own, false));
         let incarnation = Incarnation { number: reply.incarnation, member };
-        self.book.note_incarnation(other.id, 0, incarnation);
+        self.peer_records.note_incarnation(other.id, 0, incarnation);
         self.learn(reply);
         let here = self.store.size().map_or(0, |size| size.total);
         self.lacking_bytes = reply.state_bytes.saturating_sub(here);
@@ -456,7 +457,7 @@ impl StartupCheck {
         self.successors.extend(successor.map(|successor| (other.id, successor)));
         let last = reply.last.as_ref().map(wire::log_id);
         if let Some(last) = last.filter(|last| last.leader == self.own.node) {
-            self.book.note_led_to(last);
+            self.peer_records.note_led_to(last);
         }
         let recorded = Some(&reply.flags).filter(|flags| !flags.is_empty());
         wire::response(reply, recorded.and_then(|flags| (self.compare)(flags)))

@@ -54,7 +54,7 @@ pub struct CheckResponder {
     /// The resets in the log and the state at the start.
     resets: Vec<Reset>,
     inbox: Inbox,
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
     env: Env,
     leader_silent_max: Duration,
@@ -75,7 +75,7 @@ pub struct ResponderParts {
     /// This node's write-ahead log.
     pub wal: Wal,
     /// The records of the peers.
-    pub book: Arc<PeerRecords>,
+    pub peer_records: Arc<PeerRecords>,
     /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
     /// The disk, clock and source of randomness.
@@ -92,9 +92,9 @@ impl CheckResponder {
         let stored::Tail { epochs, committed: membership, resets, .. } =
             stored::tail(&view, &parts.wal)?;
         let ResponderParts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
-        let ResponderParts { book, transport, env, leader_silent_max, .. } = parts;
+        let ResponderParts { peer_records, transport, env, leader_silent_max, .. } = parts;
         let dir = store.path().parent().unwrap_or(Path::new("."));
-        let inbox = Inbox::open(&env, dir, node, book.order.clone()).map_err(|error| {
+        let inbox = Inbox::open(&env, dir, node, peer_records.order.clone()).map_err(|error| {
             format!("cannot read the file `order` in {}: {error}", dir.display())
         })?;
         Ok(Self {
@@ -108,7 +108,7 @@ impl CheckResponder {
             membership,
             epochs,
             resets,
-            book,
+            peer_records,
             transport,
             env,
             leader_silent_max,
@@ -117,27 +117,32 @@ impl CheckResponder {
 
     /// Checks that a request between members comes from a known node, and records a leader's
     /// contact and addresses.
-    pub fn hears(&self, from: NodeId, method: Method, request: &Bytes) -> Result<(), Refused> {
+    pub fn check_member_request(
+        &self,
+        from: NodeId,
+        method: Method,
+        request: &Bytes,
+    ) -> Result<(), Refused> {
         self.has_met(from)?;
         if matches!(method, Method::Append | Method::Following) {
-            self.book.note_led_by(from, self.env.clock.now());
+            self.peer_records.note_led_by(from, self.env.clock.now());
         }
         if method == Method::Following
             && let Ok(FollowingRequest { leader: Some(leader), .. }) =
                 FollowingRequest::decode(request.clone())
             && leader.id == from.get()
         {
-            self.book.note_addresses(wire::member(&leader, false));
+            self.peer_records.note_addresses(wire::member(&leader, false));
         }
         Ok(())
     }
 
     /// Refuses an unknown node, and queues it so that `running_check` requests its membership.
     pub fn has_met(&self, from: NodeId) -> Result<(), Refused> {
-        if self.book.has_met(from) || is_planted(Mutant::StrangerHeard) {
+        if self.peer_records.has_met(from) || is_planted(Mutant::UnknownPeerAccepted) {
             return Ok(());
         }
-        self.book.note_caller(from);
+        self.peer_records.note_caller(from);
         Err(Refused::NotAMember)
     }
 
@@ -170,7 +175,7 @@ impl CheckResponder {
                 caller.id
             )));
         }
-        let known = self.book.known(from);
+        let known = self.peer_records.known(from);
         // A probe must not trigger a probe, or two nodes would query each other for ever.
         let duplicate = if request.probe { None } else { self.duplicate(request, &known).await };
         if let Some(order) = &request.order
@@ -179,10 +184,10 @@ impl CheckResponder {
             tracing::warn!(%error, "cannot store the order to replace this server's data");
         }
         let reply = self.describe(from, &known, duplicate.unwrap_or_default());
-        let order = self.book.order();
+        let order = self.peer_records.order();
         let reply = HelloReply {
             expects_restore: self.inbox.reserve(&request.restores),
-            other_sides: self.book.splits.sides(self.env.clock.now()),
+            other_sides: self.peer_records.splits.sides(self.env.clock.now()),
             yields: order.is_some(),
             nonce: self.inbox.nonce(),
             ordered_to: order.map_or(0, |order| order.target),
@@ -190,16 +195,16 @@ impl CheckResponder {
         };
         log_if_incompatible(&caller, request, &reply);
         if request.ask_back {
-            self.book.note_addresses(wire::member(&caller, false));
+            self.peer_records.note_addresses(wire::member(&caller, false));
         }
         if !request.probe || request.ask_back {
-            self.book.note_caller(from);
+            self.peer_records.note_caller(from);
         }
         // A refused copy must not replace the record of its original.
         if reply.duplicate.is_empty() && !reply.retired && !request.probe {
             let member = wire::member(&caller, false);
             let incarnation = Incarnation { number: request.incarnation, member };
-            self.book.note_incarnation(from, request.epoch, incarnation);
+            self.peer_records.note_incarnation(from, request.epoch, incarnation);
         }
         Ok(reply)
     }
@@ -258,15 +263,15 @@ impl CheckResponder {
             vote: state.vote.map(wire::wire_vote),
             last: stored::end(&view, &self.wal).map(wire::wire_log_id),
             flags: flags.unwrap_or_default(),
-            seen: self.book.seen().iter().map(raft::wire_member).collect(),
+            seen: self.peer_records.seen().iter().map(raft::wire_member).collect(),
             format: Some(apply::format(&view).map_err(|error| error.to_string())?),
             leader: state.vote.and_then(|vote| self.leader(vote)).map_or(0, NodeId::get),
             epoch: self.epoch,
-            has_met: self.book.has_met(from),
+            has_met: self.peer_records.has_met(from),
             resets: Some(Resets { all }),
-            serves: self.book.serves(),
+            serves: self.peer_records.serves(),
             revision: view.revision().get(),
-            self_: Some(self.book.own().map(raft::wire_member).unwrap_or_default()),
+            self_: Some(self.peer_records.own().map(raft::wire_member).unwrap_or_default()),
             wall_millis: unix_millis(self.env.clock.wall()),
             free_bytes: self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX),
             state_bytes: self.store.size().map_or(0, |size| size.total),
@@ -278,7 +283,7 @@ impl CheckResponder {
     fn add_own_addresses(&self, stored: &mut StoredMembership) {
         let mut members = stored.membership.iter_mut().flat_map(|known| &mut known.members);
         let lacking = members.find(|one| one.id == self.node.get() && one.peer_urls.is_empty());
-        if let (Some(lacking), Some(own)) = (lacking, self.book.own()) {
+        if let (Some(lacking), Some(own)) = (lacking, self.peer_records.own()) {
             lacking.peer_urls.clone_from(&own.peer_urls);
         }
     }
@@ -287,7 +292,7 @@ impl CheckResponder {
     /// timeout.
     fn leader(&self, vote: Vote) -> Option<NodeId> {
         let follows = vote.committed && vote.node != self.node;
-        let last_contact = self.book.led_by(vote.node).filter(|_| follows)?;
+        let last_contact = self.peer_records.led_by(vote.node).filter(|_| follows)?;
         let silence = self.env.clock.now().saturating_duration_since(last_contact);
         (silence <= self.leader_silent_max).then_some(vote.node)
     }

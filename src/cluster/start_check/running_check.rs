@@ -71,7 +71,7 @@ pub struct RunningCheck {
     /// The local state at the start.
     pub own: LocalState,
     /// The records of the peers.
-    pub book: Arc<PeerRecords>,
+    pub peer_records: Arc<PeerRecords>,
     /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
 }
@@ -116,7 +116,7 @@ fn has_quorum(node: &Node) -> bool {
 impl RunningCheck {
     /// Completes when the node must stop serving its data.
     pub async fn run(self, node: &Node) -> DataProblem {
-        let mut order = self.book.order.subscribe();
+        let mut order = self.peer_records.order.subscribe();
         tokio::select! {
             biased;
             _ = order.wait_for(Option::is_some) => DataProblem::Ordered,
@@ -126,7 +126,7 @@ impl RunningCheck {
 
     async fn poll_peers(mut self, node: &Node) -> OutdatedData {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
-        let (mut callers, mut status) = (self.book.callers(), node.watch_status());
+        let (mut callers, mut status) = (self.peer_records.callers(), node.watch_status());
         let (mut leader, mut unchecked, began) = (None, BTreeSet::new(), clock.now());
         let (mut next, mut all_again) = (began, began);
         let (unknown_nodes, prompted) = Default::default();
@@ -136,7 +136,7 @@ impl RunningCheck {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
             let votes = now.member(self.own.node).is_some_and(|own| !own.learner);
-            self.book.note_serves(votes && has_quorum(node));
+            self.peer_records.note_serves(votes && has_quorum(node));
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
                 self.refresh_reset_history(node);
@@ -147,10 +147,10 @@ impl RunningCheck {
             // A new server replays memberships from before it joined. It accepts every node until
             // it finds its own id, because its leader may have joined later than those memberships.
             if members.contains(&self.own.node) {
-                self.book.meet(members);
+                self.peer_records.meet(members);
             }
             let unknown_nodes = self.due_unknown_nodes(&now, &mut schedule, clock.now());
-            let callers_now = self.book.take_callers();
+            let callers_now = self.peer_records.take_callers();
             for who in callers_now.union(&unknown_nodes) {
                 let has_called = callers_now.contains(who);
                 if let Some(finding) = self.query(node, (*who, has_called), &mut schedule).await {
@@ -185,11 +185,11 @@ impl RunningCheck {
         now: Instant,
     ) -> BTreeSet<NodeId> {
         schedule.unknown_nodes.retain(|_, again| now < *again);
-        let mut due = BTreeSet::from_iter(self.transport.strangers());
+        let mut due = BTreeSet::from_iter(self.transport.unexpected_peers());
         due.retain(|id| status.member(*id).is_none());
-        for Split { server, .. } in self.book.splits.all(now) {
+        for Split { server, .. } in self.peer_records.splits.all(now) {
             if status.members.iter().any(|member| member.replaces == Some(server.id)) {
-                self.book.splits.forget(server.id);
+                self.peer_records.splits.forget(server.id);
             } else {
                 due.insert(server.id);
             }
@@ -232,7 +232,7 @@ impl RunningCheck {
     fn side(&self, node: &Node, announced: &Member, reply: &HelloReply) -> Side {
         let joining = self.own.joining && node.status().member(self.own.node).is_none();
         let side = sides::compare(&self.own, joining, announced.id, reply);
-        self.book.splits.record(announced, reply, &side, node.env().clock.now());
+        self.peer_records.splits.record(announced, reply, &side, node.env().clock.now());
         side
     }
 
@@ -245,7 +245,7 @@ impl RunningCheck {
         for (member, reply) in join_all(replies).await.into_iter().flatten() {
             unchecked.remove(&member.id);
             if self.side(node, member, &reply) != Side::Same {
-                self.book.note_caller(member.id);
+                self.peer_records.note_caller(member.id);
             }
         }
         unchecked.retain(|id| members.iter().any(|member| member.id == *id));
@@ -257,7 +257,8 @@ impl RunningCheck {
 
     /// Sends a request that makes the peer query this node in turn.
     async fn prompt(&self, to: &Member) -> Option<HelloReply> {
-        self.call(to, wire::ask_back(self.cluster, self.book.own()?, self.incarnation)).await
+        self.call(to, wire::ask_back(self.cluster, self.peer_records.own()?, self.incarnation))
+            .await
     }
 
     async fn call(&self, to: &Member, hello: Bytes) -> Option<HelloReply> {
@@ -271,10 +272,10 @@ impl RunningCheck {
         (who, has_called): (NodeId, bool),
         schedule: &mut CallSchedule,
     ) -> Option<OutdatedData> {
-        let known = self.book.known(who);
+        let known = self.peer_records.known(who);
         let announced =
             known.announced.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
-        let mut splits = self.book.splits.all(node.env().clock.now()).into_iter();
+        let mut splits = self.peer_records.splits.all(node.env().clock.now()).into_iter();
         let announced =
             announced.or_else(|| Some(splits.find(|split| split.server.id == who)?.server));
         let announced = announced.unwrap_or_else(|| Member { id: who, ..Member::default() });
@@ -285,20 +286,20 @@ impl RunningCheck {
             Side::Same if has_called => return self.compare(node, who, reply).await,
             // The peer may be an old image with a retired id, which no member calls.
             Side::Same => {
-                if self.book.serves() && reply.serves {
+                if self.peer_records.serves() && reply.serves {
                     self.prompt(&announced).await;
                 }
                 return None;
             }
             // The peer may not know this side's addresses. It does not prompt back, because it does
             // not serve.
-            Side::Other(_) if self.book.serves() && !reply.serves => {
+            Side::Other(_) if self.peer_records.serves() && !reply.serves => {
                 self.prompt(&announced).await;
             }
             Side::Other(_) | Side::Retired(_) => {}
         }
         // Prompt only once, or the two nodes would query each other for ever.
-        if self.book.serves() && reply.serves && schedule.prompted.insert(who) {
+        if self.peer_records.serves() && reply.serves && schedule.prompted.insert(who) {
             self.prompt(&announced).await;
         }
         None
@@ -338,10 +339,10 @@ impl RunningCheck {
         match history::read(self.own.node, &self.own.voters, &response.voters, &met) {
             MembershipEvidence::Continues => {
                 tracing::info!("node {caller} became a member while this server was offline");
-                self.book.meet(response.voters.members);
+                self.peer_records.meet(response.voters.members);
             }
             // A joining node was given these members.
-            MembershipEvidence::Known => self.book.meet(response.voters.members),
+            MembershipEvidence::Known => self.peer_records.meet(response.voters.members),
             MembershipEvidence::Forgotten | MembershipEvidence::Without => {}
         }
         None

@@ -10,7 +10,7 @@
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{HelloReply, Reset};
 use k3s_server_base::types::NodeId;
-use k3s_server_raft::Leaving;
+use k3s_server_raft::RetirementReason;
 
 use super::decision::LocalState;
 use super::wire;
@@ -77,12 +77,12 @@ pub(super) fn compare(own: &LocalState, joining: bool, peer: NodeId, reply: &Hel
             || members.contains(&own.node) && may_lag(own.node, &only_there);
         return match only_here.is_empty() {
             true if is_catching_up => Side::Same,
-            true if reason == Leaving::Removed.words() => Side::Retired(reason.clone()),
+            true if reason == RetirementReason::Removed.as_str() => Side::Retired(reason.clone()),
             _ => Side::Other(describe(Some(newest))),
         };
     }
     // Release 0.1.0 records a reset only by retiring the other nodes.
-    if only_here.is_empty() && Leaving::was_reset(reason) {
+    if only_here.is_empty() && RetirementReason::was_reset(reason) {
         return Side::Retired(reason.clone());
     }
     let lacks_records = reply.resets.is_some() && !only_here.is_empty();
@@ -92,7 +92,7 @@ pub(super) fn compare(own: &LocalState, joining: bool, peer: NodeId, reply: &Hel
         lacks_records
             || members.iter().chain([&peer]).any(|one| own.reset_history.left_behind.contains(one))
     };
-    if is_left_behind && !is_planted(Mutant::LeftBehindHeard) {
+    if is_left_behind && !is_planted(Mutant::ExcludedPeerAccepted) {
         return Side::Other(describe(own.reset_history.resets.last()));
     }
     Side::Same

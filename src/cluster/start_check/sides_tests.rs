@@ -117,8 +117,12 @@ fn another_side_can_stop_a_removed_node_but_cannot_make_it_resync() {
         ..reply((1, &[1], &[4]))
     };
     let own = local((2, OLD, &[]));
-    assert_eq!(side(&own, &retired(Leaving::Removed.words())), "retired");
-    for reason in [Leaving::SetAside.words(), Leaving::GivenUp.words(), "replaced by pi-2"] {
+    assert_eq!(side(&own, &retired(RetirementReason::Removed.as_str())), "retired");
+    for reason in [
+        RetirementReason::Resyncing.as_str(),
+        RetirementReason::GivenUp.as_str(),
+        "replaced by pi-2",
+    ] {
         assert_eq!(side(&own, &retired(reason)), "other", "{reason}");
     }
 }

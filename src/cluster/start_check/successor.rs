@@ -10,7 +10,7 @@ use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::types::NodeId;
 
 use super::wire;
-use k3s_server_raft::{Leaving, Member};
+use k3s_server_raft::{Member, RetirementReason};
 
 /// The member that has replaced this node, according to a peer.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,7 +24,7 @@ impl Successor {
     /// Finds the successor by name, as the admission does, because the node in the record may
     /// itself have been replaced.
     pub(super) fn of(own: NodeId, name: &str, reply: &HelloReply) -> Option<Self> {
-        if !reply.retired || !Leaving::was_replaced(&reply.retired_reason) {
+        if !reply.retired || !RetirementReason::was_replaced(&reply.retired_reason) {
             return None;
         }
         let membership = reply.membership.clone()?;

@@ -85,7 +85,7 @@ struct Card {
     wal: Wal,
     store: Store,
     /// The records that the node collects during its check.
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
     _dir: TempDir,
 }
 
@@ -140,7 +140,7 @@ impl Card {
         let opened = Wal::open(&env, &path.join("wal"), identity, options).await;
         let (wal, _, writer) = opened.unwrap();
         writer.spawn_thread().unwrap();
-        let card = Self { env, id, wal, store, book: Arc::default(), _dir: dir };
+        let card = Self { env, id, wal, store, peer_records: Arc::default(), _dir: dir };
         card.store.write(|txn| txn.set_membership(&membership(&NODES).encode_to_vec())).unwrap();
         for id in NODES {
             card.change(Change::Boot(Boot { node: id, epoch: 4, ..Boot::default() }));
@@ -169,7 +169,7 @@ impl Card {
 
     /// Starts to respond at an address.
     fn answer(&self, network: &Arc<FakeNetwork>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
-        let book = Arc::clone(&self.book);
+        let peer_records = Arc::clone(&self.peer_records);
         let parts = responder::ResponderParts {
             cluster: CLUSTER,
             node: NodeId::new(self.id),
@@ -177,7 +177,7 @@ impl Card {
             epoch: 5,
             store: self.store.clone(),
             wal: self.wal.clone(),
-            book: Arc::clone(&book),
+            peer_records: Arc::clone(&peer_records),
             transport: self.transport(network),
             env: self.env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
@@ -186,7 +186,7 @@ impl Card {
         };
         let responder = Arc::new(CheckResponder::new(parts).unwrap());
         network.0.lock().unwrap().insert(url.to_owned(), responder);
-        book
+        peer_records
     }
 
     fn transport(&self, network: &Arc<FakeNetwork>) -> Arc<dyn Transport> {
@@ -216,7 +216,7 @@ impl Card {
         let asked = StartupCheckParts {
             env: &self.env,
             transport: self.transport(network),
-            book: Arc::clone(&self.book),
+            peer_records: Arc::clone(&self.peer_records),
             identity: Identity { cluster: CLUSTER, node, epoch, phase },
             incarnation,
             member: &member(self.id, url.to_owned()),
@@ -248,7 +248,7 @@ async fn whole_cluster_that_lost_power_comes_back_whatever_the_order() {
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
         for start in starting {
-            assert_eq!(start.await.unwrap(), StartupDecision::Welcome, "{order:?}");
+            assert_eq!(start.await.unwrap(), StartupDecision::Proceed, "{order:?}");
         }
     }
 }
@@ -260,7 +260,7 @@ async fn one_of_three_waits_and_two_are_enough() {
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert!(!waiting.is_finished(), "accepted without a quorum");
     b.answer(&network, &url(2), 0x102);
-    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
 }
 
 /// Two of three servers were old images and have taken new ids before this one queried them. It
@@ -274,21 +274,21 @@ async fn majority_with_lost_data_is_reported() {
     let [second, third] = [Card::new(12).await, Card::new(13).await];
     third.answer(&network, &url(13), 0x10d);
     let place = Member { id: NodeId::new(13), ..member(3, url(13)) };
-    a.book.note_incarnation(place.id, 1, Incarnation { number: 13, member: place });
-    assert_eq!(hello.round().await, StartupDecision::Welcome);
-    assert_eq!(hello.stranded(), None, "two of three are running");
+    a.peer_records.note_incarnation(place.id, 1, Incarnation { number: 13, member: place });
+    assert_eq!(hello.round().await, StartupDecision::Proceed);
+    assert_eq!(hello.lost_quorum_message(), None, "two of three are running");
 
     network.0.lock().unwrap().remove(&url(2));
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
-    let text = hello.stranded().unwrap();
+    let text = hello.lost_quorum_message().unwrap();
     assert!(text.contains("lost data: pi-3; servers that do not respond"), "{text}");
     // The name is only in the peer's response.
     let place = Member { id: NodeId::new(12), ..member(2, url(12)) };
-    second.book.note_own(&place);
+    second.peer_records.note_own(&place);
     second.answer(&network, &url(12), 0x10c);
-    a.book.note_addresses(Member { name: String::new(), ..place });
+    a.peer_records.note_addresses(Member { name: String::new(), ..place });
     assert!(matches!(hello.round().await, StartupDecision::Wait { .. }));
-    let text = hello.stranded().unwrap();
+    let text = hello.lost_quorum_message().unwrap();
     assert!(text.contains("lost data: pi-2, pi-3; intact servers: pi-1"), "{text}");
 }
 
@@ -310,11 +310,13 @@ async fn unknown_leader_is_queried_once_it_calls() {
         wire::FollowingRequest { vote: None, leader: Some(leader), room: true, resigns: false }
             .encode_to_vec();
     let responder = network.0.lock().unwrap()[&url(1)].clone();
-    responder.hears(NodeId::new(3), Method::Following, &request.clone().into()).unwrap();
+    responder
+        .check_member_request(NodeId::new(3), Method::Following, &request.clone().into())
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "the decision used another peer's response");
-    responder.hears(NodeId::new(2), Method::Following, &request.into()).unwrap();
-    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
+    responder.check_member_request(NodeId::new(2), Method::Following, &request.into()).unwrap();
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
 }
 
 /// Simulated seed 68. The leader can be reached by the others only; it remembers an entry that this
@@ -332,7 +334,9 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
         tokio::spawn(async move {
             loop {
                 let follower = network.0.lock().unwrap().get(&url(2)).cloned().unwrap();
-                follower.hears(NodeId::new(3), Method::Append, &Bytes::new()).unwrap();
+                follower
+                    .check_member_request(NodeId::new(3), Method::Append, &Bytes::new())
+                    .unwrap();
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         })
@@ -344,7 +348,7 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
     c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40));
     let decision = waiting.await.unwrap();
     assert!(
-        matches!(decision, StartupDecision::Amnesia { what: LostState::Entry { .. }, .. }),
+        matches!(decision, StartupDecision::DataLost { what: LostState::Entry { .. }, .. }),
         "{decision:?}"
     );
 
@@ -353,7 +357,7 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     leader_contacts.abort();
-    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
 }
 
 /// Simulated seed 412: the only peer that responds has named its leader, and then stays silent for
@@ -366,7 +370,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     }
     b.answer(&network, &url(2), 0x102);
     let follower = network.0.lock().unwrap()[&url(2)].clone();
-    follower.hears(NodeId::new(3), Method::Append, &Bytes::new()).unwrap();
+    follower.check_member_request(NodeId::new(3), Method::Append, &Bytes::new()).unwrap();
     let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_millis(50)).await;
     network.0.lock().unwrap().clear();
@@ -374,7 +378,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40));
     let decision = waiting.await.unwrap();
-    assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
+    assert!(matches!(decision, StartupDecision::DataLost { .. }), "{decision:?}");
 }
 
 /// Simulated seed 80: while this node was away, every member it knew was replaced.
@@ -398,7 +402,7 @@ async fn members_that_joined_while_this_node_was_offline_are_found() {
     let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
     fifth.answer(&network, &url(5), 0x105);
     fourth.answer(&network, &url(4), 0x104);
-    assert_eq!(waiting.await.unwrap(), StartupDecision::Welcome);
+    assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -410,7 +414,7 @@ async fn old_image_is_detected_by_its_epoch() {
     let decision = a.hello(&network, &url(1), 3, 0x101).run().await;
     let what = LostState::Epoch { here: 3, known: 4 };
     assert!(
-        matches!(decision, StartupDecision::Amnesia { what: found, .. } if found == what),
+        matches!(decision, StartupDecision::DataLost { what: found, .. } if found == what),
         "{decision:?}"
     );
 }
@@ -427,7 +431,7 @@ async fn epoch_that_is_only_in_the_log_is_reported() {
     let decision = a.hello(&network, &url(1), 7, 0x101).run().await;
     let what = LostState::Epoch { here: 7, known: 9 };
     assert!(
-        matches!(decision, StartupDecision::Amnesia { what: found, .. } if found == what),
+        matches!(decision, StartupDecision::DataLost { what: found, .. } if found == what),
         "{decision:?}"
     );
 }
@@ -436,17 +440,17 @@ async fn epoch_that_is_only_in_the_log_is_reported() {
 async fn peers_detect_lost_votes_and_acknowledgements() {
     for (acknowledged, granted) in [(Some(log_id(1, 1, 20)), None), (None, Some(vote(4, 2)))] {
         let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
-        let book = b.answer(&network, &url(2), 0x102);
-        let witness = RecordingTransport::new(b.transport(&network), Arc::clone(&book));
+        let peer_records = b.answer(&network, &url(2), 0x102);
+        let witness = RecordingTransport::new(b.transport(&network), Arc::clone(&peer_records));
         drop(witness);
         if let Some(acknowledged) = acknowledged {
-            book.note_acknowledged(NodeId::new(1), acknowledged);
+            peer_records.note_acknowledged(NodeId::new(1), acknowledged);
         }
         if let Some(granted) = granted {
-            book.note_vote(NodeId::new(1), granted);
+            peer_records.note_vote(NodeId::new(1), granted);
         }
         let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
-        assert!(matches!(decision, StartupDecision::Amnesia { .. }), "{decision:?}");
+        assert!(matches!(decision, StartupDecision::DataLost { .. }), "{decision:?}");
     }
 }
 
@@ -458,7 +462,7 @@ async fn lost_vote_of_a_leader_is_detected_by_its_followers() {
     b.answer(&network, &url(2), 0x102);
     let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
     assert!(
-        matches!(decision, StartupDecision::Amnesia { what: LostState::Vote { .. }, .. }),
+        matches!(decision, StartupDecision::DataLost { what: LostState::Vote { .. }, .. }),
         "{decision:?}"
     );
 }
@@ -469,7 +473,7 @@ async fn copy_is_refused_while_the_original_runs_and_a_restart_is_not() {
     let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     b.answer(&network, &url(2), 0x102);
     a.answer(&network, &url(1), 0x101);
-    assert_eq!(a.hello(&network, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
+    assert_eq!(a.hello(&network, &url(1), 5, 0x101).run().await, StartupDecision::Proceed);
 
     let copy = a.hello(&network, "https://10.0.0.77:2380", 6, 0x777).run().await;
     let StartupDecision::Duplicate { found, .. } = copy else { panic!("{copy:?}") };
@@ -478,12 +482,12 @@ async fn copy_is_refused_while_the_original_runs_and_a_restart_is_not() {
     // The original restarts, first at its old address and then at a new one. Its old incarnation is
     // gone.
     a.answer(&network, &url(1), 0x105);
-    assert_eq!(a.hello(&network, &url(1), 7, 0x105).run().await, StartupDecision::Welcome);
+    assert_eq!(a.hello(&network, &url(1), 7, 0x105).run().await, StartupDecision::Proceed);
     network.0.lock().unwrap().remove(&url(1));
     a.answer(&network, "https://10.0.0.9:2380", 0x106);
     assert_eq!(
         a.hello(&network, "https://10.0.0.9:2380", 8, 0x106).run().await,
-        StartupDecision::Welcome
+        StartupDecision::Proceed
     );
 }
 
@@ -494,12 +498,12 @@ async fn copy_is_detected_even_if_the_original_has_contacted_only_one_server() {
     c.answer(&network, &url(3), 0x103);
     a.answer(&network, &url(1), 0x101);
     b.answer(&network, &url(2), 0x102);
-    assert_eq!(a.hello(&network, &url(1), 5, 0x101).run().await, StartupDecision::Welcome);
+    assert_eq!(a.hello(&network, &url(1), 5, 0x101).run().await, StartupDecision::Proceed);
     for card in [&b, &c] {
         card.change(Change::Boot(Boot { node: 1, epoch: 5, ..Boot::default() }));
     }
 
-    b.book.forget(NodeId::new(1));
+    b.peer_records.forget(NodeId::new(1));
     let copy = a.hello(&network, "https://10.0.0.77:2380", 5, 0x777).run().await;
     let StartupDecision::Duplicate { who, .. } = copy else { panic!("{copy:?}") };
     assert_eq!(who, NodeId::new(3));
@@ -536,7 +540,7 @@ async fn joiner_finds_the_members_by_its_contacts() {
     let phase = MembershipPhase::Joining { replaces: None };
     let contacts = Some(membership(&NODES));
     let hello = joiner.hello_as(&network, &url(9), 1, 0x109, phase, contacts);
-    assert_eq!(hello.run().await, StartupDecision::Welcome);
+    assert_eq!(hello.run().await, StartupDecision::Proceed);
 }
 
 #[tokio::test]
@@ -609,9 +613,9 @@ async fn recorder_keeps_only_durable_promises() {
         (None, acknowledged, (Some(log_id(3, 1, 7)), None)),
         (Some(Method::Append), Bytes::from_static(&[0xff]), (None, None)),
     ] {
-        let book = Arc::new(PeerRecords::default());
+        let peer_records = Arc::new(PeerRecords::default());
         let witness =
-            RecordingTransport::new(Arc::new(FixedReply(reply.clone())), Arc::clone(&book));
+            RecordingTransport::new(Arc::new(FixedReply(reply.clone())), Arc::clone(&peer_records));
         let to = member(2, url(2));
         match method {
             Some(method) => {
@@ -625,24 +629,24 @@ async fn recorder_keeps_only_durable_promises() {
                 assert_eq!(passed, [Ok(reply)]);
             }
         }
-        let known = book.known(node);
+        let known = peer_records.known(node);
         assert_eq!((known.acknowledged, known.vote), expected, "{method:?}");
     }
 }
 
 #[test]
 fn records_keep_the_highest_values() {
-    let (book, node) = (PeerRecords::default(), NodeId::new(2));
+    let (peer_records, node) = (PeerRecords::default(), NodeId::new(2));
     for index in [5, 9, 7] {
-        book.note_acknowledged(node, log_id(1, 1, index));
+        peer_records.note_acknowledged(node, log_id(1, 1, index));
     }
     for term in [2, 4, 3] {
-        book.note_vote(node, vote(term, 1));
+        peer_records.note_vote(node, vote(term, 1));
     }
-    let known = book.known(node);
+    let known = peer_records.known(node);
     assert_eq!((known.acknowledged, known.vote), (Some(log_id(1, 1, 9)), Some(vote(4, 1))));
-    book.forget(node);
-    assert_eq!(book.known(node), super::peer_records::PeerRecord::default());
+    peer_records.forget(node);
+    assert_eq!(peer_records.known(node), super::peer_records::PeerRecord::default());
 }
 
 #[tokio::test]
@@ -655,17 +659,19 @@ async fn member_with_a_new_address_is_found_through_a_third_member() {
         card.answer(&network, moved, card.id * 10);
         card.hello(&network, moved, 5, card.id * 10).run().await;
     }
-    let finder = super::Finder {
+    let finder = super::ProbeClient {
         cluster: CLUSTER,
         node: NodeId::new(1),
         incarnation: 10,
         transport: a.transport(&network),
     };
 
-    let seen = finder.ask(&member(3, url(3))).await;
+    let seen = finder.members_seen_by(&member(3, url(3))).await;
 
     let found =
         seen.iter().find(|one| one.id == NodeId::new(2)).expect("the third node knows the member");
     assert_eq!(found.peer_urls, ["https://10.9.9.2:2380"]);
-    assert!(finder.ask(&member(3, "https://10.9.9.3:2380".to_owned())).await.is_empty());
+    assert!(
+        finder.members_seen_by(&member(3, "https://10.9.9.3:2380".to_owned())).await.is_empty()
+    );
 }

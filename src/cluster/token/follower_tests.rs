@@ -60,7 +60,7 @@ async fn single_voter(env: &Env) -> Node {
         },
     };
     let node = Node::start(parts, &options).await.unwrap();
-    node.found(&member).await.unwrap();
+    node.bootstrap(&member).await.unwrap();
     node.elect_if_alone().await.unwrap();
     node
 }

@@ -288,12 +288,12 @@ impl Token {
 
     /// Checks that a new cluster may use this token. A token with a CA hash belongs to an existing
     /// cluster, unless the hash is `own_authority`, the CA of an interrupted bootstrap.
-    pub fn check_founding(
+    pub fn check_for_bootstrap(
         &self,
         own_authority: Option<AuthorityHash>,
-    ) -> Result<(), FoundingToken> {
+    ) -> Result<(), ExistingClusterToken> {
         match self.authority {
-            Some(found) if Some(found) != own_authority => Err(FoundingToken { found }),
+            Some(found) if Some(found) != own_authority => Err(ExistingClusterToken { found }),
             Some(_) | None => Ok(()),
         }
     }
@@ -305,12 +305,12 @@ impl Token {
     "cannot bootstrap with the token of an existing cluster: the token contains the CA hash \
      {found}, but a new cluster creates its own CA"
 )]
-pub struct FoundingToken {
+pub struct ExistingClusterToken {
     /// The hash in the token.
     pub found: AuthorityHash,
 }
 
-impl FoundingToken {
+impl ExistingClusterToken {
     /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         "to join that cluster, set `server` and remove `cluster-init`; to bootstrap a new one \
@@ -458,7 +458,7 @@ pub async fn establish(
 ) -> Result<Token, EstablishTokenError> {
     if let Some(stored) = load(env, dir)? {
         return match configured {
-            Some(configured) if !is_or_was(env, dir, configured, &stored) => {
+            Some(configured) if !is_current_or_previous(env, dir, configured, &stored) => {
                 Err(EstablishTokenError::Differs { path: dir.join(TOKEN) })
             }
             Some(_) | None if stored.authority == Some(authority) => Ok(stored),
@@ -470,7 +470,7 @@ pub async fn establish(
         };
     }
     if let Some(configured) = configured {
-        configured.check_founding(Some(authority))?;
+        configured.check_for_bootstrap(Some(authority))?;
     }
     let password = configured.map_or_else(|| Password::random(env), |token| token.password.clone());
     let token = Token::full(authority, password);
@@ -491,7 +491,7 @@ pub fn former(env: &Env, dir: &Path) -> Vec<Password> {
 
 /// Returns whether the configured token is the cluster's current or a previous one. Logs a warning
 /// for a previous one.
-pub fn is_or_was(env: &Env, dir: &Path, configured: &Token, stored: &Token) -> bool {
+pub fn is_current_or_previous(env: &Env, dir: &Path, configured: &Token, stored: &Token) -> bool {
     if configured.password.equals(&stored.password) {
         return true;
     }
@@ -514,7 +514,7 @@ pub enum EstablishTokenError {
     Obtain(#[from] ObtainError),
     /// The token belongs to another cluster.
     #[error(transparent)]
-    Founding(#[from] FoundingToken),
+    Bootstrapping(#[from] ExistingClusterToken),
     /// The configured token differs from the stored one.
     #[error(
         "the configured token is not the cluster's: its password differs from the one in {path}"
@@ -530,7 +530,7 @@ impl EstablishTokenError {
     pub fn remedy(&self) -> String {
         match self {
             Self::Obtain(error) => error.remedy(),
-            Self::Founding(error) => error.remedy().to_owned(),
+            Self::Bootstrapping(error) => error.remedy().to_owned(),
             Self::Differs { path } => format!(
                 "to stay in this server's cluster, remove `token` from the configuration, or \
                  set it to the contents of {}; to move to the cluster of the configured \

@@ -119,12 +119,12 @@ fn cluster_is_not_bootstrapped_with_the_token_of_another_one() {
     let foreign = Token::parse(&format!("K10{HASH}::server:{PASSWORD}")).unwrap();
     let ours = AuthorityHash::of(b"ca");
     let error = testkit::wait(establish(&env, Path::new("db"), Some(&foreign), ours)).unwrap_err();
-    assert!(matches!(error, EstablishTokenError::Founding(_)), "{error}");
+    assert!(matches!(error, EstablishTokenError::Bootstrapping(_)), "{error}");
     assert_eq!(disk.files(), Vec::<PathBuf>::new());
     // The same start again, after a crash: by then the hash may be known and written into the
     // configuration.
-    assert_eq!(foreign.check_founding(foreign.authority), Ok(()));
-    assert!(foreign.check_founding(None).is_err());
+    assert_eq!(foreign.check_for_bootstrap(foreign.authority), Ok(()));
+    assert!(foreign.check_for_bootstrap(None).is_err());
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@
 //!   copy that it made. Each deletion is logged with its reason.
 //! - No file or S3 object is ever overwritten.
 //!
-//! # Shape
+//! # Structure
 //!
 //! | | decisions | I/O |
 //! |---|---|---|

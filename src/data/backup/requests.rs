@@ -28,7 +28,7 @@ const CATCH_UP: Duration = Duration::from_secs(10);
 const DELETE: &str = "requested with `etcd-snapshot delete`";
 
 impl BackupManagement for BackupService {
-    fn carry_out(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {
+    fn execute(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {
         Box::pin(async move {
             let done = carry_out(self, &request).await;
             done.map_err(|error| Status::failed_precondition(error.to_string()))

@@ -9,7 +9,7 @@ use prost::Message;
 use tokio::sync::watch;
 
 use crate::etcd_file::bolt::WriteError;
-use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+use crate::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
 use crate::etcd_file::label::BackupStamp;
 use crate::etcd_file::origin::{self, BackupOrigin};
 use crate::recovery::instance_end::stopped;
@@ -53,7 +53,7 @@ struct Inner {
     authority: Mutex<Option<(Password, Option<Vec<u8>>)>>,
 }
 
-impl Revisions for StoreSnapshot {
+impl RevisionSource for StoreSnapshot {
     fn walk(
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,

@@ -1,6 +1,6 @@
 //! Opens, checks, inspects and repairs a node's data directory. No other module does.
 //!
-//! # Shape
+//! # Structure
 //!
 //! - `open` opens the files of [`k3s_server_base::layout`] in a crash-safe order. `consistency`
 //!   checks that the log, state and identity belong together. `tuning` derives timings from the
@@ -10,7 +10,7 @@
 //! - `scrub` finds damage before the data is needed. `stamp` stores when that was last done.
 //! - `inspect` implements `wal verify`, `wal dump` and the reads of `check`.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! The formats of the log and the state (`wal`, `mvcc`), and the node that runs on them (`server`).
 

@@ -287,7 +287,7 @@ impl LockedDataDir {
         let cache_bytes = limits::state_cache_bytes(memory);
         let options = mvcc::StoreOptions { cache_bytes, drain: DrainOn::Thread };
         let store = Store::open(env, &path.join(STATE), &options)?;
-        store.set_room_low(*space.space().borrow() == SpaceState::Low);
+        store.set_space_low(*space.space().borrow() == SpaceState::Low);
         consistency::check(env, &path, &store, identity)
             .map_err(|error| check_error(&path, error))?;
         let BatchTuning { linger, fill_pause, .. } = *tuning;

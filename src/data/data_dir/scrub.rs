@@ -3,7 +3,7 @@
 //!
 //! Without this, damage in data that is never read would go unnoticed until it was the last copy.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`Schedule`] computes how long to wait from the last scrub and both clocks, without I/O. [`run`]
 //! waits, reads slowly, logs the result, and records the time in a small file next to the log, once
@@ -17,7 +17,7 @@
 //!   now, and reading a damaged one fails anyway. `recovery::resync` resyncs the node if the other
 //!   members can provide the data.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! The checks themselves: `mvcc::backend`, `wal::scrub`.
 

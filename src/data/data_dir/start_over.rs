@@ -13,7 +13,7 @@
 //! - The state is durable before the old log is removed.
 //! - The term of the new vote is higher than every readable term in the old log.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Reading what is left of a damaged log: `wal::salvage`. Replacing a log atomically:
 //! `wal::start_over`.

@@ -1,6 +1,6 @@
 //! Detects the storage medium, and derives the write timings from it.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`medium_of`] looks up the block device in sysfs, and [`tuning`] maps the medium to timings. A
 //! value that the operator set takes precedence.

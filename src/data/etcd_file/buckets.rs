@@ -5,11 +5,11 @@
 //! several small buckets hold the cluster's metadata. `etcdctl snapshot save` stores that file
 //! followed by its SHA-256, and `etcdutl snapshot restore` creates a new member from it.
 //!
-//! # Shape
+//! # Structure
 //!
-//! An [`EtcdFile`] borrows the metadata and a [`Revisions`] source. [`EtcdFile::plan`] walks the
-//! source once to compute the size, and [`EtcdFile::write`] walks it again. Revisions are passed
-//! one at a time; leases, alarms and members are few, and are passed as slices.
+//! An [`EtcdFile`] borrows the metadata and a [`RevisionSource`] source. [`EtcdFile::plan`] walks
+//! the source once to compute the size, and [`EtcdFile::write`] walks it again. Revisions are
+//! passed one at a time; leases, alarms and members are few, and are passed as slices.
 //!
 //! # Invariants
 //!
@@ -43,7 +43,7 @@ pub struct RevisionRow<'a> {
 }
 
 /// A source of all stored revisions, in (main, sub) order. Every walk must yield the same rows.
-pub trait Revisions {
+pub trait RevisionSource {
     /// Calls `visit` for each row. An error from `visit` ends the walk and is returned.
     fn walk(
         &self,
@@ -54,7 +54,7 @@ pub trait Revisions {
 /// The complete content of an etcd database file.
 pub struct EtcdFile<'a> {
     /// The history of all keys.
-    pub revisions: &'a dyn Revisions,
+    pub revisions: &'a dyn RevisionSource,
     /// The revision up to which the history is compacted, or 0 before the first compaction.
     pub compacted: Revision,
     /// The last applied entry.
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn metadata_buckets_are_encoded_as_in_etcd() {
         struct Nothing;
-        impl Revisions for Nothing {
+        impl RevisionSource for Nothing {
             fn walk(
                 &self,
                 _visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,

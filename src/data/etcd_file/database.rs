@@ -19,7 +19,7 @@ use bytes::Bytes;
 use prost::Message;
 use thiserror::Error;
 
-use super::bolt::{self, BoltBucket, BucketCursor, Reader};
+use super::bolt::{self, BoltBucket, BoltReader, BucketCursor};
 use super::buckets::StoredLease;
 use super::origin::BackupOrigin;
 use k3s_server_base::env::DiskFile;
@@ -94,7 +94,7 @@ impl EtcdDatabase {
     /// Opens a database file. `path` is used only in error messages.
     pub fn open(path: &Path, file: Arc<dyn DiskFile>) -> Result<Self, DatabaseReadError> {
         let bolt = |source| DatabaseReadError::Bolt { path: path.to_owned(), source };
-        let reader = Reader::open(file).map_err(bolt)?;
+        let reader = BoltReader::open(file).map_err(bolt)?;
         let bucket = |name: &str| reader.bucket(name).map_err(bolt);
         let needed = |name: &str| {
             bucket(name)?.ok_or_else(|| DatabaseReadError::Foreign {
@@ -225,7 +225,7 @@ fn lease(value: &[u8]) -> Option<LeaseRecord> {
 }
 
 /// Reads the bucket `members`.
-pub(super) fn members(file: &Reader) -> Result<Vec<Member>, bolt::BoltReadError> {
+pub(super) fn members(file: &BoltReader) -> Result<Vec<Member>, bolt::BoltReadError> {
     rows(file.bucket("members")?, |_, value| member(&value))
 }
 

@@ -18,7 +18,7 @@ use flate2::read::DeflateDecoder;
 use k3s_server_base::env::{BoxFuture, DiskFile};
 use k3s_server_base::types::ClusterId;
 
-use super::bolt::{self, Reader, WrittenBy};
+use super::bolt::{self, BoltReader, WrittenBy};
 use super::database::members;
 use super::origin::{self, BackupOrigin};
 use super::snapshot::{DAMAGE, ZIP};
@@ -178,7 +178,7 @@ struct HeadAndTail {
 
 impl HeadAndTail {
     fn label(self) -> Result<BackupLabel, bolt::BoltReadError> {
-        let file = Reader::open(Arc::new(self))?;
+        let file = BoltReader::open(Arc::new(self))?;
         let (Some(BackupOrigin { cluster, .. }), Some(rows)) =
             (BackupOrigin::read(&file)?, file.bucket(origin::BUCKET)?)
         else {
@@ -230,7 +230,7 @@ mod tests {
 
     use super::*;
     use crate::etcd_file::bolt::WriteError;
-    use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+    use crate::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
     use crate::etcd_file::snapshot::tests::{with_sum, zipped};
 
     const CLUSTER: ClusterId = ClusterId::new(0xc1);
@@ -238,7 +238,7 @@ mod tests {
     /// A history with the given number of 100 kB writes.
     struct Writes(i64);
 
-    impl Revisions for Writes {
+    impl RevisionSource for Writes {
         fn walk(
             &self,
             visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,

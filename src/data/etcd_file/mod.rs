@@ -4,14 +4,14 @@
 //! with etcd, a bbolt file with etcd's buckets, so `etcdutl snapshot restore` and a stock etcd can
 //! take over from a backup.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`bolt`] handles pages, trees and checksums, and knows nothing about etcd. [`buckets`] defines
 //! etcd's buckets and their encoding, and feeds them to the writer. [`database`] reads such a file,
 //! and [`snapshot`] opens a backup of one, compressed or not. [`origin`] adds the cluster's
 //! identity for restores, and [`label`] reads that from the two ends of a file.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! The gRPC stream that carries the file (`etcd`), and the snapshot stream between our own nodes
 //! (`raft`).

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 
-use super::bolt::{BoltReadError, Reader};
+use super::bolt::{BoltReadError, BoltReader};
 use k3s_server_base::types::ClusterId;
 
 /// The bucket's name.
@@ -54,7 +54,7 @@ impl BackupOrigin {
 
     /// Reads the origin from a file. Returns `None` for a file written by etcd or K3s, or in a
     /// later format.
-    pub fn read(file: &Reader) -> Result<Option<Self>, BoltReadError> {
+    pub fn read(file: &BoltReader) -> Result<Option<Self>, BoltReadError> {
         let Some(bucket) = file.bucket(BUCKET)? else { return Ok(None) };
         let (mut origin, mut known) = (Self::default(), false);
         let mut cursor = bucket.cursor();

@@ -178,7 +178,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::etcd_file::bolt::WriteError;
-    use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+    use crate::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
     use k3s_server_base::env::host;
     use k3s_server_base::types::{LogIndex, Revision, Term};
     use k3s_server_store::mvcc::KeyChange;
@@ -210,7 +210,7 @@ pub(crate) mod tests {
     /// A history with one write to one key.
     struct OneKey;
 
-    impl Revisions for OneKey {
+    impl RevisionSource for OneKey {
         fn walk(
             &self,
             visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,

@@ -66,7 +66,7 @@ pub fn describe_first_start(
         Ok(Some(ImportStage::Refused(_) | ImportStage::Copied(..)) | None) | Err(_) => {}
     }
     match find::search(&config.data_dir) {
-        Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Found => {
+        Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Bootstrap => {
             Ok(Some(format!(
                 "the first start will import K3s' {} from {}",
                 found.kind.words(),

@@ -21,22 +21,22 @@ const READ_ATTEMPTS: u32 = 3;
 pub(super) fn run_manually(
     config: &Config,
     source: Option<&Path>,
-    objection: Option<ImportRefusal>,
+    import_blocker: Option<ImportRefusal>,
     out: &mut dyn Write,
 ) -> Result<(), ImportCommandError> {
-    let places = ImportPaths::of(&config.data_dir);
+    let paths = ImportPaths::of(&config.data_dir);
     let word = if source.is_some() { ReplyHeader::Named } else { ReplyHeader::Import };
-    let (taken, datastore) = match (wanted(config, source)?, objection) {
+    let (taken, datastore) = match (wanted(config, source)?, import_blocker) {
         (ImportCandidates::Datastore(found), Some(refusal)) if !found.chosen => {
             return Err(ImportCommandError::Refused(refusal));
         }
         (found, _) => match found {
             ImportCandidates::Datastore(datastore) => {
-                (import(config, &places, &datastore, word)?, Some(datastore))
+                (import(config, &paths, &datastore, word)?, Some(datastore))
             }
             ImportCandidates::Nothing => {
                 run_child(config, &ReplyHeader::Nothing, &mut [])?;
-                return Ok(report::nothing(&places, out)?);
+                return Ok(report::nothing(&paths, out)?);
             }
             ImportCandidates::EtcdMoved(_) => {
                 (run_child(config, &ReplyHeader::EtcdMoved, &mut [])?, None)
@@ -55,7 +55,7 @@ pub(super) fn run_manually(
 pub(super) fn dry_run(
     config: &Config,
     source: Option<&Path>,
-    objection: Option<ImportRefusal>,
+    import_blocker: Option<ImportRefusal>,
     out: &mut dyn Write,
 ) -> Result<(), ImportCommandError> {
     let datastore = match wanted(config, source)? {
@@ -74,7 +74,7 @@ pub(super) fn dry_run(
     };
     let runs = source_locks::is_open(&datastore)?;
     let mut warnings = datastore.warnings.clone();
-    warnings.extend(objection.map(|refusal| format!("{}: {}", refusal.why, refusal.fix)));
+    warnings.extend(import_blocker.map(|refusal| format!("{}: {}", refusal.why, refusal.fix)));
     if runs {
         warnings
             .push("K3s is running: stop it before the import (`systemctl stop k3s`)".to_owned());
@@ -144,21 +144,21 @@ fn measure(
 
 /// Returns the old datastore to K3s.
 pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
-    let (places, env) = (ImportPaths::of(&config.data_dir), host::env());
+    let (paths, env) = (ImportPaths::of(&config.data_dir), host::env());
     let lock = config.db_dir.join("lock");
     if lock.exists() && env.disk.lock(&lock).is_err() {
         let fix = "stop it first: `systemctl disable --now k3s-server`";
         return Err(refused("k3s-server is running", fix, true));
     }
-    if places.has_etcd()? {
+    if paths.has_etcd()? {
         return Err(refused(
-            format!("K3s already has an etcd in {}", places.etcd().display()),
+            format!("K3s already has an etcd in {}", paths.etcd().display()),
             "move it away first if you want the older one back",
             false,
         ));
     }
-    if places.give_back(&env)? {
-        writeln!(out, "{} is K3s' datastore again", places.etcd().display())?;
+    if paths.give_back(&env)? {
+        writeln!(out, "{} is K3s' datastore again", paths.etcd().display())?;
     } else {
         writeln!(out, "there is no etcd to move back; an SQLite datastore is never moved")?;
     }

@@ -29,7 +29,8 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_store::apply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{
-    DrainOn, KeyChange, KeyRange, LeaseRecord, Store, StoreError, StoreOptions, StoreView, Takeover,
+    DrainOn, HistoryImporter, KeyChange, KeyRange, LeaseRecord, Store, StoreError, StoreOptions,
+    StoreView,
 };
 
 /// The size of the page cache while the file is filled. Changes arrive in revision order, so key
@@ -161,11 +162,11 @@ async fn fill(
             progress(progress_of(percent(revision, facts.last)));
         }
     };
-    let mut takeover = Takeover::default();
+    let mut takeover = HistoryImporter::default();
     loop {
         let page = source.page()?;
         let Some(last) = page.last().map(|change| change.revision) else { break };
-        store.eased().await?;
+        store.write_ready().await?;
         take_over(store, &mut takeover, &page)?;
         report(ImportProgress::Converting, last);
     }
@@ -204,7 +205,7 @@ fn percent(done: i64, all: i64) -> u8 {
 
 fn take_over(
     store: &Store,
-    takeover: &mut Takeover,
+    takeover: &mut HistoryImporter,
     page: &[KeyChange],
 ) -> Result<(), ImportError> {
     let refused = store.write(|txn| {
@@ -316,7 +317,7 @@ async fn replay(
     while let Some(LoggedEntry { term, index, command }) = source.command()? {
         applied = LogId { term: term.max(applied.term), leader: node, index };
         let Some(command) = command else { continue };
-        store.eased().await?;
+        store.write_ready().await?;
         store.write(|txn| apply::apply(txn, applied, &command).map(drop))?;
         count += 1;
     }

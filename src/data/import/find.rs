@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use super::protocol::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::{Env, Open};
 use k3s_server_k3s as k3s;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 
 /// The data directory that rootless K3s uses, here for the root user.
@@ -257,12 +257,12 @@ impl ImportPaths {
 /// Searches for a K3s datastore in `data_dir`, and in the other directories that K3s may use.
 pub fn search(data_dir: &Path) -> io::Result<ImportCandidates> {
     let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTLESS_DATA_DIR)];
-    let places = k3s::K3sPaths::default();
-    let effective = Effective::read(&places);
+    let paths = k3s::K3sPaths::default();
+    let effective = EffectiveConfig::read(&paths);
     let found = search_directories(data_dir, others.into_iter().chain(effective.data_dir()))?;
     // Only root can read K3s' files, so for other users the result would always be uncertain.
     let is_open = found == ImportCandidates::Nothing && nix::unistd::geteuid().is_root();
-    let Some(reason) = unseen(&effective, &places, data_dir).filter(|_| is_open) else {
+    let Some(reason) = unseen(&effective, &paths, data_dir).filter(|_| is_open) else {
         return Ok(found);
     };
     Ok(ImportCandidates::Refused(ImportRefusal {
@@ -278,8 +278,8 @@ pub fn search(data_dir: &Path) -> io::Result<ImportCandidates> {
 }
 
 /// Returns the reason why K3s may have a datastore although none was found.
-fn unseen(effective: &Effective, places: &k3s::K3sPaths, data_dir: &Path) -> Option<String> {
-    if effective.names_datastore().is_some() || places.is_handed_over() {
+fn unseen(effective: &EffectiveConfig, paths: &k3s::K3sPaths, data_dir: &Path) -> Option<String> {
+    if effective.names_datastore().is_some() || paths.is_handed_over() {
         return None;
     }
     if let Some(unread) = effective.unread.first() {
@@ -289,7 +289,7 @@ fn unseen(effective: &Effective, places: &k3s::K3sPaths, data_dir: &Path) -> Opt
         return Some(format!("K3s' flags cannot be determined from {}", effective.unit.display()));
     }
     // Every start of a K3s server writes this kubeconfig.
-    let has_run = places.k3s_file.with_file_name("k3s.yaml").exists();
+    let has_run = paths.k3s_file.with_file_name("k3s.yaml").exists();
     let missing = effective.data_dir().filter(|dir| has_run && !dir.exists())?;
     Some(format!("it has run before, but its data directory {} does not exist", missing.display()))
 }
@@ -339,7 +339,7 @@ pub(super) fn with_suffix(path: &Path, end: &str) -> PathBuf {
 }
 
 /// Detects the kind of datastore at a path that the operator named.
-pub fn chosen(path: &Path, places: &ImportPaths) -> io::Result<SourceDatastore> {
+pub fn chosen(path: &Path, paths: &ImportPaths) -> io::Result<SourceDatastore> {
     let path = &path.canonicalize()?;
     let kind = if fs::metadata(path)?.is_dir() {
         DatastoreKind::Etcd
@@ -348,7 +348,7 @@ pub fn chosen(path: &Path, places: &ImportPaths) -> io::Result<SourceDatastore> 
     } else {
         DatastoreKind::Snapshot
     };
-    let own = [places.sqlite(), places.etcd()];
+    let own = [paths.sqlite(), paths.etcd()];
     let chosen = !own.iter().any(|own| own.canonicalize().is_ok_and(|own| own == *path));
     Ok(SourceDatastore { chosen, ..SourceDatastore::new(kind, path.clone()) })
 }
@@ -481,8 +481,9 @@ mod tests {
                 std::fs::write(at(name), text.replace("$D", dir.path().to_str().unwrap())).unwrap();
             }
             let (k3s_file, variables) = (at("k3s/config.yaml"), at("variables"));
-            let places = k3s_server_k3s::K3sPaths { k3s_file, units: vec![at("units")], variables };
-            let reason = unseen(&Effective::read(&places), &places, Path::new(DEFAULT_DATA_DIR));
+            let paths = k3s_server_k3s::K3sPaths { k3s_file, units: vec![at("units")], variables };
+            let reason =
+                unseen(&EffectiveConfig::read(&paths), &paths, Path::new(DEFAULT_DATA_DIR));
             assert_eq!(reason.is_some(), is_unseen, "{files:?}");
         }
     }

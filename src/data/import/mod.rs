@@ -92,23 +92,23 @@ pub enum ImportRequest {
     AfterStart,
 }
 
-/// Performs an import request. `objection` is the reason why this host's K3s datastore is
+/// Performs an import request. `import_blocker` is the reason why this host's K3s datastore is
 /// incompatible with the configuration, if it is.
 pub fn run(
     config: &Config,
     request: &ImportRequest,
-    objection: Option<ImportRefusal>,
+    import_blocker: Option<ImportRefusal>,
     out: &mut dyn Write,
 ) -> Result<(), ImportCommandError> {
     match request {
         ImportRequest::Import(source) => {
-            command::run_manually(config, source.as_deref(), objection, out)
+            command::run_manually(config, source.as_deref(), import_blocker, out)
         }
         ImportRequest::DryRun(source) => {
-            command::dry_run(config, source.as_deref(), objection, out)
+            command::dry_run(config, source.as_deref(), import_blocker, out)
         }
         ImportRequest::Back => command::back(config, out),
-        ImportRequest::BeforeStart => unit_hooks::before(config, objection, out),
+        ImportRequest::BeforeStart => unit_hooks::before(config, import_blocker, out),
         ImportRequest::AfterStart => unit_hooks::after(config, out),
     }
 }

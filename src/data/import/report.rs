@@ -17,8 +17,8 @@ pub(super) struct DryRun {
 }
 
 /// Prints that there is no datastore.
-pub(super) fn nothing(places: &ImportPaths, out: &mut dyn Write) -> io::Result<()> {
-    writeln!(out, "there is no K3s datastore in {}: nothing to import", places.db().display())
+pub(super) fn nothing(paths: &ImportPaths, out: &mut dyn Write) -> io::Result<()> {
+    writeln!(out, "there is no K3s datastore in {}: nothing to import", paths.db().display())
 }
 
 /// Prints the outcome of an import.

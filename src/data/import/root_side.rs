@@ -74,7 +74,7 @@ pub(super) fn refused(
 /// whether the operator named the datastore.
 pub(super) fn import(
     config: &Config,
-    places: &ImportPaths,
+    paths: &ImportPaths,
     datastore: &SourceDatastore,
     word: fn(SourceDescription) -> ReplyHeader,
 ) -> Result<ImportOutcome, ImportCommandError> {
@@ -92,14 +92,14 @@ pub(super) fn import(
     let LockedSource { offer, mut files, lock } = held(datastore)?;
     // Lock K3s' own etcd too. It has to be renamed, because K3s would use it regardless of what was
     // imported.
-    let etcd = SourceDatastore::new(DatastoreKind::Etcd, places.etcd());
+    let etcd = SourceDatastore::new(DatastoreKind::Etcd, paths.etcd());
     let is_other =
-        places.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
+        paths.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
     let is_beside = is_other && source_locks::has_database(&etcd)?;
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
     let taken = run_child(config, &word(offer), &mut files)?;
-    if matches!(taken, ImportOutcome::Ready(_)) && places.has_etcd()? {
-        places.rename_etcd_directory(&host::env())?;
+    if matches!(taken, ImportOutcome::Ready(_)) && paths.has_etcd()? {
+        paths.rename_etcd_directory(&host::env())?;
     }
     drop((lock, beside));
     Ok(taken)

@@ -137,7 +137,7 @@ impl ConvertedState {
 
     const fn identity(&self) -> Identity {
         let (cluster, node) = (ClusterId::new(self.cluster), NodeId::new(self.node));
-        Identity { cluster, node, epoch: self.epoch, phase: MembershipPhase::Founding }
+        Identity { cluster, node, epoch: self.epoch, phase: MembershipPhase::Bootstrapping }
     }
 
     const fn applied(&self) -> LogId {

@@ -17,7 +17,7 @@ use super::protocol::{
 use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
 use crate::etcd_file::bolt::WriteError;
-use crate::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+use crate::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
 use crate::etcd_file::snapshot::tests::{with_sum, zipped};
 use k3s_server_base::env::host::{self, HostDisk};
 use k3s_server_base::env::{Disk, Env, Open};
@@ -320,7 +320,7 @@ fn rows() -> Vec<(i64, bool, KeyValue)> {
     ]
 }
 
-impl Revisions for History {
+impl RevisionSource for History {
     fn walk(
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
@@ -424,7 +424,7 @@ fn writes_that_exist_only_in_etcds_log_are_imported() {
 /// Asserts that a power cut and one more start resulted in a complete node.
 fn check_node(disk: &FaultDisk, env: &Env, dir: &Path, what: &str) {
     let identity = Identity::load(env, dir).unwrap().expect(what);
-    assert_eq!(identity.phase, MembershipPhase::Founding, "{what}");
+    assert_eq!(identity.phase, MembershipPhase::Bootstrapping, "{what}");
     assert_eq!(see(env, &dir.join("state.redb")), expected_of_etcd(), "{what}");
     let log = wal::inspect::verify(&*env.disk, &dir.join("wal")).unwrap();
     let last = LogId { term: Term::new(4), leader: identity.node, index: LogIndex::new(11) };

@@ -43,30 +43,30 @@ fn confine() {
 /// Runs before the server starts.
 pub(super) fn before(
     config: &Config,
-    objection: Option<ImportRefusal>,
+    import_blocker: Option<ImportRefusal>,
     out: &mut dyn Write,
 ) -> Result<(), ImportCommandError> {
     confine();
     if config.db_dir.join(identity::FILE).exists() {
         return Ok(());
     }
-    let places = ImportPaths::of(&config.data_dir);
+    let paths = ImportPaths::of(&config.data_dir);
     match start_plan(None, config) {
-        Ok(StartPlan::Found) => {}
-        Ok(StartPlan::Join(_)) => return before_join(&places),
+        Ok(StartPlan::Bootstrap) => {}
+        Ok(StartPlan::Join(_)) => return before_join(&paths),
         // The server's own start reports any error.
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) | Err(_) => return Ok(()),
     }
-    places.forget_join(&host::env())?;
+    paths.forget_join(&host::env())?;
     // An import also counts as requested if the operator ran it manually without setting
     // `cluster-init`.
-    let is_requested = config.start == StartMode::Found
+    let is_requested = config.start == StartMode::Bootstrap
         || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
     let word = match find::search(&config.data_dir)? {
         _ if config.boolean(EMPTY) => ReplyHeader::Nothing,
         ImportCandidates::Datastore(found) if is_requested => {
-            let imported = objection.map_or_else(
-                || import(config, &places, &found, ReplyHeader::Import),
+            let imported = import_blocker.map_or_else(
+                || import(config, &paths, &found, ReplyHeader::Import),
                 |refusal| Err(ImportCommandError::Refused(refusal)),
             );
             match imported {
@@ -86,11 +86,11 @@ pub(super) fn before(
 
 /// Marks K3s' etcd directory to be renamed after the join. Skips an etcd that is running, because
 /// another K3s is using it.
-fn before_join(places: &ImportPaths) -> Result<(), ImportCommandError> {
-    if places.has_etcd()?
-        && !source_locks::is_open(&SourceDatastore::new(DatastoreKind::Etcd, places.etcd()))?
+fn before_join(paths: &ImportPaths) -> Result<(), ImportCommandError> {
+    if paths.has_etcd()?
+        && !source_locks::is_open(&SourceDatastore::new(DatastoreKind::Etcd, paths.etcd()))?
     {
-        places.note_join(&host::env())?;
+        paths.note_join(&host::env())?;
     }
     Ok(())
 }
@@ -98,13 +98,13 @@ fn before_join(places: &ImportPaths) -> Result<(), ImportCommandError> {
 /// Runs after the server has started successfully.
 pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
     confine();
-    let (places, env) = (ImportPaths::of(&config.data_dir), host::env());
-    if !places.is_join_noted()? {
+    let (paths, env) = (ImportPaths::of(&config.data_dir), host::env());
+    if !paths.is_join_noted()? {
         return Ok(());
     }
-    if places.has_etcd()? {
-        if source_locks::is_open(&SourceDatastore::new(DatastoreKind::Etcd, places.etcd()))? {
-            let etcd = places.etcd();
+    if paths.has_etcd()? {
+        if source_locks::is_open(&SourceDatastore::new(DatastoreKind::Etcd, paths.etcd()))? {
+            let etcd = paths.etcd();
             writeln!(
                 out,
                 "K3s is still running with its own etcd in {}: stop it, then restart k3s-server",
@@ -112,12 +112,12 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
             )?;
             return Ok(());
         }
-        let moved = places.rename_etcd_directory(&env)?;
+        let moved = paths.rename_etcd_directory(&env)?;
         writeln!(
             out,
             "K3s will use the cluster's data; its previous data on this server was moved to {}",
             moved.display()
         )?;
     }
-    Ok(places.forget_join(&env)?)
+    Ok(paths.forget_join(&env)?)
 }

@@ -46,7 +46,7 @@ impl RelationQuery {
     }
 
     /// Returns the relation, or `None` if no other server responds at that address.
-    pub async fn ask(&self, dial: &dyn Dial) -> Option<ServerRelation> {
+    pub async fn send(&self, dial: &dyn Dial) -> Option<ServerRelation> {
         let (host, port) = (self.server.host(), self.server.join_port());
         let addresses = tokio::time::timeout(RESPONSE_TIMEOUT, dial.resolve(host, port)).await;
         for address in addresses.ok()?.ok()? {

@@ -50,7 +50,7 @@ pub struct CopiedCardCheck {
     /// The data directory.
     pub path: std::path::PathBuf,
     /// The query to the configured server.
-    pub question: RelationQuery,
+    pub query: RelationQuery,
     /// Whether this server is the only voter of its cluster.
     pub alone: bool,
     /// Whether the configuration has a token with which to join.
@@ -81,20 +81,20 @@ impl CopiedCardCheck {
     /// server.
     pub fn of(config: &Config, env: &Env, dir: &DataDir, alone: bool) -> Option<Self> {
         let Identity { cluster, node, phase, .. } = dir.identity;
-        let question = RelationQuery::of(config, CertificateOwner { cluster, node })
+        let query = RelationQuery::of(config, CertificateOwner { cluster, node })
             .filter(|_| !phase.joins())?;
         // After a restore, the configured server is expected to rejoin this one.
         let resets = dir.store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
         let alone =
             alone && resets.last().is_none_or(|last| !last.restored || last.left.is_empty());
         let (env, path, has_token) = (env.clone(), dir.path.clone(), config.token.is_some());
-        Some(Self { env, path, question, alone, has_token })
+        Some(Self { env, path, query, alone, has_token })
     }
 
     async fn compare(&self) -> Result<AfterInstance, RecoveryError> {
         let (clock, mut pause, mut has_warned) = (Arc::clone(&self.env.clock), BACKOFF_MIN, false);
         loop {
-            match self.question.ask(&NetworkDialer).await {
+            match self.query.send(&NetworkDialer).await {
                 Some(ServerRelation::Copy) if self.alone => return self.leave().await,
                 // If the cluster has other members, they decide which of the two cards may stay.
                 Some(ServerRelation::Copy | ServerRelation::SameCluster) => {
@@ -116,7 +116,7 @@ impl CopiedCardCheck {
     }
 
     fn warn(&self, what: &str) {
-        let (server, own) = (&self.question.server, self.question.own.cluster);
+        let (server, own) = (&self.query.server, self.query.own.cluster);
         trouble::notice(Some(format!(
             "not in the cluster of {server}, which the configuration names: run `k3s-server \
              join`, or remove `server`"
@@ -134,7 +134,7 @@ impl CopiedCardCheck {
 
     /// Requests that this copied card leaves its cluster and joins the configured server.
     async fn leave(&self) -> Result<AfterInstance, RecoveryError> {
-        let server = &self.question.server;
+        let server = &self.query.server;
         let text = format!(
             "{server} responds with this server's id, so this card is a copy of that \
                  server's card"

@@ -28,8 +28,8 @@ pub const LISTEN: Duration = Duration::from_secs(8);
 pub const CALL_EVERY: Duration = Duration::from_secs(3);
 
 /// Waits for a call. Returns `None` if none arrives, in which case the server bootstraps.
-pub async fn listen(book: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMember> {
-    let mut existing = book.former();
+pub async fn listen(peer_records: &PeerRecords, clock: &dyn Clock) -> Option<PreviousMember> {
+    let mut existing = peer_records.former();
     let called = async {
         let found = existing.wait_for(Option::is_some).await.ok()?;
         found.clone()
@@ -55,7 +55,7 @@ pub async fn call(
             server,
             token: Token { authority: None, password: password.clone() },
             is_own: Box::new(|_| false),
-            seeker: Some(discovery.clone()),
+            discovery: Some(discovery.clone()),
         };
         if let Err(error) = enrolment.attempt().await {
             tracing::debug!(%error, "called a lost member");

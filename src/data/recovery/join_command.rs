@@ -110,14 +110,14 @@ mod tests {
     use super::*;
     use k3s_server_base::env::host;
     use k3s_server_settings::config::{
-        ConfigPaths, ConfigSources, Host, Problems, SourceFile, resolve,
+        ConfigPaths, ConfigSources, HostFacts, Problems, SourceFile, resolve,
     };
 
     fn config(text: &str, dir: &Path) -> Config {
         let sources = ConfigSources {
             command_line: Vec::new(),
             environment: BTreeMap::new(),
-            host: Host { name: Some("pi-2".to_owned()), ..Host::default() },
+            host: HostFacts { name: Some("pi-2".to_owned()), ..HostFacts::default() },
             paths: ConfigPaths::default(),
         };
         let bytes = format!("{text}db-dir: {}\nnode-ip: 10.0.0.2\n", dir.display()).into_bytes();

@@ -45,8 +45,8 @@ pub async fn begin(
     identity: Identity,
     membership: &StoredMembership,
 ) -> Result<Identity, AdoptError> {
-    keep_contacts(env, dir, membership).await?;
-    begin_as(env, dir, identity, MembershipPhase::SettingAside { replaces: identity.node }).await
+    update_contacts(env, dir, membership).await?;
+    begin_as(env, dir, identity, MembershipPhase::Quarantining { replaces: identity.node }).await
 }
 
 /// Like [`begin`], for a learner that was given up.
@@ -56,12 +56,12 @@ pub async fn begin_for_abandoned_learner(
     identity: Identity,
     membership: &StoredMembership,
 ) -> Result<Identity, AdoptError> {
-    keep_contacts(env, dir, membership).await?;
+    update_contacts(env, dir, membership).await?;
     begin_as(env, dir, identity, MembershipPhase::GivenUp { replaces: identity.node }).await
 }
 
 /// Stores the members. A node without a membership keeps the contacts that it joined with.
-async fn keep_contacts(
+async fn update_contacts(
     env: &Env,
     dir: &Path,
     membership: &StoredMembership,
@@ -91,13 +91,15 @@ pub async fn finish(
     identity: Identity,
 ) -> Result<(Identity, Option<PathBuf>), AdoptError> {
     let (replaces, quarantine_dir) = match identity.phase {
-        MembershipPhase::SettingAside { replaces } => {
+        MembershipPhase::Quarantining { replaces } => {
             // The name stays the same across retries, and differs if the same image is quarantined
             // again.
             (replaces, dir.join(format!("{QUARANTINE}{replaces}-{}", identity.node)))
         }
         MembershipPhase::GivenUp { replaces } => (replaces, dir.join(GIVEN_UP)),
-        MembershipPhase::Founding | MembershipPhase::Joining { .. } | MembershipPhase::Member => {
+        MembershipPhase::Bootstrapping
+        | MembershipPhase::Joining { .. }
+        | MembershipPhase::Member => {
             return Ok((identity, None));
         }
     };

@@ -13,7 +13,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join;
-use k3s_server_raft::Leaving;
+use k3s_server_raft::RetirementReason;
 use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
@@ -66,10 +66,10 @@ impl Rejoin {
 
     /// Handles this node's removal: rejoins if the reason allows it, and fails otherwise.
     pub async fn retired(&self, reason: String) -> Result<AfterInstance, RecoveryError> {
-        if !Leaving::may_join_again(&reason) {
+        if !RetirementReason::may_join_again(&reason) {
             return Err(RecoveryError::Retired(reason));
         }
-        self.write_once(reason == Leaving::GivenUp.words()).await
+        self.write_once(reason == RetirementReason::GivenUp.as_str()).await
     }
 
     /// Writes the new id only once. The resync and the removal watch both learn of the same

@@ -15,7 +15,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::transport::{Method, Transport};
-use k3s_server_raft::{self as raft, Leaving, Node, Role};
+use k3s_server_raft::{self as raft, Node, RetirementReason, Role};
 
 /// The timeout for a request to another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ pub struct RemovalWatch {
     /// The running node.
     pub node: Node,
     /// The records of the peers.
-    pub book: Arc<PeerRecords>,
+    pub peer_records: Arc<PeerRecords>,
     /// The transport to the peers.
     pub transport: Arc<dyn Transport>,
     /// The members that the node was given when it joined.
@@ -57,7 +57,7 @@ impl RemovalWatch {
     /// and has to ask.
     async fn removed(&self) -> String {
         let node = &self.node;
-        let mut removal_notices = self.book.removed();
+        let mut removal_notices = self.peer_records.removed();
         loop {
             if let Some(reason) = removal_notices.borrow_and_update().clone() {
                 return reason;
@@ -86,13 +86,13 @@ impl RemovalWatch {
 
 /// Logs that this node was removed, either for good or in order to rejoin.
 pub fn announce_retired(reason: &str) {
-    if reason == Leaving::SetAside.words() {
+    if reason == RetirementReason::Resyncing.as_str() {
         announce!(
             EventId::Quarantined,
             "this server's card is damaged; it quarantines its data and resyncs from the other \
              servers"
         );
-    } else if Leaving::may_join_again(reason) {
+    } else if RetirementReason::may_join_again(reason) {
         announce!(
             EventId::LearnerGivenUp,
             { fields::PEER } = "this node",

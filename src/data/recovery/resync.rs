@@ -27,7 +27,7 @@ use k3s_server_base::env::{Env, Open};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
-use k3s_server_raft::{ChangeError, Leaving, Node};
+use k3s_server_raft::{ChangeError, Node, RetirementReason};
 use k3s_server_store::mvcc::{BackendFailure, FailureKind};
 
 /// The timeout for the leader to remove this node.
@@ -84,7 +84,7 @@ fn decide(situation: &ResyncFacts) -> Decision {
     if let Some(last) = last {
         // If the clock was set back, the last resync counts as recent.
         let ago = wall.duration_since(*last).unwrap_or_default();
-        if ago < limits::REFILL_REST {
+        if ago < limits::RESYNC_INTERVAL_MIN {
             return Decision::Stay(format!(
                 "it was already resynced {} days ago, so it is failing: replace it",
                 ago.as_secs() / 86_400
@@ -139,9 +139,9 @@ async fn replace_lost_state(node: &Node, rejoin: &Rejoin) -> Result<AfterInstanc
         { fields::REASON } = %failure,
         "{failure}; requesting a resync from the other servers"
     );
-    match node.set_aside_by_others(node.env().clock.now() + REMOVAL_TIMEOUT).await {
+    match node.leave_to_rejoin_via_peers(node.env().clock.now() + REMOVAL_TIMEOUT).await {
         Ok(()) => {
-            let reason = Leaving::SetAside.words().to_owned();
+            let reason = RetirementReason::Resyncing.as_str().to_owned();
             removal::announce_retired(&reason);
             rejoin.retired(reason).await
         }
@@ -185,7 +185,7 @@ impl ResyncTask {
                     changed = self.damaged.changed() => if changed.is_err() {
                         return std::future::pending().await;
                     },
-                    () = self.env.clock.sleep(self.timings.refill_retry), if again => {}
+                    () = self.env.clock.sleep(self.timings.resync_retry), if again => {}
                 }
             }
         }
@@ -216,9 +216,9 @@ impl ResyncTask {
         // Record the resync first, so that a crash cannot cause a second one.
         let now = env.clock.wall();
         stamp::write(env, &record(&self.path), now).await.map_err(|error| error.to_string())?;
-        let removed = self.node.set_aside(env.clock.now() + REMOVAL_TIMEOUT).await;
+        let removed = self.node.leave_to_rejoin(env.clock.now() + REMOVAL_TIMEOUT).await;
         let Err(error) = removed else {
-            let reason = Leaving::SetAside.words().to_owned();
+            let reason = RetirementReason::Resyncing.as_str().to_owned();
             removal::announce_retired(&reason);
             return Ok(self.rejoin.retired(reason).await);
         };

@@ -28,7 +28,7 @@ pub struct StaleImageCheck {
     /// The running node.
     pub node: Node,
     /// The check that queries the peers.
-    pub inquirer: RunningCheck,
+    pub running_check: RunningCheck,
     /// The handle that gives the node a new id.
     pub rejoin: Rejoin,
 }
@@ -38,9 +38,9 @@ pub async fn leave_when_outdated(
     stale_image_check: StaleImageCheck,
     stopping: watch::Receiver<bool>,
 ) -> Result<AfterInstance, RecoveryError> {
-    let StaleImageCheck { node, inquirer, rejoin } = stale_image_check;
+    let StaleImageCheck { node, running_check, rejoin } = stale_image_check;
     let finding = tokio::select! {
-        finding = inquirer.run(&node) => finding,
+        finding = running_check.run(&node) => finding,
         () = stopped(stopping) => return Ok(AfterInstance::Stop),
     };
     match finding {

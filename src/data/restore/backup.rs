@@ -20,7 +20,7 @@ use crate::backup;
 use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
 use crate::import::ImportError;
-use k3s_server_k3s::token::bootstrap::{self, Bootstrap};
+use k3s_server_k3s::token::bootstrap::{self, BootstrapKeys};
 use k3s_server_k3s::token::rotate;
 
 /// The backup that the operator has named. It is opened with the caller's privileges, which the
@@ -44,12 +44,12 @@ impl RestoreRequest {
     /// Opens `named`: a file, the name of a backup on this server or in S3, or a quarantine
     /// directory.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
-        let places =
+        let paths =
             [named.to_owned(), backup::directory(config).join(named), config.db_dir.join(named)];
-        let found = places.iter().find(|path| env.disk.exists(path).unwrap_or(false));
+        let found = paths.iter().find(|path| env.disk.exists(path).unwrap_or(false));
         // An inaccessible file is reported as such, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
-        let found = found.or(places.first().filter(is_hidden));
+        let found = found.or(paths.first().filter(is_hidden));
         let quarantine_dir = found
             .filter(|path| path.is_dir() && crate::recovery::quarantined::is_quarantine_name(path));
         let file = match found.filter(|_| quarantine_dir.is_none()) {
@@ -231,13 +231,13 @@ impl LoadedBackup {
 }
 
 /// Counts the changes, checks their order, and finds the keys under which K3s stores its secrets.
-fn scan(database: &mut EtcdDatabase) -> Result<(u64, Bootstrap), RestoreError> {
+fn scan(database: &mut EtcdDatabase) -> Result<(u64, BootstrapKeys), RestoreError> {
     let (mut changes, mut last, mut of_k3s) = (0, (0, 0), BTreeMap::new());
     loop {
         let page = database.page()?;
         if page.is_empty() {
             database.rewind();
-            return Ok((changes, Bootstrap::of(of_k3s)));
+            return Ok((changes, BootstrapKeys::of(of_k3s)));
         }
         for change in page {
             let key = || change.key.escape_ascii().to_string();
@@ -255,7 +255,7 @@ fn scan(database: &mut EtcdDatabase) -> Result<(u64, Bootstrap), RestoreError> {
 
 fn secrets(
     database: &EtcdDatabase,
-    bootstrap: &Bootstrap,
+    bootstrap: &BootstrapKeys,
     passwords: &[Password],
     of_k3s: Option<&Secret>,
 ) -> BackupSecrets {
@@ -270,7 +270,7 @@ fn secrets(
     }
     let opens = passwords.iter().find(|password| bootstrap.opens_with(&password.text()));
     let is_known = of_k3s.is_some_and(|secret| bootstrap.opens_with(secret.expose()));
-    if opens.is_none() && (is_known || *bootstrap == Bootstrap::default()) {
+    if opens.is_none() && (is_known || *bootstrap == BootstrapKeys::default()) {
         return BackupSecrets::None;
     }
     BackupSecrets::OfK3s(opens.cloned())

@@ -70,7 +70,7 @@ async fn replay(env: &Env, store: &Store, log: &Path) -> Result<(), String> {
         }
         next = next.next();
         if let Some(command) = stored::command(&entry.payload).map_err(damaged)? {
-            store.eased().await.map_err(text)?;
+            store.write_ready().await.map_err(text)?;
             store.write(|txn| apply::apply(txn, entry.id, &command).map(drop)).map_err(text)?;
         }
     }

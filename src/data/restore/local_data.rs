@@ -13,7 +13,7 @@ use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
 use super::error::RestoreError;
-use super::former::ReplacedHistory;
+use super::replaced_history::ReplacedHistory;
 use crate::data_dir::{LockedDataDir, medium_of, tuning};
 use crate::recovery::damaged;
 use k3s_server_k3s::token::take;

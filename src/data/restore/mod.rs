@@ -4,9 +4,9 @@
 //! # Modules
 //!
 //! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and
-//! `peer_client` queries the other servers. [`former`] collects from all three what the restored
-//! data must record, and `cluster` chooses the cluster id and CA. `run` puts these steps in order,
-//! and [`replace_files`] replaces the files. [`unit`] stops and starts the service.
+//! `peer_client` queries the other servers. [`replaced_history`] collects from all three what the
+//! restored data must record, and `cluster` chooses the cluster id and CA. `run` puts these steps
+//! in order, and [`replace_files`] replaces the files. [`unit`] stops and starts the service.
 //! `from_quarantine` turns quarantined data into a backup, and [`resolve_split`] ends a split
 //! brain.
 //!
@@ -23,11 +23,11 @@
 mod backup;
 mod cluster;
 mod error;
-pub mod former;
 mod from_quarantine;
 mod local_data;
 mod peer_client;
 pub mod replace_files;
+pub mod replaced_history;
 pub mod resolve_split;
 mod run;
 pub mod unit;
@@ -41,4 +41,4 @@ const UNDO: &str = "Each server quarantines its old data. To undo this, run `k3s
 
 pub use backup::{RestoreRequest, verify};
 pub use error::RestoreError;
-pub use run::{Reach, as_reset, preview, replace};
+pub use run::{RestoreScope, as_reset, preview, replace};

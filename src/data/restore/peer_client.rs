@@ -12,11 +12,11 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{CallMetadata, Peers};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, PkiError};
-use k3s_server_cluster::start_check::Finder;
+use k3s_server_cluster::start_check::ProbeClient;
 use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
-use super::former::ReplacedHistory;
+use super::replaced_history::ReplacedHistory;
 
 /// The number of requests that a server must miss to count as offline. A busy board may miss one.
 const ATTEMPTS: usize = 3;
@@ -35,7 +35,7 @@ pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String
 
 /// A command's connections to the other servers.
 pub(super) struct PeerClient {
-    finder: Finder,
+    finder: ProbeClient,
     peers: Peers,
 }
 
@@ -63,7 +63,7 @@ impl PeerClient {
         let metadata = CallMetadata::new(cluster, 0, &*env.entropy);
         let (incarnation, own) = (metadata.incarnation, Member { id: node, ..Member::default() });
         let peers = Peers::new(pki, metadata, &own, Arc::clone(&env.entropy));
-        let finder = Finder { cluster, node, incarnation, transport: Arc::new(peers.clone()) };
+        let finder = ProbeClient { cluster, node, incarnation, transport: Arc::new(peers.clone()) };
         Ok(Self { finder, peers })
     }
 
@@ -80,7 +80,7 @@ impl PeerClient {
         loop {
             let mut next: Vec<Member> = history.members().cloned().collect();
             // A board whose card was replaced responds at the old address under a new id.
-            let strangers = finder.transport.strangers().into_iter();
+            let strangers = finder.transport.unexpected_peers().into_iter();
             let strangers = strangers.filter(|id| next.iter().all(|member| member.id != *id));
             let strangers: Vec<_> =
                 strangers.map(|id| Member { id, ..Member::default() }).collect();
@@ -91,8 +91,8 @@ impl PeerClient {
             }
             queried.extend(next.iter().map(|member| member.id));
             for _ in 0..ATTEMPTS {
-                for (who, reply) in finder.answers(&next).await {
-                    history.add_answer(finder.node, who, &reply);
+                for (who, reply) in finder.responses(&next).await {
+                    history.add_response(finder.node, who, &reply);
                     responses.insert(who, reply);
                 }
                 next.retain(|member| !responses.contains_key(&member.id));

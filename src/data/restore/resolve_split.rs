@@ -17,7 +17,7 @@ use super::peer_client::{PeerClient, RespondingPeer, names};
 
 /// The operator's choice of the data to keep.
 #[derive(Clone, Copy, Debug)]
-pub struct Choice<'a> {
+pub struct DataToKeep<'a> {
     /// Whether this server's side keeps its data. Otherwise the other side does.
     pub keep_local: bool,
     /// The name of a server of the other side, to choose among several sides.
@@ -29,7 +29,7 @@ pub struct Choice<'a> {
 pub async fn resolve(
     config: &Config,
     env: &Env,
-    choice: Choice<'_>,
+    choice: DataToKeep<'_>,
     confirm: impl FnOnce(&str) -> bool,
 ) -> Result<Option<String>, RestoreError> {
     let LocalData { identity, authority, mut history, .. } =
@@ -84,7 +84,7 @@ fn members(responders: &[RespondingPeer]) -> Vec<Member> {
 fn divide(
     mut all: Vec<RespondingPeer>,
     local: u64,
-    Choice { keep_local, other }: Choice<'_>,
+    DataToKeep { keep_local, other }: DataToKeep<'_>,
 ) -> Result<(Vec<RespondingPeer>, Vec<RespondingPeer>), RestoreError> {
     all.retain(|(_, reply)| sides::has_side(reply));
     let (here, mut there): (Vec<_>, Vec<_>) =
@@ -127,7 +127,7 @@ mod tests {
 
     /// The first server is the local one. Returns the names whose data is replaced, or the error.
     fn replaced(all: &[RespondingPeer], keep_local: bool, other: Option<&str>) -> String {
-        match divide(all.to_vec(), sides::id(&all[0].1), Choice { keep_local, other }) {
+        match divide(all.to_vec(), sides::id(&all[0].1), DataToKeep { keep_local, other }) {
             Ok((_, replaced)) => replaced.into_iter().map(|(one, _)| one.name).collect(),
             Err(error) => format!("{error:?}").split('(').take(1).collect(),
         }

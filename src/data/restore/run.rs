@@ -21,10 +21,10 @@ use k3s_server_store::command::Command;
 use super::backup::{self, BackupSecrets, LoadedBackup, RestoreRequest};
 use super::cluster::{self, ClusterIdentitySource};
 use super::error::RestoreError;
-use super::former::ReplacedHistory;
 use super::local_data::LocalData;
 use super::peer_client::{PeerClient, PeerResponses, RespondingPeer, names};
 use super::replace_files;
+use super::replaced_history::ReplacedHistory;
 use crate::data_dir::LockedDataDir;
 use crate::import::convert::{ImportSummary, TargetNode};
 use crate::import::source::ImportSource;
@@ -39,7 +39,7 @@ pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String
     let dir = &config.db_dir;
     reset_flag::check(env, dir)?;
     let request = RestoreRequest::open(config, env, named).await?;
-    let restore = Restore { config, env, request: &request, reach: Reach::Alone };
+    let restore = Restore { config, env, request: &request, reach: RestoreScope::Alone };
     let done = restore.run(&mut |progress| tracing::info!("{progress}")).await?;
     reset_flag::done(env, dir).await?;
     Ok(format!("{}. {}", done.describe(), reset_flag::guidance(&done.left)))
@@ -47,7 +47,7 @@ pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String
 
 /// The servers that a restore applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum RestoreScope {
     /// Only this server, as with K3s' flags.
     Alone,
     /// This server and the servers that `k3s-server restore` reaches.
@@ -63,7 +63,7 @@ pub enum Reach {
 pub async fn replace(
     config: &Config,
     env: &Env,
-    (request, reach): (&RestoreRequest, Reach),
+    (request, reach): (&RestoreRequest, RestoreScope),
     progress: &mut dyn FnMut(ImportProgress),
 ) -> Result<String, RestoreError> {
     let done = Restore { config, env, request, reach }.run(progress).await?;
@@ -75,7 +75,7 @@ pub async fn replace(
 pub async fn preview(
     config: &Config,
     env: &Env,
-    (request, reach): (&RestoreRequest, Reach),
+    (request, reach): (&RestoreRequest, RestoreScope),
 ) -> Result<(String, Vec<u64>), RestoreError> {
     backup::with_scratch_dir(env, async |scratch| {
         let backup = LoadedBackup::read(config, env, request, scratch).await?;
@@ -97,7 +97,7 @@ pub async fn preview(
         let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
         let replaced = server.name.clone() + &others.collect::<String>();
         let mut text = format!("{}: {}\n", backup.path.display(), backup.describe());
-        if matches!(reach, Reach::Trial { .. }) {
+        if matches!(reach, RestoreScope::Trial { .. }) {
             text += "The backup becomes a separate cluster with a new id and CA. Its K3s runs the backup's pods and jobs.\n";
         }
         text += &format!(
@@ -165,9 +165,9 @@ fn choose_authority(
     here: &LocalData,
     backup: &LoadedBackup,
     server: &Member,
-    reach: Reach,
+    reach: RestoreScope,
 ) -> Result<(Option<Credentials>, ReplacedHistory), RestoreError> {
-    if let Reach::Trial { replaces_data } = reach {
+    if let RestoreScope::Trial { replaces_data } = reach {
         check_spare(config, here, server)?;
         if here.identity.is_some() && !replaces_data {
             return Err(RestoreError::TrialOverData(server.name.clone()));
@@ -183,7 +183,7 @@ fn choose_authority(
     // A damaged card may have lost the CA that the backup contains.
     let own = here.identity.map(|identity| identity.cluster);
     let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
-    let has_followers = reach == Reach::All && !here.history.left(server).is_empty();
+    let has_followers = reach == RestoreScope::All && !here.history.left(server).is_empty();
     let (authority, mut history) = match cluster::choose(own, id(&of_backup), has_followers) {
         ClusterIdentitySource::Both => (of_backup, here.history.clone()),
         ClusterIdentitySource::Own => (here.authority.clone(), here.history.clone()),
@@ -257,7 +257,7 @@ struct Restore<'a> {
     config: &'a Config,
     env: &'a Env,
     request: &'a RestoreRequest,
-    reach: Reach,
+    reach: RestoreScope,
 }
 
 impl Restore<'_> {
@@ -301,7 +301,7 @@ impl Restore<'_> {
         let scratch = replace_files::scratch(env, &config.db_dir)?;
         let mut backup = LoadedBackup::read(config, env, request, &scratch).await?;
         let is_new = here.identity.is_none() && request.given.is_some();
-        backup.check(config, reach != Reach::Alone || is_new)?;
+        backup.check(config, reach != RestoreScope::Alone || is_new)?;
         check_space(env, &config.db_dir, &backup)?;
         let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
         let (authority, mut history) =
@@ -312,13 +312,13 @@ impl Restore<'_> {
         };
         let others = PeerClient::new(env, &scratch, node, &authority).await?;
         let responses = others.query(&mut history).await;
-        if reach == Reach::Alone {
+        if reach == RestoreScope::Alone {
             self.refuse_if_others_have_quorum(here, &scratch, (node, &authority), &responses)
                 .await?;
         }
         // Always a new id: a copy of this card from before the restore has the old one.
         let (cluster, node) = (ClusterId::new(authority.cluster), identity::random_node(env));
-        let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Founding };
+        let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Bootstrapping };
         let server = server(config, node);
         let mut recipients = find_recipients(&history, &server, responses);
         recipients.retain(|(_, reply)| request.confirmed.contains(&reply.incarnation));
@@ -331,7 +331,9 @@ impl Restore<'_> {
         let at_millis = unix_millis(env.clock.wall());
         let record = Reset { id, restored: true, at_millis, token, ..Reset::default() };
         let mut succession = history.succession(&server, record);
-        succession.left.extend(matches!(reach, Reach::Trial { .. }).then(delete_shared_records));
+        succession
+            .left
+            .extend(matches!(reach, RestoreScope::Trial { .. }).then(delete_shared_records));
         let target_node =
             TargetNode { identity, name: &server.name, succession: Some(&succession) };
         let target_node = (&target_node, stage::RestoredCredentials::new(&authority, &password));

@@ -9,12 +9,12 @@ use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::token;
-use k3s_server_settings::config::{self, Config, ConfigPaths, Host, Problems, SourceFile};
+use k3s_server_settings::config::{self, Config, ConfigPaths, HostFacts, Problems, SourceFile};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{DrainOn, Store, StoreOptions};
 
 use super::replace_files;
-use super::{Reach, RestoreRequest, replace};
+use super::{RestoreRequest, RestoreScope, replace};
 use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::tests::{database, ending_after};
 
@@ -22,7 +22,7 @@ fn config(directory: &Path) -> Config {
     let request = config::ConfigSources {
         command_line: Vec::new(),
         environment: Default::default(),
-        host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+        host: HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() },
         paths: ConfigPaths::default(),
     };
     let text = format!("db-dir: {0}/db\ndata-dir: {0}/k3s\n", directory.display());
@@ -33,7 +33,7 @@ fn config(directory: &Path) -> Config {
 /// Runs a restore, and returns whether it completed.
 async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
     let request = RestoreRequest::open(config, &host::env(), backup).await.unwrap();
-    replace(config, env, (&request, Reach::All), &mut |_| {}).await.is_ok()
+    replace(config, env, (&request, RestoreScope::All), &mut |_| {}).await.is_ok()
 }
 
 /// Does what the next start does, and returns the number of restores in the data.

@@ -1,6 +1,6 @@
 //! D-Bus integration: a client of logind, and the service `io.k3s.Server1`.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`connect`] connects to the system bus, if there is one. [`logind`] prepares this node for a
 //! shutdown, and [`server1`] is our own object. Its methods are implemented behind [`DbusBackend`],
@@ -13,7 +13,7 @@
 //! - Reading properties has no side effects. Methods are restricted to root and to callers that
 //!   polkit allows.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Notifications to systemd (readiness, watchdog, status): `systemd`, which needs no bus.
 

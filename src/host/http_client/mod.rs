@@ -22,7 +22,7 @@ use ureq::unversioned::resolver::DefaultResolver;
 
 /// The server certificates that a client accepts.
 #[derive(Clone, Debug)]
-pub enum Trust {
+pub enum TrustedCertificates {
     /// Certificates issued by the CAs that the host currently trusts.
     Board,
     /// Certificates issued by these CAs.
@@ -39,12 +39,12 @@ pub fn settings(url: &str) -> ConfigBuilder<AgentScope> {
 }
 
 /// Builds a blocking client.
-pub fn client(settings: ConfigBuilder<AgentScope>, trust: Trust) -> Agent {
+pub fn client(settings: ConfigBuilder<AgentScope>, trust: TrustedCertificates) -> Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let authorities = match trust {
-        Trust::Board => rustls_native_certs::load_native_certs().certs,
-        Trust::Only(authorities) => authorities,
-        Trust::Any => {
+        TrustedCertificates::Board => rustls_native_certs::load_native_certs().certs,
+        TrustedCertificates::Only(authorities) => authorities,
+        TrustedCertificates::Any => {
             let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
             return settings.tls_config(tls.disable_verification(true).build()).build().new_agent();
         }

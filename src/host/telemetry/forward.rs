@@ -10,7 +10,7 @@
 //! everything else, including libraries: openraft logs every failed heartbeat, exactly when peers
 //! are unreachable.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`forward`] takes the layer that writes, and returns the [`ForwardLayer`] layer to install in
 //! its place. That layer copies each event and its enclosing spans into a queue. The thread replays

@@ -5,7 +5,7 @@
 //! and dashboards are configured for them. The endpoints are read-only and contain no secrets. They
 //! listen on loopback unless `etcd-expose-metrics` is set.
 //!
-//! # Shape
+//! # Structure
 //!
 //! The node is accessed through [`HealthSource`], so this module runs without one. [`router`]
 //! handles requests, and [`serve`] runs connections from any source.

@@ -11,7 +11,7 @@
 //! - The crate writes to a blocking socket on the calling thread, so its layer is used only by the
 //!   thread of [`super::forward`], which explains why.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Detecting whether there is a journal to write to: [`super::logging`].
 
@@ -57,7 +57,7 @@ mod tests {
     use std::time::Duration;
 
     use crate::telemetry::forward::LINES_MAX;
-    use crate::telemetry::logging::{LogGuard, LogOutput, Logging, init};
+    use crate::telemetry::logging::{LogGuard, LogOptions, LogOutput, init};
     use k3s_server_base::announce;
     use k3s_server_base::events::{EventId, fields};
     use k3s_server_base::testkit::rerun;
@@ -121,7 +121,7 @@ mod tests {
     }
 
     fn start() -> LogGuard {
-        let logs = init(&Logging { debug: true, filter: None }).unwrap();
+        let logs = init(&LogOptions { debug: true, filter: None }).unwrap();
         assert_eq!(logs.output, LogOutput::Journal);
         logs
     }
@@ -234,7 +234,7 @@ mod tests {
             assert!(stderr.contains(&text), "{stderr}");
             return;
         }
-        let logs = init(&Logging::default()).unwrap();
+        let logs = init(&LogOptions::default()).unwrap();
         assert_eq!(logs.output, LogOutput::Text { colour: false });
         announce!(EventId::ListenFailed, { fields::ADDRESS } = "[::]:2379", "cannot listen");
     }

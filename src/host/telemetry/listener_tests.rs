@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use super::grpc::CountCalls;
 use k3s_server_base::metrics::{Metrics, Versions};
-use k3s_server_cluster::listen::{Caps, Listeners, Security};
+use k3s_server_cluster::listen::{ConnectionLimits, Listeners, Security};
 
 /// Exercises the whole path of a call: the listener with its limits, the counters, and a tonic
 /// service.
@@ -15,7 +15,7 @@ async fn grpc_calls_through_the_listener_are_counted() {
     let loopback = ["127.0.0.1:0".parse().unwrap()];
     let listeners = Listeners::bind(&loopback, Security::PlainLoopback, "the test").unwrap();
     let address = listeners.addresses().unwrap()[0];
-    let incoming = listeners.accept(Caps::CLIENTS, metrics.connections.clone());
+    let incoming = listeners.accept(ConnectionLimits::CLIENTS, metrics.connections.clone());
     let (_reporter, health) = tonic_health::server::health_reporter();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let routes = tonic::service::Routes::new(health).into_axum_router();

@@ -53,7 +53,7 @@ const PACKAGES_AS_MODULES: [&str; 2] = ["raft", "k3s"];
 
 /// The logging options from the command line.
 #[derive(Clone, Debug, Default)]
-pub struct Logging {
+pub struct LogOptions {
     /// Whether `--debug` was given.
     pub debug: bool,
     /// A filter such as `k3s_server::raft=debug,info`, which overrides `debug`.
@@ -144,7 +144,7 @@ impl Drop for LogGuard {
 }
 
 /// Sets up logging for the process. Call it once, at the very start.
-pub fn init(logging: &Logging) -> Result<LogGuard, LoggingError> {
+pub fn init(logging: &LogOptions) -> Result<LogGuard, LoggingError> {
     let filter = filter(logging)?;
     let output = LogEnvironment::detect().output();
     let repeats = RepeatFilter::new(host::env().clock);
@@ -172,7 +172,7 @@ fn set(subscriber: impl Into<Dispatch>) -> Result<(), LoggingError> {
     dispatcher::set_global_default(subscriber.into()).map_err(|_| LoggingError::AlreadySet)
 }
 
-fn filter(logging: &Logging) -> Result<EnvFilter, LoggingError> {
+fn filter(logging: &LogOptions) -> Result<EnvFilter, LoggingError> {
     let default = if logging.debug { FILTER_DEBUG } else { FILTER };
     let text = match &logging.filter {
         Some(filter) => filter.clone(),
@@ -340,10 +340,10 @@ mod tests {
 
     #[test]
     fn bad_filter_is_named() {
-        let logging = Logging { filter: Some("k3s_server=loud".into()), debug: false };
+        let logging = LogOptions { filter: Some("k3s_server=loud".into()), debug: false };
         let error = filter(&logging).unwrap_err();
         assert!(error.to_string().contains("k3s_server=loud"), "{error}");
-        assert!(filter(&Logging { debug: true, filter: None }).is_ok());
+        assert!(filter(&LogOptions { debug: true, filter: None }).is_ok());
     }
 
     #[derive(Clone, Default)]
@@ -377,7 +377,7 @@ mod tests {
         let sink = Sink::default();
         let writer = sink.clone();
         let text = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
-        let filter = filter(&Logging { debug: true, filter: None }).unwrap();
+        let filter = filter(&LogOptions { debug: true, filter: None }).unwrap();
         let subscriber = tracing_subscriber::registry().with(filter).with(text);
         tracing::subscriber::with_default(subscriber, || {
             tracing::debug!(target: "k3s_server_raft", "a step of ours");
@@ -397,7 +397,7 @@ mod tests {
         let writer = sink.clone();
         let text = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
         let requested = "info,k3s_server::raft=debug,k3s_server::telemetry=debug".to_owned();
-        let filter = filter(&Logging { debug: false, filter: Some(requested) }).unwrap();
+        let filter = filter(&LogOptions { debug: false, filter: Some(requested) }).unwrap();
         let subscriber = tracing_subscriber::registry().with(filter).with(text);
         tracing::subscriber::with_default(subscriber, || {
             tracing::debug!(target: "k3s_server_raft::node", "a step of Raft");

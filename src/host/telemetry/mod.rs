@@ -1,6 +1,6 @@
 //! The daemon's observability: logging to the journal or a terminal, and HTTP on port 2381.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`logging`] chooses between the [`journal`] and text. [`repeat`] rate-limits repeated lines, and
 //! [`http2`] translates the `h2` library's messages. [`http`] serves metrics and health, and
@@ -12,7 +12,7 @@
 //!   atomics.
 //! - A metric name is an interface, and never changes its meaning.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! The events and their field names: [`k3s_server_base::events`]. The counters:
 //! [`k3s_server_base::metrics`].

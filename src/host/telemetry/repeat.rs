@@ -5,7 +5,7 @@
 //! important lines. journald's own rate limit does not help, because it drops any line, whereas
 //! this one drops only repeats.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`Window`] decides for one message, without I/O. [`RepeatFilter`] is a layer in front of the
 //! writing layers, and [`RepeatFilter::log_pending`] logs the counts of suppressed lines. `server`
@@ -212,7 +212,7 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         event.record(&mut text);
         match (level, text.event()) {
             (Level::ERROR, event) => trouble::remember(event, &text.message, &*self.clock),
-            (_, Some(event)) => trouble::heard(event),
+            (_, Some(event)) => trouble::resolve_by(event),
             (_, None) => {}
         }
         self.admit(level, text)

@@ -12,7 +12,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use self::service::{Service, matching};
+use self::service::{K3sService, matching};
 use super::K3sPaths;
 use super::units::of_k3s;
 use k3s_server_host::systemctl::DATASTORE;
@@ -27,7 +27,7 @@ const SEARCH_PATH: [&str; 5] =
 
 /// The K3s installation of a board.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Installation {
+pub struct K3sInstallation {
     /// The name of the unit, as it appears in the journal.
     pub unit: String,
     /// The path of the binary.
@@ -47,9 +47,9 @@ struct ForeignUnit {
 
 /// Returns the foreign units among the administrator's units, and among other packages' units whose
 /// names start with `k3s`.
-fn foreign_units(places: &K3sPaths) -> Vec<ForeignUnit> {
+fn foreign_units(paths: &K3sPaths) -> Vec<ForeignUnit> {
     let mut found: Vec<ForeignUnit> = Vec::new();
-    for (at, dir) in places.units.iter().enumerate() {
+    for (at, dir) in paths.units.iter().enumerate() {
         for path in matching(&dir.join(if at == 0 { "*.service" } else { "k3s*.service" })) {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let is_alias = fs::read_link(&path).is_ok_and(|target| !target.ends_with(&name));
@@ -57,7 +57,7 @@ fn foreign_units(places: &K3sPaths) -> Vec<ForeignUnit> {
             let is_ours = text.contains("Documentation=man:k3s-server(8)");
             let is_known = found.iter().any(|unit| unit.name == name);
             if !(is_alias || is_ours || is_known || name.contains('@')) && text.contains("k3s") {
-                let is_worker = Service::of(places, &name).is_worker();
+                let is_worker = K3sService::of(paths, &name).is_worker();
                 found.extend(is_worker.map(|is_worker| ForeignUnit { name, path, is_worker }));
             }
         }
@@ -65,22 +65,22 @@ fn foreign_units(places: &K3sPaths) -> Vec<ForeignUnit> {
     found
 }
 
-fn has_own_file(places: &K3sPaths, unit: &str) -> bool {
-    places.units.first().is_some_and(|dir| dir.join(unit).symlink_metadata().is_ok())
+fn has_own_file(paths: &K3sPaths, unit: &str) -> bool {
+    paths.units.first().is_some_and(|dir| dir.join(unit).symlink_metadata().is_ok())
 }
 
 /// Returns the unit for a role. If there are several candidates, this is the one with the usual
 /// name.
-pub(crate) fn unit_of(places: &K3sPaths, is_worker: bool) -> String {
-    let mut units = foreign_units(places);
+pub(crate) fn unit_of(paths: &K3sPaths, is_worker: bool) -> String {
+    let mut units = foreign_units(paths);
     units.retain(|unit| unit.is_worker == is_worker && unit.name != DATASTORE);
     match units.pop() {
-        Some(only) if units.is_empty() && !has_own_file(places, of_k3s(is_worker)) => only.name,
+        Some(only) if units.is_empty() && !has_own_file(paths, of_k3s(is_worker)) => only.name,
         Some(_) | None => of_k3s(is_worker).to_owned(),
     }
 }
 
-impl Installation {
+impl K3sInstallation {
     /// Finds the installation of this host for a server or a worker. Returns `None` without a K3s
     /// binary.
     pub fn of_host(is_worker: bool) -> Option<Self> {
@@ -88,22 +88,22 @@ impl Installation {
     }
 
     /// Finds the installation at these paths.
-    pub fn find(places: &K3sPaths, is_worker: bool) -> Option<Self> {
-        let unit = unit_of(places, is_worker);
-        let named = Service::of(places, &unit).program.unwrap_or_else(|| "k3s".to_owned());
+    pub fn find(paths: &K3sPaths, is_worker: bool) -> Option<Self> {
+        let unit = unit_of(paths, is_worker);
+        let named = K3sService::of(paths, &unit).program.unwrap_or_else(|| "k3s".to_owned());
         // If the unit names an absolute path, `join` discards the directory.
         let mut candidates = SEARCH_PATH.iter().map(|dir| Path::new(dir).join(&named));
         let program = candidates.find(|path| path.is_file())?;
-        let target = places.units.iter().find_map(|dir| fs::read_link(dir.join(&unit)).ok());
+        let target = paths.units.iter().find_map(|dir| fs::read_link(dir.join(&unit)).ok());
         let is_masked = target.is_some_and(|target| target == Path::new("/dev/null"));
-        let is_foreign = unit != of_k3s(is_worker) || has_own_file(places, &unit);
+        let is_foreign = unit != of_k3s(is_worker) || has_own_file(paths, &unit);
         Some(Self { unit, program, is_foreign, is_masked })
     }
 }
 
 /// Returns the problem and its fix if K3s' unit is ambiguous, or prevents k3s-server from running.
-pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
-    let units = foreign_units(places);
+pub fn unit_problem(paths: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
+    let units = foreign_units(paths);
     if let Some(ForeignUnit { path, is_worker, .. }) = units.iter().find(|it| it.name == DATASTORE)
     {
         let (path, new) = (path.display(), path.with_file_name(of_k3s(*is_worker)));
@@ -116,14 +116,14 @@ pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
             ),
         ));
     }
-    let chosen = unit_of(places, is_worker);
+    let chosen = unit_of(paths, is_worker);
     let is_enabled = |unit: &ForeignUnit| {
-        let wants = places.units.iter().take(1).flat_map(|dir| matching(&dir.join("*.wants")));
+        let wants = paths.units.iter().take(1).flat_map(|dir| matching(&dir.join("*.wants")));
         wants.into_iter().any(|dir| dir.join(&unit.name).is_symlink())
     };
     // The package's unit would start a second K3s, without the flags of the first.
     let is_passed_over =
-        |unit: &ForeignUnit| unit.is_worker == is_worker && !has_own_file(places, &chosen);
+        |unit: &ForeignUnit| unit.is_worker == is_worker && !has_own_file(paths, &chosen);
     let mut others = units.iter().filter(|unit| unit.name != chosen);
     let other = others.find(|unit| is_enabled(unit) || is_passed_over(unit))?;
     Some((
@@ -133,10 +133,10 @@ pub fn doubt(places: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
 }
 
 /// Writes aliases with the usual unit names to the output directory of a systemd generator.
-pub fn write_aliases(places: &K3sPaths, directory: &Path) -> io::Result<()> {
-    for unit in foreign_units(places) {
+pub fn write_aliases(paths: &K3sPaths, directory: &Path) -> io::Result<()> {
+    for unit in foreign_units(paths) {
         let usual = of_k3s(unit.is_worker);
-        if unit.name != usual && unit.name == unit_of(places, unit.is_worker) {
+        if unit.name != usual && unit.name == unit_of(paths, unit.is_worker) {
             std::os::unix::fs::symlink(&unit.path, directory.join(usual))?;
         }
     }
@@ -172,11 +172,11 @@ mod tests {
                 (name, text),
                 ("backup.service", "[Service]\nExecStart=/bin/k3s etcd-snapshot save\n"),
             ]);
-            let found = Installation::find(&board.places(), is_worker).unwrap();
+            let found = K3sInstallation::find(&board.paths(), is_worker).unwrap();
             assert_eq!((&*found.unit, found.program), (name, board.path("opt/k3s")));
-            assert_eq!(doubt(&board.places(), is_worker), None, "{name}");
+            assert_eq!(unit_problem(&board.paths(), is_worker), None, "{name}");
 
-            write_aliases(&board.places(), &board.path("opt")).unwrap();
+            write_aliases(&board.paths(), &board.path("opt")).unwrap();
             let alias = fs::read_link(board.path("opt").join(of_k3s(is_worker))).unwrap();
             assert_eq!(alias, board.path("units").join(name));
         }
@@ -184,7 +184,8 @@ mod tests {
 
     #[test]
     fn second_k3s_unit_and_unit_with_our_name_are_reported() {
-        let why = |board: &Board| doubt(&board.places(), false).map(|(why, _)| board.shown(&why));
+        let why =
+            |board: &Board| unit_problem(&board.paths(), false).map(|(why, _)| board.shown(&why));
         let two = board(&[("k3s-a.service", SERVER), ("k3s-b.service", SERVER)]);
         assert!(why(&two).unwrap().starts_with("$D/units/k3s-a.service runs K3s"));
         let ours = board(&[("k3s-server.service", SERVER)]);

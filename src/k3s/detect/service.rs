@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use super::unit_syntax as syntax;
 use crate::K3sPaths;
 use crate::handover::variables;
-use k3s_server_settings::config::Variables;
+use k3s_server_settings::config::EnvVariables;
 
 /// A file that cannot be read or parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unread {
+pub struct UnreadableFile {
     /// The path of the file.
     pub path: PathBuf,
     /// The cause.
@@ -22,7 +22,7 @@ pub struct Unread {
 
 /// The command and the environment of K3s' unit.
 #[derive(Default)]
-pub(crate) struct Service {
+pub(crate) struct K3sService {
     /// The file that has the effective `ExecStart=`.
     pub(crate) file: PathBuf,
     /// K3s' binary, as the command line names it.
@@ -31,30 +31,30 @@ pub(crate) struct Service {
     pub(crate) arguments: Option<Vec<String>>,
     /// The variables, each with the file that sets it.
     pub(crate) variables: BTreeMap<String, (String, PathBuf)>,
-    pub(crate) unread: Vec<Unread>,
+    pub(crate) unread: Vec<UnreadableFile>,
 }
 
-impl Service {
+impl K3sService {
     /// Returns whether the unit runs K3s as a worker, or `None` if it does not visibly run K3s.
     pub(super) fn is_worker(&self) -> Option<bool> {
         let mut words = self.arguments.iter().flatten();
         words.find(|word| is_command(word)).map(|word| word == "agent")
     }
 
-    pub(crate) fn environment(&self) -> Variables {
+    pub(crate) fn environment(&self) -> EnvVariables {
         self.variables.iter().map(|(name, (value, _))| (name.clone(), value.clone())).collect()
     }
 
-    pub(crate) fn of(places: &K3sPaths, unit: &str) -> Self {
+    pub(crate) fn of(paths: &K3sPaths, unit: &str) -> Self {
         let host = nix::unistd::gethostname().unwrap_or_default();
         let filled = |text: &str| syntax::with_specifiers(text, unit, &host.to_string_lossy());
         let mut service = Self::default();
         let (mut command, mut environment_files) = (String::new(), Vec::new());
-        let files = unit_files(places, unit);
+        let files = unit_files(paths, unit);
         if files.is_empty() {
             // These are the files that the unit from K3s' installer will read once it exists.
-            let beside = places.units.iter().take(1).map(|dir| dir.join(format!("{unit}.env")));
-            environment_files.extend([places.variables.clone()].into_iter().chain(beside));
+            let beside = paths.units.iter().take(1).map(|dir| dir.join(format!("{unit}.env")));
+            environment_files.extend([paths.variables.clone()].into_iter().chain(beside));
         }
         for path in files {
             for (name, value) in syntax::service_section(&service.text(&path)) {
@@ -84,7 +84,9 @@ impl Service {
         }
         match arguments(&command, &service.environment()) {
             Ok(found) => (service.program, service.arguments) = found.unzip(),
-            Err(why) => service.unread.push(Unread { path: service.file.clone(), why: why.into() }),
+            Err(why) => {
+                service.unread.push(UnreadableFile { path: service.file.clone(), why: why.into() })
+            }
         }
         service
     }
@@ -96,10 +98,10 @@ impl Service {
 }
 
 /// Reads a file. A missing file is not an error.
-pub(crate) fn read(path: &Path, unread: &mut Vec<Unread>) -> Option<Vec<u8>> {
+pub(crate) fn read(path: &Path, unread: &mut Vec<UnreadableFile>) -> Option<Vec<u8>> {
     let note = |error: io::Error| {
         if error.kind() != ErrorKind::NotFound {
-            unread.push(Unread { path: path.to_owned(), why: error.to_string() });
+            unread.push(UnreadableFile { path: path.to_owned(), why: error.to_string() });
         }
     };
     fs::read(path).map_err(note).ok()
@@ -107,10 +109,10 @@ pub(crate) fn read(path: &Path, unread: &mut Vec<Unread>) -> Option<Vec<u8>> {
 
 /// Returns the unit file, followed by its drop-ins in name order. Of two drop-ins with the same
 /// name, the one in the earlier directory applies.
-fn unit_files(places: &K3sPaths, unit: &str) -> Vec<PathBuf> {
-    let main = places.units.iter().map(|dir| dir.join(unit)).find(|path| path.exists());
+fn unit_files(paths: &K3sPaths, unit: &str) -> Vec<PathBuf> {
+    let main = paths.units.iter().map(|dir| dir.join(unit)).find(|path| path.exists());
     let mut dropins = BTreeMap::new();
-    for dir in &places.units {
+    for dir in &paths.units {
         for path in matching(&dir.join(format!("{unit}.d/*.conf"))) {
             dropins.entry(path.file_name().map(ToOwned::to_owned)).or_insert(path);
         }
@@ -138,7 +140,7 @@ pub(super) fn matching(pattern: &Path) -> Vec<PathBuf> {
 /// or `sh -c`.
 fn arguments(
     command: &str,
-    variables: &Variables,
+    variables: &EnvVariables,
 ) -> Result<Option<(String, Vec<String>)>, &'static str> {
     const UNCLOSED: &str = "a quote in `ExecStart=` is not closed";
     let program = command.trim_start_matches(['-', '@', ':', '+', '!']);

@@ -7,7 +7,7 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-use k3s_server_settings::config::Variables;
+use k3s_server_settings::config::EnvVariables;
 
 /// Returns the assignments in the `[Service]` section of a unit file, in order.
 pub(crate) fn service_section(text: &str) -> Vec<(String, String)> {
@@ -118,7 +118,7 @@ pub(crate) fn with_specifiers(text: &str, unit: &str, host: &str) -> String {
 
 /// Expands variables. `$NAME` as a whole word becomes any number of words, and `${NAME}` becomes
 /// part of one word.
-pub(crate) fn with_variables(command: &[String], variables: &Variables) -> Vec<String> {
+pub(crate) fn with_variables(command: &[String], variables: &EnvVariables) -> Vec<String> {
     let value = |name: &str| variables.get(name).map_or("", String::as_str);
     let mut expanded = Vec::new();
     for word in command {
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn variables_and_specifiers_are_filled_in() {
-        let variables = Variables::from([("ARGS".to_owned(), "--a 'b c'".to_owned())]);
+        let variables = EnvVariables::from([("ARGS".to_owned(), "--a 'b c'".to_owned())]);
         let command = words("$ARGS x${ARGS} $NONE ${NONE} a$ARGS $$ARGS").unwrap();
         assert_eq!(
             with_variables(&command, &variables),

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 use super::differences::{differences, other_file};
-use super::effective::{Effective, is_written_here, texts};
+use super::effective::{EffectiveConfig, is_written_here, texts};
 use crate::handover::settings::{self, K3sSetting};
 use crate::{FILE, K3sPaths, grant};
 use k3s_server_settings::config::{Assignment, Config, read_layer};
@@ -72,7 +72,7 @@ pub enum AdoptK3sError {
 
 /// Returns the settings that only K3s' YAML files have and that K3s still needs. The unit is not
 /// changed, so its flags are not copied.
-fn only_theirs(config: &Config, effective: &Effective) -> Vec<K3sSetting> {
+fn settings_only_in_k3s(config: &Config, effective: &EffectiveConfig) -> Vec<K3sSetting> {
     let missing = effective.files.set().filter(|(key, _)| {
         settings::is_passed_on(key) && !key.critical && config.settings().items(key.name).is_empty()
     });
@@ -83,17 +83,17 @@ fn only_theirs(config: &Config, effective: &Effective) -> Vec<K3sSetting> {
 /// the datastore holds the data of this K3s.
 pub fn adopt(
     config: &Config,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     own_file: &Path,
     holds: bool,
 ) -> Result<String, AdoptK3sError> {
-    if places.is_handed_over() {
+    if paths.is_handed_over() {
         return Err(AdoptK3sError::Nothing("k3s-server configures this K3s already"));
     }
     if !holds {
         return Err(AdoptK3sError::Elsewhere);
     }
-    let effective = Effective::read(places);
+    let effective = EffectiveConfig::read(paths);
     if effective.is_argument("datastore-endpoint") {
         return Err(AdoptK3sError::Unit(effective.unit));
     }
@@ -113,7 +113,7 @@ pub fn adopt(
         return Err(AdoptK3sError::Differ(lines));
     }
     let mut done = String::new();
-    let copied = only_theirs(config, &effective);
+    let copied = settings_only_in_k3s(config, &effective);
     ensure_absent(effective.yaml_files.iter().map(|(path, _)| renamed(path)))?;
     ensure_absent((!copied.is_empty()).then(|| dropin(own_file)))?;
     if !copied.is_empty() {
@@ -124,13 +124,13 @@ pub fn adopt(
         let _always = writeln!(done, "copied to {}: {}", path.display(), names.join(", "));
     }
     for (path, _) in effective.yaml_files {
-        let away = renamed(&path);
-        fs::rename(&path, &away).map_err(error(&path))?;
-        let _always = writeln!(done, "{} is now {}", path.display(), away.display());
+        let moved = renamed(&path);
+        fs::rename(&path, &moved).map_err(error(&path))?;
+        let _always = writeln!(done, "{} is now {}", path.display(), moved.display());
     }
     // This file marks K3s as handed over, regardless of its unit. The next handover fills it.
-    let file = places.file();
-    fs::create_dir_all(places.dropins()).map_err(error(&places.dropins()))?;
+    let file = paths.file();
+    fs::create_dir_all(paths.dropins()).map_err(error(&paths.dropins()))?;
     fs::write(&file, "").map_err(error(&file))?;
     done.push_str(NEXT);
     done.push_str("back again: k3s-server k3s release\n");
@@ -138,14 +138,14 @@ pub fn adopt(
 }
 
 /// Undoes [`adopt`].
-pub fn release(places: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sError> {
-    let file = places.file();
-    if !places.is_handed_over() {
+pub fn release(paths: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sError> {
+    let file = paths.file();
+    if !paths.is_handed_over() {
         return Err(AdoptK3sError::Nothing("K3s has its own configuration already"));
     }
     let mut done = String::new();
     let mut back = Vec::new();
-    for dir in [places.k3s_file.parent(), Some(&*places.dropins())].into_iter().flatten() {
+    for dir in [paths.k3s_file.parent(), Some(&*paths.dropins())].into_iter().flatten() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             let name = path.to_string_lossy().into_owned();
@@ -156,8 +156,8 @@ pub fn release(places: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sErr
     if back.is_empty() {
         // The operator never configured a datastore, so K3s keeps the settings from the handover.
         // An existing main file stays unchanged, because K3s reads the drop-in after it.
-        let main = &places.k3s_file;
-        let yours = if main.exists() { places.dropins().join(RELEASED) } else { main.clone() };
+        let main = &paths.k3s_file;
+        let yours = if main.exists() { paths.dropins().join(RELEASED) } else { main.clone() };
         ensure_absent([yours.clone()])?;
         let text = fs::read_to_string(&file).map_err(error(&file))?;
         let settings = text.lines().filter(|line| !line.starts_with('#'));
@@ -170,10 +170,10 @@ pub fn release(places: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sErr
         fs::rename(path, name).map_err(error(path))?;
         let _always = writeln!(done, "{} is back", name.display());
     }
-    let dropins = fs::read_dir(places.dropins()).into_iter().flatten().flatten();
+    let dropins = fs::read_dir(paths.dropins()).into_iter().flatten().flatten();
     let written = dropins.map(|entry| entry.path()).filter(|path| is_written_here(path));
     let copied = dropin(own_file);
-    let is_spare = has_nothing_of_its_own(&copied, &Effective::read(places));
+    let is_spare = is_redundant(&copied, &EffectiveConfig::read(paths));
     if !is_spare {
         let _always = writeln!(done, "{} stays: it was edited", copied.display());
     }
@@ -195,7 +195,7 @@ fn ensure_absent(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptK3
 }
 
 /// Returns whether K3s' own files have every setting of the file at `path`.
-fn has_nothing_of_its_own(path: &Path, effective: &Effective) -> bool {
+fn is_redundant(path: &Path, effective: &EffectiveConfig) -> bool {
     let (layer, problems) = read_layer("", &fs::read(path).unwrap_or_default());
     let is_theirs =
         |one: &Assignment| texts(&one.items) == texts(effective.files.items(one.key.name));
@@ -228,7 +228,7 @@ mod tests {
 
     impl Board {
         fn adopt(&self, ours: &str) -> Result<String, AdoptK3sError> {
-            adopt(&config(ours, &[]), &self.places(), &self.path("own/config.yaml"), true)
+            adopt(&config(ours, &[]), &self.paths(), &self.path("own/config.yaml"), true)
         }
     }
 
@@ -250,12 +250,12 @@ mod tests {
         let expected = "tls-san: [\"k3s.home\"]\nkubelet-arg: [\"max-pods=50\", \"v=2\"]\n";
         assert!(copied.ends_with(&format!("\n{expected}")), "{copied}");
         assert!(!copied.contains("random"), "K3s keeps its token itself");
-        assert!(!board.path("k3s/config.yaml").exists() && board.places().is_handed_over());
+        assert!(!board.path("k3s/config.yaml").exists() && board.paths().is_handed_over());
         assert!(board.adopt("").is_err(), "once is enough");
 
-        release(&board.places(), &board.path("own/config.yaml")).unwrap();
+        release(&board.paths(), &board.path("own/config.yaml")).unwrap();
         assert_eq!(board.files(), before);
-        assert!(release(&board.places(), &board.path("own/config.yaml")).is_err());
+        assert!(release(&board.paths(), &board.path("own/config.yaml")).is_err());
     }
 
     /// An imported K3s has both a file from the operator and a datastore from the handover.
@@ -272,7 +272,7 @@ mod tests {
                 fs::write(board.path("k3s/config.yaml"), own).unwrap();
             }
 
-            release(&board.places(), &board.path("own/config.yaml")).unwrap();
+            release(&board.paths(), &board.path("own/config.yaml")).unwrap();
 
             let mut expected = BTreeMap::from([(board.path(yours), settings.clone())]);
             expected.extend(before.map(|own| (board.path("k3s/config.yaml"), own.to_owned())));
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn later_edits_are_neither_overwritten_nor_deleted() {
         let board = Board::new(&[("k3s/config.yaml", THEIRS)]);
-        let release = || release(&board.places(), &board.path("own/config.yaml"));
+        let release = || release(&board.paths(), &board.path("own/config.yaml"));
         board.adopt("").unwrap();
         board.put("k3s/config.yaml", "node-name: new\n");
         board.put("own/config.yaml.d/50-from-k3s.yaml", "kubelet-arg: edited=1\n");
@@ -323,7 +323,7 @@ mod tests {
         let refused = board.adopt("").unwrap_err().to_string();
         assert!(refused.contains("units/k3s.service has `--datastore-endpoint`"), "{refused}");
         let own_file = board.path("own/config.yaml");
-        let refused = adopt(&config("", &[]), &board.places(), &own_file, false).unwrap_err();
+        let refused = adopt(&config("", &[]), &board.paths(), &own_file, false).unwrap_err();
         assert!(refused.to_string().contains("import it first"), "{refused}");
         assert_eq!(board.files(), before);
     }
@@ -332,9 +332,9 @@ mod tests {
     fn release_turns_the_handover_file_into_the_main_file() {
         let board = Board::new(&[("k3s/config.yaml.d/99-k3s-server.yaml", THEIRS)]);
 
-        release(&board.places(), &board.path("own/config.yaml")).unwrap();
+        release(&board.paths(), &board.path("own/config.yaml")).unwrap();
 
         assert_eq!(fs::read_to_string(board.path("k3s/config.yaml")).unwrap(), THEIRS);
-        assert!(!board.places().is_handed_over());
+        assert!(!board.paths().is_handed_over());
     }
 }

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - A setting in k3s-server's own configuration wins. For a K3s with data, a contradiction that
-//!   matters refuses the import ([`super::differences::objection`]).
+//!   matters refuses the import ([`super::differences::import_blocker`]).
 //! - The result is a valid configuration. An invalid setting is left out and reported. On a new
 //!   board it prevents the start if it decides which cluster the board belongs to, or how that
 //!   cluster is configured.
@@ -22,14 +22,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::differences::{is_datastore_setting, same};
-use super::effective::{Effective, texts};
+use super::effective::{EffectiveConfig, texts};
 use super::membership::{self, MEMBERSHIP_KEYS};
 use crate::handover::settings::{self, K3sSetting};
 use crate::{K3sPaths, disks, grant, server_file, worker};
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::{
-    self, Config, ConfigKey, ConfigSources, KeyRole, Loaded, Origin, ProblemSeverity, REDACTED,
-    StartMode, keys,
+    self, Config, ConfigKey, ConfigSources, KeyRole, LoadedConfig, ProblemSeverity, REDACTED,
+    StartMode, ValueOrigin, keys,
 };
 
 /// The settings of a single node that both K3s and k3s-server act on.
@@ -58,36 +58,42 @@ const HEADER_MARK: &str = "before k3s-server first started on this board";
 
 /// The settings to copy. Nothing is written until [`Self::keep`] is called.
 #[derive(Debug)]
-pub struct Carried {
+pub struct CarriedSettings {
     /// The configuration including the copied settings.
-    pub loaded: Loaded,
+    pub loaded: LoadedConfig,
     /// The reason why this new board must not start with K3s' configuration as it is.
     pub refusal: Option<String>,
     path: PathBuf,
     taken: Vec<K3sSetting>,
     /// Remarks for the operator.
     notes: Vec<String>,
-    effective: Effective,
+    effective: EffectiveConfig,
 }
 
 /// Returns the settings to copy, or `None` if the board has already joined or K3s uses a datastore
 /// that the operator has configured.
-pub fn plan(loaded: &Loaded, places: &K3sPaths) -> Option<Carried> {
+pub fn plan(loaded: &LoadedConfig, paths: &K3sPaths) -> Option<CarriedSettings> {
     let (config, request) = (&loaded.config, &loaded.request);
     let path = config::carried_file(request)?;
     let has_joined = if worker::is_worker(config) {
-        places.is_handed_over() && config.db_dir.join(worker::MEMBERSHIP_FILE).exists()
+        paths.is_handed_over() && config.db_dir.join(worker::MEMBERSHIP_FILE).exists()
     } else {
-        config.db_dir.join(identity::FILE).exists() || (places.has_served() && path.exists())
+        config.db_dir.join(identity::FILE).exists() || (paths.has_served() && path.exists())
     };
-    let effective = Effective::of(config, places);
+    let effective = EffectiveConfig::of(config, paths);
     if has_joined || effective.names_datastore().is_some() {
         return None;
     }
     let loaded = config::load_carrying(request, "").ok()?;
     let own = loaded.config.clone();
-    let mut carried =
-        Carried { loaded, refusal: None, path, taken: Vec::new(), notes: Vec::new(), effective };
+    let mut carried = CarriedSettings {
+        loaded,
+        refusal: None,
+        path,
+        taken: Vec::new(),
+        notes: Vec::new(),
+        effective,
+    };
     if carried.effective.is_wrapped {
         let unit = carried.effective.unit.display();
         carried.notes.push(format!("the flags of K3s are unknown, because {unit} runs a wrapper"));
@@ -103,7 +109,7 @@ pub fn plan(loaded: &Loaded, places: &K3sPaths) -> Option<Carried> {
         carried.refusal = unread.map(|it| format!("cannot read {}: {}", it.path.display(), it.why));
     }
     carried.add_valid(request, wanted, datastore);
-    if datastore == K3sDatastore::None && !places.has_served() {
+    if datastore == K3sDatastore::None && !paths.has_served() {
         carried.place_datastore(request, &data_dir);
     }
     Some(carried)
@@ -142,10 +148,14 @@ pub(super) fn is_own_setting(key: &ConfigKey) -> bool {
 
 /// Returns K3s' values of the lists that our configuration extends with `key+`. The installer
 /// writes lists that way, because K3s adds a list on its command line to the one in its files.
-fn appended_lists(own: &Config, effective: &Effective, request: &ConfigSources) -> Vec<K3sSetting> {
+fn appended_lists(
+    own: &Config,
+    effective: &EffectiveConfig,
+    request: &ConfigSources,
+) -> Vec<K3sSetting> {
     let appended = |(key, ours): (&ConfigKey, _)| {
         let (ours, mut theirs) = (texts(ours), texts(effective.files.items(key.name)));
-        theirs.retain(|value| settings::adds_up(key) && !ours.contains(value));
+        theirs.retain(|value| settings::is_additive(key) && !ours.contains(value));
         let first = theirs.first()?.clone();
         let setting = [K3sSetting::new(key.name, theirs)];
         let trial = config::load_carrying(request, &text(&setting)).ok()?;
@@ -164,11 +174,11 @@ fn text(settings: &[K3sSetting]) -> String {
 /// Returns the values of a key in our configuration. The `db-dir` that systemd supplies is only a
 /// default.
 fn own_values(own: &Config, key: &str) -> Vec<String> {
-    let is_default = own.origin(key) == Origin::Environment("STATE_DIRECTORY");
+    let is_default = own.origin(key) == ValueOrigin::Environment("STATE_DIRECTORY");
     if is_default { Vec::new() } else { texts(own.settings().items(key)) }
 }
 
-impl Carried {
+impl CarriedSettings {
     /// Returns the settings that K3s has and our configuration lacks.
     fn wanted(
         &mut self,
@@ -295,16 +305,16 @@ impl Carried {
 
     /// Writes the drop-in, and gives the daemon access to the directories that it names. A start
     /// that is retried every few seconds writes and reports the drop-in only once.
-    pub fn keep(&self, places: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
+    pub fn keep(&self, paths: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
         let (config, text) = (&self.loaded.config, text(&self.taken));
         let taken = |key: &str| self.taken.iter().find(|setting| setting.key == key);
         if let Some(dir) = taken(BACKUP_DIR).map(|setting| &setting.values[0])
-            && let Err(error) = grant::backup_dir(config, places, Path::new(dir), out)
+            && let Err(error) = grant::backup_dir(config, paths, Path::new(dir), out)
         {
             writeln!(out, "  note: backups cannot be written to {BACKUP_DIR} {dir}: {error}")?;
         }
         if taken(DB_DIR).is_some() {
-            grant::db_dir(config, places, out)?;
+            grant::db_dir(config, paths, out)?;
         }
         match (self.is_outdated(), text.is_empty()) {
             (false, false) => return Ok(()),

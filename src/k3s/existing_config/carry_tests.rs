@@ -2,25 +2,25 @@
 
 use expect_test::expect;
 
-use super::super::differences::objection;
+use super::super::differences::import_blocker;
 use super::super::effective::tests::{Board, unit};
 use super::*;
-use k3s_server_settings::config::{ConfigPaths, Host};
+use k3s_server_settings::config::{ConfigPaths, HostFacts};
 
-pub(crate) fn load(board: &Board) -> Loaded {
+pub(crate) fn load(board: &Board) -> LoadedConfig {
     let paths =
         ConfigPaths { default_file: board.path("own/config.yaml"), ..ConfigPaths::default() };
     let environment = [("K3S_DB_DIR".to_owned(), board.path("db").display().to_string())].into();
     let request =
-        ConfigSources { command_line: Vec::new(), environment, host: Host::default(), paths };
+        ConfigSources { command_line: Vec::new(), environment, host: HostFacts::default(), paths };
     config::load(&request).unwrap()
 }
 
 /// Returns the output of a first start, and the configuration that the daemon then reads.
 fn carry(board: &Board) -> (String, Config) {
     let mut output = Vec::new();
-    if let Some(carried) = plan(&load(board), &board.places()) {
-        carried.keep(&board.places(), &mut output).unwrap();
+    if let Some(carried) = plan(&load(board), &board.paths()) {
+        carried.keep(&board.paths(), &mut output).unwrap();
     }
     (board.shown(&String::from_utf8(output).unwrap()), load(board).config)
 }
@@ -54,7 +54,7 @@ fn relevant_settings_are_copied_from_every_source() {
         (config.text("etcd-snapshot-retention"), &config.data_dir),
         ("3", &board.path("ssd"))
     );
-    assert_eq!(objection(&config, &board.read()), None);
+    assert_eq!(import_blocker(&config, &board.read()), None);
     assert_eq!(carry(&board).0, "", "said and written once");
 }
 
@@ -163,7 +163,7 @@ fn corrected_token_counts_until_the_board_has_joined() {
     board.put("k3s/config.yaml.d/99-k3s-server.yaml", "");
 
     board.put("k3s/config.yaml", "token: the-correct-token\n");
-    assert!(plan(&load(&board), &board.places()).unwrap().is_outdated());
+    assert!(plan(&load(&board), &board.paths()).unwrap().is_outdated());
     assert_eq!(carry(&board).1.text("token"), "the-correct-token");
 
     board.put("db/worker.json", "");
@@ -181,7 +181,7 @@ fn new_board_does_not_start_with_an_invalid_file_of_k3s() {
     ] {
         let board =
             Board::new(&[("own/config.yaml", "data-dir: $D/data\n"), ("k3s/config.yaml", theirs)]);
-        let carried = plan(&load(&board), &board.places()).unwrap();
+        let carried = plan(&load(&board), &board.paths()).unwrap();
         assert_eq!(carried.refusal.is_some(), is_refused, "{theirs}");
     }
 }

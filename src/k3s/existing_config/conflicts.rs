@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 
 use super::carry::is_own_setting;
 use super::differences::same;
-use super::effective::Effective;
+use super::effective::EffectiveConfig;
 use super::membership::{is_this_host, password};
 use crate::handover::settings;
 use crate::{server_file, worker};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::join::flags;
-use k3s_server_settings::config::{Config, ConfigKey, Host, ServerUrl, TokenSource, kinds};
+use k3s_server_settings::config::{Config, ConfigKey, HostFacts, ServerUrl, TokenSource, kinds};
 
 /// The file in the handover's runtime directory, with one conflict per line.
 const FILE: &str = "conflicts";
@@ -35,21 +35,25 @@ pub const FIX: &str = "remove the setting from that file, or give it the value t
 
 /// A setting of K3s that contradicts k3s-server's. The values are omitted, as they may be secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Conflict {
+pub struct SettingConflict {
     /// The name of the setting.
     pub key: &'static str,
     /// The file that gives the setting to K3s.
     pub source: PathBuf,
 }
 
-impl fmt::Display for Conflict {
+impl fmt::Display for SettingConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} in {}", self.key, self.source.display())
     }
 }
 
 /// Returns the conflicts on a board whose K3s has been handed over.
-pub fn find(config: &Config, effective: &Effective, host: &Host) -> Vec<Conflict> {
+pub fn find(
+    config: &Config,
+    effective: &EffectiveConfig,
+    host: &HostFacts,
+) -> Vec<SettingConflict> {
     let contradicts = |key: &ConfigKey| {
         let theirs = effective.values(key.name);
         let Some(last) = theirs.last() else { return false };
@@ -65,11 +69,11 @@ pub fn find(config: &Config, effective: &Effective, host: &Host) -> Vec<Conflict
         }
     };
     let keys = effective.all.set().map(|(key, _)| key).filter(|key| contradicts(key));
-    keys.map(|key| Conflict { key: key.name, source: effective.source(key.name) }).collect()
+    keys.map(|key| SettingConflict { key: key.name, source: effective.source(key.name) }).collect()
 }
 
 /// Returns a warning that lists the conflicts, if there are any.
-pub fn remark(config: &Config, effective: &Effective, host: &Host) -> Option<String> {
+pub fn remark(config: &Config, effective: &EffectiveConfig, host: &HostFacts) -> Option<String> {
     let found: Vec<String> =
         find(config, effective, host).iter().map(ToString::to_string).collect();
     (!found.is_empty()).then(|| {
@@ -80,7 +84,12 @@ pub fn remark(config: &Config, effective: &Effective, host: &Host) -> Option<Str
     })
 }
 
-fn value_differs(key: &ConfigKey, theirs: &[String], config: &Config, all: &Effective) -> bool {
+fn value_differs(
+    key: &ConfigKey,
+    theirs: &[String],
+    config: &Config,
+    all: &EffectiveConfig,
+) -> bool {
     let is_set = !config.settings().items(key.name).is_empty();
     if !(key.critical || is_own_setting(key) || (is_set && settings::is_passed_on(key))) {
         return false;
@@ -89,7 +98,7 @@ fn value_differs(key: &ConfigKey, theirs: &[String], config: &Config, all: &Effe
         "cluster-dns" => config.network.cluster_dns.iter().map(ToString::to_string).collect(),
         name => config.texts(name).into_iter().map(str::to_owned).collect(),
     };
-    if !settings::adds_up(key) {
+    if !settings::is_additive(key) {
         return !same(key, &ours, theirs);
     }
     // K3s adds the list on its command line to ours, so none of those values is lost.
@@ -104,7 +113,7 @@ fn value_differs(key: &ConfigKey, theirs: &[String], config: &Config, all: &Effe
 /// A server ignores `server` once it has joined, as K3s does. The URL is a conflict only on a
 /// server that has bootstrapped a cluster and is still its only member, which means that the URL
 /// was written too late. An imported server may have named a load balancer.
-fn names_another_cluster(url: &str, config: &Config, host: &Host) -> bool {
+fn names_another_cluster(url: &str, config: &Config, host: &HostFacts) -> bool {
     let host_of = |url: &str| ServerUrl::parse(url).ok().map(|url| url.host().to_owned());
     if worker::is_worker(config) {
         return host_of(url) != host_of(config.text("server"));
@@ -131,7 +140,7 @@ fn current_token(config: &Config) -> Option<String> {
 }
 
 /// Publishes the conflicts for the daemon.
-pub(crate) fn publish(runtime_dir: &Path, conflicts: &[Conflict]) -> io::Result<()> {
+pub(crate) fn publish(runtime_dir: &Path, conflicts: &[SettingConflict]) -> io::Result<()> {
     let text: String = conflicts.iter().take(PUBLISHED_MAX).map(|it| format!("{it}\n")).collect();
     small_file::publish(&runtime_dir.join(FILE), text.as_bytes(), 0o644)
 }
@@ -160,7 +169,8 @@ mod tests {
             ("data/server/token", "K10ab::server:a-long-random-text\n"),
         ]);
         let config = load(&board).config;
-        let found = find(&config, &Effective::of(&config, &board.places()), &Host::default());
+        let found =
+            find(&config, &EffectiveConfig::of(&config, &board.paths()), &HostFacts::default());
         found.iter().map(|conflict| conflict.key).collect::<Vec<_>>().join(" ")
     }
 

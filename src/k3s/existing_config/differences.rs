@@ -3,13 +3,13 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::effective::Effective;
+use super::effective::EffectiveConfig;
 use crate::handover::settings;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, ValueKind, kinds};
 
 /// A setting that has different values in the two configurations. Secrets are never compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
+pub struct SettingDifference {
     /// The setting.
     pub key: &'static ConfigKey,
     /// The values in k3s-server's configuration.
@@ -22,7 +22,7 @@ pub struct Difference {
     pub is_argument: bool,
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for SettingDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, ours, theirs, source, is_argument } = self;
         let shown = |values: &[String]| match values {
@@ -30,20 +30,20 @@ impl fmt::Display for Difference {
             _ => values.join(","),
         };
         let (ours, theirs, source) = (shown(ours), shown(theirs), source.display());
-        let place = if *is_argument { "on K3s' command line" } else { "in K3s' own files" };
-        write!(f, "{} is {ours} for k3s-server and {theirs} {place} ({source})", key.name)
+        let location = if *is_argument { "on K3s' command line" } else { "in K3s' own files" };
+        write!(f, "{} is {ours} for k3s-server and {theirs} {location} ({source})", key.name)
     }
 }
 
 /// Returns the settings that both sides set differently, and the critical ones that only K3s sets.
 /// The token and the datastore are skipped, because the handover always supplies them.
-pub fn differences(config: &Config, effective: &Effective) -> Vec<Difference> {
+pub fn differences(config: &Config, effective: &EffectiveConfig) -> Vec<SettingDifference> {
     let is_compared = |key: &ConfigKey| {
         let is_set = !config.settings().items(key.name).is_empty();
         settings::is_passed_on(key) && !key.is_secret() && (is_set || key.critical)
     };
     let keys = effective.all.set().map(|(key, _)| key).filter(|key| is_compared(key));
-    let all = keys.map(|key| Difference {
+    let all = keys.map(|key| SettingDifference {
         key,
         ours: config.texts(key.name).into_iter().map(str::to_owned).collect(),
         theirs: effective.values(key.name),
@@ -74,9 +74,9 @@ pub(crate) fn is_datastore_setting(key: &ConfigKey) -> bool {
 }
 
 /// Returns the problem and its fix if K3s' data cannot be used with this configuration.
-pub fn objection(config: &Config, effective: &Effective) -> Option<(String, String)> {
-    if effective.doubt.is_some() {
-        return effective.doubt.clone();
+pub fn import_blocker(config: &Config, effective: &EffectiveConfig) -> Option<(String, String)> {
+    if effective.unit_problem.is_some() {
+        return effective.unit_problem.clone();
     }
     if let Some(unread) = effective.unread.first() {
         let why =
@@ -92,7 +92,7 @@ pub fn objection(config: &Config, effective: &Effective) -> Option<(String, Stri
         return None;
     }
     let why: Vec<String> = found.iter().map(ToString::to_string).collect();
-    let line = |one: &Difference| match &one.theirs[..] {
+    let line = |one: &SettingDifference| match &one.theirs[..] {
         [value] => format!("`{}: {value}`", one.key.name),
         values => format!("`{}: [{}]`", one.key.name, values.join(",")),
     };
@@ -116,7 +116,7 @@ pub(crate) fn other_file(file: &Path) -> (String, String) {
 
 /// Returns the remarks of `check` on K3s' own settings: the contradictions with the side that wins,
 /// and the settings that have no effect.
-pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> Vec<String> {
+pub fn remarks(config: &Config, effective: &EffectiveConfig, is_handed_over: bool) -> Vec<String> {
     let (arguments, files): (Vec<_>, Vec<_>) =
         differences(config, effective).into_iter().partition(|one| one.is_argument);
     let mut lines: Vec<String> = files.iter().map(ToString::to_string).collect();
@@ -125,7 +125,7 @@ pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> 
         lines.push(format!("K3s on this board follows {whom}"));
     }
     lines.extend(arguments.iter().map(overruled));
-    lines.extend(effective.doubt.iter().map(|(why, fix)| format!("{why}\n  fix: {fix}")));
+    lines.extend(effective.unit_problem.iter().map(|(why, fix)| format!("{why}\n  fix: {fix}")));
     let is_bound = effective.all.one("bind-address").is_some_and(|item| {
         item.text.parse().is_ok_and(|address: std::net::IpAddr| !address.is_unspecified())
     });
@@ -154,9 +154,12 @@ pub fn remarks(config: &Config, effective: &Effective, is_handed_over: bool) -> 
 }
 
 /// Describes a flag on K3s' command line that overrides or extends our configuration.
-pub fn overruled(difference: &Difference) -> String {
-    let effect =
-        if settings::adds_up(difference.key) { "K3s takes both" } else { "the command line wins" };
+pub fn overruled(difference: &SettingDifference) -> String {
+    let effect = if settings::is_additive(difference.key) {
+        "K3s takes both"
+    } else {
+        "the command line wins"
+    };
     format!("{difference}: {effect}")
 }
 
@@ -177,8 +180,8 @@ mod tests {
                 &unit("--cluster-cidr=10.50.0.0/16 --disable servicelb --secrets-encryption=1"),
             ),
         ]);
-        let objection = |ours| objection(&config(ours, &[]), &board.read());
-        let (why, fix) = objection("secrets-encryption: true\n").unwrap();
+        let import_blocker = |ours| import_blocker(&config(ours, &[]), &board.read());
+        let (why, fix) = import_blocker("secrets-encryption: true\n").unwrap();
         assert!(
             why.contains("cluster-cidr is 10.42.0.0/16 for k3s-server and 10.50.0.0/16"),
             "{why}"
@@ -189,7 +192,7 @@ mod tests {
         );
         let same =
             "cluster-cidr: 10.50.0.0/16\ndisable: [servicelb, traefik]\nsecrets-encryption: true\n";
-        assert_eq!(objection(same), None);
+        assert_eq!(import_blocker(same), None);
     }
 
     #[test]

@@ -12,24 +12,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::detect;
-pub use crate::detect::service::Unread;
-use crate::detect::service::{self, Service};
+pub use crate::detect::service::UnreadableFile;
+use crate::detect::service::{self, K3sService};
 use crate::{FILE, K3sPaths};
 use k3s_server_settings::config::{
-    self, CommandLineArgument, Config, Item, Layer, Origin, ProblemSeverity, Settings, ValueKind,
-    Variables, keys,
+    self, CommandLineArgument, Config, ConfigItem, ConfigLayer, EnvVariables, MergedSettings,
+    ProblemSeverity, ValueKind, ValueOrigin, keys,
 };
 use k3s_server_settings::config::{ConfigKey, kinds};
 
 /// The settings that this board's K3s gets from its own configuration.
 #[derive(Clone, Debug, Default)]
-pub struct Effective {
+pub struct EffectiveConfig {
     /// The result of merging all sources.
-    pub all: Settings,
+    pub all: MergedSettings,
     /// The settings in the YAML files.
-    pub files: Settings,
+    pub files: MergedSettings,
     /// The settings on the command line, which no file can override.
-    pub arguments: Settings,
+    pub arguments: MergedSettings,
     /// The YAML files, in K3s' order, each with the keys that it sets.
     pub yaml_files: Vec<(PathBuf, Vec<&'static str>)>,
     /// The unit file that has the command line.
@@ -39,53 +39,53 @@ pub struct Effective {
     /// K3s' configuration file, if it is not the default one.
     pub other_file: Option<PathBuf>,
     /// The files that could not be read or parsed, and may contain more settings.
-    pub unread: Vec<Unread>,
+    pub unread: Vec<UnreadableFile>,
     /// The problem and its fix, if K3s' unit is ambiguous.
-    pub doubt: Option<(String, String)>,
+    pub unit_problem: Option<(String, String)>,
     /// The name of each variable, with the file that sets it.
     variables: Vec<(String, PathBuf)>,
 }
 
-impl Effective {
+impl EffectiveConfig {
     /// Reads a server's unit and files. Errors are collected in [`Self::unread`].
-    pub fn read(places: &K3sPaths) -> Self {
-        Self::of_role(places, false)
+    pub fn read(paths: &K3sPaths) -> Self {
+        Self::of_role(paths, false)
     }
 
     /// Reads the unit and files for the role that this configuration gives the board.
-    pub fn of(config: &Config, places: &K3sPaths) -> Self {
-        Self::of_role(places, config.boolean("agent"))
+    pub fn of(config: &Config, paths: &K3sPaths) -> Self {
+        Self::of_role(paths, config.boolean("agent"))
     }
 
     /// Reads the unit and files of a server or a worker.
-    pub fn of_role(places: &K3sPaths, is_worker: bool) -> Self {
-        let service = Service::of(places, &detect::unit_of(places, is_worker));
+    pub fn of_role(paths: &K3sPaths, is_worker: bool) -> Self {
+        let service = K3sService::of(paths, &detect::unit_of(paths, is_worker));
         let environment = service.environment();
-        let Service { file: unit, arguments, variables, mut unread, .. } = service;
+        let K3sService { file: unit, arguments, variables, mut unread, .. } = service;
         let is_wrapped = arguments.is_none() && !unit.as_os_str().is_empty();
         let (given, stray) = flags(&arguments.unwrap_or_default());
-        unread.extend(stray.map(|why| Unread { path: unit.clone(), why }));
-        let arguments = Settings::merge(&[], &given, &Variables::new());
+        unread.extend(stray.map(|why| UnreadableFile { path: unit.clone(), why }));
+        let arguments = MergedSettings::merge(&[], &given, &EnvVariables::new());
 
         let named = environment.get("K3S_CONFIG_FILE").filter(|path| !path.is_empty());
         let named = named.or(arguments.items("config").last().map(|item| &item.text));
-        let other_file = named.map(PathBuf::from).filter(|path| *path != places.k3s_file);
+        let other_file = named.map(PathBuf::from).filter(|path| *path != paths.k3s_file);
         let (mut layers, mut yaml_files) = (Vec::new(), Vec::new());
-        for path in yaml_paths(other_file.as_ref().unwrap_or(&places.k3s_file)) {
+        for path in yaml_paths(other_file.as_ref().unwrap_or(&paths.k3s_file)) {
             let Some(layer) = layer(&path, &mut unread) else { continue };
             yaml_files.push((path, layer.assignments.iter().map(|one| one.key.name).collect()));
             layers.push(layer);
         }
         Self {
-            all: Settings::merge(&layers, &given, &environment),
-            files: Settings::merge(&layers, &[], &Variables::new()),
+            all: MergedSettings::merge(&layers, &given, &environment),
+            files: MergedSettings::merge(&layers, &[], &EnvVariables::new()),
             arguments,
             yaml_files,
             unit,
             is_wrapped,
             other_file,
             unread,
-            doubt: detect::doubt(places, is_worker),
+            unit_problem: detect::unit_problem(paths, is_worker),
             variables: variables.into_iter().map(|(name, (_, path))| (name, path)).collect(),
         }
     }
@@ -106,12 +106,12 @@ impl Effective {
     /// Returns the file with the highest priority that sets a key.
     pub fn source(&self, name: &str) -> PathBuf {
         match self.all.origin(name) {
-            Origin::File(position) => PathBuf::from(&*position.file),
-            Origin::Environment(name) => {
+            ValueOrigin::File(position) => PathBuf::from(&*position.file),
+            ValueOrigin::Environment(name) => {
                 let found = self.variables.iter().find(|(variable, _)| variable == name);
                 found.map(|(_, path)| path.clone()).unwrap_or_default()
             }
-            Origin::CommandLine | Origin::Default => self.unit.clone(),
+            ValueOrigin::CommandLine | ValueOrigin::Default => self.unit.clone(),
         }
     }
 
@@ -146,7 +146,7 @@ impl Effective {
 }
 
 /// Returns the non-empty texts of some values.
-pub fn texts(items: &[Item]) -> Vec<String> {
+pub fn texts(items: &[ConfigItem]) -> Vec<String> {
     items.iter().map(|item| item.text.clone()).filter(|text| !text.is_empty()).collect()
 }
 
@@ -168,17 +168,19 @@ fn yaml_paths(main: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn layer(path: &Path, unread: &mut Vec<Unread>) -> Option<Layer> {
+fn layer(path: &Path, unread: &mut Vec<UnreadableFile>) -> Option<ConfigLayer> {
     let bytes = service::read(path, unread)?;
     let (layer, problems) = config::read_layer(&path.display().to_string(), &bytes);
     // An ambiguous token does not matter, because K3s has stored its reading in the data directory.
     let mut errors = problems.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
     if let Some(error) = errors.find(|problem| !problem.what.starts_with("token ")) {
         let why = match &error.origin {
-            Origin::File(position) => format!("line {}: {}", position.line, error.what),
-            Origin::CommandLine | Origin::Environment(_) | Origin::Default => error.what.clone(),
+            ValueOrigin::File(position) => format!("line {}: {}", position.line, error.what),
+            ValueOrigin::CommandLine | ValueOrigin::Environment(_) | ValueOrigin::Default => {
+                error.what.clone()
+            }
         };
-        unread.push(Unread { path: path.to_owned(), why });
+        unread.push(UnreadableFile { path: path.to_owned(), why });
     }
     Some(layer)
 }
@@ -216,10 +218,10 @@ fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
     }
     // Newer releases of K3s stop parsing at a stray word, and older ones continue. That matters
     // only for the flags that k3s-server acts on.
-    let why = stray.and_then(|(place, count)| {
+    let why = stray.and_then(|(location, count)| {
         let key = given[count..].iter().map(|it| it.key).find(|key| is_acted_on(key))?;
         Some(format!(
-            "{place} in `ExecStart=` is neither a flag nor its value, and it depends on the release \
+            "{location} in `ExecStart=` is neither a flag nor its value, and it depends on the release \
              of K3s whether --{} after it counts; a switch takes its value after `=`",
             key.name
         ))

@@ -29,7 +29,7 @@ impl Board {
         text.replace(&self.0.path().display().to_string(), "$D")
     }
 
-    pub(crate) fn places(&self) -> K3sPaths {
+    pub(crate) fn paths(&self) -> K3sPaths {
         K3sPaths {
             k3s_file: self.path("k3s/config.yaml"),
             units: vec![self.path("units"), self.path("vendor")],
@@ -37,8 +37,8 @@ impl Board {
         }
     }
 
-    pub(crate) fn read(&self) -> Effective {
-        Effective::read(&self.places())
+    pub(crate) fn read(&self) -> EffectiveConfig {
+        EffectiveConfig::read(&self.paths())
     }
 
     /// Returns all files with their contents.

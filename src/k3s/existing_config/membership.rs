@@ -8,16 +8,20 @@
 use std::fs;
 use std::path::Path;
 
-use super::effective::Effective;
+use super::effective::EffectiveConfig;
 use crate::grant;
 use crate::handover::settings::K3sSetting;
-use k3s_server_settings::config::{Config, Host, ServerUrl, kinds};
+use k3s_server_settings::config::{Config, HostFacts, ServerUrl, kinds};
 
 /// The keys that decide which cluster a board belongs to.
 pub(crate) const MEMBERSHIP_KEYS: [&str; 4] = ["server", "cluster-init", "token", "token-file"];
 
 /// Returns the membership settings that K3s has and our configuration lacks.
-pub(super) fn from_k3s(own: &Config, effective: &Effective, host: &Host) -> Vec<K3sSetting> {
+pub(super) fn from_k3s(
+    own: &Config,
+    effective: &EffectiveConfig,
+    host: &HostFacts,
+) -> Vec<K3sSetting> {
     let theirs = |key: &str| effective.values(key).pop();
     let lacks = |key: &str| own.settings().one(key).is_none();
     let mut settings = Vec::new();
@@ -54,7 +58,7 @@ pub(crate) fn readable_token(config: &Config, path: String) -> (&'static str, St
 }
 
 /// Returns whether a `server` URL names this host, by one of its addresses or by its name.
-pub(crate) fn is_this_host(url: &str, node_name: &str, host: &Host) -> bool {
+pub(crate) fn is_this_host(url: &str, node_name: &str, host: &HostFacts) -> bool {
     let Ok(url) = ServerUrl::parse(url) else { return false };
     if let Some(address) = url.address() {
         return address.is_loopback()

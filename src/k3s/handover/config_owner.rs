@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::K3sPaths;
-use crate::existing_config::effective::Effective;
+use crate::existing_config::effective::EffectiveConfig;
 
 /// The party that configures K3s.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct K3sOnBoard {
 
 impl K3sOnBoard {
     /// Returns whether the decision depends on our datastore holding the data of this K3s.
-    pub const fn is_in_doubt(&self) -> bool {
+    pub const fn depends_on_import(&self) -> bool {
         !self.handed_over && self.naming.is_none() && self.state.is_some()
     }
 }
@@ -50,9 +50,9 @@ pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
 }
 
 /// Inspects K3s' files. A file that cannot be read is ignored.
-pub fn look(
-    places: &K3sPaths,
-    effective: &Effective,
+pub fn inspect(
+    paths: &K3sPaths,
+    effective: &EffectiveConfig,
     data_dir: &Path,
     db_dir: &Path,
 ) -> K3sOnBoard {
@@ -62,7 +62,7 @@ pub fn look(
     let is_ours = || fs::read(&authority).ok() == fs::read(db_dir.join("tls/ca.crt")).ok();
     let authority = Some(authority.clone()).filter(|path| path.exists() && !is_ours());
     K3sOnBoard {
-        handed_over: places.is_handed_over(),
+        handed_over: paths.is_handed_over(),
         naming: effective.names_datastore(),
         state: own.into_iter().find(|path| path.exists()).or(authority),
     }
@@ -75,7 +75,7 @@ mod tests {
 
     fn with(files: &[(&str, &str)], imported: bool) -> String {
         let board = Board::new(files);
-        let found = look(&board.places(), &board.read(), &board.path("data"), &board.path("db"));
+        let found = inspect(&board.paths(), &board.read(), &board.path("data"), &board.path("db"));
         let name = |path: PathBuf| path.strip_prefix(board.path("")).unwrap().display().to_string();
         match config_owner(found, imported) {
             ConfigOwner::Program => "program".to_owned(),

@@ -19,10 +19,10 @@ use thiserror::Error;
 use super::config_owner::{self, ConfigOwner};
 use super::settings::{self, DatastoreEndpoint, K3sSetting};
 use crate::existing_config::differences;
-use crate::existing_config::effective::{Effective, is_written_here};
-use crate::token::bootstrap::{self, Choice};
+use crate::existing_config::effective::{EffectiveConfig, is_written_here};
+use crate::token::bootstrap::{self, TokenChoice};
 use crate::token::rotate;
-use crate::token::store::{TokenStoreError, Tokens};
+use crate::token::store::{TokenStore, TokenStoreError};
 use crate::token::take::{self, K3sCredentials, TakeError};
 use crate::{AUTHORITY_LINE, FILE, K3sPaths, LAST_FILE_END, server_file};
 use k3s_server_base::env::Env;
@@ -134,11 +134,11 @@ pub struct Handover<'a> {
     /// k3s-server's configuration.
     pub config: &'a Config,
     /// The locations of K3s' files.
-    pub places: &'a K3sPaths,
+    pub paths: &'a K3sPaths,
     /// The clock, the disk and the source of randomness.
     pub env: &'a Env,
     /// The datastore.
-    pub store: &'a dyn Tokens,
+    pub store: &'a dyn TokenStore,
     /// Returns whether K3s is running. A running K3s may be rotating its token, so that file is
     /// left alone.
     pub runs: &'a dyn Fn() -> bool,
@@ -158,8 +158,9 @@ fn authority_before(file: &str) -> Option<&str> {
 impl Handover<'_> {
     /// Writes K3s' files, unless the operator configures K3s.
     pub async fn run(&self) -> Result<HandoverOutcome, HandoverError> {
-        let effective = Effective::of(self.config, self.places);
-        if let Some((why, fix)) = effective.doubt.clone().filter(|_| !self.places.is_handed_over())
+        let effective = EffectiveConfig::of(self.config, self.paths);
+        if let Some((why, fix)) =
+            effective.unit_problem.clone().filter(|_| !self.paths.is_handed_over())
         {
             return Err(HandoverError::OtherFile(why, fix));
         }
@@ -168,9 +169,13 @@ impl Handover<'_> {
             self.worker().await?;
             return Ok(HandoverOutcome::Worker);
         }
-        let found =
-            config_owner::look(self.places, &effective, &self.config.data_dir, &self.config.db_dir);
-        let imported = found.is_in_doubt() && self.holds_data_of_k3s().await;
+        let found = config_owner::inspect(
+            self.paths,
+            &effective,
+            &self.config.data_dir,
+            &self.config.db_dir,
+        );
+        let imported = found.depends_on_import() && self.holds_data_of_k3s().await;
         match config_owner::config_owner(found, imported) {
             ConfigOwner::Program => {
                 match effective.other_file.as_deref().map(differences::other_file) {
@@ -191,7 +196,7 @@ impl Handover<'_> {
     /// false if the datastore does not respond.
     async fn holds_data_of_k3s(&self) -> bool {
         let (Some(theirs), Ok(seen)) =
-            (rotate::token_of_k3s(&self.config.data_dir), self.store.look().await)
+            (rotate::token_of_k3s(&self.config.data_dir), self.store.read_tokens().await)
         else {
             return false;
         };
@@ -229,7 +234,7 @@ impl Handover<'_> {
             Ok(taken) => taken,
             Err(error) => {
                 // If K3s is started now, it must not create a datastore of its own.
-                if !self.places.is_handed_over() {
+                if !self.paths.is_handed_over() {
                     self.write_dropins(&[], &self.settings(None, &token_file)).await?;
                 }
                 return Err(error.into());
@@ -238,7 +243,7 @@ impl Handover<'_> {
         self.wait_for_address().await;
         let flags = self.flags().await;
         let now = taken.hash.to_string();
-        let written = fs::read_to_string(self.places.file()).unwrap_or_default();
+        let written = fs::read_to_string(self.paths.file()).unwrap_or_default();
         let other = authority_before(&written).filter(|before| *before != now);
         // K3s exits if its files are newer than the restored data, and its caches hold the old
         // data.
@@ -288,11 +293,11 @@ impl Handover<'_> {
 
     /// Writes the token, which is the last file that K3s waits for.
     async fn give_token(&self) -> Result<HandoverOutcome, HandoverError> {
-        let (began, mut answered) = (self.env.clock.now(), None);
+        let (began, mut responded_at) = (self.env.clock.now(), None);
         loop {
             // The daemon may receive another token while this loop waits.
             let taken = take::take(&self.config.db_dir)?;
-            let seen = match self.store.look().await {
+            let seen = match self.store.read_tokens().await {
                 Ok(seen) => seen,
                 // The datastore may be restarting.
                 Err(_) if self.env.clock.now() < began + TOKEN_TIMEOUT => {
@@ -306,27 +311,29 @@ impl Handover<'_> {
             let (ours, next_text) = (taken.password.text(), next.as_ref().map(Password::text));
             let theirs = theirs.as_ref().map(Secret::expose);
             let choice = bootstrap::choose(&seen.bootstrap, &ours, theirs, next_text.as_deref());
-            let leaves = (self.runs)() && matches!(choice, Choice::Begin | Choice::Take);
-            let waits = leaves || matches!(choice, Choice::Changing | Choice::Unknown);
+            let leaves = (self.runs)() && matches!(choice, TokenChoice::Begin | TokenChoice::Take);
+            let waits = leaves || matches!(choice, TokenChoice::Changing | TokenChoice::Unknown);
             // After a restore, the datastore adopts the restored token only once it serves
             // requests.
             let now = self.env.clock.now();
-            let passed = now.saturating_duration_since(*answered.get_or_insert(now));
+            let passed = now.saturating_duration_since(*responded_at.get_or_insert(now));
             if waits && passed < TOKEN_TIMEOUT {
                 self.env.clock.sleep(TOKEN_POLL).await;
                 continue;
             }
             return match (choice, next) {
-                (Choice::Begin | Choice::Take, _) if leaves => Ok(HandoverOutcome::Server),
-                (Choice::Begin, _) => self.begin(&taken).await,
-                (Choice::Take, _) => self.give(&taken.token).await,
-                (Choice::Keep | Choice::Changing, _) => Ok(HandoverOutcome::Server),
-                (Choice::Follow, _) => self.follow(&taken, theirs.unwrap_or_default()).await,
-                (Choice::Finish, Some(next)) => {
+                (TokenChoice::Begin | TokenChoice::Take, _) if leaves => {
+                    Ok(HandoverOutcome::Server)
+                }
+                (TokenChoice::Begin, _) => self.begin(&taken).await,
+                (TokenChoice::Take, _) => self.give(&taken.token).await,
+                (TokenChoice::Keep | TokenChoice::Changing, _) => Ok(HandoverOutcome::Server),
+                (TokenChoice::Follow, _) => self.follow(&taken, theirs.unwrap_or_default()).await,
+                (TokenChoice::Finish, Some(next)) => {
                     self.store.settle(rotate::sealed(self.env, &taken, &next)).await?;
                     self.give(&next.text()).await
                 }
-                (Choice::Finish | Choice::Unknown, _) => {
+                (TokenChoice::Finish | TokenChoice::Unknown, _) => {
                     let file = server_file(&self.config.data_dir, "token");
                     Err(HandoverError::Unknown(file))
                 }
@@ -354,10 +361,11 @@ impl Handover<'_> {
     async fn give(&self, token: &str) -> Result<HandoverOutcome, HandoverError> {
         let path = server_file(&self.config.data_dir, "token");
         // K3s' previous datastore and its snapshots can only be decrypted with the previous token.
-        if let Some(former) = rotate::token_of_k3s(&self.config.data_dir)
-            && !token.ends_with(former.expose())
+        if let Some(previous) = rotate::token_of_k3s(&self.config.data_dir)
+            && !token.ends_with(previous.expose())
         {
-            let name = bootstrap::name(former.expose()).replace(bootstrap::PREFIX, "token.former-");
+            let name =
+                bootstrap::name(previous.expose()).replace(bootstrap::PREFIX, "token.former-");
             write(self.env, &path.with_file_name(name), &fs::read(&path).map_err(io(&path))?)
                 .await?;
         }
@@ -388,13 +396,13 @@ impl Handover<'_> {
             tls: (!self.config.insecure_http).then_some(&*tls),
             token_file,
         };
-        let effective = Effective::read(self.places);
+        let effective = EffectiveConfig::read(self.paths);
         let elsewhere = settings::elsewhere(&effective);
         let mut settings = settings::server(self.config, flags, &datastore, &elsewhere);
         if let Some(address) = self.cluster_address {
             settings::add_value(&mut settings, "tls-san", address.to_string());
         }
-        settings::beside_arguments(&mut settings, &effective);
+        settings::remove_argument_values(&mut settings, &effective);
         settings
     }
 
@@ -434,11 +442,11 @@ impl Handover<'_> {
         const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
                             the cluster's flags.";
         let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
-        let last = last_file(&Effective::of(self.config, self.places), settings);
+        let last = last_file(&EffectiveConfig::of(self.config, self.paths), settings);
         if let Some((path, again)) = &last {
             write(self.env, path, settings::file(&lines, again).as_bytes()).await?;
         }
-        let dropins = fs::read_dir(self.places.dropins()).into_iter().flatten().flatten();
+        let dropins = fs::read_dir(self.paths.dropins()).into_iter().flatten().flatten();
         for path in dropins.map(|entry| entry.path()) {
             let is_needed =
                 path.ends_with(FILE) || last.as_ref().is_some_and(|last| last.0 == path);
@@ -448,14 +456,17 @@ impl Handover<'_> {
             }
         }
         lines.extend_from_slice(head);
-        write(self.env, &self.places.file(), settings::file(&lines, settings).as_bytes()).await
+        write(self.env, &self.paths.file(), settings::file(&lines, settings).as_bytes()).await
     }
 }
 
 /// Returns a second drop-in with the settings that the operator's drop-ins would override. Letters
 /// sort after digits, so K3s reads most of those after ours. The name of the second drop-in extends
 /// the name of the last one.
-fn last_file(effective: &Effective, settings: &[K3sSetting]) -> Option<(PathBuf, Vec<K3sSetting>)> {
+fn last_file(
+    effective: &EffectiveConfig,
+    settings: &[K3sSetting],
+) -> Option<(PathBuf, Vec<K3sSetting>)> {
     let is_later = |path: &Path| {
         let is_dropin = path.parent().and_then(Path::extension).is_some_and(|end| end == "d");
         is_dropin && path.file_name().is_some_and(|name| name > FILE)
@@ -479,15 +490,15 @@ fn back_up_credentials(data_dir: &Path, authority: &str) -> Result<(), HandoverE
     let there = |name: &&str| fs::symlink_metadata(server.join(name)).is_ok();
     let found: Vec<_> = CREDENTIAL_DIRECTORIES.into_iter().filter(there).collect();
     if !found.is_empty() {
-        let away = unused(&server, authority);
-        make_dir(&away)?;
+        let moved = unused(&server, authority);
+        make_dir(&moved)?;
         let token = server.join("token");
         if token.is_file() {
-            fs::copy(&token, away.join("token")).map_err(io(&token))?;
+            fs::copy(&token, moved.join("token")).map_err(io(&token))?;
         }
         for name in found {
             let from = server.join(name);
-            fs::rename(&from, away.join(name)).map_err(io(&from))?;
+            fs::rename(&from, moved.join(name)).map_err(io(&from))?;
         }
     }
     // K3s renews the kubelet's credentials at every start, but keeps its list of the old servers.
@@ -504,14 +515,14 @@ fn back_up_credentials(data_dir: &Path, authority: &str) -> Result<(), HandoverE
 /// Returns a backup directory that an earlier membership in the same cluster has not used.
 fn unused(server: &Path, authority: &str) -> PathBuf {
     let short: String = authority.chars().take(12).collect();
-    let mut away = server.join(format!("former-{short}"));
+    let mut moved = server.join(format!("former-{short}"));
     for number in 2.. {
-        if !away.exists() {
+        if !moved.exists() {
             break;
         }
-        away = server.join(format!("former-{short}-{number}"));
+        moved = server.join(format!("former-{short}-{number}"));
     }
-    away
+    moved
 }
 
 fn io(path: &Path) -> impl FnOnce(io::Error) -> HandoverError {

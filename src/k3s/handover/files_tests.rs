@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::super::settings::tests::config;
 use super::*;
-use crate::token::bootstrap::{Bootstrap, name};
+use crate::token::bootstrap::{BootstrapKeys, name};
 use crate::token::store::StoredTokens;
 use k3s_server_base::env::{BoxFuture, host};
 
@@ -21,10 +21,10 @@ struct Store {
     settled: Mutex<Option<Vec<u8>>>,
 }
 
-impl Tokens for Store {
-    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
+impl TokenStore for Store {
+    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
         let written = self.written.lock().unwrap().clone();
-        let bootstrap = Bootstrap::of(written.into_iter().map(|password| (name(password), 9)));
+        let bootstrap = BootstrapKeys::of(written.into_iter().map(|password| (name(password), 9)));
         let next = self.next.lock().unwrap().clone();
         Box::pin(async move { Ok(StoredTokens { bootstrap, next }) })
     }
@@ -44,7 +44,7 @@ impl Tokens for Store {
 struct Board {
     dir: TempDir,
     config: Config,
-    places: K3sPaths,
+    paths: K3sPaths,
     store: Store,
     /// Whether K3s is running.
     runs: bool,
@@ -57,14 +57,14 @@ impl Board {
         let at = dir.path().display().to_string();
         // Without `node-ip`, the handover would wait for an address.
         let text = format!("db-dir: {at}/db\ndata-dir: {at}/k3s\nnode-ip: 10.0.0.1\n{text}");
-        let places = K3sPaths {
+        let paths = K3sPaths {
             k3s_file: dir.path().join("etc/config.yaml"),
             units: vec![dir.path().join("units")],
             variables: dir.path().join("variables"),
         };
         let board = Self {
             config: config(&text, &[]),
-            places,
+            paths,
             dir,
             store: Store::default(),
             runs: false,
@@ -113,14 +113,14 @@ impl Board {
 
     async fn hand_over(&self) -> Result<HandoverOutcome, HandoverError> {
         let env = host::env();
-        let (config, places, store) = (&self.config, &self.places, &self.store);
+        let (config, paths, store) = (&self.config, &self.paths, &self.store);
         let runs = &|| self.runs && !self.stopped.get();
         let stop = &|| {
             self.stopped.set(self.runs);
             Ok(())
         };
         let (address, cluster_address) = (&|| None, config.cluster_address);
-        Handover { config, places, env: &env, store, runs, stop, address, cluster_address }
+        Handover { config, paths, env: &env, store, runs, stop, address, cluster_address }
             .run()
             .await
     }
@@ -200,12 +200,12 @@ async fn board_that_joins_another_cluster_takes_its_k3s_along() {
     assert!(!board.path("k3s/server/cred").exists());
     assert!(!board.path("k3s/agent/etc/k3s-agent-load-balancer.json").exists());
     assert!(board.path("k3s/agent/containerd/image").exists());
-    let aside = fs::read_dir(board.path("k3s/server")).unwrap().flatten();
-    let aside: Vec<_> = aside
+    let moved = fs::read_dir(board.path("k3s/server")).unwrap().flatten();
+    let moved: Vec<_> = moved
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("former-"))
         .map(|entry| fs::read_to_string(entry.path().join("cred/passwd")).unwrap())
         .collect();
-    assert_eq!(aside, ["of the first cluster"]);
+    assert_eq!(moved, ["of the first cluster"]);
 }
 
 /// After an import, the datastore holds data that this K3s encrypted with its own token.
@@ -356,14 +356,14 @@ async fn a_worker_gets_the_token_in_a_file() {
 
 /// Returns the values of a key as K3s sees them: those of the last file, then those of its flags.
 fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
-    let dropins = fs::read_dir(board.places.dropins()).unwrap();
+    let dropins = fs::read_dir(board.paths.dropins()).unwrap();
     let mut paths: Vec<_> = dropins.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     let layer =
         |path: &PathBuf| k3s_server_settings::config::read_layer("", &fs::read(path).unwrap()).0;
     let layers: Vec<_> = paths.iter().map(layer).collect();
-    let files = k3s_server_settings::config::Settings::merge(&layers, &[], &[].into());
-    let arguments = Effective::read(&board.places).arguments;
+    let files = k3s_server_settings::config::MergedSettings::merge(&layers, &[], &[].into());
+    let arguments = EffectiveConfig::read(&board.paths).arguments;
     files.items(key).iter().chain(arguments.items(key)).map(|item| item.text.clone()).collect()
 }
 
@@ -392,10 +392,10 @@ async fn drop_ins_that_k3s_reads_later_do_not_overrule_and_leave_nothing_behind(
     assert_eq!(read_by_k3s(&board, "tls-san"), ["k3s.home", "pi-1.local"]);
     assert_eq!(read_by_k3s(&board, "kubelet-arg"), ["v=2"]);
     for name in ["custom.yaml", "zzz.yml"] {
-        fs::remove_file(board.places.dropins().join(name)).unwrap();
+        fs::remove_file(board.paths.dropins().join(name)).unwrap();
     }
     board.hand_over().await.unwrap();
-    assert_eq!(fs::read_dir(board.places.dropins()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(board.paths.dropins()).unwrap().count(), 1);
 }
 
 #[tokio::test]

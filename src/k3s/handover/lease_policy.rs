@@ -71,9 +71,9 @@ pub struct LeasePolicy {
 /// The names of the arguments that the operator passes to Kubernetes' components, each with its
 /// key.
 #[derive(Debug, Default)]
-pub struct Owners(BTreeSet<(String, String)>);
+pub struct OperatorArguments(BTreeSet<(String, String)>);
 
-impl Owners {
+impl OperatorArguments {
     /// Collects the argument names from keys and their values.
     pub fn of<'a>(given: impl IntoIterator<Item = (&'a str, &'a [String])>) -> Self {
         let names = given.into_iter().flat_map(|(key, values)| {
@@ -154,13 +154,13 @@ pub fn read(directory: &Path) -> Option<LeasePolicy> {
 mod tests {
     use super::*;
 
-    fn component_arguments(key: &str, argument: &str) -> Owners {
-        Owners::of([(key, &[argument.to_owned()][..])])
+    fn component_arguments(key: &str, argument: &str) -> OperatorArguments {
+        OperatorArguments::of([(key, &[argument.to_owned()][..])])
     }
 
     #[test]
     fn operators_timeout_suppresses_only_the_dependent_arguments() {
-        let (all, scheduler) = (Owners::default().added(), ELECTED[1].0);
+        let (all, scheduler) = (OperatorArguments::default().added(), ELECTED[1].0);
         for (key, argument, left_out, leases, marks_boards) in [
             (CONTROLLER_MANAGER, "v=2", 0, 3, true),
             (CONTROLLER_MANAGER, "--leader-elect-lease-duration=20s", 2, 2, true),
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn policy_is_published_and_withdrawn() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, terms) = (dir.path(), Owners::default().terms("pi-1", "pi-1"));
+        let (dir, terms) = (dir.path(), OperatorArguments::default().terms("pi-1", "pi-1"));
         leave(dir, Some(&terms)).unwrap();
         assert_eq!(read(dir), Some(terms));
         leave(dir, None).unwrap();

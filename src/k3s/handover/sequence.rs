@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use super::files::{Handover, HandoverError, HandoverOutcome};
 use super::{finalizers, lease_policy, settings, variables};
-use crate::existing_config::effective::Effective;
+use crate::existing_config::effective::EffectiveConfig;
 use crate::existing_config::{conflicts, differences};
 use crate::node_sync::{address, password};
 use crate::worker::mdns::{self, ResolvedServer};
@@ -24,7 +24,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::{K3S, K3S_AGENT};
-use k3s_server_settings::config::{self, Config, ConfigSources, Interfaces, Variables};
+use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables, Interfaces};
 
 /// The longest time by which the removal of finalizers delays the start of K3s.
 const FINALIZERS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -56,11 +56,11 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 /// it again.
 pub fn resolve_server(
     config: &Config,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     starts_k3s: bool,
 ) -> io::Result<Option<ResolvedServer>> {
     let server = block_on(mdns::look_up(config))?;
-    if starts_k3s && server.as_ref().is_some_and(|server| mdns::has_moved(server, places)) {
+    if starts_k3s && server.as_ref().is_some_and(|server| mdns::has_moved(server, paths)) {
         units::stop(K3S_AGENT, Path::new(run_dir::HANDOVER))?;
     }
     block_on(mdns::remember(&host::env(), config, server.as_ref()))??;
@@ -74,7 +74,7 @@ pub struct HandoverSequence<'a> {
     /// The environment and the host from which the configuration was loaded.
     pub sources: &'a ConfigSources,
     /// The locations of K3s' files.
-    pub places: &'a K3sPaths,
+    pub paths: &'a K3sPaths,
     /// The result of [`resolve_server`].
     pub resolved_server: Option<&'a ResolvedServer>,
     /// The address that the servers share.
@@ -90,16 +90,17 @@ pub struct HandoverSequence<'a> {
 impl HandoverSequence<'_> {
     /// Runs all steps, and reports what they change.
     pub fn run(&self, out: &mut dyn Write) -> Result<(), SequenceError> {
-        let Self { config, places, starts_k3s, .. } = *self;
+        let Self { config, paths, starts_k3s, .. } = *self;
         let runtime_dir = run_dir::own().unwrap_or(Path::new(run_dir::HANDOVER));
-        if starts_k3s && !places.is_handed_over() {
+        if starts_k3s && !paths.is_handed_over() {
             units::start_next(runtime_dir).map_err(at(runtime_dir))?;
         }
         if starts_k3s && !config.boolean("agent") {
             let directory = Path::new(password::DIRECTORY);
             password::note_new_card(directory).map_err(at(directory))?;
         }
-        let (outcome, effective) = (self.write_files(runtime_dir)?, Effective::of(config, places));
+        let (outcome, effective) =
+            (self.write_files(runtime_dir)?, EffectiveConfig::of(config, paths));
         writeln!(out, "{outcome}")?;
         let unit = match outcome {
             HandoverOutcome::Server | HandoverOutcome::OwnToken(_) => Some(K3S),
@@ -139,7 +140,7 @@ impl HandoverSequence<'_> {
         }
         let handover = Handover {
             config: &config,
-            places: self.places,
+            paths: self.paths,
             env: &host::env(),
             store: &ClientTarget::of(&config),
             runs: &|| units::runs(K3S),
@@ -153,7 +154,7 @@ impl HandoverSequence<'_> {
     /// Publishes what the daemon and K3s' unit need. `unit` is `None` for a K3s that is left alone.
     fn publish(
         &self,
-        effective: &Effective,
+        effective: &EffectiveConfig,
         unit: Option<&str>,
         directory: &Path,
     ) -> io::Result<()> {
@@ -164,7 +165,7 @@ impl HandoverSequence<'_> {
         });
         lease_policy::leave(directory, policy.as_ref())?;
         let (given, conflicts) = match unit {
-            None => (Variables::new(), Vec::new()),
+            None => (EnvVariables::new(), Vec::new()),
             Some(unit) => {
                 let (theirs, ours) = (effective.variable_names(), &self.sources.environment);
                 let given = variables::for_k3s(unit == K3S_AGENT, &theirs, ours);
@@ -178,7 +179,7 @@ impl HandoverSequence<'_> {
     /// Starts K3s even if the preparation fails. The error makes systemd repeat the handover.
     fn start(
         &self,
-        effective: &Effective,
+        effective: &EffectiveConfig,
         unit: &str,
         runtime_dir: &Path,
         out: &mut dyn Write,
@@ -194,7 +195,7 @@ impl HandoverSequence<'_> {
     /// Stops a K3s whose address is gone, and records the address that its next start will use.
     fn follow_address(
         &self,
-        effective: &Effective,
+        effective: &EffectiveConfig,
         unit: &str,
         runtime_dir: &Path,
         out: &mut dyn Write,
@@ -238,7 +239,7 @@ fn remove_finalizers(datastore: &ClientTarget, out: &mut dyn Write) -> io::Resul
 /// Deletes the node password of this server's previous SD card, and its Node's previous address.
 fn remove_stale_node_data(
     config: &Config,
-    effective: &Effective,
+    effective: &EffectiveConfig,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let (datastore, node) = (ClientTarget::of(config), program::own_node(config, effective));

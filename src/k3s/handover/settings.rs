@@ -16,12 +16,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::lease_policy::Owners;
-use crate::existing_config::effective::{Effective, texts};
+use super::lease_policy::OperatorArguments;
+use crate::existing_config::effective::{EffectiveConfig, texts};
 
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::config::{
-    Config, ConfigKey, KeyRole, PEER_PORT, Repeat, ValueKind, default_dns,
+    Config, ConfigKey, KeyRole, PEER_PORT, RepeatMode, ValueKind, default_dns,
 };
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, FlagValue};
 
@@ -112,29 +112,31 @@ pub fn server(
 }
 
 /// Returns the settings in K3s' own unit and files.
-pub fn elsewhere(effective: &Effective) -> ExternalSettings {
+pub fn elsewhere(effective: &EffectiveConfig) -> ExternalSettings {
     effective.all.set().map(|(key, _)| (key.name.to_owned(), effective.values(key.name))).collect()
 }
 
 /// Returns the arguments that the operator passes to Kubernetes' components in either
 /// configuration.
-pub fn component_arguments(config: &Config, elsewhere: &ExternalSettings) -> Owners {
+pub fn component_arguments(config: &Config, elsewhere: &ExternalSettings) -> OperatorArguments {
     let here = config.passthrough.iter().map(|(key, values)| (key.name, values));
-    Owners::of(here.chain(elsewhere.iter().map(|(key, values)| (key.as_str(), &values[..]))))
+    OperatorArguments::of(
+        here.chain(elsewhere.iter().map(|(key, values)| (key.as_str(), &values[..]))),
+    )
 }
 
 /// Returns whether K3s can combine the values in its files with those on its command line. K3s
 /// concatenates every list, but exits if it gets two networks or addresses of one IP family.
-pub(crate) const fn adds_up(key: &ConfigKey) -> bool {
+pub(crate) const fn is_additive(key: &ConfigKey) -> bool {
     key.is_list() && !matches!(key.kind, ValueKind::Cidr | ValueKind::Address)
 }
 
 /// Removes from every list the values that K3s' command line adds anyway.
-pub(crate) fn beside_arguments(settings: &mut [K3sSetting], effective: &Effective) {
+pub(crate) fn remove_argument_values(settings: &mut [K3sSetting], effective: &EffectiveConfig) {
     for setting in settings.iter_mut().filter(|setting| setting.list) {
         let added = texts(effective.arguments.items(&setting.key));
         let is_part = added.iter().all(|value| setting.values.contains(value));
-        let keeps = is_part || find(&setting.key).is_some_and(adds_up);
+        let keeps = is_part || find(&setting.key).is_some_and(is_additive);
         setting.values.retain(|value| keeps && !added.contains(value));
     }
 }
@@ -189,8 +191,8 @@ fn flags(
         } else {
             FlagValue::default_of(flag)
         };
-        let says_something = usual.as_ref() != Some(&value) || elsewhere.contains_key(flag.name());
-        says_something.then(|| setting_of(flag, &value))
+        let has_effect = usual.as_ref() != Some(&value) || elsewhere.contains_key(flag.name());
+        has_effect.then(|| setting_of(flag, &value))
     };
     Flag::ALL.into_iter().filter_map(written).collect()
 }
@@ -218,7 +220,7 @@ pub(crate) fn add_value(settings: &mut Vec<K3sSetting>, key: &str, value: String
 impl K3sSetting {
     /// Creates a setting for a key in the table of keys.
     pub fn new(key: &str, values: Vec<String>) -> Self {
-        let list = find(key).is_some_and(|key| key.repeat != Repeat::Once);
+        let list = find(key).is_some_and(|key| key.repeat != RepeatMode::Once);
         Self { key: key.to_owned(), values, list }
     }
 }

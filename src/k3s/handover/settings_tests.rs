@@ -9,7 +9,7 @@ use expect_test::{Expect, expect};
 use super::*;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{
-    ConfigPaths, ConfigSources, Host, Problems, SourceFile, resolve,
+    ConfigPaths, ConfigSources, HostFacts, Problems, SourceFile, resolve,
 };
 
 /// Returns the configuration of `pi-1` with this file and these variables.
@@ -18,7 +18,7 @@ pub fn config(text: &str, variables: &[(&str, &str)]) -> Config {
     let request = ConfigSources {
         command_line: Vec::new(),
         environment: variables.collect(),
-        host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+        host: HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() },
         paths: ConfigPaths::default(),
     };
     let source = SourceFile { name: "f".to_owned(), bytes: text.as_bytes().to_vec(), mode: 0o600 };

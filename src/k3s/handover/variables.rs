@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::lease_policy::RENEW_DEADLINE;
 use k3s_server_base::env::small_file;
-use k3s_server_settings::config::Variables;
+use k3s_server_settings::config::EnvVariables;
 
 /// The environment file in the runtime directory.
 pub(crate) const FILE: &str = "k3s-lease.env";
@@ -24,9 +24,9 @@ const NEVER_BY_PROXY: &str =
 
 /// Returns the variables for a K3s that already has those in `theirs`. `ours` holds the board's
 /// proxy.
-pub fn for_k3s(is_worker: bool, theirs: &[&str], ours: &Variables) -> Variables {
+pub fn for_k3s(is_worker: bool, theirs: &[&str], ours: &EnvVariables) -> EnvVariables {
     let has = |part: &str| theirs.iter().any(|name| name.to_uppercase().contains(part));
-    let mut given = if has("_PROXY") { Variables::new() } else { proxy(ours) };
+    let mut given = if has("_PROXY") { EnvVariables::new() } else { proxy(ours) };
     if is_worker && !has("HTTP2_") {
         given.extend(FAST_RECONNECT.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
@@ -38,13 +38,13 @@ pub fn for_k3s(is_worker: bool, theirs: &[&str], ours: &Variables) -> Variables 
 }
 
 /// Returns the proxy variables for K3s, or none if `variables` configures no proxy.
-pub fn proxy(variables: &Variables) -> Variables {
+pub fn proxy(variables: &EnvVariables) -> EnvVariables {
     let value = |name: &str| {
         let found = variables.get(name).or_else(|| variables.get(&name.to_lowercase()));
         found.filter(|value| !value.is_empty()).cloned()
     };
     let named = ["HTTP_PROXY", "HTTPS_PROXY"].into_iter();
-    let mut proxy: Variables =
+    let mut proxy: EnvVariables =
         named.filter_map(|name| Some((name.to_owned(), value(name)?))).collect();
     if !proxy.is_empty() {
         let exempt = value("NO_PROXY").map_or(String::new(), |exempt| exempt + ",");
@@ -54,7 +54,7 @@ pub fn proxy(variables: &Variables) -> Variables {
 }
 
 /// Formats variables for `EnvironmentFile=`.
-pub fn text(variables: &Variables) -> String {
+pub fn text(variables: &EnvVariables) -> String {
     let line = |(name, value): (&String, &String)| {
         format!("{name}=\"{}\"\n", value.replace('\\', "\\\\").replace('"', "\\\""))
     };
@@ -63,7 +63,7 @@ pub fn text(variables: &Variables) -> String {
 
 /// Publishes the variables in the runtime directory. Only root may read them, because a proxy's URL
 /// may contain a password.
-pub fn leave(directory: &Path, variables: &Variables) -> io::Result<()> {
+pub fn leave(directory: &Path, variables: &EnvVariables) -> io::Result<()> {
     small_file::publish(&directory.join(FILE), text(variables).as_bytes(), 0o600)
 }
 

@@ -10,7 +10,8 @@ use thiserror::Error;
 use super::release::K3sVersion;
 use k3s_server_settings::config::keys::{self, KEYS, RETIRED};
 use k3s_server_settings::config::{
-    CommandLineArgument, ConfigKey, Item, Settings, ValueKind, Variables, kinds, nearest,
+    CommandLineArgument, ConfigItem, ConfigKey, EnvVariables, MergedSettings, ValueKind, kinds,
+    nearest,
 };
 
 const VERSION: &str = "INSTALL_K3S_VERSION";
@@ -85,7 +86,7 @@ pub struct InstallerArguments {
     /// The settings, under their current names.
     pub(super) settings: Vec<CommandLineArgument>,
     /// The variables that are not settings. K3s gets them through its unit's environment file.
-    pub k3s_variables: Variables,
+    pub k3s_variables: EnvVariables,
     /// The flags and variables that have no effect, each with the reason.
     pub ignored: Vec<String>,
     pub(super) version: Option<K3sVersion>,
@@ -102,7 +103,7 @@ pub struct InstallerArguments {
 
 impl InstallerArguments {
     /// Parses the arguments of the script and its environment.
-    pub fn parse(arguments: &[String], variables: &Variables) -> Result<Self, InstallRefusal> {
+    pub fn parse(arguments: &[String], variables: &EnvVariables) -> Result<Self, InstallRefusal> {
         // K3s' installer treats an empty variable as unset, and does not keep the AWS credentials
         // of the operator's shell.
         let mut variables = variables.clone();
@@ -162,7 +163,7 @@ impl InstallerArguments {
     }
 }
 
-fn refuse_unsupported(variables: &Variables) -> Result<(), InstallRefusal> {
+fn refuse_unsupported(variables: &EnvVariables) -> Result<(), InstallRefusal> {
     let is_unsupported = |(name, value): &(&String, &String)| {
         name.starts_with("INSTALL_K3S_")
             && !SUPPORTED.contains(&name.as_str())
@@ -266,13 +267,13 @@ fn unknown_flag(name: &str) -> InstallRefusal {
 /// Merges the flags with the variables. Also returns the settings that a worker ignores.
 fn settings(
     words: &[String],
-    variables: &Variables,
+    variables: &EnvVariables,
 ) -> Result<(Vec<CommandLineArgument>, Vec<String>), InstallRefusal> {
     let (role, mut flags) = parse_flags(words)?;
     if role.map_or(variables.contains_key("K3S_URL"), |role| role == "agent") {
         flags.extend(keys::find("agent").map(|key| CommandLineArgument::new(key, "true")));
     }
-    let merged = Settings::merge(&[], &flags, variables);
+    let merged = MergedSettings::merge(&[], &flags, variables);
     let is_on = |key: &str| merged.one(key).is_some_and(|it| kinds::boolean(&it.text) == Ok(true));
     let (mut settings, mut ignored) = (Vec::new(), Vec::new());
     for (key, items) in merged.set() {
@@ -291,7 +292,10 @@ fn settings(
             ignored.push(format!("{name}, because it has no effect on a worker"));
         } else {
             // The parser of the configuration file trims values too.
-            let trimmed = |item: &Item| Item { text: item.text.trim().to_owned(), ..item.clone() };
+            let trimmed = |item: &ConfigItem| ConfigItem {
+                text: item.text.trim().to_owned(),
+                ..item.clone()
+            };
             settings.push(CommandLineArgument { key, items: items.iter().map(trimmed).collect() });
         }
     }

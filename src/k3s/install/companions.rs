@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use super::{InstallError, link_commands};
 use crate::handover::variables;
 use crate::{K3sPaths, grant, program, units};
-use k3s_server_settings::config::Variables;
+use k3s_server_settings::config::EnvVariables;
 
 const SCRIPT_DIRECTORY: &str = "/usr/local/bin";
 const KILLALL: &str = "/usr/libexec/k3s-server-killall";
@@ -23,19 +23,19 @@ pub(super) fn scripts(is_worker: bool) -> [(PathBuf, &'static Path); 2] {
 }
 
 /// Returns the path of the environment file of K3s' unit.
-pub fn environment_file(places: &K3sPaths, is_worker: bool) -> PathBuf {
-    let directory = places.units.first().cloned().unwrap_or_default();
+pub fn environment_file(paths: &K3sPaths, is_worker: bool) -> PathBuf {
+    let directory = paths.units.first().cloned().unwrap_or_default();
     directory.join(format!("{}.env", units::of_k3s(is_worker)))
 }
 
 /// Creates the files that are missing, and sets `variables` in the environment file.
 pub fn create(
-    places: &K3sPaths,
+    paths: &K3sPaths,
     is_worker: bool,
-    variables: &Variables,
+    variables: &EnvVariables,
     report: &mut dyn FnMut(String),
 ) -> Result<(), InstallError> {
-    let path = environment_file(places, is_worker);
+    let path = environment_file(paths, is_worker);
     let before = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         read => Some(read.map_err(InstallError::at(&path))?),
@@ -54,7 +54,7 @@ pub fn create(
 }
 
 /// Sets variables in the text of an environment file, and keeps its other lines.
-fn with_variables(text: &str, variables: &Variables) -> String {
+fn with_variables(text: &str, variables: &EnvVariables) -> String {
     let is_replaced =
         |line: &str| line.split_once('=').is_some_and(|(name, _)| variables.contains_key(name));
     let kept = text.lines().filter(|line| !is_replaced(line));

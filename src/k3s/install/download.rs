@@ -7,7 +7,7 @@ use ureq::{Agent, Body};
 
 use super::error::InstallError;
 use super::release::{self, Architecture, Checksum, K3sVersion};
-use k3s_server_host::http_client::{self, Trust};
+use k3s_server_host::http_client::{self, TrustedCertificates};
 
 /// The timeout for connecting and for each read. The whole download has no limit, because links may
 /// be slow.
@@ -23,22 +23,22 @@ fn agent(url: &str) -> Agent {
         .timeout_resolve(Some(TIMEOUT))
         .timeout_connect(Some(TIMEOUT))
         .timeout_per_read(Some(TIMEOUT));
-    http_client::client(config, Trust::Board)
+    http_client::client(config, TrustedCertificates::Board)
 }
 
 /// Returns the newest patch release of a minor version.
 pub fn newest_patch(server: &str, of: K3sVersion) -> Result<K3sVersion, InstallError> {
-    ask_channel(server, &of.channel(), |found| of.has_minor_of(*found))
+    query_channel(server, &of.channel(), |found| of.has_minor_of(*found))
 }
 
 /// Returns the release that a channel such as `stable` or `v1.36` points to.
 pub fn newest_in(server: &str, channel: &str) -> Result<K3sVersion, InstallError> {
-    ask_channel(server, channel, |_| true)
+    query_channel(server, channel, |_| true)
 }
 
 /// Queries a channel. K3s' server redirects to the page of the release, and a mirror may serve the
 /// version in a file.
-fn ask_channel(
+fn query_channel(
     server: &str,
     channel: &str,
     fits: impl Fn(&K3sVersion) -> bool,
@@ -46,11 +46,12 @@ fn ask_channel(
     let url = format!("{}/channels/{channel}", server.trim_end_matches('/'));
     let failed = |why: String| InstallError::Download { url: without_password(&url), why };
     let request = agent(server).get(&url).config().max_redirects(0).build();
-    let answer = request.call().map_err(|error| failed(error.to_string()))?;
-    let text = match answer.headers().get(http::header::LOCATION) {
+    let response = request.call().map_err(|error| failed(error.to_string()))?;
+    let text = match response.headers().get(http::header::LOCATION) {
         Some(page) => String::from_utf8_lossy(page.as_bytes()).into_owned(),
         None => {
-            let text = answer.into_body().into_with_config().limit(LIST_BYTES_MAX).read_to_string();
+            let text =
+                response.into_body().into_with_config().limit(LIST_BYTES_MAX).read_to_string();
             text.map_err(|error| failed(error.to_string()))?
         }
     };
@@ -66,13 +67,13 @@ fn without_password(url: &str) -> String {
 }
 
 /// A release on a server.
-pub(super) struct Download {
+pub(super) struct ReleaseDownload {
     agent: Agent,
     directory: String,
     architecture: Architecture,
 }
 
-impl Download {
+impl ReleaseDownload {
     pub(super) fn new(releases: &str, version: K3sVersion, architecture: Architecture) -> Self {
         let version = version.to_string().replace('+', "%2B");
         let directory = format!("{}/{version}", releases.trim_end_matches('/'));
@@ -100,8 +101,8 @@ impl Download {
     }
 
     fn open(&self, name: &str) -> Result<Body, InstallError> {
-        let answer = self.agent.get(format!("{}/{name}", self.directory)).call();
-        Ok(answer.map_err(|error| self.failed(name, error))?.into_body())
+        let response = self.agent.get(format!("{}/{name}", self.directory)).call();
+        Ok(response.map_err(|error| self.failed(name, error))?.into_body())
     }
 
     fn failed(&self, name: &str, why: impl ToString) -> InstallError {

@@ -45,7 +45,7 @@ pub enum InstallError {
     },
     /// The file is not a K3s that runs on this board, or not the requested version.
     #[error("{origin} {found}, expected {expected}")]
-    Unfit {
+    WrongBinary {
         /// The file or URL.
         origin: String,
         /// A description of the file.
@@ -99,7 +99,7 @@ impl InstallError {
             Self::NoRelease
             | Self::Download { .. }
             | Self::Checksum { .. }
-            | Self::Unfit { .. } => Some(
+            | Self::WrongBinary { .. } => Some(
                 "check the version, the network and the clock, and try again; or copy K3s' \
                      program for this processor to this board, and name it with --file",
             ),

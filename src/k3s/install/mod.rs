@@ -1,6 +1,6 @@
 //! Installs and removes K3s.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`release`] has the versions and checksums, `download` fetches a release, and `place` replaces
 //! the binary on disk. This file decides whether the binary may be replaced. [`start`] starts the
@@ -31,16 +31,16 @@ use std::path::{Path, PathBuf};
 
 use k3s_server_base::env::Env;
 
-use self::download::Download;
+use self::download::ReleaseDownload;
 pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
 use self::place::{BinaryLocation, CopyError};
 use self::release::{Architecture, Checksum, K3sVersion, PINNED};
-use crate::detect::Installation;
+use crate::detect::K3sInstallation;
 use crate::handover::variables;
 use crate::program;
 use k3s_server_base::env::small_file;
-use k3s_server_settings::config::Variables;
+use k3s_server_settings::config::EnvVariables;
 
 const DIRECTORY: &str = "/usr/local/lib/k3s-server";
 const RECORD: &str = "/usr/local/lib/k3s-server/k3s.sha256";
@@ -124,19 +124,19 @@ pub async fn install(
 ) -> Result<BinaryChange, InstallError> {
     let _lock = lock(env)?;
     let program = program::path();
-    let place = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
-    let programs = place.program.parent().unwrap_or(Path::new("/"));
+    let location = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
+    let programs = location.program.parent().unwrap_or(Path::new("/"));
     for directory in [programs, Path::new(DIRECTORY)] {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
         let synced = made.and_then(|()| env.disk.sync_dir(&directory.join("..")));
         synced.map_err(InstallError::at(directory))?;
     }
-    place.discard()?;
-    let change = replace(&place, request, report).await;
-    let discarded = place.discard();
+    location.discard()?;
+    let change = replace(&location, request, report).await;
+    let discarded = location.discard();
     let change = change?;
     discarded?;
-    link_commands(place.program, report).map_err(InstallError::at(programs))?;
+    link_commands(location.program, report).map_err(InstallError::at(programs))?;
     env.disk.sync_dir(programs).map_err(InstallError::at(programs))?;
     Ok(change)
 }
@@ -150,7 +150,10 @@ fn lock(env: &Env) -> Result<impl Sized, InstallError> {
 
 /// Saves the installation's proxy for K3s, as K3s' own installer does, unless K3s already has an
 /// environment file. Returns the path of the file if it was written.
-pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Path>, InstallError> {
+pub async fn keep_proxy(
+    env: &Env,
+    own: &EnvVariables,
+) -> Result<Option<&'static Path>, InstallError> {
     let (path, proxy) = (Path::new(VARIABLES), variables::proxy(own));
     if proxy.is_empty() || path.exists() {
         return Ok(None);
@@ -160,11 +163,11 @@ pub async fn keep_proxy(env: &Env, own: &Variables) -> Result<Option<&'static Pa
 }
 
 async fn replace(
-    place: &BinaryLocation<'_>,
+    location: &BinaryLocation<'_>,
     request: &InstallRequest,
     report: &mut dyn FnMut(String),
 ) -> Result<BinaryChange, InstallError> {
-    let present = present(place)?;
+    let present = present(location)?;
     let wanted = request.version.unwrap_or(PINNED);
     let known = request.checksum.clone().or_else(|| Architecture::own()?.pinned(wanted));
     let suffices = |known: Option<&Checksum>| {
@@ -173,10 +176,10 @@ async fn replace(
     let mut kept = suffices(known.as_ref());
     let mut staged = None;
     if let Some(file) = &request.file {
-        staged = Some(copy(place, file, request.checksum.as_ref()).await?);
+        staged = Some(copy(location, file, request.checksum.as_ref()).await?);
     } else if kept.is_none() {
         let architecture = Architecture::own().ok_or(InstallError::NoRelease)?;
-        let download = Download::new(&request.releases, wanted, architecture);
+        let download = ReleaseDownload::new(&request.releases, wanted, architecture);
         let expected = known.map_or_else(|| download.checksum(), Ok)?;
         kept = suffices(Some(&expected));
         if kept.is_none() {
@@ -184,7 +187,7 @@ async fn replace(
                 .iter()
                 .try_for_each(|present| present.check_replacement(Some(wanted), request))?;
             report(format!("downloading {}", download.origin()));
-            staged = Some(fetch(place, &download, &expected).await?);
+            staged = Some(fetch(location, &download, &expected).await?);
         }
     }
     let Some((origin, checksum)) = staged else {
@@ -192,7 +195,7 @@ async fn replace(
         return Ok(BinaryChange::Kept);
     };
     let named = request.version.or(request.file.is_none().then_some(PINNED));
-    let version = examine(&place.staged(), origin, named)?;
+    let version = examine(&location.staged(), origin, named)?;
     if let Some(present) = &present {
         // If an identical binary does not run, it has lost its execute permission and is replaced.
         let is_same = present.checksum.as_ref() == Some(&checksum);
@@ -203,66 +206,69 @@ async fn replace(
         present.check_replacement(version.parse().ok(), request)?;
     }
     let ours = present.as_ref().filter(|present| present.is_ours);
-    place.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
-    report(format!("installed K3s {version} as {}\n  SHA-256 {checksum}", place.program.display()));
+    location.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
+    report(format!(
+        "installed K3s {version} as {}\n  SHA-256 {checksum}",
+        location.program.display()
+    ));
     let Some(present) = present else { return Ok(BinaryChange::New) };
     let before = present.version.map_or("another file".to_owned(), |it| format!("K3s {it}"));
     report(format!("it replaces {before}"));
     Ok(BinaryChange::Replaced)
 }
 
-fn present(place: &BinaryLocation<'_>) -> Result<Option<InstalledBinary>, InstallError> {
-    let checksum = place.installed()?;
-    if checksum.is_none() && !place.program.is_symlink() {
+fn present(location: &BinaryLocation<'_>) -> Result<Option<InstalledBinary>, InstallError> {
+    let checksum = location.installed()?;
+    if checksum.is_none() && !location.program.is_symlink() {
         return Ok(None);
     }
     let version = program::version().and_then(|version| version.parse().ok());
-    let is_recorded = checksum.as_ref().map_or(Ok(false), |checksum| place.is_ours(checksum))?;
-    let is_ours = is_recorded || was_upgraded_in_place(place)?;
+    let is_recorded = checksum.as_ref().map_or(Ok(false), |checksum| location.is_ours(checksum))?;
+    let is_ours = is_recorded || was_upgraded_in_place(location)?;
     Ok(Some(InstalledBinary { checksum, version, is_ours }))
 }
 
 /// Returns whether another tool, such as system-upgrade-controller, has overwritten the K3s that
 /// was installed here with another release. K3s' own installer would also have written a unit.
-fn was_upgraded_in_place(place: &BinaryLocation<'_>) -> Result<bool, InstallError> {
-    let mut installations = [false, true].into_iter().filter_map(Installation::of_host);
-    Ok(!place.recorded()?.is_empty()
+fn was_upgraded_in_place(location: &BinaryLocation<'_>) -> Result<bool, InstallError> {
+    let mut installations = [false, true].into_iter().filter_map(K3sInstallation::of_host);
+    Ok(!location.recorded()?.is_empty()
         && !installations.any(|found| found.is_foreign)
         && program::version().is_some())
 }
 
 /// Stages a local file. Returns its name, for use in messages, and its checksum.
 async fn copy(
-    place: &BinaryLocation<'_>,
+    location: &BinaryLocation<'_>,
     file: &Path,
     expected: Option<&Checksum>,
 ) -> Result<(String, Checksum), InstallError> {
     let mut source = File::open(file).map_err(InstallError::at(file))?;
-    let found = stage(place, &mut source, InstallError::at(file)).await?;
+    let found = stage(location, &mut source, InstallError::at(file)).await?;
     verified(file.display().to_string(), found, expected)
 }
 
 /// Stages a download. Returns its URL, for use in messages, and its checksum.
 async fn fetch(
-    place: &BinaryLocation<'_>,
-    download: &Download,
+    location: &BinaryLocation<'_>,
+    download: &ReleaseDownload,
     expected: &Checksum,
 ) -> Result<(String, Checksum), InstallError> {
     let broken =
         |why: io::Error| InstallError::Download { url: download.origin(), why: why.to_string() };
-    let found = stage(place, &mut download.program()?, broken).await?;
+    let found = stage(location, &mut download.program()?, broken).await?;
     verified(download.origin(), found, Some(expected))
 }
 
 async fn stage(
-    place: &BinaryLocation<'_>,
+    location: &BinaryLocation<'_>,
     source: &mut dyn Read,
     unreadable: impl FnOnce(io::Error) -> InstallError,
 ) -> Result<Checksum, InstallError> {
     let executable = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o755));
-    place.stage(source, executable).await.map_err(|error| match error {
+    location.stage(source, executable).await.map_err(|error| match error {
         CopyError::Source(error) => unreadable(error),
-        CopyError::Card(error) => InstallError::at(place.program)(error),
+        CopyError::Card(error) => InstallError::at(location.program)(error),
     })
 }
 
@@ -286,7 +292,8 @@ pub fn examine(
     let mut header = Vec::new();
     let read = File::open(staged).and_then(|file| file.take(64).read_to_end(&mut header));
     read.map_err(InstallError::at(staged))?;
-    let unfit = |found: String, expected: String| InstallError::Unfit { origin, found, expected };
+    let unfit =
+        |found: String, expected: String| InstallError::WrongBinary { origin, found, expected };
     if let Some(own) = Architecture::own()
         && let Some(other) = own.other_in(&header)
     {
@@ -316,8 +323,8 @@ fn link_commands(program: &Path, report: &mut dyn FnMut(String)) -> io::Result<(
     let (k3s, programs) = (fs::canonicalize(program)?, program.parent().unwrap_or(program));
     for name in LINKS {
         let directories = std::env::split_paths(&path).chain([programs.to_owned()]);
-        let mut places = directories.map(|directory| directory.join(name));
-        match places.find(|place| place.symlink_metadata().is_ok()) {
+        let mut paths = directories.map(|directory| directory.join(name));
+        match paths.find(|location| location.symlink_metadata().is_ok()) {
             None => symlink(program.file_name().unwrap_or_default(), programs.join(name))?,
             Some(found) if fs::canonicalize(&found).is_ok_and(|target| target == k3s) => {}
             Some(other) => {

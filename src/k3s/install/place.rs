@@ -145,15 +145,15 @@ mod tests {
 
     const PROGRAM: &str = "/bin/k3s";
 
-    fn place(env: &Env) -> BinaryLocation<'_> {
+    fn location(env: &Env) -> BinaryLocation<'_> {
         BinaryLocation { env, program: Path::new(PROGRAM), record: Path::new("/lib/k3s.sha256") }
     }
 
-    async fn install(place: &BinaryLocation<'_>, mut program: &[u8]) -> Option<()> {
-        place.discard().ok()?;
-        let old = place.installed().ok()?;
-        let new = place.stage(&mut program, |_| Ok(())).await.ok()?;
-        place.commit(&new, old.as_ref()).await.ok()
+    async fn install(location: &BinaryLocation<'_>, mut program: &[u8]) -> Option<()> {
+        location.discard().ok()?;
+        let old = location.installed().ok()?;
+        let new = location.stage(&mut program, |_| Ok(())).await.ok()?;
+        location.commit(&new, old.as_ref()).await.ok()
     }
 
     #[tokio::test]
@@ -166,7 +166,7 @@ mod tests {
             env.disk.create_dir_all(Path::new("/lib")).unwrap();
             env.disk.sync_dir(Path::new("/")).unwrap();
             if let Some(old) = before {
-                install(&place(&env), old).await.unwrap();
+                install(&location(&env), old).await.unwrap();
             }
             let mut finished = false;
             for step in 1.. {
@@ -174,19 +174,19 @@ mod tests {
                     let disk = card.fork();
                     let env = testkit::env(&disk, &clock, 1);
                     disk.fail(Fault::power_loss(step));
-                    finished = install(&place(&env), &new).await.is_some();
+                    finished = install(&location(&env), &new).await.is_some();
                     disk.power_cut(random(Random::new(seed)));
                     disk.heal();
 
                     let found = disk.content(Path::new(PROGRAM));
                     let is_old = !finished && found.as_ref() == before;
                     assert!(is_old || found.as_ref() == Some(&new), "step {step}, seed {seed}");
-                    let place = place(&env);
-                    if let Some(checksum) = place.installed().unwrap() {
-                        assert!(place.is_ours(&checksum).unwrap(), "step {step}, seed {seed}");
+                    let location = location(&env);
+                    if let Some(checksum) = location.installed().unwrap() {
+                        assert!(location.is_ours(&checksum).unwrap(), "step {step}, seed {seed}");
                     }
-                    install(&place, &new).await.unwrap();
-                    assert_eq!(disk.files(), [place.program, place.record]);
+                    install(&location, &new).await.unwrap();
+                    assert_eq!(disk.files(), [location.program, location.record]);
                 }
                 if finished {
                     assert!(10 < step, "only {step} steps were cut");

@@ -13,10 +13,10 @@ use std::path::Path;
 use super::arguments::{InstallRefusal, InstallerArguments, SKIP_DOWNLOAD};
 use super::release::{CHANNELS, RELEASES};
 use super::{InstallError, InstallRequest, newest_in};
-use crate::detect::Installation;
-use crate::existing_config::carry::{self, Carried};
+use crate::detect::K3sInstallation;
+use crate::existing_config::carry::{self, CarriedSettings};
 use crate::existing_config::differences::same;
-use crate::existing_config::effective::{Effective, texts};
+use crate::existing_config::effective::{EffectiveConfig, texts};
 use crate::existing_config::membership::{self, password};
 use crate::handover::config_owner;
 use crate::handover::settings::{self, K3sSetting};
@@ -26,8 +26,8 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::plan::start_plan;
 use k3s_server_cluster::token::{Token, TokenError};
 use k3s_server_settings::config::{
-    self, CommandLineArgument, Config, ConfigSources, Loaded, ProblemSeverity, Settings,
-    TokenSource, Variables, keys, kinds,
+    self, CommandLineArgument, Config, ConfigSources, EnvVariables, LoadedConfig, MergedSettings,
+    ProblemSeverity, TokenSource, keys, kinds,
 };
 
 /// The configuration file that the board package adopts at the next boot.
@@ -43,7 +43,7 @@ pub struct InstallPlan {
     /// The new text of the configuration file, unless the file stays as it is.
     pub file: Option<String>,
     /// The settings that the first start will copy from K3s' own configuration.
-    pub carried: Option<Carried>,
+    pub carried: Option<CarriedSettings>,
     /// Remarks for the operator.
     pub notes: Vec<String>,
 }
@@ -52,18 +52,18 @@ pub struct InstallPlan {
 pub fn plan(
     arguments: &InstallerArguments,
     mut sources: ConfigSources,
-    places: &K3sPaths,
+    paths: &K3sPaths,
 ) -> Result<InstallPlan, InstallRefusal> {
     let mut notes: Vec<String> =
         arguments.ignored.iter().map(|it| format!("ignored {it}")).collect();
     let mut wanted = arguments.settings.clone();
-    choose_bootstrap_or_join(&mut wanted, &sources, places, &mut notes);
+    choose_bootstrap_or_join(&mut wanted, &sources, paths, &mut notes);
     let (written, path) = (config::written(&sources), sources.paths.default_file.clone());
     wanted.retain(|setting| !is_written(setting, &written));
 
     // Tools for offline installations run the installer once without flags, and then again.
     let before = fs::read_to_string(&path).ok();
-    let is_open = |text: &String| text.starts_with(HEADER) && !places.is_handed_over();
+    let is_open = |text: &String| text.starts_with(HEADER) && !paths.is_handed_over();
     let is_closed = path.exists() && !before.as_ref().is_some_and(is_open);
     let is_set = |setting: &&CommandLineArgument| !written.items(setting.key.name).is_empty();
     let differing = wanted.iter().filter(|setting| is_closed || is_set(setting));
@@ -86,8 +86,8 @@ pub fn plan(
         sources.command_line.clone_from(&wanted);
     }
     let loaded = load(&sources)?;
-    refuse_other_setup(&loaded.config, places)?;
-    let carried = carry::plan(&loaded, places);
+    refuse_other_setup(&loaded.config, paths)?;
+    let carried = carry::plan(&loaded, paths);
     if let Some(why) = carried.as_ref().and_then(|carried| carried.refusal.as_ref()) {
         return Err(InstallRefusal::new(
             why,
@@ -104,7 +104,7 @@ pub fn plan(
     Ok(InstallPlan { config, file, carried, notes })
 }
 
-fn load(sources: &ConfigSources) -> Result<Loaded, InstallRefusal> {
+fn load(sources: &ConfigSources) -> Result<LoadedConfig, InstallRefusal> {
     config::load(sources).map_err(|problems| {
         let errors = problems.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
         InstallRefusal::plain(errors.map(ToString::to_string).collect::<Vec<_>>().join("\n"))
@@ -120,10 +120,10 @@ fn value_of(settings: &[CommandLineArgument], name: &str) -> Option<String> {
 fn choose_bootstrap_or_join(
     wanted: &mut Vec<CommandLineArgument>,
     sources: &ConfigSources,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     notes: &mut Vec<String>,
 ) {
-    let effective = Effective::read(places);
+    let effective = EffectiveConfig::read(paths);
     let value = |name: &str| value_of(wanted, name).or_else(|| effective.values(name).pop());
     let bootstraps = value("cluster-init").is_some_and(|text| kinds::boolean(&text) == Ok(true));
     let Some(url) = value("server").filter(|_| bootstraps) else { return };
@@ -140,7 +140,7 @@ fn choose_bootstrap_or_join(
 }
 
 /// Returns whether the existing configuration already has this setting.
-fn is_written(setting: &CommandLineArgument, written: &Settings) -> bool {
+fn is_written(setting: &CommandLineArgument, written: &MergedSettings) -> bool {
     let (key, values) = (setting.key, texts(&setting.items));
     let is_token =
         |token: &str| written.one("token").is_some_and(|it| password(&it.text) == password(token));
@@ -150,7 +150,7 @@ fn is_written(setting: &CommandLineArgument, written: &Settings) -> bool {
         ("token-file", Some(path)) if fs::read_to_string(path).is_ok_and(|it| is_token(&it)) => {
             true
         }
-        _ if settings::adds_up(key) => values.iter().all(|value| found.contains(value)),
+        _ if settings::is_additive(key) => values.iter().all(|value| found.contains(value)),
         _ => same(key, &values, &found),
     }
 }
@@ -165,14 +165,14 @@ fn copy_unreadable_token(wanted: &mut Vec<CommandLineArgument>, config: &Config)
 }
 
 /// Refuses a board that already has a K3s of its own, or a configuration on its boot partition.
-fn refuse_other_setup(config: &Config, places: &K3sPaths) -> Result<(), InstallRefusal> {
-    if places.is_handed_over() {
+fn refuse_other_setup(config: &Config, paths: &K3sPaths) -> Result<(), InstallRefusal> {
+    if paths.is_handed_over() {
         return Ok(());
     }
-    let effective = Effective::of(config, places);
+    let effective = EffectiveConfig::of(config, paths);
     let data_dir = &effective.with_data_dir(config).data_dir;
-    let state = config_owner::look(places, &effective, data_dir, &config.db_dir).state;
-    let units = [false, true].into_iter().filter_map(|role| Installation::find(places, role));
+    let state = config_owner::inspect(paths, &effective, data_dir, &config.db_dir).state;
+    let units = [false, true].into_iter().filter_map(|role| K3sInstallation::find(paths, role));
     let unit = units.filter(|found| found.is_foreign).map(|found| found.unit).next();
     if let Some(found) = unit.or(state.map(|path| path.display().to_string())) {
         return Err(InstallRefusal::new(
@@ -232,11 +232,12 @@ fn lines(wanted: &[CommandLineArgument]) -> Result<String, InstallRefusal> {
     for CommandLineArgument { key, items } in wanted {
         let mut line = settings::file(&[], &[K3sSetting::new(key.name, texts(items))]);
         // K3s adds a list on its command line to the list in its own file.
-        if settings::adds_up(key) {
+        if settings::is_additive(key) {
             line.insert(key.name.len(), '+');
         }
         let (layer, _) = config::read_layer("", line.as_bytes());
-        if texts(Settings::merge(&[layer], &[], &Variables::new()).items(key.name)) != texts(items)
+        if texts(MergedSettings::merge(&[layer], &[], &EnvVariables::new()).items(key.name))
+            != texts(items)
         {
             return Err(InstallRefusal::plain(format!(
                 "{} contains a control character",

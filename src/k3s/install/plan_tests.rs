@@ -4,7 +4,7 @@ use expect_test::expect;
 
 use super::*;
 use crate::existing_config::effective::tests::Board;
-use k3s_server_settings::config::{ConfigPaths, Host};
+use k3s_server_settings::config::{ConfigPaths, HostFacts};
 
 type Pairs<'a> = &'a [(&'a str, &'a str)];
 
@@ -18,12 +18,12 @@ fn plan_on(board: &Board, line: &str, variables: Pairs<'_>) -> Result<InstallPla
     board.put("own/config.yaml.d/paths.yaml", "db-dir: /nonexistent/db\ndata-dir: $D/data\n");
     let paths =
         ConfigPaths { default_file: board.path("own/config.yaml"), ..ConfigPaths::default() };
-    let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
+    let host = HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() };
     let sources =
-        ConfigSources { command_line: Vec::new(), environment: Variables::new(), host, paths };
+        ConfigSources { command_line: Vec::new(), environment: EnvVariables::new(), host, paths };
     let arguments: Vec<String> = line.split_terminator(' ').map(str::to_owned).collect();
     let variables = variables.iter().map(|&(name, value)| (name.into(), value.into())).collect();
-    plan(&InstallerArguments::parse(&arguments, &variables)?, sources, &board.places())
+    plan(&InstallerArguments::parse(&arguments, &variables)?, sources, &board.paths())
 }
 
 /// Returns the file without its header and the notes, or the refusal.
@@ -180,15 +180,15 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
           fix: correct the value of `cluster-cidr`, or remove it to get the default
         REFUSED node-taint contains a control character
         REFUSED the token's password is too short: found 6 characters, expected at least 12
-          fix: leave `token` out on the first server and a strong one is made, or choose one with `openssl rand -hex 32`
+          fix: omit `token` on the first server to have a strong one generated, or create one with `openssl rand -hex 32`
         REFUSED command line: `agent` needs `server` and `token`
           fix: add `server: https://HOST:6443` and `token:`, as on the other boards
-        REFUSED environment variable K3S_URL: server needs token or token-file to join: expected the token of the cluster, as in `k3s-server token --show` on one of its servers
-          fix: add `token:` or `token-file:`; to begin a new cluster instead, remove `server`
-        REFUSED command line: server names this server itself: found pi-1:2380, which is this server, expected another server of the cluster
-          fix: name another server; on the first one, write `cluster-init: true` instead of `server`
-        REFUSED command line: datastore-endpoint names another datastore, but k3s-server is the datastore: expected an address of this server, such as https://127.0.0.1:2379, or none
-          fix: remove `datastore-endpoint`; what that datastore holds is not taken over, see docs/import.md
+        REFUSED environment variable K3S_URL: server needs token or token-file to join: expected the cluster's token, which `k3s-server token --show` prints on any of its servers
+          fix: add `token:` or `token-file:`; to bootstrap a new cluster instead, remove `server`
+        REFUSED command line: server points to this server itself: found pi-1:2380, which is this server, expected another server of the cluster
+          fix: set `server` to another server; on the first server, use `cluster-init: true` instead
+        REFUSED command line: datastore-endpoint points to an external datastore, but k3s-server is itself the datastore: expected an address of this server, such as https://127.0.0.1:2379, or none
+          fix: remove `datastore-endpoint`; the data in that datastore is not imported, see docs/import.md
         REFUSED $D/k3s/config.yaml sets datastore-endpoint, but k3s-server is the datastore
           fix: remove `datastore-endpoint` there, and run the installer again
         REFUSED K3s' configuration is not valid: server is not the URL of a server

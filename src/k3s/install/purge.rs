@@ -17,7 +17,7 @@ use nix::unistd::User;
 
 use super::uninstall::{self, delete};
 use super::{InstallError, companions};
-use crate::detect::Installation;
+use crate::detect::K3sInstallation;
 use crate::{K3sPaths, disks, grant};
 use k3s_server_base::env::Env;
 use k3s_server_host::systemctl::{self, DATASTORE};
@@ -43,11 +43,11 @@ const FIXED_PATHS: [&str; 9] = [
 pub fn purge(
     env: &Env,
     config: &Config,
-    places: &K3sPaths,
+    k3s_paths: &K3sPaths,
     report: &mut dyn FnMut(String),
 ) -> Result<(), InstallError> {
     let installations =
-        [false, true].into_iter().filter_map(|role| Installation::find(places, role));
+        [false, true].into_iter().filter_map(|role| K3sInstallation::find(k3s_paths, role));
     if let Some(foreign) = installations.into_iter().find(|found| found.is_foreign) {
         return Err(InstallError::NotOurs(foreign.program));
     }
@@ -64,8 +64,8 @@ pub fn purge(
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
     paths.extend(FIXED_PATHS.map(PathBuf::from));
     let dropins = [grant::BACKUP_DROPIN, grant::DB_DIR_DROPIN];
-    paths.extend(places.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
-    paths.extend([false, true].map(|role| companions::environment_file(places, role)));
+    paths.extend(k3s_paths.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
+    paths.extend([false, true].map(|role| companions::environment_file(k3s_paths, role)));
     paths.extend(config.files().iter().map(PathBuf::from));
     let scripts = [false, true].into_iter().flat_map(companions::scripts);
     let is_ours =

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use k3s_server_base::env::Clock;
 
-use crate::existing_config::effective::Effective;
+use crate::existing_config::effective::EffectiveConfig;
 use crate::kubectl::Kubectl;
 use crate::{K3sPaths, program, units, worker};
 use k3s_server_base::run_dir;
@@ -59,7 +59,7 @@ pub fn has_joined(config: &Config) -> io::Result<bool> {
 /// Returns whether the Node of this worker is ready. K3s may notify systemd minutes later, because
 /// its network policy controller waits for the Node's next status update.
 fn is_ready_worker(config: &Config) -> bool {
-    let node = || program::own_node(config, &Effective::of(config, &K3sPaths::default()));
+    let node = || program::own_node(config, &EffectiveConfig::of(config, &K3sPaths::default()));
     worker::is_worker(config)
         && units::runs(K3S_AGENT)
         && Kubectl::of_kubelet(config).is_some_and(|kubectl| kubectl.is_ready(&node()))

@@ -35,9 +35,9 @@ pub fn volumes(data_dir: &Path) -> Vec<PathBuf> {
 /// Checks that K3s was installed here.
 pub fn check(env: &Env) -> Result<(), InstallError> {
     let program = program::path();
-    let place = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
-    match place.installed()? {
-        Some(checksum) if !place.is_ours(&checksum)? && !was_upgraded_in_place(&place)? => {
+    let location = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
+    match location.installed()? {
+        Some(checksum) if !location.is_ours(&checksum)? && !was_upgraded_in_place(&location)? => {
             Err(InstallError::NotOurs(program))
         }
         // The record is deleted after the binary, so an interrupted run can be repeated.

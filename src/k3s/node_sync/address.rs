@@ -24,8 +24,8 @@ use k3s_server_store::command::Command;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn forgetting(value: &[u8], is_gone: impl Fn(IpAddr) -> bool) -> Option<(ObjectChange, IpAddr)> {
-    let former = NodeObject::read(value)?.address().filter(|address| is_gone(*address))?;
-    Some((ObjectChange::Write(node::without_addresses(value)?), former))
+    let previous = NodeObject::read(value)?.address().filter(|address| is_gone(*address))?;
+    Some((ObjectChange::Write(node::without_addresses(value)?), previous))
 }
 
 /// Removes a server's stale address from its Node, and returns that address. K3s must not be
@@ -43,10 +43,10 @@ pub async fn forget_of_worker(server: &raft::Node, node: &str, has: &[IpAddr]) -
     let stored =
         threads::blocking(|| server.store().read()?.get(&NodeObject::key(node), None)).ok()??;
     let is_worker = !NodeObject::read(&stored.value)?.is_server();
-    let (change, former) =
+    let (change, previous) =
         forgetting(&stored.value, |address| is_worker && !has.contains(&address))?;
     let write = Command::Txn(objects::unless_changed(&stored, change));
     server.propose(write, server.env().clock.now() + WRITE_TIMEOUT).await.ok()?;
-    tracing::info!("removed the stale address {former} from the Node {node}");
+    tracing::info!("removed the stale address {previous} from the Node {node}");
     Some(())
 }

@@ -18,7 +18,7 @@ pub const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 
 /// The Node of a member that is about to be removed.
 #[derive(Debug)]
-pub struct Departure {
+pub struct DepartingNode {
     kubectl: Kubectl,
     member: NodeId,
     /// The name of the Node, which K3s' own configuration may have set.
@@ -40,7 +40,7 @@ fn node_of(list: &Json, member: NodeId, name: Option<&str>) -> Option<(String, b
     Some((node["metadata"]["name"].as_str()?.to_owned(), node["spec"]["unschedulable"] == true))
 }
 
-impl Departure {
+impl DepartingNode {
     /// Finds the Node of a member, if it has one. `name` is the member's name, or `None` if another
     /// member shares it.
     pub fn find(kubectl: Kubectl, member: NodeId, name: Option<&str>) -> io::Result<Option<Self>> {
@@ -76,7 +76,7 @@ impl Departure {
     }
 
     /// Undoes the cordon, for a member that is not removed after all.
-    pub fn take_back(&self) -> io::Result<()> {
+    pub fn undo_cordon(&self) -> io::Result<()> {
         if self.was_cordoned { Ok(()) } else { self.kubectl.uncordon(&self.node) }
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use serde_json::{Value as Json, json};
 use thiserror::Error;
 
-use super::drain_plan::{self, ClusterState, Evictor, PlannedPod};
+use super::drain_plan::{self, DrainInputs, Evictor, PlannedPod};
 use crate::kubectl::Kubectl;
 use k3s_server_base::env::Clock;
 use k3s_server_base::timings::Timings;
@@ -102,13 +102,13 @@ impl Drain<'_> {
         Ok(waited_for.map(PlannedPod::path))
     }
 
-    fn cluster_state(&self) -> io::Result<ClusterState> {
+    fn cluster_state(&self) -> io::Result<DrainInputs> {
         let list = |what: &[&str]| -> io::Result<Json> {
             let arguments = [&["get"], what, &["-A", "-o=json", TIMEOUT]].concat();
             Ok(serde_json::from_str(&self.kubectl.run(&arguments)?)?)
         };
         let pods = list(&["pods", &format!("--field-selector=spec.nodeName={}", self.node)])?;
-        let mut state = ClusterState { pods, ..ClusterState::default() };
+        let mut state = DrainInputs { pods, ..DrainInputs::default() };
         if state.pods["items"][0].is_object() {
             state.budgets = list(&["poddisruptionbudgets"])?;
             if self.node_returns {

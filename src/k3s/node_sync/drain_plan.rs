@@ -21,7 +21,7 @@ const PER_NODE_KINDS: [&str; 2] = ["DaemonSet", "Node"];
 
 /// The `List` objects from which a plan is made.
 #[derive(Debug, Default)]
-pub(super) struct ClusterState {
+pub(super) struct DrainInputs {
     /// The pods on the drained node.
     pub(super) pods: Json,
     pub(super) budgets: Json,
@@ -32,7 +32,7 @@ pub(super) struct ClusterState {
 
 /// A PodDisruptionBudget that selects a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Budget {
+pub(super) struct DisruptionBudget {
     pub(super) name: String,
     disruptions_allowed: u64,
     is_of_operator: bool,
@@ -44,7 +44,7 @@ pub(super) struct PlannedPod {
     pub(super) uid: String,
     pub(super) namespace: String,
     pub(super) name: String,
-    pub(super) budget: Option<Budget>,
+    pub(super) budget: Option<DisruptionBudget>,
     /// Whether the pod is left on the node instead of being evicted.
     pub(super) stays: bool,
     pub(super) is_terminating: bool,
@@ -72,7 +72,7 @@ pub(super) trait Evictor {
 
 /// The result of one pass over the pods.
 #[derive(Debug)]
-pub(super) struct Pass<'a> {
+pub(super) struct EvictionPass<'a> {
     /// The last pod that the pass evicted.
     pub(super) evicted: Option<&'a PlannedPod>,
     /// A pod whose budget blocks the drain.
@@ -80,14 +80,14 @@ pub(super) struct Pass<'a> {
 }
 
 /// Lists the running pods of a node, and decides for each whether it stays.
-pub(super) fn plan(node: &str, state: &ClusterState) -> Vec<PlannedPod> {
+pub(super) fn plan(node: &str, state: &DrainInputs) -> Vec<PlannedPod> {
     let pods = items(&state.pods["items"]).iter();
     let running: Vec<_> = pods
         .filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")))
         .map(|pod| (pod, budget_of(pod, &state.budgets)))
         .collect();
     let has_operator_budget = running.iter().flat_map(|(_, it)| it).any(|it| it.is_of_operator);
-    let planned = |(pod, budget): (&Json, Option<Budget>)| {
+    let planned = |(pod, budget): (&Json, Option<DisruptionBudget>)| {
         let volumes = volumes_of(pod, &state.volumes);
         // A storage operator keeps its budget until every CSI volume on the node is detached.
         let must_detach =
@@ -114,11 +114,11 @@ pub(super) fn evict_allowed<'a, E: Evictor>(
     pods: &'a [PlannedPod],
     ignores_budgets: bool,
     api: &mut E,
-) -> Result<Pass<'a>, E::Error> {
+) -> Result<EvictionPass<'a>, E::Error> {
     let live = || pods.iter().filter(|pod| !pod.is_terminating);
     let checked = || live().filter(|pod| pod.budget.is_some() && !ignores_budgets);
     let blocked = first_blocked(checked().filter(|pod| !pod.has_operator_budget()), pods, api)?;
-    let mut pass = Pass { evicted: None, blocked };
+    let mut pass = EvictionPass { evicted: None, blocked };
     if pass.blocked.is_some() {
         return Ok(pass);
     }
@@ -164,17 +164,17 @@ fn first_blocked<'a, E: Evictor>(
 /// A dry run would allow each one, because it does not count the others.
 fn exceeds_budget_together(pod: &PlannedPod, all: &[PlannedPod]) -> bool {
     let Some(budget) = pod.budget.as_ref().filter(|_| pod.stays) else { return false };
-    let goes_down_too = |other: &&PlannedPod| {
+    let is_also_stopping = |other: &&PlannedPod| {
         other.stays
             && other.is_ready
             && !other.is_terminating
             && other.namespace == pod.namespace
             && other.budget.as_ref().is_some_and(|it| it.name == budget.name)
     };
-    budget.disruptions_allowed.max(1) < all.iter().filter(goes_down_too).count() as u64
+    budget.disruptions_allowed.max(1) < all.iter().filter(is_also_stopping).count() as u64
 }
 
-fn budget_of(pod: &Json, budgets: &Json) -> Option<Budget> {
+fn budget_of(pod: &Json, budgets: &Json) -> Option<DisruptionBudget> {
     let budget = items(&budgets["items"]).iter().find(|budget| {
         budget["metadata"]["namespace"] == pod["metadata"]["namespace"]
             && selects(&budget["spec"]["selector"], &pod["metadata"]["labels"])
@@ -187,7 +187,7 @@ fn budget_of(pod: &Json, budgets: &Json) -> Option<Budget> {
     if is_per_node && conditions.any(|condition| condition["reason"] == "SyncFailed") {
         return None;
     }
-    Some(Budget {
+    Some(DisruptionBudget {
         name: text(&budget["metadata"]["name"]).to_owned(),
         disruptions_allowed: budget["status"]["disruptionsAllowed"].as_u64().unwrap_or_default(),
         is_of_operator: !is_per_node && kind.is_some_and(|kind| !REPLACING_KINDS.contains(&kind)),

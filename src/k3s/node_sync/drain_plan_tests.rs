@@ -29,7 +29,7 @@ fn on_host(name: &str) -> Json {
 }
 
 /// Builds the cluster. Each budget selects the app of its name and allows so many disruptions.
-fn cluster(pods: &[Json], budgets: &[(&str, u64)]) -> ClusterState {
+fn cluster(pods: &[Json], budgets: &[(&str, u64)]) -> DrainInputs {
     let budget = |(name, allowed): &(&str, u64)| {
         json!({
             "metadata": { "namespace": "a", "name": name },
@@ -50,7 +50,7 @@ fn cluster(pods: &[Json], budgets: &[(&str, u64)]) -> ClusterState {
         volume("longhorn", json!({ "csi": {} })),
         volume("nfs", json!({ "nfs": {} })),
     ];
-    ClusterState {
+    DrainInputs {
         pods: json!({ "items": pods }),
         budgets: json!({ "items": budgets.iter().map(budget).collect::<Vec<_>>() }),
         nodes: json!({ "items": [node("pi-1"), node("pi-2")] }),

@@ -24,7 +24,7 @@ use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_host::root_requests::RootRequest;
-use k3s_server_raft::{Leaving, Node};
+use k3s_server_raft::{Node, RetirementReason};
 use k3s_server_store::apply;
 
 /// The label whose value is the member's id.
@@ -49,7 +49,8 @@ fn signal(name: &str) -> Option<PathBuf> {
 /// use.
 fn removed(records: &[(NodeId, NodeRecord)], names: &[&str]) -> Vec<String> {
     let is_removed = |record: &NodeRecord| {
-        record.retired_reason == Leaving::Removed.words() && !names.contains(&&*record.name)
+        record.retired_reason == RetirementReason::Removed.as_str()
+            && !names.contains(&&*record.name)
     };
     let found = records.iter().filter(|(_, record)| is_removed(record));
     found.map(|(id, _)| id.to_string()).collect()
@@ -79,7 +80,7 @@ pub async fn follow(node: Node) {
 /// decide to keep its partition.
 pub fn note_own_removal(reason: Option<&str>) {
     let Some(path) = signal(REMOVED) else { return };
-    match reason.filter(|reason| !Leaving::was_reset(reason)) {
+    match reason.filter(|reason| !RetirementReason::was_reset(reason)) {
         Some(reason) => {
             if let Err(error) = fs::write(path, reason) {
                 tracing::warn!(%error, "cannot record the removal, so the containers of this board keep running");
@@ -131,9 +132,9 @@ mod tests {
     fn node_is_deleted_only_for_a_removed_member_whose_name_is_unused() {
         let records = [
             (1, "pi-1", ""),
-            (2, "pi-2", Leaving::Removed.words()),
-            (3, "pi-3", Leaving::Removed.words()),
-            (4, "pi-4", Leaving::SetAside.words()),
+            (2, "pi-2", RetirementReason::Removed.as_str()),
+            (3, "pi-3", RetirementReason::Removed.as_str()),
+            (4, "pi-4", RetirementReason::Resyncing.as_str()),
             (5, "pi-5", "the cluster was reset to pi-1 (1) alone"),
             (6, "pi-6", "replaced by 7"),
         ];

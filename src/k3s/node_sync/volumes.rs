@@ -31,7 +31,7 @@ impl fmt::Display for LocalVolume {
 }
 
 /// As the server behind the connection has them, in the order of their nodes. Needs no quorum.
-pub async fn ask(connection: &ClientTarget) -> Result<Vec<LocalVolume>, TokenStoreError> {
+pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, TokenStoreError> {
     let mut all = Vec::new();
     let prefix = schema::PersistentVolume::PREFIX;
     objects::each(connection, prefix, true, &mut |one| all.extend(volume(&one.value))).await?;

@@ -4,7 +4,7 @@ use prost::Message as _;
 use serde_json::Value as Json;
 
 use super::ObjectChange;
-use super::schema::Any;
+use super::schema::AnyObject;
 use super::wire::{self, METADATA};
 
 const FINALIZERS: u32 = 14;
@@ -18,7 +18,7 @@ pub fn removed(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
     let freed = wire::edited(value, |object| {
         object.each(METADATA, |it| it.remove(FINALIZERS, |name| name == finalizer.as_bytes()));
     })?;
-    let left = Any::decode(wire::object(&freed)?).ok()?.metadata;
+    let left = AnyObject::decode(wire::object(&freed)?).ok()?.metadata;
     let is_deleted = left.finalizers.is_empty() && left.deletion_timestamp.is_some();
     Some(if is_deleted { ObjectChange::Delete } else { ObjectChange::Write(freed) })
 }

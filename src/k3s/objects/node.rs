@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use prost::Message as _;
 
-use super::schema::{NodeObject, NodeSelector, ObjectCondition, Pair, PodSpec, Requirement, Taint};
+use super::schema::{
+    NodeObject, NodeSelector, NodeSelectorRequirement, ObjectCondition, Pair, PodSpec, Taint,
+};
 use super::wire::{self, METADATA, SPEC, STATUS};
 
 const LABELS: u32 = 11;
@@ -58,7 +60,7 @@ impl NodeObject {
     }
 
     fn matches(&self, selector: &NodeSelector) -> bool {
-        let holds = |rule: &Requirement, value: Option<&String>| {
+        let holds = |rule: &NodeSelectorRequirement, value: Option<&String>| {
             let is_listed = value.is_some_and(|value| rule.values.contains(value));
             match rule.operator.as_str() {
                 "In" => is_listed,

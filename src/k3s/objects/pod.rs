@@ -73,7 +73,7 @@ fn time(seconds: i64) -> Vec<u8> {
 /// Returns the pod set to not ready, as the controller manager does on an unreachable Node. Returns
 /// `None` if it is not ready already.
 pub fn not_ready(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
-    let mark = |condition: &mut wire::Fields| {
+    let mark = |condition: &mut wire::EncodedFields| {
         if is_ready(&[condition.read::<ObjectCondition>()]) {
             condition.set(CONDITION_STATUS, "False");
             condition.set(TRANSITION_TIME, time(unix_seconds));
@@ -103,7 +103,7 @@ pub fn tolerating(
     which: impl Fn(&Toleration) -> bool,
     seconds: i64,
 ) -> Option<Vec<u8>> {
-    let lengthen = |toleration: &mut wire::Fields| {
+    let lengthen = |toleration: &mut wire::EncodedFields| {
         if which(&toleration.read()) {
             toleration.set_number(SECONDS, seconds);
         }

@@ -10,7 +10,7 @@ use super::Object;
 
 /// `ObjectMeta`
 #[derive(Clone, PartialEq, Message)]
-pub struct Meta {
+pub struct ObjectMeta {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, tag = "3")]
@@ -58,12 +58,12 @@ pub struct OwnerReference {
 #[derive(Clone, PartialEq, Message)]
 pub struct ManagedFields {
     #[prost(message, required, tag = "7")]
-    pub fields: Json,
+    pub fields: FieldsV1,
 }
 
 /// `FieldsV1`
 #[derive(Clone, PartialEq, Message)]
-pub struct Json {
+pub struct FieldsV1 {
     #[prost(string, tag = "1")]
     pub raw: String,
 }
@@ -80,7 +80,7 @@ pub struct ObjectCondition {
 #[derive(Clone, PartialEq, Message)]
 pub struct NodeObject {
     #[prost(message, required, tag = "1")]
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     #[prost(message, required, tag = "2")]
     pub spec: NodeSpec,
     #[prost(message, required, tag = "3")]
@@ -147,7 +147,7 @@ pub struct LeaseSpec {
 #[derive(Clone, PartialEq, Message)]
 pub struct Pod {
     #[prost(message, required, tag = "1")]
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     #[prost(message, required, tag = "2")]
     pub spec: PodSpec,
     #[prost(message, required, tag = "3")]
@@ -221,26 +221,26 @@ pub struct PodVolume {
 #[derive(Clone, PartialEq, Message)]
 pub struct PodVolumeSource {
     #[prost(message, optional, tag = "2")]
-    pub empty_dir: Option<Present>,
+    pub empty_dir: Option<PresenceMarker>,
     #[prost(message, optional, tag = "6")]
-    pub secret: Option<Present>,
+    pub secret: Option<PresenceMarker>,
     #[prost(message, optional, tag = "7")]
     pub nfs: Option<NfsVolume>,
     #[prost(message, optional, tag = "10")]
     pub claim: Option<NamedVolume>,
     #[prost(message, optional, tag = "16")]
-    pub downward_api: Option<Present>,
+    pub downward_api: Option<PresenceMarker>,
     #[prost(message, optional, tag = "19")]
-    pub config_map: Option<Present>,
+    pub config_map: Option<PresenceMarker>,
     #[prost(message, optional, tag = "26")]
-    pub projected: Option<Present>,
+    pub projected: Option<PresenceMarker>,
     #[prost(message, optional, tag = "30")]
-    pub image: Option<Present>,
+    pub image: Option<PresenceMarker>,
 }
 
 /// A message of which only the presence matters.
 #[derive(Clone, PartialEq, Message)]
-pub struct Present {}
+pub struct PresenceMarker {}
 
 /// A message whose first field is a name or a path.
 #[derive(Clone, PartialEq, Message)]
@@ -284,7 +284,7 @@ pub struct NodeAffinity {
 #[derive(Clone, PartialEq, Message)]
 pub struct PodAffinity {
     #[prost(message, repeated, tag = "1")]
-    pub required: Vec<Present>,
+    pub required: Vec<PresenceMarker>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -296,14 +296,14 @@ pub struct NodeSelector {
 #[derive(Clone, PartialEq, Message)]
 pub struct NodeSelectorTerm {
     #[prost(message, repeated, tag = "1")]
-    pub labels: Vec<Requirement>,
+    pub labels: Vec<NodeSelectorRequirement>,
     #[prost(message, repeated, tag = "2")]
-    pub fields: Vec<Requirement>,
+    pub fields: Vec<NodeSelectorRequirement>,
 }
 
 /// `NodeSelectorRequirement`
 #[derive(Clone, PartialEq, Message)]
-pub struct Requirement {
+pub struct NodeSelectorRequirement {
     #[prost(string, tag = "1")]
     pub key: String,
     #[prost(string, tag = "2")]
@@ -315,7 +315,7 @@ pub struct Requirement {
 #[derive(Clone, PartialEq, Message)]
 pub struct ReplicaSet {
     #[prost(message, required, tag = "1")]
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     #[prost(message, required, tag = "2")]
     pub spec: SetSpec,
 }
@@ -362,7 +362,7 @@ pub struct SetSpec {
     #[prost(int32, optional, tag = "1")]
     pub replicas: Option<i32>,
     #[prost(message, required, tag = "3")]
-    pub template: Template,
+    pub template: PodTemplateSpec,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -378,24 +378,24 @@ impl Object for BatchJob {
 #[derive(Clone, PartialEq, Message)]
 pub struct JobSpec {
     #[prost(message, required, tag = "6")]
-    pub template: Template,
+    pub template: PodTemplateSpec,
 }
 
 /// `PodTemplateSpec`
 #[derive(Clone, PartialEq, Message)]
-pub struct Template {
+pub struct PodTemplateSpec {
     #[prost(message, required, tag = "2")]
     pub spec: PodSpec,
 }
 
 /// `PersistentVolumeClaim`
 #[derive(Clone, PartialEq, Message)]
-pub struct Claim {
+pub struct PersistentVolumeClaim {
     #[prost(message, required, tag = "2")]
     pub spec: ClaimSpec,
 }
 
-impl Object for Claim {
+impl Object for PersistentVolumeClaim {
     const PREFIX: &'static str = "/registry/persistentvolumeclaims/";
 }
 
@@ -409,7 +409,7 @@ pub struct ClaimSpec {
 #[derive(Clone, PartialEq, Message)]
 pub struct PersistentVolume {
     #[prost(message, required, tag = "1")]
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
     #[prost(message, required, tag = "2")]
     pub spec: VolumeSpec,
 }
@@ -427,7 +427,7 @@ pub struct VolumeSpec {
     #[prost(string, repeated, tag = "3")]
     pub access_modes: Vec<String>,
     #[prost(message, optional, tag = "4")]
-    pub claim: Option<Reference>,
+    pub claim: Option<ObjectReference>,
     #[prost(message, required, tag = "9")]
     pub affinity: NodeAffinity,
 }
@@ -443,7 +443,7 @@ pub struct VolumeSource {
 
 /// `ObjectReference`
 #[derive(Clone, PartialEq, Message)]
-pub struct Reference {
+pub struct ObjectReference {
     #[prost(string, tag = "2")]
     pub namespace: String,
     #[prost(string, tag = "3")]
@@ -474,7 +474,7 @@ impl Object for ConfigMap {
 
 /// An object of any kind.
 #[derive(Clone, PartialEq, Message)]
-pub struct Any {
+pub struct AnyObject {
     #[prost(message, required, tag = "1")]
-    pub metadata: Meta,
+    pub metadata: ObjectMeta,
 }

@@ -76,7 +76,10 @@ fn templates_volumes_and_leases_are_read() {
         [read::<StatefulSet>(STATEFUL_SET).spec.template, read::<BatchJob>(JOB).spec.template];
     assert_eq!(templates.map(|it| it.spec.grace_seconds), [30, 30]);
     let claim = read::<Pod>(FILES_POD).spec.volumes.remove(0).source.claim.unwrap();
-    assert_eq!([claim.name, read::<Claim>(CLAIM).spec.volume_name], ["files-pi-2"; 2]);
+    assert_eq!(
+        [claim.name, read::<PersistentVolumeClaim>(CLAIM).spec.volume_name],
+        ["files-pi-2"; 2]
+    );
 
     let (held, released) = (read::<KubernetesLease>(LEASE).spec, lease::released(LEASE).unwrap());
     assert!(held.holder.starts_with("pi-1_") && held.seconds == 45);
@@ -93,7 +96,7 @@ fn removing_the_last_finalizer_deletes_a_terminating_object() {
     assert_eq!(read::<PersistentVolume>(&freed).spec, read::<PersistentVolume>(VOLUME).spec);
     assert_eq!(finalizer::removed(&freed, protection), None);
     let with = |pod: &[u8], names: &[&str]| {
-        let add = |it: &mut wire::Fields| names.iter().for_each(|name| it.add(14, *name));
+        let add = |it: &mut wire::EncodedFields| names.iter().for_each(|name| it.add(14, *name));
         wire::edited(pod, |pod| pod.each(wire::METADATA, add)).unwrap()
     };
     let deleted = pod::deleted(POD, 1).unwrap();

@@ -1,7 +1,7 @@
 //! Changes the node of a local PersistentVolume.
 
-use super::schema::{Pair, Requirement};
-use super::wire::{self, Fields, METADATA, SPEC};
+use super::schema::{NodeSelectorRequirement, Pair};
+use super::wire::{self, EncodedFields, METADATA, SPEC};
 
 const ANNOTATIONS: u32 = 12;
 const PAIR_VALUE: u32 = 2;
@@ -22,21 +22,27 @@ const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 /// Returns the stored volume with its affinity changed from one node to another, or `None` if
 /// nothing changes.
 pub fn moved(volume: &[u8], from: &str, to: &str) -> Option<Vec<u8>> {
-    let requirement = |requirement: &mut Fields| {
-        if requirement.read::<Requirement>().values.first().is_some_and(|node| node == from) {
+    let requirement = |requirement: &mut EncodedFields| {
+        if requirement
+            .read::<NodeSelectorRequirement>()
+            .values
+            .first()
+            .is_some_and(|node| node == from)
+        {
             requirement.set(VALUES, to);
         }
     };
-    let term = |term: &mut Fields| {
+    let term = |term: &mut EncodedFields| {
         term.each(MATCH_EXPRESSIONS, requirement);
         term.each(MATCH_FIELDS, requirement);
     };
-    let annotation = |annotation: &mut Fields| {
+    let annotation = |annotation: &mut EncodedFields| {
         if annotation.read::<Pair>().key == SELECTED_NODE {
             annotation.set(PAIR_VALUE, to);
         }
     };
-    let affinity = |affinity: &mut Fields| affinity.each(REQUIRED, |it| it.each(TERMS, term));
+    let affinity =
+        |affinity: &mut EncodedFields| affinity.each(REQUIRED, |it| it.each(TERMS, term));
     let edited = wire::edited(volume, |volume| {
         volume.each(METADATA, |metadata| metadata.each(ANNOTATIONS, annotation));
         volume.each(SPEC, |spec| spec.each(NODE_AFFINITY, affinity));

@@ -15,7 +15,7 @@ pub(super) const SPEC: u32 = 2;
 pub(super) const STATUS: u32 = 3;
 
 /// A message as a list of field numbers, each with the encoded field.
-pub(super) struct Fields(Vec<(u32, Vec<u8>)>);
+pub(super) struct EncodedFields(Vec<(u32, Vec<u8>)>);
 
 /// Consumes the next field, and returns its number, its whole encoding and its content.
 fn next<'a>(rest: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
@@ -41,13 +41,13 @@ pub(super) fn object(value: &[u8]) -> Option<&[u8]> {
 
 /// Returns the stored value with its object edited, or `None` if it cannot be decoded or does not
 /// change.
-pub(super) fn edited(value: &[u8], edit: impl Fn(&mut Fields)) -> Option<Vec<u8>> {
-    let mut envelope = Fields::split(value.strip_prefix(MAGIC)?)?;
+pub(super) fn edited(value: &[u8], edit: impl Fn(&mut EncodedFields)) -> Option<Vec<u8>> {
+    let mut envelope = EncodedFields::split(value.strip_prefix(MAGIC)?)?;
     envelope.each(RAW, edit);
     Some([MAGIC, &envelope.joined()].concat()).filter(|new| new != value)
 }
 
-impl Fields {
+impl EncodedFields {
     fn split(mut rest: &[u8]) -> Option<Self> {
         let mut fields = Vec::new();
         while !rest.is_empty() {

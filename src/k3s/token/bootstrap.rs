@@ -17,9 +17,9 @@ const HASH_CHARACTERS: usize = 12;
 
 /// The keys of K3s' bootstrap data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Bootstrap(BTreeSet<String>);
+pub struct BootstrapKeys(BTreeSet<String>);
 
-impl Bootstrap {
+impl BootstrapKeys {
     /// Collects keys, each given with the length of its value. An empty value is only a lock, left
     /// by a K3s that was killed in its first second.
     pub fn of(keys: impl IntoIterator<Item = (String, usize)>) -> Self {
@@ -46,7 +46,7 @@ pub fn name(password: &str) -> String {
 
 /// The token with which K3s starts on this board.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub enum TokenChoice {
     /// K3s has never run on this datastore, and starts with the datastore's token and CA.
     Begin,
     /// K3s keeps its token.
@@ -66,22 +66,22 @@ pub enum Choice {
 
 /// Chooses among the datastore's password, the one in K3s' token file, and an announced one.
 pub fn choose(
-    bootstrap: &Bootstrap,
+    bootstrap: &BootstrapKeys,
     ours: &str,
     theirs: Option<&str>,
     next: Option<&str>,
-) -> Choice {
+) -> TokenChoice {
     let opens = |password: Option<&str>| password.is_some_and(|one| bootstrap.opens_with(one));
     if bootstrap.0.is_empty() {
-        return Choice::Begin;
+        return TokenChoice::Begin;
     }
     match (opens(Some(ours)), opens(theirs)) {
-        (true, true) if theirs != Some(ours) => Choice::Changing,
-        (true, true) => Choice::Keep,
-        (false, true) => Choice::Follow,
-        (true, false) => Choice::Take,
-        (false, false) if opens(next) => Choice::Finish,
-        (false, false) => Choice::Unknown,
+        (true, true) if theirs != Some(ours) => TokenChoice::Changing,
+        (true, true) => TokenChoice::Keep,
+        (false, true) => TokenChoice::Follow,
+        (true, false) => TokenChoice::Take,
+        (false, false) if opens(next) => TokenChoice::Finish,
+        (false, false) => TokenChoice::Unknown,
     }
 }
 
@@ -89,8 +89,8 @@ pub fn choose(
 mod tests {
     use super::*;
 
-    fn keys(passwords: &[&str]) -> Bootstrap {
-        Bootstrap::of(passwords.iter().map(|password| (name(password), 1000)))
+    fn keys(passwords: &[&str]) -> BootstrapKeys {
+        BootstrapKeys::of(passwords.iter().map(|password| (name(password), 1000)))
     }
 
     #[test]
@@ -102,16 +102,16 @@ mod tests {
     #[test]
     fn token_is_the_one_that_reads_what_k3s_has_written() {
         for (written, theirs, next, expected) in [
-            (&[][..], None, None, Choice::Begin),
-            (&[], Some("old"), Some("next"), Choice::Begin),
-            (&["ours"], None, None, Choice::Take),
-            (&["ours"], Some("ours"), None, Choice::Keep),
-            (&["ours"], Some("old"), None, Choice::Take),
-            (&["new"], Some("new"), None, Choice::Follow),
-            (&["next"], Some("old"), Some("next"), Choice::Finish),
-            (&["next"], Some("next"), Some("next"), Choice::Follow),
-            (&["ours", "new"], Some("new"), None, Choice::Changing),
-            (&["another"], Some("old"), None, Choice::Unknown),
+            (&[][..], None, None, TokenChoice::Begin),
+            (&[], Some("old"), Some("next"), TokenChoice::Begin),
+            (&["ours"], None, None, TokenChoice::Take),
+            (&["ours"], Some("ours"), None, TokenChoice::Keep),
+            (&["ours"], Some("old"), None, TokenChoice::Take),
+            (&["new"], Some("new"), None, TokenChoice::Follow),
+            (&["next"], Some("old"), Some("next"), TokenChoice::Finish),
+            (&["next"], Some("next"), Some("next"), TokenChoice::Follow),
+            (&["ours", "new"], Some("new"), None, TokenChoice::Changing),
+            (&["another"], Some("old"), None, TokenChoice::Unknown),
         ] {
             let found = choose(&keys(written), "ours", theirs, next);
             assert_eq!(found, expected, "{written:?} {theirs:?} {next:?}");
@@ -120,8 +120,8 @@ mod tests {
 
     #[test]
     fn an_empty_key_is_a_lock_and_holds_nothing() {
-        let locked = Bootstrap::of([(name("ours"), 0)]);
+        let locked = BootstrapKeys::of([(name("ours"), 0)]);
 
-        assert_eq!(choose(&locked, "ours", None, None), Choice::Begin);
+        assert_eq!(choose(&locked, "ours", None, None), TokenChoice::Begin);
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use super::store::{TokenStoreError, Tokens};
+use super::store::{TokenStore, TokenStoreError};
 use super::supervisor::Supervisor;
 use super::take::{self, K3sCredentials, TakeError};
 use crate::{K3sPaths, server_file};
@@ -52,7 +52,7 @@ pub enum RotateError {
 pub async fn rotate(
     env: &Env,
     config: &Config,
-    places: &K3sPaths,
+    paths: &K3sPaths,
     wanted: Option<&str>,
 ) -> Result<bool, RotateError> {
     let new = match wanted {
@@ -62,8 +62,8 @@ pub async fn rotate(
     let taken = take::take(&config.db_dir)?;
     let store = ClientTarget::of(config);
     let ca = server_file(&config.data_dir, "tls/server-ca.crt");
-    let by_k3s = places.is_handed_over() && ca.exists();
-    if !by_k3s && store.look().await?.bootstrap.opens_with(&taken.password.text()) {
+    let by_k3s = paths.is_handed_over() && ca.exists();
+    if !by_k3s && store.read_tokens().await?.bootstrap.opens_with(&taken.password.text()) {
         return Err(RotateError::Elsewhere);
     }
     store.announce(sealed(env, &taken, &new)).await?;
@@ -77,7 +77,7 @@ pub async fn rotate(
         let supervisor = Supervisor { port, authority: &authority, password: &now };
         // Repeating the command with the same token completes a rotation whose rollout did not
         // begin.
-        if !store.look().await?.bootstrap.opens_with(&new.text()) {
+        if !store.read_tokens().await?.bootstrap.opens_with(&new.text()) {
             supervisor.rotate(&Secret::new(new.text())).await.map_err(RotateError::K3s)?;
         }
     }

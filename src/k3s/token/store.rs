@@ -3,7 +3,7 @@
 use thiserror::Error;
 use tonic::Status;
 
-use super::bootstrap::{self, Bootstrap};
+use super::bootstrap::{self, BootstrapKeys};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -29,23 +29,23 @@ pub enum TokenStoreError {
 #[derive(Clone, Debug, Default)]
 pub struct StoredTokens {
     /// The keys of K3s' bootstrap data.
-    pub bootstrap: Bootstrap,
+    pub bootstrap: BootstrapKeys,
     /// The encrypted token that a rotation has announced.
     pub next: Option<Vec<u8>>,
 }
 
 /// The datastore's operations on tokens.
-pub trait Tokens: Send + Sync {
+pub trait TokenStore: Send + Sync {
     /// Reads the current state with a linearizable read.
-    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>>;
+    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>>;
     /// Stores an encrypted token until K3s has it too, in case the rotation is interrupted.
     fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
     /// Makes an encrypted token the cluster's token.
     fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
 }
 
-impl Tokens for ClientTarget {
-    fn look(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
+impl TokenStore for ClientTarget {
+    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
         Box::pin(async move {
             let mut client = KvClient::new(self.open().await?);
             // '0' is the character after '/'.
@@ -61,7 +61,7 @@ impl Tokens for ClientTarget {
             let named =
                 |one: KeyValue| (String::from_utf8_lossy(&one.key).into_owned(), one.value.len());
             Ok(StoredTokens {
-                bootstrap: Bootstrap::of(found.into_iter().map(named)),
+                bootstrap: BootstrapKeys::of(found.into_iter().map(named)),
                 next: next.map(|one| one.value.to_vec()),
             })
         })

@@ -47,12 +47,12 @@ impl Supervisor<'_> {
         let mut sender =
             http_client::to_k3s((Ipv4Addr::LOCALHOST, self.port).into(), config).await?;
         let request = self.request(path, body).map_err(io::Error::other)?;
-        let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-        let status = answer.status();
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let status = response.status();
         if status.is_success() {
             return Ok(());
         }
-        let reported = to_bytes(Body::new(answer.into_body()), RESPONSE_BYTES_MAX).await;
+        let reported = to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await;
         let reported = String::from_utf8_lossy(&reported.unwrap_or_default()).trim().to_owned();
         Err(io::Error::other(format!("K3s rejected the new token: {reported} ({status})")))
     }
@@ -78,7 +78,9 @@ mod tests {
 
     /// K3s' side of one call: its certificate is for 127.0.0.1, and it closes without a word of
     /// farewell.
-    async fn serves_once(answer: &'static str) -> (u16, Vec<u8>, tokio::task::JoinHandle<String>) {
+    async fn serves_once(
+        response: &'static str,
+    ) -> (u16, Vec<u8>, tokio::task::JoinHandle<String>) {
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
         let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
@@ -95,7 +97,7 @@ mod tests {
             let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
             let mut request = vec![0; 4096];
             let length = stream.read(&mut request).await.unwrap();
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
             stream.flush().await.unwrap();
             String::from_utf8_lossy(&request[..length]).into_owned()
         });
@@ -105,14 +107,14 @@ mod tests {
     #[tokio::test]
     async fn k3s_is_known_by_its_authority_and_its_refusal_is_passed_on() {
         let (old, new) = (Secret::new("old"), Secret::new("new"));
-        for (answer, expected) in [
+        for (response, expected) in [
             ("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n", None),
             (
                 "HTTP/1.1 500 Internal Server Error\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nno \r\nb\r\nsuch token\n\r\n0\r\n\r\n",
                 Some("K3s rejected the new token: no such token (500 Internal Server Error)"),
             ),
         ] {
-            let (port, authority, served) = serves_once(answer).await;
+            let (port, authority, served) = serves_once(response).await;
             let supervisor = Supervisor { port, authority: &authority, password: &old };
             let refused = supervisor.rotate(&new).await.err().map(|error| error.to_string());
             assert_eq!(refused.as_deref(), expected);

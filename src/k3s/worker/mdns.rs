@@ -117,8 +117,8 @@ fn note(config: &Config) -> PathBuf {
 }
 
 /// Returns whether K3s was last given another address. K3s reads its files only when it starts.
-pub fn has_moved(found: &ResolvedServer, places: &K3sPaths) -> bool {
-    let written = fs::read_to_string(places.file());
+pub fn has_moved(found: &ResolvedServer, paths: &K3sPaths) -> bool {
+    let written = fs::read_to_string(paths.file());
     written.is_ok_and(|text| !text.contains(&format!("\"{}\"", found.url())))
 }
 

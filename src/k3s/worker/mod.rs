@@ -17,9 +17,9 @@ use k3s_server_base::systemd::{Notifier, Phases, Shutdown, StartupPhase};
 use super::handover::settings::JOIN_TOKEN_FILE;
 use super::objects::schema::NodeObject;
 use super::own_address;
-use k3s_server_host::telemetry::logging::{self, Logging};
+use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_host::undervoltage;
-use k3s_server_settings::config::{Config, Loaded, Problem};
+use k3s_server_settings::config::{Config, LoadedConfig, Problem};
 
 /// The interval of the watchdog notifications, far below the unit's `WatchdogSec`. A worker has no
 /// work that could hang, so a timer is enough.
@@ -60,7 +60,7 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
 
 /// Runs `tasks` until the process is asked to stop, and then runs `on_shutdown`.
 pub fn run(
-    loaded: &Loaded,
+    loaded: &LoadedConfig,
     clock: &dyn Clock,
     tasks: impl Future<Output = ()>,
     on_shutdown: impl Future<Output = ()>,
@@ -70,7 +70,7 @@ pub fn run(
     let text = format!("worker of {}, no datastore here", config.text("server"));
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     let _logs =
-        logging::init(&Logging { debug: config.debug, filter }).map_err(io::Error::other)?;
+        logging::init(&LogOptions { debug: config.debug, filter }).map_err(io::Error::other)?;
     logging::announce_warnings(&loaded.problems);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {

@@ -27,4 +27,4 @@ mod wire;
 
 pub(crate) use execute::{LAG_MAX, PROBE};
 pub(crate) use plan::{Change, Roster};
-pub use plan::{ChangeError, Leaving};
+pub use plan::{ChangeError, RetirementReason};

@@ -46,22 +46,22 @@ pub enum ChangeError {
 /// The reason why a node was retired. Its text is stored in the node's record on every server and
 /// decides whether the node may rejoin by itself under a new id, so it must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaving {
+pub enum RetirementReason {
     /// An operator removed the node. It does not rejoin by itself.
     Removed,
     /// The leader removed a learner that made no progress. The node may join again.
     GivenUp,
     /// The node requested its removal because its card is damaged. It rejoins without data.
-    SetAside,
+    Resyncing,
 }
 
-impl Leaving {
+impl RetirementReason {
     /// Returns the text that is stored in the node's record.
-    pub const fn words(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Removed => "removed from the cluster",
             Self::GivenUp => "given up while it was joining",
-            Self::SetAside => "set aside to be filled again",
+            Self::Resyncing => "set aside to be filled again",
         }
     }
 
@@ -86,7 +86,7 @@ impl Leaving {
 
     /// Returns whether a node with this retirement reason may rejoin without an operator's action.
     pub fn may_join_again(reason: &str) -> bool {
-        reason == Self::GivenUp.words() || reason == Self::SetAside.words()
+        reason == Self::GivenUp.as_str() || reason == Self::Resyncing.as_str()
     }
 }
 
@@ -100,7 +100,7 @@ pub(crate) enum Change {
     /// Removes a node. A node that may rejoin is recorded as retired before it is removed. With the
     /// opposite order, a crash between the two steps would make the next leader assume that an
     /// operator removed the node. The next leader removes every member that is recorded as retired.
-    Remove(NodeId, Leaving),
+    Remove(NodeId, RetirementReason),
     Promote(NodeId),
     Update(Member),
     Replace {
@@ -138,7 +138,7 @@ impl Roster {
     pub(crate) fn retirement_reason(&self, id: NodeId) -> String {
         match self.members.iter().find(|member| member.replaces == Some(id) && !member.learner) {
             Some(successor) => format!("{REPLACED_BY}{}", successor.id),
-            None => Leaving::Removed.words().to_owned(),
+            None => RetirementReason::Removed.as_str().to_owned(),
         }
     }
 
@@ -225,11 +225,11 @@ fn plan_learner(member: &Member, roster: &Roster) -> Result<Option<Plan>, Change
     Ok(Some(Plan::new(ChangeMembers::AddNodes(nodes), description)))
 }
 
-fn plan_removal(id: NodeId, why: Leaving, roster: &Roster) -> Result<Plan, ChangeError> {
+fn plan_removal(id: NodeId, why: RetirementReason, roster: &Roster) -> Result<Plan, ChangeError> {
     let leaving = roster.find(id)?;
     let description = format!("removing {}", roster.name(id));
-    let retires = Some((id, why.words().to_owned()));
-    let retires_first = why != Leaving::Removed;
+    let retires = Some((id, why.as_str().to_owned()));
+    let retires_first = why != RetirementReason::Removed;
     if leaving.learner {
         let plan = Plan::new(ChangeMembers::RemoveNodes(one(id)), description);
         return Ok(Plan { retires, retires_first, ..plan });
@@ -253,7 +253,7 @@ fn plan_replacement(
         None if coming.learner => plan(&Change::Promote(new), roster),
         None => Ok(None),
         Some(_) if !coming.learner => {
-            let plan = plan_removal(old, Leaving::Removed, roster)?;
+            let plan = plan_removal(old, RetirementReason::Removed, roster)?;
             Ok(Some(Plan { retires, ..plan }))
         }
         Some(leaving) => {
@@ -310,18 +310,18 @@ mod tests {
     #[test]
     fn removal_retires_the_node_and_lists_the_remaining_voters() {
         let three = roster(&[1, 2, 3], &[4]);
-        let voter = planned(&Change::Remove(id(2), Leaving::Removed), &three);
+        let voter = planned(&Change::Remove(id(2), RetirementReason::Removed), &three);
         assert_eq!(voter.change, ChangeMembers::RemoveVoters([2].into()));
         assert_eq!((voter.voters, voter.description.as_str()), (ids(&[1, 3]), "removing pi-2"));
         assert_eq!(voter.retires.unwrap().0, id(2));
-        let learner = planned(&Change::Remove(id(4), Leaving::Removed), &three);
+        let learner = planned(&Change::Remove(id(4), RetirementReason::Removed), &three);
         assert_eq!(learner.change, ChangeMembers::RemoveNodes([4].into()));
         assert_eq!(learner.voters, None, "the voters do not change");
         assert_eq!(
-            plan(&Change::Remove(id(9), Leaving::Removed), &three),
+            plan(&Change::Remove(id(9), RetirementReason::Removed), &three),
             Err(ChangeError::NotFound)
         );
-        let last = planned(&Change::Remove(id(1), Leaving::Removed), &roster(&[1], &[]));
+        let last = planned(&Change::Remove(id(1), RetirementReason::Removed), &roster(&[1], &[]));
         assert_eq!(last.voters, ids(&[]));
     }
 
@@ -329,15 +329,15 @@ mod tests {
     fn node_that_may_rejoin_is_retired_before_its_removal() {
         let three = roster(&[1, 2, 3], &[4]);
         for (who, why, first) in [
-            (2, Leaving::Removed, false),
-            (2, Leaving::SetAside, true),
-            (4, Leaving::Removed, false),
-            (4, Leaving::GivenUp, true),
+            (2, RetirementReason::Removed, false),
+            (2, RetirementReason::Resyncing, true),
+            (4, RetirementReason::Removed, false),
+            (4, RetirementReason::GivenUp, true),
         ] {
             let plan = planned(&Change::Remove(id(who), why), &three);
             let (leaving, reason) = plan.retires.unwrap();
             assert_eq!((leaving, plan.retires_first), (id(who), first), "{why:?}");
-            assert_eq!(Leaving::may_join_again(&reason), first, "{reason}");
+            assert_eq!(RetirementReason::may_join_again(&reason), first, "{reason}");
         }
     }
 
@@ -391,12 +391,12 @@ mod tests {
         for member in &mut roster.members {
             member.replaces = Some(id(member.id.get() + 10));
         }
-        assert!(Leaving::was_replaced(&roster.retirement_reason(id(12))));
+        assert!(RetirementReason::was_replaced(&roster.retirement_reason(id(12))));
         assert_eq!(
             roster.retirement_reason(id(13)),
-            Leaving::Removed.words(),
+            RetirementReason::Removed.as_str(),
             "a learner has not replaced it yet"
         );
-        assert_eq!(roster.retirement_reason(id(9)), Leaving::Removed.words());
+        assert_eq!(roster.retirement_reason(id(9)), RetirementReason::Removed.as_str());
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use super::plan::{Change, ChangeError, Leaving};
+use super::plan::{Change, ChangeError, RetirementReason};
 use super::wire::{encode_change, read_reply};
 use crate::requests::forward::{LeaderLocator, millis_until};
 use crate::transport::{CallError, Method, Refused};
@@ -45,13 +45,13 @@ impl Node {
 
     /// Removes a member permanently.
     pub async fn remove_member(&self, id: NodeId, deadline: Instant) -> Result<(), ChangeError> {
-        self.change(Change::Remove(id, Leaving::Removed), deadline).await
+        self.change(Change::Remove(id, RetirementReason::Removed), deadline).await
     }
 
     /// Removes this node so that it can rejoin under a new id. Fails unless the other voters form a
     /// quorum without this node.
-    pub async fn set_aside(&self, deadline: Instant) -> Result<(), ChangeError> {
-        match self.change(Change::Remove(self.id(), Leaving::SetAside), deadline).await {
+    pub async fn leave_to_rejoin(&self, deadline: Instant) -> Result<(), ChangeError> {
+        match self.change(Change::Remove(self.id(), RetirementReason::Resyncing), deadline).await {
             // A new leader has completed the removal in the meantime.
             Err(ChangeError::NotFound) => Ok(()),
             result => result,
@@ -61,14 +61,15 @@ impl Node {
     /// Requests this node's removal from each of the other members in turn. This is for a node
     /// whose state is lost and whose own Raft instance may have stopped. The leader refuses if the
     /// remaining voters would have no quorum.
-    pub async fn set_aside_by_others(&self, deadline: Instant) -> Result<(), ChangeError> {
+    pub async fn leave_to_rejoin_via_peers(&self, deadline: Instant) -> Result<(), ChangeError> {
         let members = self.status().members;
         let others: Vec<&Member> = members.iter().filter(|one| one.id != self.id()).collect();
         let (mut next, mut last) = (0, ChangeError::NoLeader);
         while let (Some(to), true) = (others.get(next), self.env().clock.now() < deadline) {
             let timeout_millis =
                 millis_until(self.env().clock.now(), deadline).min(REMOVAL_TIMEOUT_MILLIS);
-            let change = Some(encode_change(&Change::Remove(self.id(), Leaving::SetAside)));
+            let change =
+                Some(encode_change(&Change::Remove(self.id(), RetirementReason::Resyncing)));
             let request = wire::ChangeMembersRequest { change, timeout_millis };
             let (request, timeout) =
                 (request.encode_to_vec().into(), Duration::from_millis(timeout_millis));
@@ -199,7 +200,7 @@ impl Node {
     /// order to rejoin does not retry after a timeout, because the refusal of the retry would start
     /// a second rejoin, concurrently with the caller's.
     fn is_own_removal(&self, change: &Change) -> bool {
-        *change == Change::Remove(self.id(), Leaving::Removed)
+        *change == Change::Remove(self.id(), RetirementReason::Removed)
     }
 
     fn follows_another(&self) -> bool {
@@ -248,7 +249,7 @@ impl Node {
             Ok(bytes) => read_reply(wire::ChangeMembersReply::decode(bytes).unwrap_or_default()),
             Err(CallError::Interrupted(_)) => Err(ChangeError::TimedOut),
             Err(CallError::Refused(Refused::Removed(why)))
-                if self.is_own_removal(change) && !Leaving::was_reset(&why) =>
+                if self.is_own_removal(change) && !RetirementReason::was_reset(&why) =>
             {
                 Ok(())
             }

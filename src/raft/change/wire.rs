@@ -1,6 +1,6 @@
 //! Converts membership changes and their results to and from protobuf messages.
 
-use super::plan::{Change, ChangeError, Leaving};
+use super::plan::{Change, ChangeError, RetirementReason};
 use crate::quorum::QuorumNumbers;
 use crate::types;
 use k3s_server_base::proto::node as wire;
@@ -11,9 +11,11 @@ use k3s_server_base::types::NodeId;
 pub(super) fn encode_change(change: &Change) -> WireChange {
     match change {
         Change::AddLearner(member) => WireChange::AddLearner(types::wire_member(member)),
-        Change::Remove(id, Leaving::SetAside) => WireChange::SetAside(id.get()),
+        Change::Remove(id, RetirementReason::Resyncing) => WireChange::SetAside(id.get()),
         // Only the leader abandons a learner, so `GivenUp` is never sent to a peer.
-        Change::Remove(id, Leaving::Removed | Leaving::GivenUp) => WireChange::Remove(id.get()),
+        Change::Remove(id, RetirementReason::Removed | RetirementReason::GivenUp) => {
+            WireChange::Remove(id.get())
+        }
         Change::Promote(id) => WireChange::Promote(id.get()),
         Change::Update(member) => WireChange::Update(types::wire_member(member)),
         Change::Replace { old, new } => {
@@ -26,8 +28,8 @@ pub(super) fn encode_change(change: &Change) -> WireChange {
 pub(super) fn decode_change(wire_change: WireChange) -> Change {
     match wire_change {
         WireChange::AddLearner(member) => Change::AddLearner(types::member_from_wire(member)),
-        WireChange::Remove(id) => Change::Remove(NodeId::new(id), Leaving::Removed),
-        WireChange::SetAside(id) => Change::Remove(NodeId::new(id), Leaving::SetAside),
+        WireChange::Remove(id) => Change::Remove(NodeId::new(id), RetirementReason::Removed),
+        WireChange::SetAside(id) => Change::Remove(NodeId::new(id), RetirementReason::Resyncing),
         WireChange::Promote(id) => Change::Promote(NodeId::new(id)),
         WireChange::Update(member) => Change::Update(types::member_from_wire(member)),
         WireChange::Replace(wire::Replacement { old, new }) => {
@@ -89,8 +91,8 @@ mod tests {
     fn every_change_and_result_round_trips() {
         for change in [
             Change::AddLearner(Member { replaces: Some(id(1)), ..member(2, true) }),
-            Change::Remove(id(2), Leaving::Removed),
-            Change::Remove(id(2), Leaving::SetAside),
+            Change::Remove(id(2), RetirementReason::Removed),
+            Change::Remove(id(2), RetirementReason::Resyncing),
             Change::Promote(id(3)),
             Change::Update(member(4, true)),
             Change::Replace { old: id(5), new: id(6) },

@@ -184,7 +184,7 @@ impl LeaderMonitor {
                     delay = if replaced { Duration::ZERO } else { RETRY_BACKOFF };
                     if how == Loss::Host {
                         // Otherwise, calls on connections to the dead host would block for seconds.
-                        self.transport.hang_up(lost.node);
+                        self.transport.disconnect(lost.node);
                     }
                     if replaced {
                         tracing::info!(leader = %lost.node, "the leader's {how}");

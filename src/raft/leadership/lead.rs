@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::leader_tasks::{LeaderTask, LeaderTasks, Peer, View, is_backed, successor};
-use crate::change::{Change, ChangeError, Leaving, Roster};
+use crate::change::{Change, ChangeError, RetirementReason, Roster};
 use crate::node::Shared;
 use crate::quorum::majority;
 use crate::storage::free_space::Health;
@@ -241,7 +241,8 @@ impl Node {
                 self.change_in_background_task(Change::Replace { old, new }).await
             }
             LeaderTask::GiveUp(id, idle) => {
-                self.change_in_background_task(Change::Remove(id, Leaving::GivenUp)).await?;
+                self.change_in_background_task(Change::Remove(id, RetirementReason::GivenUp))
+                    .await?;
                 announce!(
                     EventId::LearnerGivenUp,
                     { fields::PEER } = %roster.name(id),
@@ -253,7 +254,7 @@ impl Node {
             }
             LeaderTask::Retire(id) => self.retire(id, roster.retirement_reason(id)).await,
             LeaderTask::Evict(id) => {
-                self.change_in_background_task(Change::Remove(id, Leaving::Removed)).await
+                self.change_in_background_task(Change::Remove(id, RetirementReason::Removed)).await
             }
             LeaderTask::RaiseFormat(format) => self.raise_format(format).await,
         }

@@ -175,7 +175,7 @@ impl Node {
                 fix: link.remedy(),
                 { fields::PEER } = %status.name_of(other(&link)),
                 "{}",
-                link.sentence(&status)
+                link.describe(&status)
             );
         }
         for link in changes.recovered {

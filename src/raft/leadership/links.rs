@@ -63,7 +63,7 @@ impl Link {
     }
 
     /// Describes the fault, using the names and addresses in `status`.
-    pub fn sentence(&self, status: &Status) -> String {
+    pub fn describe(&self, status: &Status) -> String {
         let (from, to) = (status.name_of(self.from), status.name_of(self.to));
         let url = status.member(self.to).and_then(|member| member.peer_urls.first());
         let address = url.map(|url| format!(" ({})", url.trim_start_matches("https://")));

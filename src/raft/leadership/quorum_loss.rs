@@ -6,7 +6,7 @@
 //! leader until a new one is elected. Writes are blocked in both cases. Both nodes therefore query
 //! the other voters once a second; the leader uses its regular probe.
 //!
-//! [`QuorumLossDetector`] evaluates the responses. [`Node::silence`] has the result.
+//! [`QuorumLossDetector`] evaluates the responses. [`Node::watch_quorum_loss`] has the result.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -85,7 +85,7 @@ impl QuorumMonitor {
 impl Node {
     /// Subscribes to the quorum state. The value is `Some` while writes are blocked because there
     /// is no quorum.
-    pub fn silence(&self) -> watch::Receiver<Option<QuorumLoss>> {
+    pub fn watch_quorum_loss(&self) -> watch::Receiver<Option<QuorumLoss>> {
         self.quorum_monitor().now.subscribe()
     }
 

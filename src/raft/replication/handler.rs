@@ -24,7 +24,7 @@ use super::wire::{self, Append, AppendReply, Appended, RaftVoteRequest, RaftVote
 use crate::Node;
 use crate::requests::relayed;
 use crate::storage::promise::Promise;
-use crate::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
+use crate::transport::{BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod};
 use crate::types::{self, RaftVote, TypeConfig};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -33,8 +33,8 @@ use k3s_server_base::types::NodeId;
 /// The longest time that the response to a heartbeat waits for the card.
 const HEARTBEAT_FSYNC_WAIT: Duration = Duration::from_millis(100);
 
-impl Answer for Node {
-    fn answer(
+impl RequestHandler for Node {
+    fn handle_call(
         &self,
         from: NodeId,
         method: Method,
@@ -67,7 +67,7 @@ impl Answer for Node {
         })
     }
 
-    fn answer_stream(
+    fn handle_stream(
         &self,
         from: NodeId,
         method: StreamMethod,

@@ -261,7 +261,8 @@ impl Node {
         let entered = AtomicBool::new(false);
         let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
         let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
-        let waits_for_cards = || entered.load(Relaxed) && self.silence().borrow().is_none();
+        let waits_for_cards =
+            || entered.load(Relaxed) && self.watch_quorum_loss().borrow().is_none();
         if ended.is_err() && deadline < latest && waits_for_cards() {
             ended = tokio::time::timeout_at(latest.into(), attempts).await;
         }

@@ -68,10 +68,10 @@ async fn unreachable_learner_delays_no_other_and_is_removed() {
         let view = cluster.node(1).store().read().unwrap();
         apply::node(&view, node).unwrap().unwrap().retired_reason
     };
-    assert!(Leaving::may_join_again(&reason(id(9))), "{}", reason(id(9)));
+    assert!(RetirementReason::may_join_again(&reason(id(9))), "{}", reason(id(9)));
     node.add_learner(&member(id(8)), deadline(secs(10))).await.unwrap();
     node.remove_member(id(8), deadline(secs(10))).await.unwrap();
-    assert!(!Leaving::may_join_again(&reason(id(8))), "an operator's removal is final");
+    assert!(!RetirementReason::may_join_again(&reason(id(8))), "an operator's removal is final");
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,12 +80,12 @@ async fn interrupted_removal_of_a_learner_keeps_its_retirement_reason() {
     let node = cluster.node(1).clone();
     node.add_learner(&member(id(9)), deadline(secs(10))).await.unwrap();
     // The leader records the retirement and dies. The learner then turns out to be running.
-    node.retire(id(9), Leaving::GivenUp.words().to_owned()).await.unwrap();
+    node.retire(id(9), RetirementReason::GivenUp.as_str().to_owned()).await.unwrap();
     cluster.start(id(9)).await;
     tokio::time::sleep(secs(5)).await;
     cluster.until_voters(&[1], secs(1)).await;
     let record = apply::node(&node.store().read().unwrap(), id(9)).unwrap().unwrap();
-    assert!(Leaving::may_join_again(&record.retired_reason), "{record:?}");
+    assert!(RetirementReason::may_join_again(&record.retired_reason), "{record:?}");
     assert_eq!(node.status().members.len(), 1);
 }
 
@@ -97,7 +97,7 @@ async fn node_leaves_to_rejoin_only_if_the_others_form_a_quorum() {
     cluster.isolate(dead);
     for one in [leader, other] {
         let node = cluster.boards[&one].node.clone();
-        let refused = node.set_aside(deadline(secs(10))).await.unwrap_err();
+        let refused = node.leave_to_rejoin(deadline(secs(10))).await.unwrap_err();
         assert!(matches!(refused, ChangeError::QuorumLost(_)), "{refused}");
     }
     cluster.network.heal();
@@ -107,8 +107,8 @@ async fn node_leaves_to_rejoin_only_if_the_others_form_a_quorum() {
     let leader = cluster.until_leader(|_| true).await;
     let [one, last] = cluster.others(leader)[..] else { unreachable!("three") };
     let both = [leader, one].map(|id| cluster.boards[&id].node.clone());
-    let removals =
-        both.map(|node| tokio::spawn(async move { node.set_aside(deadline(secs(20))).await }));
+    let removals = both
+        .map(|node| tokio::spawn(async move { node.leave_to_rejoin(deadline(secs(20))).await }));
     for removal in removals {
         removal.await.unwrap().unwrap();
     }
@@ -119,7 +119,7 @@ async fn node_leaves_to_rejoin_only_if_the_others_form_a_quorum() {
     for gone in [leader, one] {
         let view = cluster.boards[&last].node.store().read().unwrap();
         let record = apply::node(&view, gone).unwrap().unwrap();
-        assert!(Leaving::may_join_again(&record.retired_reason), "{record:?}");
+        assert!(RetirementReason::may_join_again(&record.retired_reason), "{record:?}");
     }
     write(&cluster.boards[&last].node, "a", "1").await;
 }

@@ -105,7 +105,7 @@ async fn write_with_an_extended_deadline_survives_stalls_but_not_a_lost_quorum()
 
         if voters == 3 {
             cluster.isolate(id(through));
-            cluster.node(through).silence().wait_for(Option::is_some).await.unwrap();
+            cluster.node(through).watch_quorum_loss().wait_for(Option::is_some).await.unwrap();
             let began = now();
             assert!(write(limits::WRITE_WAIT_MAX).await.is_err());
             assert!(now() - began < secs(16));

@@ -74,12 +74,12 @@ impl FreeSpaceReports {
 impl Node {
     /// Returns whether this node's card only has space left for deletes and compaction.
     pub fn is_full(&self) -> bool {
-        self.store().is_short_of_room() || self.wal().is_starved()
+        self.store().is_short_of_space() || self.wal().is_starved()
     }
 
     /// Returns whether puts must be rejected, because this node's card is full and the other voters
     /// are not a quorum with free space. The check is very cheap while this node's card has space.
-    pub fn is_short_of_room(&self) -> bool {
+    pub fn is_short_of_space(&self) -> bool {
         self.is_full() && !self.space_reports().has_others(self.env().clock.now())
     }
 

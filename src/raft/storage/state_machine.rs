@@ -24,7 +24,7 @@ use crate::stats::Counters;
 use crate::types::{
     self, Entry, EntryReply, Payload, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::{AppliedBatch, Follow};
+use crate::{AppliedBatch, StoreObserver};
 use k3s_server_base::announce;
 use k3s_server_base::env::io_priority;
 use k3s_server_base::env::threads::blocking;
@@ -61,7 +61,7 @@ pub struct StateMachine {
     store: Store,
     wal: Wal,
     checkpoint: Arc<CheckpointMark>,
-    followers: Vec<Arc<dyn Follow>>,
+    followers: Vec<Arc<dyn StoreObserver>>,
     counters: Arc<Counters>,
     /// The start of the current measurement window, and the bytes applied since then.
     window: (Instant, usize),
@@ -91,8 +91,8 @@ impl Decoded {
         Ok((id, decoded.map_err(|error| StoreError::Entry { id, what: error.to_string() })?))
     }
 
-    fn is_sweeping(&self) -> bool {
-        matches!(self, Self::Command(command) if command.is_sweeping())
+    fn touches_many_keys(&self) -> bool {
+        matches!(self, Self::Command(command) if command.touches_many_keys())
     }
 }
 
@@ -111,7 +111,7 @@ impl StateMachine {
         store: Store,
         wal: Wal,
         checkpoint: Arc<CheckpointMark>,
-        followers: Vec<Arc<dyn Follow>>,
+        followers: Vec<Arc<dyn StoreObserver>>,
         counters: Arc<Counters>,
     ) -> Self {
         let window = (counters.now(), 0);
@@ -128,7 +128,7 @@ impl StateMachine {
         }
         self.window = (now, bytes);
         let until = if applied + bytes < BUSY_BYTES { now + QUIET } else { now };
-        self.store.take_time(until);
+        self.store.slow_down_until(until);
     }
 
     /// Defragments the store's file. This runs in openraft's state machine task, so no entry is
@@ -162,7 +162,7 @@ impl StateMachine {
         let is_large = SMALL_ENTRIES_MAX < batch.len() || SMALL_BYTES_MAX < bytes;
         let decoded = batch.into_iter().map(|(entry, waiter)| Ok((Decoded::of(entry)?, waiter)));
         let batch = decoded.collect::<Result<Vec<_>, StoreError>>()?;
-        let is_long = is_large || batch.iter().any(|((_, decoded), _)| decoded.is_sweeping());
+        let is_long = is_large || batch.iter().any(|((_, decoded), _)| decoded.touches_many_keys());
         if is_long {
             // Publish the earlier writes first, so that readers do not wait for this batch.
             self.store.publish()?;
@@ -186,7 +186,7 @@ impl StateMachine {
             return Ok(());
         }
         let blocked = io_priority::BlockedClient::enter();
-        self.store.eased().await?;
+        self.store.write_ready().await?;
         drop(blocked);
         let (start, entries) = (self.counters.now(), batch.len() as u64);
         let done = self.write(batch)?;

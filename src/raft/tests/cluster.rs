@@ -14,7 +14,7 @@ use super::{CLUSTER, OPTIONS, put};
 use crate::runtime::seed_this_thread;
 use crate::storage::promise::Promise;
 use crate::test_network::TestNetwork;
-use crate::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
+use crate::transport::{BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod};
 use crate::types;
 use crate::{Member, Node, NodeOptions, NodeParts, ProposeError, Role};
 use k3s_server_base::env::{BoxFuture, Env, host};
@@ -75,7 +75,7 @@ impl Cluster {
     /// caught up.
     async fn of(voters: u64) -> Self {
         let mut cluster = Self::empty(OPTIONS);
-        cluster.found(voters).await;
+        cluster.bootstrap(voters).await;
         cluster
     }
 
@@ -95,12 +95,12 @@ impl Cluster {
         }
     }
 
-    async fn found(&mut self, voters: u64) {
+    async fn bootstrap(&mut self, voters: u64) {
         seed_this_thread(voters);
         for number in 1..=voters {
             self.start(id(number)).await;
         }
-        self.node(id(1)).found(&member(id(1))).await.unwrap();
+        self.node(id(1)).bootstrap(&member(id(1))).await.unwrap();
         self.node(id(1)).elect_if_alone().await.unwrap();
         for number in 2..=voters {
             self.add(id(number)).await;
@@ -484,7 +484,7 @@ fn renewal() -> Command {
 async fn an_urgent_append_is_not_held_up_by_a_lingering_one_before_it() {
     let mut cluster =
         Cluster { wal_options: Cluster::wal_options(10 * SECOND), ..Cluster::empty(OPTIONS) };
-    cluster.found(3).await;
+    cluster.bootstrap(3).await;
     let leader = cluster.leader().await;
     write(&leader, "a", "1").await.unwrap();
     tokio::time::sleep(SECOND).await;
@@ -534,7 +534,7 @@ async fn node_stops_instead_of_acknowledging_what_is_not_durable() {
     assert!(matches!(&refused, Refused::NotReady(why) if why.contains("persist before reply")));
     let reason = follower.failure().borrow().clone().unwrap();
     assert!(reason.contains(&ahead.to_string()), "{reason}");
-    let result = follower.answer(id(9), Method::Vote, Bytes::new()).await;
+    let result = follower.handle_call(id(9), Method::Vote, Bytes::new()).await;
     assert_eq!(result, Err(refused), "a failed node refuses all further requests");
 }
 
@@ -552,7 +552,7 @@ async fn follower_confirms_only_its_own_leader_and_does_so_from_memory() {
             proto::FollowingRequest { vote: Some(vote), leader: None, room: true, resigns: false }
                 .encode_to_vec()
                 .into();
-        cluster.node(follower).answer(id(from), Method::Following, request)
+        cluster.node(follower).handle_call(id(from), Method::Following, request)
     };
     let start = tokio::time::Instant::now();
     let (term, own) = (status.term.get(), status.node.get());
@@ -569,7 +569,7 @@ async fn follower_confirms_only_its_own_leader_and_does_so_from_memory() {
         proto::FollowingRequest { vote: Some(another), leader: None, room: true, resigns: false }
             .encode_to_vec()
             .into();
-    let spoofed = cluster.node(follower).answer(id(99), Method::Following, request).await;
+    let spoofed = cluster.node(follower).handle_call(id(99), Method::Following, request).await;
     assert!(matches!(spoofed, Err(Refused::Malformed(_))), "{spoofed:?}");
 }
 
@@ -579,12 +579,17 @@ struct Starting {
     streams: AtomicUsize,
 }
 
-impl Answer for Starting {
-    fn answer(&self, _: NodeId, _: Method, _: Bytes) -> BoxFuture<'static, Result<Bytes, Refused>> {
+impl RequestHandler for Starting {
+    fn handle_call(
+        &self,
+        _: NodeId,
+        _: Method,
+        _: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
         Box::pin(async { Err(Refused::NotReady("starting".to_owned())) })
     }
 
-    fn answer_stream(
+    fn handle_stream(
         &self,
         _: NodeId,
         _: StreamMethod,
@@ -602,7 +607,7 @@ async fn refused_streams_are_reopened_with_backoff() {
     let follower = cluster.others(leader.status().node)[0];
     cluster.kill(follower).await;
     let starting = Arc::new(Starting::default());
-    cluster.network.join(follower, Arc::clone(&starting) as Arc<dyn Answer>);
+    cluster.network.join(follower, Arc::clone(&starting) as Arc<dyn RequestHandler>);
     for value in ["b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m"] {
         leader.propose(put("a", value), deadline(SECOND)).await.unwrap();
         tokio::time::sleep(SECOND).await;

@@ -4,7 +4,7 @@
 //! `flannel-iface` or the default route, and can change when the router assigns a new one. A
 //! configured address is always kept.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`AddressTracker`] decides from an observation every two seconds. A new instance in the same
 //! process does the rest: it listens at the new address, issues certificates for it, informs its
@@ -77,7 +77,7 @@ impl AddressTracker {
     }
 
     /// Records an observation, and returns the new address once it has been stable for long enough.
-    fn see(&mut self, now: Instant, seen: &HostAddresses) -> Option<IpAddr> {
+    fn record_addresses(&mut self, now: Instant, seen: &HostAddresses) -> Option<IpAddr> {
         let is_better =
             |found: &IpAddr| found.is_ipv4() && self.current.is_some_and(|ip| ip.is_ipv6());
         let other = seen
@@ -228,7 +228,8 @@ impl AddressWatcher {
             if !is_found(&config) {
                 continue;
             }
-            if let Some(to) = follow.see(clock.now(), &observe(find(&config), current)) {
+            if let Some(to) = follow.record_addresses(clock.now(), &observe(find(&config), current))
+            {
                 let before = current.map_or_else(|| "none".to_owned(), |before| before.to_string());
                 announce!(
                     EventId::MembersChanged,
@@ -302,7 +303,7 @@ mod tests {
         let nothing = HostAddresses::default;
         let moves = |seen: &[(u64, HostAddresses)], current: Option<IpAddr>| {
             let mut follow = AddressTracker::new(current, SETTLE);
-            seen.iter().find_map(|(second, seen)| follow.see(secs(*second), seen))
+            seen.iter().find_map(|(second, seen)| follow.record_addresses(secs(*second), seen))
         };
         let here = Some(ip(1));
         let six = "2001:db8::5".parse().ok();

@@ -24,7 +24,7 @@ use k3s_server_cluster::status::{NodeStatus, WriteStatus, written_today};
 use k3s_server_data::backup::BackupService;
 use k3s_server_host::dbus::{ConditionRow, DbusBackend, MemberRow, PropertyValues};
 use k3s_server_raft::{Member, Node, Role, Status};
-use k3s_server_settings::config::{Config, ConfigSources, Loaded};
+use k3s_server_settings::config::{Config, ConfigSources, LoadedConfig};
 
 /// The timeout for a leadership transfer.
 const TRANSFER: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ pub(crate) struct DbusState {
 
 impl DbusState {
     pub(crate) fn new(
-        loaded: &Loaded,
+        loaded: &LoadedConfig,
         env: &Env,
         phases: &Phases,
         monitor: &ConditionMonitor,
@@ -184,7 +184,7 @@ impl DbusBackend for DbusState {
         };
         if let Some(overview) = self.monitor.overview() {
             reading.headline = overview.headline();
-            reading.boards_may_fail = overview.may_fail.try_into().unwrap_or(u32::MAX);
+            reading.boards_may_fail = overview.tolerated_failures.try_into().unwrap_or(u32::MAX);
             overview.shared.holder().unwrap_or_default().clone_into(&mut reading.address_holder);
             reading.rollout = overview.shared.rollout_summary().unwrap_or_default();
             reading.conditions = overview.conditions.iter().map(condition_row).collect();

@@ -13,7 +13,7 @@ use self::dbus::DbusState;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::hardware::{self, Weight};
+use k3s_server_base::hardware::{self, Importance};
 use k3s_server_host::dbus::logind::ShutdownPreparation;
 use k3s_server_host::dbus::{Connection, connect, logind, server1};
 
@@ -41,16 +41,17 @@ pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
 /// only reduce SD card wear.
 async fn log_missing_features(dbus_state: &DbusState) {
     let directory = dbus_state.db_dir.clone();
-    let inspected = tokio::task::spawn_blocking(move || hardware::look(Path::new("/"), &directory));
+    let inspected =
+        tokio::task::spawn_blocking(move || hardware::inspect(Path::new("/"), &directory));
     for missing in inspected.await.unwrap_or_default().missing {
         let (what, fix) = (missing.what, missing.fix);
         match missing.weight {
-            Weight::Needed => announce!(
+            Importance::Needed => announce!(
                 EventId::PrerequisiteMissing,
                 { fields::REASON } = what.as_str(),
                 "{what}\n  fix: {fix}"
             ),
-            Weight::Advised => tracing::info!("{what}; {fix}"),
+            Importance::Advised => tracing::info!("{what}; {fix}"),
         }
     }
 }

@@ -38,12 +38,12 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
         let entries = if lag == 1 { "entry" } else { "entries" };
         status_line.push_str(&format!(", {lag} {entries} behind"));
     }
-    if 0 < node_status.log.barrier_micros.count {
+    if 0 < node_status.log.fsync_latency_micros.count {
         let millis = node_status.barrier_seconds(0.99) * 1e3;
         status_line.push_str(&format!(", fsync p99 {millis:.0} ms"));
     }
     for broken in node_status.broken_links.iter().filter(|broken| broken.last_seen.is_none()) {
-        status_line.push_str(&format!("; {}", broken.link.sentence(status)));
+        status_line.push_str(&format!("; {}", broken.link.describe(status)));
     }
     if let Some(notice) = &node_status.notice {
         status_line.push_str(&format!("; {notice}"));
@@ -53,7 +53,7 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
 
 /// Keeps systemd's `STATUS=` up to date, and logs changes of leader and quorum.
 pub(crate) async fn report_status(node: Node, notifier: Notifier) {
-    let (mut status, mut silence) = (node.watch_status(), node.silence());
+    let (mut status, mut silence) = (node.watch_status(), node.watch_quorum_loss());
     let (mut status_line, mut logged_leader, mut missed) = (String::new(), None, None);
     loop {
         silence.borrow_and_update();
@@ -241,8 +241,10 @@ mod tests {
                 "candidate of 3 servers, no leader: writes are blocked, term 7",
             ),
         ] {
-            let log =
-                wal::WalStats { barrier_micros: barriers.clone(), ..wal::WalStats::default() };
+            let log = wal::WalStats {
+                fsync_latency_micros: barriers.clone(),
+                ..wal::WalStats::default()
+            };
             let node_status = NodeStatus { status, log, ..NodeStatus::default() };
             assert_eq!(sentence(&node_status, &ManualClock::new()), expected);
         }

@@ -8,8 +8,8 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::detect::Installation;
-use k3s_server_k3s::existing_config::effective::Effective;
+use k3s_server_k3s::detect::K3sInstallation;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 
 /// Converts a listen error into [`RunError::Upstream`] if K3s is the likely cause, which stops
 /// systemd from restarting the service.
@@ -23,10 +23,12 @@ pub(crate) fn explain(error: ListenError) -> RunError {
 /// Describes K3s' unit if it may be using one of our ports. The package's own K3s unit is excluded,
 /// because it never starts without our datastore.
 fn conflict() -> Option<String> {
-    let name = Installation::of_host(false).filter(|found| found.is_foreign)?.unit;
+    let name = K3sInstallation::of_host(false).filter(|found| found.is_foreign)?.unit;
     let unit = UnitState::of(&name).filter(UnitState::is_running)?;
-    Effective::read(&K3sPaths::default()).names_datastore().is_none().then(|| match unit.pid {
-        0 => format!("{name} ({})", unit.active),
-        pid => format!("{name} ({}, pid {pid})", unit.active),
+    EffectiveConfig::read(&K3sPaths::default()).names_datastore().is_none().then(|| {
+        match unit.pid {
+            0 => format!("{name} ({})", unit.active),
+            pid => format!("{name} ({}, pid {pid})", unit.active),
+        }
     })
 }

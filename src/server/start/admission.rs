@@ -26,7 +26,7 @@ use k3s_server_base::versions;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::admission::{self, AdmissionAttempt};
 use k3s_server_cluster::join::flags::{self, FlagCompatibility};
-use k3s_server_cluster::start_check::lost_quorum::stranded;
+use k3s_server_cluster::start_check::lost_quorum::lost_quorum_message;
 use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
 use k3s_server_data::recovery::{removal, restored, stale_image};
@@ -165,8 +165,10 @@ impl FinalStartup {
             if self.node.status().has_admitted(self.member.id) {
                 return Ok(());
             }
-            let why = match admission::ask(&*self.transport, &self.contacts, &request).await {
-                AdmissionAttempt::Nobody { why, there } => {
+            let why = match admission::request_admission(&*self.transport, &self.contacts, &request)
+                .await
+            {
+                AdmissionAttempt::Unavailable { why, responding: there } => {
                     if STRANDED_AFTER <= clock.now().saturating_duration_since(begin) {
                         self.log_if_stranded(&there, &mut logged);
                     }
@@ -174,13 +176,13 @@ impl FinalStartup {
                 }
                 // A former member with outdated flags is readmitted, by sending the cluster's
                 // current flags.
-                AdmissionAttempt::Answered(reply)
+                AdmissionAttempt::Responded(reply)
                     if self.is_outdated(&reply) && request.flags != reply.flags =>
                 {
                     request.flags = reply.flags;
                     continue;
                 }
-                AdmissionAttempt::Answered(reply) => match self.handle_reply(reply)? {
+                AdmissionAttempt::Responded(reply) => match self.handle_reply(reply)? {
                     Step::Done => return Ok(()),
                     Step::Backoff(why) => why,
                 },
@@ -196,7 +198,7 @@ impl FinalStartup {
         let namesake = self.contacts.iter().find(|member| member.name == self.member.name);
         let forgot: BTreeSet<NodeId> =
             self.identity.phase.replaces().into_iter().chain(namesake.map(|one| one.id)).collect();
-        let text = stranded(&self.contacts, &forgot, there);
+        let text = lost_quorum_message(&self.contacts, &forgot, there);
         if let Some(text) = text
             && logged.as_ref() != Some(&text)
         {

@@ -38,9 +38,9 @@ use k3s_server_base::layout::{TLS, TOKEN};
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::identity::hardware_id::HardwareId;
-use k3s_server_cluster::join::worker_session::DeskSlot;
+use k3s_server_cluster::join::worker_session::WorkerHandlerSlot;
 use k3s_server_cluster::join::{self, has_others};
-use k3s_server_cluster::listen::{InboundPeers, Listeners, Presence, Security};
+use k3s_server_cluster::listen::{AddressPresence, InboundPeers, Listeners, Security};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, Port};
 use k3s_server_cluster::start_check::decision::LocalState;
@@ -56,7 +56,7 @@ use k3s_server_data::restore;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
 use k3s_server_raft::{Member, reset};
-use k3s_server_settings::config::{Config, Listen, StartMode, TokenSource};
+use k3s_server_settings::config::{Config, ListenAddresses, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// A node that has passed the startup check and may start Raft, with all its resources.
@@ -69,7 +69,7 @@ pub(crate) struct CheckedNode {
     pub(crate) pki: Pki,
     pub(crate) peers: Peers,
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) book: Arc<PeerRecords>,
+    pub(crate) peer_records: Arc<PeerRecords>,
     pub(crate) dispatch: Arc<PeerDispatcher>,
     pub(crate) member: Member,
     pub(crate) contacts: Vec<Member>,
@@ -78,7 +78,7 @@ pub(crate) struct CheckedNode {
     /// The password that admits joining servers. It changes when the token is rotated.
     pub(crate) password: Current,
     /// The slot for the worker endpoint, which is filled once the node is running.
-    pub(crate) worker_endpoint: DeskSlot,
+    pub(crate) worker_endpoint: WorkerHandlerSlot,
     /// The tasks that are already serving other nodes.
     pub(crate) serving: JoinSet<Result<AfterInstance, RunError>>,
 }
@@ -109,7 +109,8 @@ impl Ports {
     fn bind(config: &Config, context: &ProcessContext) -> Result<Self, RunError> {
         // A detected address exists already. A configured one may appear later, for example if the
         // router boots more slowly than the boards.
-        let presence = if address::is_found(config) { Presence::Now } else { Presence::Later };
+        let presence =
+            if address::is_found(config) { AddressPresence::Now } else { AddressPresence::Later };
         let addresses = config.client_listen.addresses(&config.node_ips);
         let security =
             if config.insecure_http { Security::PlainLoopback } else { Security::ClosedUntilTls };
@@ -121,15 +122,15 @@ impl Ports {
         let security = Security::ClosedUntilTls;
         let peers = Listeners::bind_at(&addresses, inherited, presence, security, "other servers")?;
         address::warn_of_absent_addresses(config);
-        let with_cluster_address = |listeners: Listeners, listen: &Listen| match *listen {
-            Listen::Port { port, node_addresses: true } => {
+        let with_cluster_address = |listeners: Listeners, listen: &ListenAddresses| match *listen {
+            ListenAddresses::Port { port, node_addresses: true } => {
                 listeners.also_at(context.cluster_address.watch(), port)
             }
-            Listen::Port { .. } | Listen::At(_) => listeners,
+            ListenAddresses::Port { .. } | ListenAddresses::At(_) => listeners,
         };
         let clients = with_cluster_address(clients, &config.client_listen);
         let mut peers = with_cluster_address(peers, &config.peer_listen);
-        if let Listen::Port { port, .. } = config.peer_listen {
+        if let ListenAddresses::Port { port, .. } = config.peer_listen {
             let shared = context.cluster_address.watch();
             for extra in
                 super::join_addresses::follow(config, &context.env, address::of_interfaces, shared)
@@ -173,11 +174,11 @@ pub(crate) async fn enter(
     };
     dir.announce();
     let hardware_id = HardwareId::of(Path::new("/"), &path);
-    hardware_id.tell(env, &path);
+    hardware_id.log_if_moved(env, &path);
     let store = dir.store.clone();
     match connect_and_check(config, context, follower, ports, dir, flags, tuning).await {
         Ok(ControlFlow::Continue(entered)) => {
-            hardware_id.keep(env, &path).await;
+            hardware_id.store(env, &path).await;
             Ok(ControlFlow::Continue(entered))
         }
         Ok(next @ ControlFlow::Break(_)) => Ok(next),
@@ -214,7 +215,7 @@ async fn connect_and_check(
         links.refuse_needless_reset(&dir).await?;
         return reset(env, &dir, &member).await.map(ControlFlow::Break);
     }
-    let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, newcomers: pki.accept(Port::Join)? };
+    let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, joiners: pki.accept(Port::Join)? };
     let incoming =
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
     let password = Current::new(token.password);
@@ -235,7 +236,7 @@ async fn connect_and_check(
             return Ok(ControlFlow::Break(next));
         }
     };
-    let PeerLinks { peers, transport, book, dispatch, worker_endpoint } = links;
+    let PeerLinks { peers, transport, peer_records, dispatch, worker_endpoint } = links;
     Ok(ControlFlow::Continue(CheckedNode {
         own,
         tuning,
@@ -243,7 +244,7 @@ async fn connect_and_check(
         pki,
         peers,
         transport,
-        book,
+        peer_records,
         dispatch,
         contacts: contacts
             .map(|membership| start_check::others(&membership, member.id))

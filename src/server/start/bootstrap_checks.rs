@@ -24,7 +24,7 @@ pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
     let path = &config.db_dir;
     // An unreadable file is reported when the data directory is opened.
     let begins = matches!(Identity::load(env, path), Ok(None))
-        && matches!(start_plan(None, config), Ok(StartPlan::Found))
+        && matches!(start_plan(None, config), Ok(StartPlan::Bootstrap))
         && !config.boolean(bootstrap_guard::EMPTY);
     if !begins {
         return Ok(());
@@ -41,7 +41,7 @@ pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
 
 async fn check_token(config: &Config, env: &Env) -> Result<(), RunError> {
     if let Some(source) = &config.token {
-        token::obtain(env, source).await?.check_founding(None)?;
+        token::obtain(env, source).await?.check_for_bootstrap(None)?;
     }
     Ok(())
 }
@@ -59,10 +59,10 @@ pub(super) async fn install_staged_import(
     if Identity::load(env, path)?.is_none() {
         match start_plan(None, config)? {
             // The operator requested an empty cluster.
-            StartPlan::Found if config.boolean(bootstrap_guard::EMPTY) => {
+            StartPlan::Bootstrap if config.boolean(bootstrap_guard::EMPTY) => {
                 return Ok(stage::abandon(env, path)?);
             }
-            StartPlan::Found => check_token(config, env).await?,
+            StartPlan::Bootstrap => check_token(config, env).await?,
             // A joining server takes the cluster's data, not this board's.
             StartPlan::Join(_) => return Ok(stage::abandon(env, path)?),
             StartPlan::Continue { .. } | StartPlan::Reset { .. } => return Ok(()),

@@ -122,7 +122,7 @@ async fn enrol_and_adopt(
         server,
         token,
         is_own: Box::new(move |address| enrol::is_own(address, &listens, &local)),
-        seeker: None,
+        discovery: None,
     };
     let waits =
         |error: &JoinError| phases.set(StartupPhase::Joining, format!("waiting, because {error}"));

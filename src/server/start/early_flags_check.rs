@@ -35,7 +35,7 @@ pub(crate) async fn refuse_differing_flags(
     let record = if cluster.client_urls.is_empty() {
         on_disk(&config.db_dir).await
     } else {
-        let response = ClientTarget::of(config).ask_any_flags(&cluster.client_urls).await;
+        let response = ClientTarget::of(config).fetch_cluster_flags(&cluster.client_urls).await;
         response.map(|reply| reply.record)
     };
     let Some(record) = record.filter(|record| differs(own, record)) else { return Ok(()) };

@@ -37,7 +37,7 @@ pub(crate) struct MissingPeers {
     members: Vec<Member>,
     own: NodeId,
     peers: Peers,
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
 }
 
 impl MissingPeers {
@@ -49,7 +49,7 @@ impl MissingPeers {
         own: &Member,
         contacts: Option<&StoredMembership>,
         peers: &Peers,
-        book: &Arc<PeerRecords>,
+        peer_records: &Arc<PeerRecords>,
     ) -> Self {
         let view = dir.store.read().ok();
         let tail = view.and_then(|view| stored::tail(&view, &dir.wal).ok()).unwrap_or_default();
@@ -57,18 +57,18 @@ impl MissingPeers {
             identity::MembershipPhase::Joining { replaces: Some(previous) } => contacts
                 .map(|membership| start_check::others(membership, previous))
                 .unwrap_or_default(),
-            identity::MembershipPhase::Founding | identity::MembershipPhase::Member => {
+            identity::MembershipPhase::Bootstrapping | identity::MembershipPhase::Member => {
                 start_check::members(&tail.membership)
             }
             identity::MembershipPhase::Joining { .. }
-            | identity::MembershipPhase::SettingAside { .. }
+            | identity::MembershipPhase::Quarantining { .. }
             | identity::MembershipPhase::GivenUp { .. } => Vec::new(),
         };
         members.retain(|member| !member.learner);
         if !members.is_empty() && members.iter().all(|member| member.id != own.id) {
             members.push(Member { learner: true, ..own.clone() });
         }
-        Self { members, own: own.id, peers: peers.clone(), book: Arc::clone(book) }
+        Self { members, own: own.id, peers: peers.clone(), peer_records: Arc::clone(peer_records) }
     }
 
     /// Reports the wait to the journal, systemd, `status`, the health endpoint and the notifier,
@@ -81,7 +81,7 @@ impl MissingPeers {
         let shown = context.condition_view.show(ConditionView::Unknown);
         loop {
             clock.sleep(POLL_INTERVAL).await;
-            let (Self { members, own, .. }, lack) = (self, self.book.lack());
+            let (Self { members, own, .. }, lack) = (self, self.peer_records.lack_of_space());
             if let Some(LackOfSpace { needed, free }) = lack {
                 let (needed, free) = (needed >> 20, free >> 20);
                 let sentence = format!(
@@ -103,7 +103,8 @@ impl MissingPeers {
             let silent = others.filter(|one| !self.peers.is_connected(one.id)).map(|one| one.id);
             let silent: BTreeSet<NodeId> = silent.collect();
             let outage = Outage::among(members, since, &silent);
-            let (splits, order) = (&self.book.splits.all(clock.now()), self.book.order());
+            let (splits, order) =
+                (&self.peer_records.splits.all(clock.now()), self.peer_records.order());
             let order = order.as_ref();
             context.monitor.publish_blocked_startup(&BlockedStartup {
                 members,

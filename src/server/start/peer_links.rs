@@ -24,7 +24,7 @@ use k3s_server_base::proto::node::StoredMembership;
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::credentials::OwnCredentials;
-use k3s_server_cluster::join::worker_session::{DeskSlot, WorkerListener};
+use k3s_server_cluster::join::worker_session::{WorkerHandlerSlot, WorkerListener};
 use k3s_server_cluster::join::{JoinService, JoinServiceState};
 use k3s_server_cluster::listen::PeersIncoming;
 use k3s_server_cluster::peers::address::Location;
@@ -32,8 +32,8 @@ use k3s_server_cluster::peers::{self, CallMetadata, Peers};
 use k3s_server_cluster::pki::Pki;
 use k3s_server_cluster::start_check::decision::LocalState;
 use k3s_server_cluster::start_check::{
-    self, CheckResponder, Finder, PeerRecords, RecordingTransport, StartupCheck, StartupCheckParts,
-    StartupDecision,
+    self, CheckResponder, PeerRecords, ProbeClient, RecordingTransport, StartupCheck,
+    StartupCheckParts, StartupDecision,
 };
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_data::data_dir::DataDir;
@@ -50,10 +50,10 @@ use k3s_server_settings::config::{Config, StartMode};
 /// requests.
 pub(super) struct PeerLinks {
     pub(super) peers: Peers,
-    pub(super) book: Arc<PeerRecords>,
+    pub(super) peer_records: Arc<PeerRecords>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) dispatch: Arc<PeerDispatcher>,
-    pub(super) worker_endpoint: DeskSlot,
+    pub(super) worker_endpoint: WorkerHandlerSlot,
 }
 
 impl PeerLinks {
@@ -71,14 +71,14 @@ impl PeerLinks {
         let peers = Peers::new(pki.clone(), call_metadata, member, Arc::clone(&env.entropy));
         let named = match &config.start {
             StartMode::Join(server) => Location::new(server.host(), server.join_port()),
-            StartMode::Standalone | StartMode::Found | StartMode::Reset { .. } => None,
+            StartMode::Standalone | StartMode::Bootstrap | StartMode::Reset { .. } => None,
         };
         let known = stored::membership(&dir.store.read()?).map_err(RunError::StartupCheck)?;
         let seen_at = unrecorded_addresses(&start_check::members(&known), contacts);
         peers.hint(named.into_iter().chain(seen_at).collect());
-        let book = Arc::new(PeerRecords::default());
+        let peer_records = Arc::new(PeerRecords::default());
         let transport: Arc<dyn Transport> =
-            Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&book)));
+            Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&peer_records)));
         let responder = CheckResponder::new(start_check::responder::ResponderParts {
             cluster,
             node,
@@ -86,7 +86,7 @@ impl PeerLinks {
             store: dir.store.clone(),
             epoch,
             wal: dir.wal.clone(),
-            book: Arc::clone(&book),
+            peer_records: Arc::clone(&peer_records),
             transport: Arc::clone(&transport),
             env: env.clone(),
             leader_silent_max: limits::leader_silent_max(limits::election_max(
@@ -95,7 +95,13 @@ impl PeerLinks {
         });
         let dispatch =
             Arc::new(PeerDispatcher::new(Arc::new(responder.map_err(RunError::StartupCheck)?)));
-        Ok(Self { peers, book, transport, dispatch, worker_endpoint: DeskSlot::default() })
+        Ok(Self {
+            peers,
+            peer_records,
+            transport,
+            dispatch,
+            worker_endpoint: WorkerHandlerSlot::default(),
+        })
     }
 
     /// Serves port 2380, for members and for joining servers that have only the token.
@@ -110,7 +116,7 @@ impl PeerLinks {
     ) -> JoinSet<Result<AfterInstance, RunError>> {
         let mut serving = JoinSet::new();
         let cluster = dir.identity.cluster;
-        let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.book));
+        let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.peer_records));
         let (peers, handler) = (self.peers.clone(), Arc::clone(&self.dispatch));
         serving.spawn(async move {
             peers::serve(&peers, handler, Arc::new(classifier), incoming.nodes).await?;
@@ -121,8 +127,8 @@ impl PeerLinks {
             authority_pem: pki.authority_pem().to_owned().into(),
             password: password.clone(),
         };
-        let (store, book) = (dir.store.clone(), Arc::clone(&self.book));
-        let grant = OwnCredentials { cluster, pki: pki.clone(), store, book };
+        let (store, peer_records) = (dir.store.clone(), Arc::clone(&self.peer_records));
+        let grant = OwnCredentials { cluster, pki: pki.clone(), store, peer_records };
         let join_service = Arc::new(JoinService::new(env, state, Arc::new(grant)));
         let routes = Routes::new(join_service.service());
         let routes = routes
@@ -130,7 +136,7 @@ impl PeerLinks {
         let routes = routes.add_service(FileServer::service());
         let stop = stopped(stopping.clone());
         serving.spawn(async move {
-            peers::serve_join(routes, incoming.newcomers, stop).await?;
+            peers::serve_join(routes, incoming.joiners, stop).await?;
             Ok(AfterInstance::Stop)
         });
         serving
@@ -140,13 +146,13 @@ impl PeerLinks {
     pub(super) async fn refuse_needless_reset(&self, dir: &DataDir) -> Result<(), RunError> {
         let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::StartupCheck)?;
         let members = start_check::members(&tail.membership);
-        let finder = Finder {
+        let finder = ProbeClient {
             cluster: dir.identity.cluster,
             node: dir.identity.node,
             incarnation: self.peers.call_metadata().incarnation,
             transport: Arc::clone(&self.transport),
         };
-        let there = finder.answering(&members).await;
+        let there = finder.responding(&members).await;
         Ok(k3s_server_data::recovery::reset_flag::check_others(
             dir.identity.node,
             &members,
@@ -171,7 +177,7 @@ impl PeerLinks {
             StartupPhase::Meeting,
             "checking whether an existing cluster is looking for this server",
         );
-        let joins = join_existing_cluster(&context.env, path, &self.book).await?;
+        let joins = join_existing_cluster(&context.env, path, &self.peer_records).await?;
         Ok(joins.map_or(checked, ControlFlow::Break))
     }
 
@@ -186,11 +192,12 @@ impl PeerLinks {
         contacts: Option<StoredMembership>,
     ) -> Result<ControlFlow<AfterInstance, LocalState>, RunError> {
         let env = &context.env;
-        let missed = MissingPeers::of(dir, member, contacts.as_ref(), &self.peers, &self.book);
+        let missed =
+            MissingPeers::of(dir, member, contacts.as_ref(), &self.peers, &self.peer_records);
         let parts = StartupCheckParts {
             env,
             transport: Arc::clone(&self.transport),
-            book: Arc::clone(&self.book),
+            peer_records: Arc::clone(&self.peer_records),
             identity: dir.identity,
             incarnation: self.peers.call_metadata().incarnation,
             member,
@@ -215,12 +222,12 @@ impl PeerLinks {
         };
         decision.announce();
         match decision {
-            StartupDecision::Welcome | StartupDecision::Wait { .. } => {
+            StartupDecision::Proceed | StartupDecision::Wait { .. } => {
                 Ok(ControlFlow::Continue(own))
             }
-            StartupDecision::Amnesia { .. } => {
+            StartupDecision::DataLost { .. } => {
                 let rejoin = Rejoin::of(env, dir);
-                let next = match self.book.told() {
+                let next = match self.peer_records.reported_membership() {
                     Some(others) => rejoin.begin_with_members(others).await,
                     None => rejoin.begin().await,
                 };
@@ -253,7 +260,7 @@ fn unrecorded_addresses(known: &[Member], contacts: Option<&StoredMembership>) -
 /// existing cluster may also know.
 fn bootstraps_with_known_token(config: &Config, own: &LocalState) -> bool {
     let is_new = !own.joining && own.voters.members.is_empty();
-    is_new && matches!(config.start, StartMode::Found) && config.token.is_some()
+    is_new && matches!(config.start, StartMode::Bootstrap) && config.token.is_some()
 }
 
 /// Listens for an existing cluster that is looking for this server. If there is one, this card
@@ -261,9 +268,11 @@ fn bootstraps_with_known_token(config: &Config, own: &LocalState) -> bool {
 async fn join_existing_cluster(
     env: &Env,
     path: &Path,
-    book: &PeerRecords,
+    peer_records: &PeerRecords,
 ) -> Result<Option<AfterInstance>, RunError> {
-    let Some(existing) = former_cluster::listen(book, &*env.clock).await else { return Ok(None) };
+    let Some(existing) = former_cluster::listen(peer_records, &*env.clock).await else {
+        return Ok(None);
+    };
     let Some(server) = existing.server() else { return Ok(None) };
     announce!(
         EventId::Joining,
@@ -271,7 +280,7 @@ async fn join_existing_cluster(
          card replaces that cluster's first server. Joining through {server} instead of \
          bootstrapping. Replace `cluster-init` with `server: {server}` in the configuration \
          file",
-        existing.seeker.cluster
+        existing.discovery.cluster
     );
     leave_cluster::request(env, path).await?;
     Ok(Some(AfterInstance::JoinThrough(server)))

@@ -16,7 +16,7 @@ pub(crate) async fn renew_certificates(
     mut address: watch::Receiver<Option<IpAddr>>,
 ) {
     let all = watch::Sender::new(with_address(names.borrow().clone(), *address.borrow()));
-    let renews = pki.keep_fresh(all.subscribe(), |renewed| match renewed {
+    let renews = pki.renew_periodically(all.subscribe(), |renewed| match renewed {
         Ok(issued) => announce_issued(&issued),
         Err(error) => {
             announce!(EventId::CertificateProblem, { fields::REASON } = %error, "{error}");

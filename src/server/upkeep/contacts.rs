@@ -18,19 +18,19 @@ use k3s_server_raft::{Member, Node};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rewrites the file whenever the members or their addresses change, which is rare.
-pub(crate) async fn keep(node: Node, book: Arc<PeerRecords>, dir: PathBuf) {
+pub(crate) async fn keep(node: Node, peer_records: Arc<PeerRecords>, dir: PathBuf) {
     let mut status = node.watch_status();
     let mut kept: Option<(Arc<[Member]>, Vec<Member>)> = None;
     loop {
         let members = Arc::clone(&status.borrow_and_update().members);
-        let moved = moved(&members, book.seen());
+        let moved = moved(&members, peer_records.seen());
         let now = (members, moved);
         if !now.0.is_empty() && kept.as_ref() != Some(&now) {
             // A store read failure is reported through the store's own failure channel.
             let stored = node.store().read().ok().and_then(|view| stored::membership(&view).ok());
             if let Some(mut stored) = stored.filter(|stored| stored.log_id.is_some()) {
                 add(&mut stored, &now.1);
-                if let Err(error) = join::keep_contacts(node.env(), &dir, &stored).await {
+                if let Err(error) = join::update_contacts(node.env(), &dir, &stored).await {
                     tracing::debug!(%error, "cannot save the member list");
                 }
                 kept = Some(now);

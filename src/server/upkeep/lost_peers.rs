@@ -13,7 +13,7 @@ use k3s_server_cluster::join::NetworkDialer;
 use k3s_server_cluster::join::enrol::Dial;
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::peers::address::Location;
-use k3s_server_cluster::start_check::Finder;
+use k3s_server_cluster::start_check::ProbeClient;
 use k3s_server_cluster::start_check::discovery_request::DiscoveryRequest;
 use k3s_server_cluster::token;
 use k3s_server_cluster::token::rotation::Current;
@@ -74,7 +74,7 @@ pub(crate) async fn contact_lost_members(
 }
 
 /// Queries the reachable peers for the addresses of members that this node cannot reach.
-pub(crate) async fn find_lost(node: Node, peers: Peers, finder: Finder) {
+pub(crate) async fn find_lost(node: Node, peers: Peers, finder: ProbeClient) {
     loop {
         task_health::rest(&*node.env().clock, Timings::of_process().pause(FIND_INTERVAL)).await;
         let status = node.status();
@@ -84,7 +84,7 @@ pub(crate) async fn find_lost(node: Node, peers: Peers, finder: Finder) {
             continue;
         }
         for via in &there {
-            for seen in finder.ask(via).await {
+            for seen in finder.members_seen_by(via).await {
                 if lost.iter().any(|member| member.id == seen.id) {
                     let urls = seen.peer_urls.iter();
                     peers.learn(seen.id, urls.filter_map(|url| Location::of_url(url)));

@@ -92,7 +92,7 @@ pub(crate) async fn maintain_space_alarm(node: Node, quota_bytes: Option<u64>) {
     let (mut before, mut short_since) = (SpaceState::Free, None::<Instant>);
     loop {
         let now = node.env().clock.now();
-        let short_for = if node.is_short_of_room() {
+        let short_for = if node.is_short_of_space() {
             now.saturating_duration_since(*short_since.get_or_insert(now))
         } else {
             short_since = None;

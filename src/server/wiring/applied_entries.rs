@@ -5,14 +5,14 @@ use std::sync::Arc;
 use k3s_server_api::etcd::{COMPACTION_STEP, Leases};
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::Revision;
-use k3s_server_raft::{AppliedBatch, Follow};
+use k3s_server_raft::{AppliedBatch, StoreObserver};
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::watch::Hub;
 
 /// Publishes applied changes to the watch hub.
 pub(crate) struct WatchPublisher(pub(crate) Hub);
 
-impl Follow for WatchPublisher {
+impl StoreObserver for WatchPublisher {
     fn applied(&self, batch: &AppliedBatch) {
         self.0.publish(&batch.events, batch.revision);
     }
@@ -28,7 +28,7 @@ pub(crate) struct LeaseClocks {
     pub(crate) store: Store,
 }
 
-impl Follow for LeaseClocks {
+impl StoreObserver for LeaseClocks {
     fn applied(&self, batch: &AppliedBatch) {
         self.leases.applied(&batch.leases);
     }
@@ -49,7 +49,7 @@ pub(crate) struct NextStep {
     pub(crate) clock: Arc<dyn Clock>,
 }
 
-impl Follow for NextStep {
+impl StoreObserver for NextStep {
     fn applied(&self, batch: &AppliedBatch) {
         if !batch.compacted {
             return;
@@ -57,7 +57,12 @@ impl Follow for NextStep {
         let (store, clock) = (self.store.clone(), Arc::clone(&self.clock));
         tokio::task::spawn_blocking(move || {
             let view = store.read()?;
-            view.look_ahead(view.compacted(), view.revision(), COMPACTION_STEP, &*clock)
+            view.prefetch_for_compaction(
+                view.compacted(),
+                view.revision(),
+                COMPACTION_STEP,
+                &*clock,
+            )
         });
     }
 

@@ -10,14 +10,16 @@ use futures_util::stream;
 
 use super::leases;
 use k3s_server_api::etcd::Api;
-use k3s_server_appliance::boards::{self, Boards};
+use k3s_server_appliance::boards::{self, ReportRegistry};
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::admission;
 use k3s_server_cluster::peers::{CallingPeer, PeerStatus, PeerStatuses};
 use k3s_server_cluster::start_check::{CheckResponder, PeerRecords};
-use k3s_server_raft::transport::{Answer, BoxStream, CallError, Method, Refused, StreamMethod};
-use k3s_server_raft::{Leaving, Node};
+use k3s_server_raft::transport::{
+    BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod,
+};
+use k3s_server_raft::{Node, RetirementReason};
 use k3s_server_store::apply::KnownNodes;
 use k3s_server_store::mvcc::Store;
 
@@ -26,7 +28,7 @@ use k3s_server_store::mvcc::Store;
 pub(crate) struct RunningNode {
     pub(crate) node: Node,
     pub(crate) api: Api,
-    pub(crate) boards: Boards,
+    pub(crate) boards: ReportRegistry,
 }
 
 /// Passes each request from another node to the module that handles it.
@@ -53,8 +55,8 @@ impl PeerDispatcher {
     }
 }
 
-impl Answer for PeerDispatcher {
-    fn answer(
+impl RequestHandler for PeerDispatcher {
+    fn handle_call(
         &self,
         from: NodeId,
         method: Method,
@@ -64,7 +66,7 @@ impl Answer for PeerDispatcher {
             return self.responder.answer(from, &request);
         }
         if method != Method::Admit
-            && let Err(refused) = self.responder.hears(from, method, &request)
+            && let Err(refused) = self.responder.check_member_request(from, method, &request)
         {
             return Box::pin(async { Err(refused) });
         }
@@ -74,10 +76,14 @@ impl Answer for PeerDispatcher {
         match method {
             Method::Admit => {
                 let waiting = Arc::clone(&self.waiting);
-                Box::pin(async move { admission::answer(&node, &waiting, from, request).await })
+                Box::pin(
+                    async move { admission::handle_request(&node, &waiting, from, request).await },
+                )
             }
             Method::Lease => Box::pin(async move { leases::handle_forwarded(&api, request).await }),
-            Method::Report => Box::pin(async move { Ok(boards::answer(&boards, from, &request)) }),
+            Method::Report => {
+                Box::pin(async move { Ok(boards::handle_exchange(&boards, from, &request)) })
+            }
             Method::Hello
             | Method::Ping
             | Method::Append
@@ -86,11 +92,11 @@ impl Answer for PeerDispatcher {
             | Method::TransferLeader
             | Method::Following
             | Method::ReadIndex
-            | Method::ChangeMembers => node.answer(from, method, request),
+            | Method::ChangeMembers => node.handle_call(from, method, request),
         }
     }
 
-    fn answer_stream(
+    fn handle_stream(
         &self,
         from: NodeId,
         method: StreamMethod,
@@ -100,7 +106,7 @@ impl Answer for PeerDispatcher {
             return Box::pin(stream::iter([Err(refused)]));
         }
         match self.taking.get() {
-            Some(taking) => taking.node.answer_stream(from, method, requests),
+            Some(taking) => taking.node.handle_stream(from, method, requests),
             None => Box::pin(stream::iter([Err(starting())])),
         }
     }
@@ -110,17 +116,17 @@ impl Answer for PeerDispatcher {
 /// records.
 pub(crate) struct PeerClassifier {
     nodes: KnownNodes,
-    book: Arc<PeerRecords>,
+    peer_records: Arc<PeerRecords>,
 }
 
 impl PeerClassifier {
-    pub(crate) fn new(store: Store, book: Arc<PeerRecords>) -> Self {
-        Self { nodes: KnownNodes::new(store), book }
+    pub(crate) fn new(store: Store, peer_records: Arc<PeerRecords>) -> Self {
+        Self { nodes: KnownNodes::new(store), peer_records }
     }
 }
 
 impl PeerStatuses for PeerClassifier {
-    fn standing(&self, visitor: &CallingPeer) -> PeerStatus {
+    fn status_of(&self, visitor: &CallingPeer) -> PeerStatus {
         // A store read failure stops the node through the store's own failure channel.
         let record = self.nodes.node(visitor.node).ok().flatten();
         if let Some(record) = record.as_ref().filter(|record| record.retired) {
@@ -128,10 +134,10 @@ impl PeerStatuses for PeerClassifier {
         }
         // The caller runs from an old disk image: its start counter is lower than the recorded one.
         if record.is_some_and(|record| visitor.call_metadata.epoch < record.epoch) {
-            self.book.note_caller(visitor.node);
-            return PeerStatus::Stranger;
+            self.peer_records.note_caller(visitor.node);
+            return PeerStatus::NotAMember;
         }
-        let known = self.book.known(visitor.node);
+        let known = self.peer_records.known(visitor.node);
         match known.incarnation {
             // A new start has a higher start counter. A copy of the card, or a process left over
             // from an earlier start, does not.
@@ -145,11 +151,11 @@ impl PeerStatuses for PeerClassifier {
         }
     }
 
-    fn turned_away(&self, visitor: &CallingPeer, why: &Refused) {
+    fn request_refused(&self, visitor: &CallingPeer, why: &Refused) {
         if let Refused::Removed(reason) = why
-            && Leaving::was_reset(reason)
+            && RetirementReason::was_reset(reason)
         {
-            self.book.note_caller(visitor.node);
+            self.peer_records.note_caller(visitor.node);
         }
     }
 }

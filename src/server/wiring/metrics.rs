@@ -4,7 +4,7 @@
 //! mainly those about the log's disk writes, have our own names. If an etcd name has a slightly
 //! different meaning here, its help text says so.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Metrics that are counted as events occur: requests, connections and health checks (`metrics`).
 
@@ -126,12 +126,12 @@ fn log(page: &mut Page<'_>, stats: &wal::WalStats) -> fmt::Result {
     page.seconds((
         "k3s_server_wal_barrier_seconds",
         "Time of one write and fsync of the log",
-        &stats.barrier_micros,
+        &stats.fsync_latency_micros,
     ))?;
     page.seconds((
         "etcd_disk_wal_fsync_duration_seconds",
         "The latency distributions of fsync called by WAL; here of write and flush",
-        &stats.barrier_micros.from_bound(ETCD_FIRST_MICROS),
+        &stats.fsync_latency_micros.from_bound(ETCD_FIRST_MICROS),
     ))
 }
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::check::Validator;
 use super::problem::Problem;
-use super::{Host, kinds};
+use super::{HostFacts, kinds};
 
 /// The addresses of each interface that is up, by interface name.
 pub type Interfaces = BTreeMap<String, Vec<IpAddr>>;
@@ -36,7 +36,7 @@ pub fn address_of_interface(interfaces: &Interfaces, name: &str) -> Option<IpAdd
 
 impl Validator<'_> {
     /// Returns the configured node addresses, or else the detected one.
-    pub(super) fn node_ips(&self, host: &Host) -> Vec<IpAddr> {
+    pub(super) fn node_ips(&self, host: &HostFacts) -> Vec<IpAddr> {
         let mut written = self.addresses("node-ip");
         if written.is_empty() {
             return self.found_address(host).into_iter().collect();
@@ -47,7 +47,7 @@ impl Validator<'_> {
 
     /// Detects the node address. If `flannel-iface` is set but has no address, the default route is
     /// not used instead, because it leads to a different network.
-    pub(super) fn found_address(&self, host: &Host) -> Option<IpAddr> {
+    pub(super) fn found_address(&self, host: &HostFacts) -> Option<IpAddr> {
         match self.text("flannel-iface") {
             "" => host.address,
             name => address_of_interface(&host.interfaces, name),
@@ -55,7 +55,7 @@ impl Validator<'_> {
     }
 
     /// Reports settings that prevent this server from getting a usable address.
-    pub(super) fn own_address(&mut self, host: &Host) {
+    pub(super) fn own_address(&mut self, host: &HostFacts) {
         self.link_local_addresses();
         let name = self.text("flannel-iface").to_owned();
         if name.is_empty()
@@ -123,7 +123,7 @@ impl Validator<'_> {
 mod tests {
     use super::*;
     use crate::config::{
-        ConfigPaths, ConfigSources, ProblemSeverity, Problems, SourceFile, Variables, resolve,
+        ConfigPaths, ConfigSources, EnvVariables, ProblemSeverity, Problems, SourceFile, resolve,
     };
 
     /// Returns the chosen addresses, and the severities of the problems reported about them.
@@ -137,10 +137,11 @@ mod tests {
             ("bare", ips(&["fe80::3"])),
         ];
         let interfaces = interfaces.map(|(name, ips)| (name.to_owned(), ips)).into();
-        let host = Host { address: "192.0.2.10".parse().ok(), interfaces, ..Host::default() };
+        let host =
+            HostFacts { address: "192.0.2.10".parse().ok(), interfaces, ..HostFacts::default() };
         let request = ConfigSources {
             command_line: Vec::new(),
-            environment: Variables::default(),
+            environment: EnvVariables::default(),
             host,
             paths: ConfigPaths::default(),
         };

@@ -7,15 +7,15 @@ use std::path::PathBuf;
 use super::key::ConfigKey;
 use super::keys::find;
 use super::kinds;
-use super::layer::Item;
-use super::merge::Settings;
-use super::origin::Origin;
+use super::layer::ConfigItem;
+use super::merge::MergedSettings;
+use super::origin::ValueOrigin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 
 /// A validation in progress. The individual rules are methods in the sibling modules, such as
 /// `network` and `datastore`.
 pub(super) struct Validator<'a> {
-    pub(super) settings: &'a Settings,
+    pub(super) settings: &'a MergedSettings,
     pub(super) problems: Problems,
     /// The keys whose own value is invalid.
     pub(super) wrong: BTreeSet<&'static str>,
@@ -32,7 +32,7 @@ impl Validator<'_> {
 
     /// Returns the keys with this prefix that are set to a valid value, with their values.
     pub(super) fn valid_values(&self, prefix: &str) -> Vec<(&'static str, String)> {
-        let right = |(key, _): &(&'static ConfigKey, &[Item])| {
+        let right = |(key, _): &(&'static ConfigKey, &[ConfigItem])| {
             key.name.starts_with(prefix) && !self.wrong.contains(key.name)
         };
         let found = self.settings.set().filter(right);
@@ -57,7 +57,7 @@ impl Validator<'_> {
         let path = PathBuf::from(self.text(name));
         if !path.is_absolute() {
             let shown = path.display().to_string();
-            if self.settings.origin(name) == Origin::CommandLine {
+            if self.settings.origin(name) == ValueOrigin::CommandLine {
                 // On the command line, the operator knows the working directory.
                 return path;
             }

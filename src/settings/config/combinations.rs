@@ -90,19 +90,19 @@ impl Validator<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::merge::{Settings, Variables};
-    use super::super::{Origin, Problems, read_layer};
+    use super::super::merge::{EnvVariables, MergedSettings};
+    use super::super::{Problems, ValueOrigin, read_layer};
     use super::*;
 
     /// Returns the line of each warning.
     fn warned_lines(file: &str) -> Vec<usize> {
         let settings =
-            Settings::merge(&[read_layer("", file.as_bytes()).0], &[], &Variables::new());
+            MergedSettings::merge(&[read_layer("", file.as_bytes()).0], &[], &EnvVariables::new());
         let mut check =
             Validator { settings: &settings, problems: Problems::default(), wrong: [].into() };
         check.combinations();
         let line = |problem: &Problem| {
-            if let Origin::File(position) = &problem.origin { position.line } else { 0 }
+            if let ValueOrigin::File(position) = &problem.origin { position.line } else { 0 }
         };
         check.problems.iter().map(line).collect()
     }

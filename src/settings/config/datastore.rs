@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::Host;
+use super::HostFacts;
 use super::check::Validator;
 use super::problem::Problem;
 use super::url::{CLIENT_PORT, ServerUrl, split_authority};
@@ -17,7 +17,7 @@ impl Validator<'_> {
     /// unless they were meant only for a first start that has already happened. A file shared by
     /// K3s and this daemon may point at this daemon and name K3s' client certificates; that is
     /// accepted.
-    pub(super) fn datastore(&mut self, host: &Host) -> Vec<DatastoreArgument> {
+    pub(super) fn datastore(&mut self, host: &HostFacts) -> Vec<DatastoreArgument> {
         let mut arguments = Vec::new();
         let endpoint = self.settings.one("datastore-endpoint");
         let is_this = endpoint.is_some_and(|item| self.is_this_store(&item.text, host));
@@ -40,7 +40,7 @@ impl Validator<'_> {
 
     /// Returns whether the endpoints include this server or the server that it joins. Any other
     /// endpoints are then assumed to be in the same cluster.
-    fn is_this_store(&self, endpoints: &str, host: &Host) -> bool {
+    fn is_this_store(&self, endpoints: &str, host: &HostFacts) -> bool {
         endpoints.split(',').map(str::trim).any(|endpoint| {
             let secure = endpoint.strip_prefix("https://");
             let plain =
@@ -66,7 +66,7 @@ impl Validator<'_> {
     }
 
     /// Returns whether `name` is one of this server's addresses or host names.
-    fn is_this_host(&self, name: &str, host: &Host) -> bool {
+    fn is_this_host(&self, name: &str, host: &HostFacts) -> bool {
         let sans = self.settings.items("tls-san");
         if sans.iter().any(|item| item.text.eq_ignore_ascii_case(name)) {
             return true;

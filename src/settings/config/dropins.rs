@@ -12,8 +12,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::keys::find;
-use super::merge::{CommandLineArgument, Variables};
-use super::origin::Origin;
+use super::merge::{CommandLineArgument, EnvVariables};
+use super::origin::ValueOrigin;
 use super::problem::{Problem, Problems};
 use super::yaml::FILE_BYTES_MAX;
 use k3s_server_base::env::account;
@@ -57,13 +57,13 @@ impl fmt::Debug for SourceFile {
 enum Choice {
     Nothing,
     Default(PathBuf),
-    Named(PathBuf, Origin),
+    Named(PathBuf, ValueOrigin),
 }
 
 /// Reads the chosen file and its drop-ins.
 pub fn read(
     command_line: &[CommandLineArgument],
-    environment: &Variables,
+    environment: &EnvVariables,
     paths: &ConfigPaths,
 ) -> (Vec<SourceFile>, Problems) {
     let mut problems = Problems::default();
@@ -99,7 +99,7 @@ pub fn read(
 /// Returns the path of the [`CARRIED`] drop-in, or `None` if no files are read.
 pub fn carried(
     command_line: &[CommandLineArgument],
-    environment: &Variables,
+    environment: &EnvVariables,
     paths: &ConfigPaths,
 ) -> Option<PathBuf> {
     match choose(command_line, environment, paths, &mut Problems::default()) {
@@ -112,7 +112,7 @@ pub fn carried(
 
 fn choose(
     command_line: &[CommandLineArgument],
-    environment: &Variables,
+    environment: &EnvVariables,
     paths: &ConfigPaths,
     problems: &mut Problems,
 ) -> Choice {
@@ -129,7 +129,7 @@ fn choose(
             if let Some(other) = argument.filter(|other| *other != path) {
                 problems.push(
                     Problem::warning(
-                        Origin::CommandLine,
+                        ValueOrigin::CommandLine,
                         "config is overridden by K3S_CONFIG_FILE, as in K3s",
                     )
                     .found(if other.is_empty() { "no file" } else { other })
@@ -137,16 +137,16 @@ fn choose(
                     .fix("unset K3S_CONFIG_FILE or omit --config"),
                 );
             }
-            Choice::Named(PathBuf::from(path), Origin::Environment(VARIABLE))
+            Choice::Named(PathBuf::from(path), ValueOrigin::Environment(VARIABLE))
         }
         (None, Some("")) => Choice::Nothing,
-        (None, Some(path)) => Choice::Named(PathBuf::from(path), Origin::CommandLine),
+        (None, Some(path)) => Choice::Named(PathBuf::from(path), ValueOrigin::CommandLine),
         (None, None) => Choice::Default(paths.default_file.clone()),
     }
 }
 
 /// Returns the problem to report if neither the main file nor a drop-in exists.
-fn missing(path: &Path, named_by: Option<Origin>, paths: &ConfigPaths) -> Problems {
+fn missing(path: &Path, named_by: Option<ValueOrigin>, paths: &ConfigPaths) -> Problems {
     let mut problems = Problems::default();
     if let Some(origin) = named_by {
         problems.push(
@@ -157,16 +157,19 @@ fn missing(path: &Path, named_by: Option<Origin>, paths: &ConfigPaths) -> Proble
     } else if paths.upstream_file.exists() {
         let upstream = paths.upstream_file.display();
         problems.push(
-            Problem::warning(Origin::Default, format!("{upstream} is not read: it belongs to K3s"))
-                .found(format!("no {}", path.display()))
-                .fix(format!(
-                    "copy the settings that should apply here: cp {upstream} {}",
-                    path.display()
-                )),
+            Problem::warning(
+                ValueOrigin::Default,
+                format!("{upstream} is not read: it belongs to K3s"),
+            )
+            .found(format!("no {}", path.display()))
+            .fix(format!(
+                "copy the settings that should apply here: cp {upstream} {}",
+                path.display()
+            )),
         );
     } else {
         let text = format!("no configuration file {}: defaults apply", path.display());
-        problems.push(Problem::note(Origin::Default, text));
+        problems.push(Problem::note(ValueOrigin::Default, text));
     }
     problems
 }
@@ -184,7 +187,7 @@ fn collect(path: &Path, sources: &mut Vec<SourceFile>, problems: &mut Problems) 
                 "make it a readable regular file".to_owned()
             };
             problems.push(
-                Problem::error(Origin::Default, format!("cannot read {name}"))
+                Problem::error(ValueOrigin::Default, format!("cannot read {name}"))
                     .found(error.to_string())
                     .fix(fix),
             );
@@ -212,13 +215,16 @@ fn list(directory: &Path, problems: &mut Problems) -> Vec<PathBuf> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
             problems.push(
-                Problem::error(Origin::Default, format!("cannot read {}", directory.display()))
-                    .found(error.to_string())
-                    .fix(if error.kind() == io::ErrorKind::PermissionDenied {
-                        account::remedy_to_enter(directory)
-                    } else {
-                        "make it a directory, or remove it".to_owned()
-                    }),
+                Problem::error(
+                    ValueOrigin::Default,
+                    format!("cannot read {}", directory.display()),
+                )
+                .found(error.to_string())
+                .fix(if error.kind() == io::ErrorKind::PermissionDenied {
+                    account::remedy_to_enter(directory)
+                } else {
+                    "make it a directory, or remove it".to_owned()
+                }),
             );
             return Vec::new();
         }

@@ -14,7 +14,7 @@ use k3s_server_base::limits;
 
 use super::key::ValueKind;
 use super::kinds::{self, ParseProblem};
-use super::layer::Item;
+use super::layer::ConfigItem;
 use super::problem::{Problem, Problems};
 use super::suggest;
 
@@ -179,7 +179,7 @@ const ELECTION_MILLIS_MAX: i64 = 50_000;
 
 /// Parses all items; a later item overrides an earlier one. Every invalid item is reported and
 /// leaves the default in place.
-pub fn read(items: &[Item], problems: &mut Problems) -> EtcdOptions {
+pub fn read(items: &[ConfigItem], problems: &mut Problems) -> EtcdOptions {
     let mut reading = Reading::default();
     for item in items {
         // A malformed item was reported when its kind was checked.
@@ -202,7 +202,7 @@ pub fn read(items: &[Item], problems: &mut Problems) -> EtcdOptions {
     reading.finish(problems)
 }
 
-fn problem(item: &Item, name: &str, found: &str, wrong: ParseProblem) -> Problem {
+fn problem(item: &ConfigItem, name: &str, found: &str, wrong: ParseProblem) -> Problem {
     let fix = match (wrong.value, wrong.advice) {
         (Some(value), _) => format!("write `{name}={value}`"),
         (None, Some(advice)) => advice.to_owned(),
@@ -215,7 +215,7 @@ fn problem(item: &Item, name: &str, found: &str, wrong: ParseProblem) -> Problem
         .fix(fix)
 }
 
-fn without_effect(item: &Item, name: &str) -> Problem {
+fn without_effect(item: &ConfigItem, name: &str) -> Problem {
     let problem = |text: String| Problem::warning(item.origin.clone(), text);
     let look_up = |table: &[(&str, &'static str)]| {
         table.iter().find(|(known, _)| *known == name).map(|(_, reason)| *reason)
@@ -241,12 +241,17 @@ struct Reading<'a> {
     /// The warnings about numbers that were clamped.
     beyond: Vec<Problem>,
     compaction_by_revision: bool,
-    retention: Option<(&'a str, &'a Item)>,
-    election: Option<&'a Item>,
+    retention: Option<(&'a str, &'a ConfigItem)>,
+    election: Option<&'a ConfigItem>,
 }
 
 impl<'a> Reading<'a> {
-    fn apply(&mut self, name: &str, value: &'a str, item: &'a Item) -> Result<(), ParseProblem> {
+    fn apply(
+        &mut self,
+        name: &str,
+        value: &'a str,
+        item: &'a ConfigItem,
+    ) -> Result<(), ParseProblem> {
         match name {
             "quota-backend-bytes" => self.options.quota = self.quota(value, item)?,
             "heartbeat-interval" => {
@@ -299,7 +304,7 @@ impl<'a> Reading<'a> {
         &mut self,
         name: &str,
         value: &str,
-        item: &Item,
+        item: &ConfigItem,
         limits: RangeInclusive<u64>,
     ) -> Result<u64, ParseProblem> {
         let (min, max) = (*limits.start(), *limits.end());
@@ -326,7 +331,7 @@ impl<'a> Reading<'a> {
         Ok(holds)
     }
 
-    fn quota(&mut self, value: &str, item: &Item) -> Result<Quota, ParseProblem> {
+    fn quota(&mut self, value: &str, item: &ConfigItem) -> Result<Quota, ParseProblem> {
         /// The smallest quota, which leaves space for the database's own tables.
         const BYTES_MIN: u64 = 16 << 20;
         let bytes = kinds::integer(value, i64::MIN, i64::MAX).map_err(|wrong| {
@@ -429,12 +434,12 @@ fn log_level(value: &str) -> Result<LogLevel, ParseProblem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::origin::Origin;
+    use crate::config::origin::ValueOrigin;
 
     fn options(texts: &[&str]) -> (EtcdOptions, String) {
-        let items: Vec<Item> = texts
+        let items: Vec<ConfigItem> = texts
             .iter()
-            .map(|text| Item { text: (*text).to_owned(), origin: Origin::CommandLine })
+            .map(|text| ConfigItem { text: (*text).to_owned(), origin: ValueOrigin::CommandLine })
             .collect();
         let mut problems = Problems::default();
         let options = read(&items, &mut problems);
@@ -487,7 +492,7 @@ mod tests {
     fn every_honoured_name_reaches_its_reader() {
         for name in HONOURED {
             let mut reading = Reading::default();
-            let item = Item { text: String::new(), origin: Origin::Default };
+            let item = ConfigItem { text: String::new(), origin: ValueOrigin::Default };
             drop(reading.apply(name, "1", &item));
         }
     }

@@ -85,7 +85,7 @@ impl ValueKind {
 
 /// The way in which repeated values of a key are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeat {
+pub enum RepeatMode {
     /// The last value is used.
     Once,
     /// All values are used.
@@ -109,7 +109,7 @@ pub enum KeyRole {
 
 /// The sections of the help text, in order. They match the sections of K3s' help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Group {
+pub enum HelpSection {
     /// Keys that K3s does not have.
     Store,
     /// Bootstrap, joining, secrets.
@@ -144,7 +144,7 @@ pub enum Group {
     Experimental,
 }
 
-impl Group {
+impl HelpSection {
     /// Returns the section's heading in the help text.
     pub const fn heading(self) -> &'static str {
         match self {
@@ -180,14 +180,14 @@ pub struct ConfigKey {
     /// The syntax of a value.
     pub kind: ValueKind,
     /// The way in which repeated values are combined.
-    pub repeat: Repeat,
+    pub repeat: RepeatMode,
     /// The default as it would be written, with list items separated by commas. Empty if there is
     /// none.
     pub default: &'static str,
     /// A description of the default, if it depends on other settings or on the host.
     pub default_note: &'static str,
     /// The section of the help that lists the key.
-    pub group: Group,
+    pub group: HelpSection,
     /// Whether the value must be equal on all servers.
     pub critical: bool,
     /// The program that uses the key.
@@ -205,7 +205,7 @@ impl ConfigKey {
     pub const fn new(
         name: &'static str,
         kind: ValueKind,
-        group: Group,
+        group: HelpSection,
         help: &'static str,
     ) -> Self {
         Self {
@@ -213,7 +213,7 @@ impl ConfigKey {
             short: None,
             environment: &[],
             kind,
-            repeat: Repeat::Once,
+            repeat: RepeatMode::Once,
             default: "",
             default_note: "",
             group,
@@ -256,14 +256,14 @@ impl ConfigKey {
     /// Makes the key a list.
     #[must_use]
     pub const fn many(mut self) -> Self {
-        self.repeat = Repeat::Many;
+        self.repeat = RepeatMode::Many;
         self
     }
 
     /// Makes the key a list whose values are also split at commas.
     #[must_use]
     pub const fn split(mut self) -> Self {
-        self.repeat = Repeat::Split;
+        self.repeat = RepeatMode::Split;
         self
     }
 
@@ -312,7 +312,7 @@ impl ConfigKey {
 
     /// Returns whether the key can have several values.
     pub const fn is_list(&self) -> bool {
-        !matches!(self.repeat, Repeat::Once)
+        !matches!(self.repeat, RepeatMode::Once)
     }
 
     /// Returns whether this daemon depends on the key. An invalid value of any other key never

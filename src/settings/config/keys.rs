@@ -11,7 +11,7 @@
 //! - Every default is a valid value of its key's kind.
 //! - Names, one-letter flags and environment variables are unique.
 
-use super::key::Group as G;
+use super::key::HelpSection as G;
 use super::key::ValueKind as K;
 use super::key::{ConfigKey, KeyRole};
 

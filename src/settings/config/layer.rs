@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::key::{ConfigKey, KeyRole, Repeat, ValueKind};
+use super::key::{ConfigKey, KeyRole, RepeatMode, ValueKind};
 use super::keys;
-use super::origin::{Origin, TextPosition};
+use super::origin::{TextPosition, ValueOrigin};
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::scalar;
 use super::unknown::IgnoredLines;
@@ -21,14 +21,14 @@ use super::yaml::{self, Scalar, YamlEntry, YamlValue};
 
 /// One value and its origin.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Item {
+pub struct ConfigItem {
     /// The text as K3s would use it.
     pub text: String,
     /// The place where the value was set.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
 }
 
-impl fmt::Debug for Item {
+impl fmt::Debug for ConfigItem {
     /// Omits the text, which may be a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Item({})", self.origin)
@@ -42,21 +42,21 @@ pub struct Assignment {
     pub key: &'static ConfigKey,
     /// Whether the values are appended to earlier ones (`key+`).
     pub append: bool,
-    pub items: Vec<Item>,
+    pub items: Vec<ConfigItem>,
     /// The position of the key in the file.
     pub position: TextPosition,
 }
 
 /// The parsed contents of one configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Layer {
+pub struct ConfigLayer {
     /// The assignments, in file order.
     pub assignments: Vec<Assignment>,
     /// Problems about ignored lines that may have been meant to choose between bootstrap and join.
-    pub doubts: Problems,
+    pub first_start_errors: Problems,
 }
 
-impl Layer {
+impl ConfigLayer {
     /// Returns the first assignment that contains a secret in plain text.
     pub fn first_secret(&self) -> Option<&Assignment> {
         self.assignments.iter().find(|assignment| {
@@ -66,14 +66,14 @@ impl Layer {
 }
 
 /// Parses a file. The problems may be only warnings, so the caller must check their severity.
-pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
+pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
     let content = match yaml::parse(name, bytes) {
         Ok(content) => content,
-        Err(problems) => return (Layer::default(), problems),
+        Err(problems) => return (ConfigLayer::default(), problems),
     };
     let mut problems = Problems::default();
     let mut ignored = IgnoredLines::default();
-    let mut layer = Layer::default();
+    let mut layer = ConfigLayer::default();
     let mut first_line: BTreeMap<&'static str, usize> = BTreeMap::new();
     for entry in content.entries {
         let Some(key) = known(&entry, &mut ignored) else {
@@ -82,10 +82,10 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
         if !entry.append
             && let Some(line) = first_line.insert(key.name, entry.position.line)
         {
-            let origin = Origin::File(entry.position.clone());
+            let origin = ValueOrigin::File(entry.position.clone());
             let fix = match key.repeat {
-                Repeat::Once => "remove one line".to_owned(),
-                Repeat::Many | Repeat::Split => {
+                RepeatMode::Once => "remove one line".to_owned(),
+                RepeatMode::Many | RepeatMode::Split => {
                     format!("remove one line, or write `{}+:` to add to the list", key.name)
                 }
             };
@@ -107,13 +107,13 @@ pub fn read(name: &str, bytes: &[u8]) -> (Layer, Problems) {
     }
     ignored.behind(&content.behind);
     problems.append(ignored.warnings);
-    layer.doubts = ignored.doubts;
+    layer.first_start_errors = ignored.first_start_errors;
     (layer, problems)
 }
 
 /// Returns the key that an entry sets, or reports a warning if it sets none.
 fn known(entry: &YamlEntry, ignored: &mut IgnoredLines) -> Option<&'static ConfigKey> {
-    let origin = Origin::File(entry.position.clone());
+    let origin = ValueOrigin::File(entry.position.clone());
     let Some(key) = keys::find_any(&entry.name) else {
         ignored.no_key(entry);
         return None;
@@ -136,8 +136,12 @@ fn known(entry: &YamlEntry, ignored: &mut IgnoredLines) -> Option<&'static Confi
 }
 
 /// Returns the values of an entry, or `None` if any of them has an error.
-fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) -> Option<Vec<Item>> {
-    let at_key = Origin::File(entry.position.clone());
+fn items(
+    key: &'static ConfigKey,
+    entry: &YamlEntry,
+    problems: &mut Problems,
+) -> Option<Vec<ConfigItem>> {
+    let at_key = ValueOrigin::File(entry.position.clone());
     let scalars = match &entry.value {
         YamlValue::Mapping(_) => {
             problems.push(wrong_form(key, at_key, "a mapping"));
@@ -161,12 +165,12 @@ fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) ->
     let mut items = Vec::new();
     let mut all_right = true;
     for scalar in scalars {
-        let origin = Origin::File(scalar.position.clone());
+        let origin = ValueOrigin::File(scalar.position.clone());
         let (text, problem) = text(key, scalar);
         all_right &=
             problem.as_ref().is_none_or(|problem| problem.severity != ProblemSeverity::Error);
         problems.extend(problem);
-        items.extend(split(key, &text).map(|text| Item { text, origin: origin.clone() }));
+        items.extend(split(key, &text).map(|text| ConfigItem { text, origin: origin.clone() }));
     }
     all_right.then_some(items)
 }
@@ -174,10 +178,10 @@ fn items(key: &'static ConfigKey, entry: &YamlEntry, problems: &mut Problems) ->
 /// Splits a value into list items, if the key requires that. Empty list items are dropped.
 pub fn split(key: &ConfigKey, text: &str) -> impl Iterator<Item = String> {
     let pieces: Vec<String> = match key.repeat {
-        Repeat::Once => vec![text.to_owned()],
-        Repeat::Many if text.is_empty() => Vec::new(),
-        Repeat::Many => vec![text.to_owned()],
-        Repeat::Split => text
+        RepeatMode::Once => vec![text.to_owned()],
+        RepeatMode::Many if text.is_empty() => Vec::new(),
+        RepeatMode::Many => vec![text.to_owned()],
+        RepeatMode::Split => text
             .split(',')
             .map(str::trim)
             .filter(|piece| !piece.is_empty())
@@ -189,7 +193,7 @@ pub fn split(key: &ConfigKey, text: &str) -> impl Iterator<Item = String> {
 
 /// Reports a mapping or a nested list where values are expected. K3s would pass it on as garbled
 /// text.
-fn wrong_form(key: &ConfigKey, origin: Origin, form: &str) -> Problem {
+fn wrong_form(key: &ConfigKey, origin: ValueOrigin, form: &str) -> Problem {
     let severity = if key.is_used() { ProblemSeverity::Error } else { ProblemSeverity::Warning };
     let (expected, fix) = match (key.is_list(), key.kind) {
         (false, _) => ("one value", format!("write `{}: VALUE` on one line", key.name)),
@@ -227,7 +231,7 @@ fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
     let Some(reading) = scalar::upstream_reading(&scalar.text) else {
         return (scalar.text.clone(), None);
     };
-    let origin = Origin::File(scalar.position.clone());
+    let origin = ValueOrigin::File(scalar.position.clone());
     let problem = Problem::error(origin, format!("{} is ambiguous without quotes", key.name));
     let problem = if key.is_secret() {
         // A wrong guess would give this server a different secret from the other servers.

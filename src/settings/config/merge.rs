@@ -10,44 +10,44 @@ use std::collections::BTreeMap;
 
 use super::key::ConfigKey;
 use super::keys::KEYS;
-use super::layer::{self, Item, Layer};
-use super::origin::Origin;
+use super::layer::{self, ConfigItem, ConfigLayer};
+use super::origin::ValueOrigin;
 
 /// One configuration key given as a flag.
 #[derive(Clone, Debug)]
 pub struct CommandLineArgument {
     pub key: &'static ConfigKey,
     /// The values, in order.
-    pub items: Vec<Item>,
+    pub items: Vec<ConfigItem>,
 }
 
 impl CommandLineArgument {
     /// Creates an argument from its text, splitting it if the key is a list.
     pub fn new(key: &'static ConfigKey, text: &str) -> Self {
         let items = layer::split(key, text)
-            .map(|text| Item { text, origin: Origin::CommandLine })
+            .map(|text| ConfigItem { text, origin: ValueOrigin::CommandLine })
             .collect();
         Self { key, items }
     }
 }
 
 /// Environment variables by name.
-pub type Variables = BTreeMap<String, String>;
+pub type EnvVariables = BTreeMap<String, String>;
 
 /// The merged values of all keys that are set, without defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settings {
-    items: BTreeMap<&'static str, Vec<Item>>,
+pub struct MergedSettings {
+    items: BTreeMap<&'static str, Vec<ConfigItem>>,
 }
 
-impl Settings {
+impl MergedSettings {
     /// Merges all sources. Later files override earlier ones.
     pub fn merge(
-        files: &[Layer],
+        files: &[ConfigLayer],
         command_line: &[CommandLineArgument],
-        environment: &Variables,
+        environment: &EnvVariables,
     ) -> Self {
-        let mut items: BTreeMap<&'static str, Vec<Item>> = BTreeMap::new();
+        let mut items: BTreeMap<&'static str, Vec<ConfigItem>> = BTreeMap::new();
         for assignment in files.iter().flat_map(|file| &file.assignments) {
             let values = items.entry(assignment.key.name).or_default();
             if !assignment.append {
@@ -72,18 +72,18 @@ impl Settings {
     }
 
     /// Returns the values of a key, which are empty if it is not set.
-    pub fn items(&self, name: &str) -> &[Item] {
+    pub fn items(&self, name: &str) -> &[ConfigItem] {
         self.items.get(name).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the value of a single-valued key, unless it is unset or empty.
-    pub fn one(&self, name: &str) -> Option<&Item> {
+    pub fn one(&self, name: &str) -> Option<&ConfigItem> {
         self.items(name).last().filter(|item| !item.text.is_empty())
     }
 
     /// Returns the origin of the key's last value.
-    pub fn origin(&self, name: &str) -> Origin {
-        self.items(name).last().map_or(Origin::Default, |item| item.origin.clone())
+    pub fn origin(&self, name: &str) -> ValueOrigin {
+        self.items(name).last().map_or(ValueOrigin::Default, |item| item.origin.clone())
     }
 
     /// Removes a key, as if it had not been set.
@@ -92,12 +92,12 @@ impl Settings {
     }
 
     /// Returns the keys that are set and their values, in the order of the key table.
-    pub fn set(&self) -> impl Iterator<Item = (&'static ConfigKey, &[Item])> {
+    pub fn set(&self) -> impl Iterator<Item = (&'static ConfigKey, &[ConfigItem])> {
         KEYS.iter().map(|key| (key, self.items(key.name))).filter(|(_, items)| !items.is_empty())
     }
 }
 
-fn from_environment(key: &'static ConfigKey, environment: &Variables) -> Vec<Item> {
+fn from_environment(key: &'static ConfigKey, environment: &EnvVariables) -> Vec<ConfigItem> {
     for name in key.environment {
         let Some(text) = environment.get(*name).filter(|text| !text.is_empty()) else {
             continue;
@@ -106,7 +106,7 @@ fn from_environment(key: &'static ConfigKey, environment: &Variables) -> Vec<Ite
         let text =
             if *name == "STATE_DIRECTORY" { text.split(':').next().unwrap_or(text) } else { text };
         return layer::split(key, text)
-            .map(|text| Item { text, origin: Origin::Environment(name) })
+            .map(|text| ConfigItem { text, origin: ValueOrigin::Environment(name) })
             .collect();
     }
     Vec::new()
@@ -117,8 +117,12 @@ mod tests {
     use super::*;
     use crate::config::keys::find;
 
-    fn merged(files: &[&str], arguments: &[(&str, &str)], variables: &[(&str, &str)]) -> Settings {
-        let files: Vec<Layer> = files
+    fn merged(
+        files: &[&str],
+        arguments: &[(&str, &str)],
+        variables: &[(&str, &str)],
+    ) -> MergedSettings {
+        let files: Vec<ConfigLayer> = files
             .iter()
             .map(|text| {
                 let (layer, problems) = layer::read("f", text.as_bytes());
@@ -132,10 +136,10 @@ mod tests {
             .collect();
         let variables =
             variables.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
-        Settings::merge(&files, &arguments, &variables)
+        MergedSettings::merge(&files, &arguments, &variables)
     }
 
-    fn texts<'a>(settings: &'a Settings, name: &str) -> Vec<&'a str> {
+    fn texts<'a>(settings: &'a MergedSettings, name: &str) -> Vec<&'a str> {
         settings.items(name).iter().map(|item| item.text.as_str()).collect()
     }
 
@@ -151,8 +155,8 @@ mod tests {
         assert_eq!(texts(&settings, "token"), ["arg2"]);
         assert_eq!(texts(&settings, "cluster-init"), ["false"]);
         assert_eq!(texts(&settings, "node-name"), ["env"]);
-        assert_eq!(settings.origin("node-name"), Origin::Environment("K3S_NODE_NAME"));
-        assert_eq!(settings.origin("token"), Origin::CommandLine);
+        assert_eq!(settings.origin("node-name"), ValueOrigin::Environment("K3S_NODE_NAME"));
+        assert_eq!(settings.origin("token"), ValueOrigin::CommandLine);
     }
 
     #[test]
@@ -183,6 +187,6 @@ mod tests {
 
     #[test]
     fn empty_variables_do_not_count() {
-        assert_eq!(merged(&[], &[], &[("K3S_TOKEN", "")]), Settings::default());
+        assert_eq!(merged(&[], &[], &[("K3S_TOKEN", "")]), MergedSettings::default());
     }
 }

@@ -4,10 +4,10 @@
 //! a line number, or not at all. Here every value keeps its origin, every check runs, and each
 //! message says what was found, what was expected and how to fix it.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`load`] reads the files and calls [`resolve`], a pure function from file contents, arguments
-//! and variables to [`Loaded`] or [`Problems`]. The table [`keys::KEYS`] drives all of it.
+//! and variables to [`LoadedConfig`] or [`Problems`]. The table [`keys::KEYS`] drives all of it.
 //!
 //! # Invariants
 //!
@@ -15,7 +15,7 @@
 //! - No message and no `Debug` output contains a secret.
 //! - No input makes this module panic ([`parse_text`] and [`resolve`] are fuzzed).
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! The comparison with other servers (`critical_flags`), and the interpretation of a token
 //! (`join`).
@@ -67,29 +67,29 @@ pub use cidr::{Cidr, IpFamily, default_dns};
 pub use cluster_address::usable_as_cluster_address;
 pub use dropins::{ConfigPaths, SourceFile};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
-pub use key::{ConfigKey, Group, KeyRole, Repeat, ValueKind};
-pub use layer::{Assignment, Item, Layer, read as read_layer};
-pub use merge::{CommandLineArgument, Settings, Variables};
-pub use origin::{Origin, TextPosition};
+pub use key::{ConfigKey, HelpSection, KeyRole, RepeatMode, ValueKind};
+pub use layer::{Assignment, ConfigItem, ConfigLayer, read as read_layer};
+pub use merge::{CommandLineArgument, EnvVariables, MergedSettings};
+pub use origin::{TextPosition, ValueOrigin};
 pub use problem::{Problem, ProblemSeverity, Problems};
-pub use receivers::{MessageFormat, Receiver};
+pub use receivers::{MessageFormat, NotificationReceiver};
 pub use s3::{S3, S3Error, S3Texts};
 pub use scalar::upstream_reading;
 pub use schedule::CronSchedule;
 pub use secret::{REDACTED, Secret};
 pub use suggest::nearest;
-pub use suspicious_text::{disguised, is_unfilled};
+pub use suspicious_text::{first_misleading_character, is_unfilled};
 pub use text::{NoText, decode as decode_text};
 pub use upgrades::UpgradeWindow;
 pub use url::{PEER_PORT, ServerUrl};
 pub use values::{
-    ClusterNetworks, DatastoreArgument, Listen, Passthrough, StartMode, StorageMedium, TokenSource,
-    Values,
+    ClusterNetworks, ConfigValues, DatastoreArgument, ListenAddresses, Passthrough, StartMode,
+    StorageMedium, TokenSource,
 };
 
 /// The facts about this host from which defaults are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Host {
+pub struct HostFacts {
     /// The host name.
     pub name: Option<String>,
     /// The address of the interface that has the default route.
@@ -108,8 +108,8 @@ pub struct Host {
 pub struct ConfigSources {
     /// The keys given as flags, in order.
     pub command_line: Vec<CommandLineArgument>,
-    pub environment: Variables,
-    pub host: Host,
+    pub environment: EnvVariables,
+    pub host: HostFacts,
     /// The default locations of the files.
     pub paths: ConfigPaths,
 }
@@ -128,17 +128,17 @@ impl Default for ConfigPaths {
 /// validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    values: Values,
-    settings: Settings,
+    values: ConfigValues,
+    settings: MergedSettings,
     files: Vec<String>,
-    doubts: Problems,
+    first_start_errors: Problems,
     unread: Vec<&'static str>,
 }
 
 impl Deref for Config {
-    type Target = Values;
+    type Target = ConfigValues;
 
-    fn deref(&self) -> &Values {
+    fn deref(&self) -> &ConfigValues {
         &self.values
     }
 }
@@ -168,8 +168,8 @@ impl Config {
     }
 
     /// Returns the receiver of notifications, if `notify-url` is set.
-    pub fn receiver(&self) -> Option<Receiver> {
-        Receiver::of(self.text("notify-url"), self.text("notify-format"))
+    pub fn receiver(&self) -> Option<NotificationReceiver> {
+        NotificationReceiver::of(self.text("notify-url"), self.text("notify-format"))
     }
 
     /// Returns the URL that is requested while the cluster is healthy, if one is set.
@@ -178,7 +178,7 @@ impl Config {
     }
 
     /// Returns the place where a key was set.
-    pub fn origin(&self, name: &str) -> Origin {
+    pub fn origin(&self, name: &str) -> ValueOrigin {
         self.settings.origin(name)
     }
 
@@ -206,18 +206,18 @@ impl Config {
     /// Returns this configuration with a different K3s data directory.
     #[must_use]
     pub fn with_data_dir(&self, data_dir: PathBuf) -> Self {
-        Self { values: Values { data_dir, ..self.values.clone() }, ..self.clone() }
+        Self { values: ConfigValues { data_dir, ..self.values.clone() }, ..self.clone() }
     }
 
     /// Returns the values that were set, with their origins and without defaults.
-    pub const fn settings(&self) -> &Settings {
+    pub const fn settings(&self) -> &MergedSettings {
         &self.settings
     }
 
     /// Returns the problems that block a first start but are only warnings later: ignored lines
     /// that may have been meant to choose between bootstrap and join.
-    pub const fn doubts(&self) -> &Problems {
-        &self.doubts
+    pub const fn first_start_errors(&self) -> &Problems {
+        &self.first_start_errors
     }
 
     /// Returns the keys that [`load_to_run`] ignored because their values are invalid.
@@ -245,7 +245,7 @@ impl fmt::Debug for ConfigSources {
 
 /// A valid configuration, with its warnings and notes.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     pub config: Config,
     /// The warnings and notes, sorted for display.
     pub problems: Problems,
@@ -254,7 +254,7 @@ pub struct Loaded {
 }
 
 /// Reads the configuration files and validates the result.
-pub fn load(request: &ConfigSources) -> Result<Loaded, Problems> {
+pub fn load(request: &ConfigSources) -> Result<LoadedConfig, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     resolve(&sources, problems, request)
@@ -266,7 +266,7 @@ pub fn carried_file(request: &ConfigSources) -> Option<PathBuf> {
 }
 
 /// Loads the configuration like [`load`], but with `text` as the contents of the [`carried_file`].
-pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<Loaded, Problems> {
+pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<LoadedConfig, Problems> {
     let (mut sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     let name = carried_file(request).unwrap_or_default().display().to_string();
@@ -278,10 +278,10 @@ pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<Loaded, Prob
 }
 
 /// Reads and merges the settings without validating them. This also works for K3s' own files.
-pub fn written(request: &ConfigSources) -> Settings {
+pub fn written(request: &ConfigSources) -> MergedSettings {
     let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
     let layers: Vec<_> = sources.iter().map(|one| read_layer(&one.name, &one.bytes).0).collect();
-    Settings::merge(&layers, &request.command_line, &request.environment)
+    MergedSettings::merge(&layers, &request.command_line, &request.environment)
 }
 
 /// Validates files that were already read. Performs no I/O.
@@ -289,14 +289,14 @@ pub fn resolve(
     sources: &[SourceFile],
     problems: Problems,
     request: &ConfigSources,
-) -> Result<Loaded, Problems> {
+) -> Result<LoadedConfig, Problems> {
     resolve_with_non_fatal(sources, problems, request, false)
 }
 
 /// Loads the configuration like [`load`], but downgrades an invalid value to a warning if its key
 /// cannot endanger data. The daemon and the commands that work on a running cluster use this.
 /// [`Config::unread`] lists the ignored keys.
-pub fn load_to_run(request: &ConfigSources) -> Result<Loaded, Problems> {
+pub fn load_to_run(request: &ConfigSources) -> Result<LoadedConfig, Problems> {
     let (sources, problems) =
         dropins::read(&request.command_line, &request.environment, &request.paths);
     resolve_with_non_fatal(&sources, problems, request, true)
@@ -307,19 +307,19 @@ fn resolve_with_non_fatal(
     mut problems: Problems,
     request: &ConfigSources,
     spares: bool,
-) -> Result<Loaded, Problems> {
+) -> Result<LoadedConfig, Problems> {
     let mut layers = Vec::new();
-    let mut doubts = Problems::default();
+    let mut first_start_errors = Problems::default();
     for source in sources {
         let (mut layer, found) = layer::read(&source.name, &source.bytes);
         problems.append(found);
-        doubts.append(std::mem::take(&mut layer.doubts));
+        first_start_errors.append(std::mem::take(&mut layer.first_start_errors));
         if let Some(problem) = readable_secret(source, &layer) {
             problems.push(problem);
         }
         layers.push(layer);
     }
-    let mut settings = Settings::merge(&layers, &request.command_line, &request.environment);
+    let mut settings = MergedSettings::merge(&layers, &request.command_line, &request.environment);
     let (mut values, mut found) = validate::validate(&settings, &request.host);
     let mut unread = Vec::new();
     if spares && (problems.has_errors() || found.has_errors()) {
@@ -343,8 +343,8 @@ fn resolve_with_non_fatal(
     let files = sources.iter().map(|source| source.name.clone()).collect();
     match values {
         Some(values) if !problems.has_errors() => {
-            let config = Config { values, settings, files, doubts, unread };
-            Ok(Loaded { config, problems, request: request.clone() })
+            let config = Config { values, settings, files, first_start_errors, unread };
+            Ok(LoadedConfig { config, problems, request: request.clone() })
         }
         _ => Err(problems),
     }
@@ -352,14 +352,14 @@ fn resolve_with_non_fatal(
 
 /// Parses one file, and runs the checks that need no other source. Never panics; this is the
 /// fuzzer's entry point.
-pub fn parse_text(name: &str, bytes: &[u8]) -> Result<(Layer, Problems), Problems> {
+pub fn parse_text(name: &str, bytes: &[u8]) -> Result<(ConfigLayer, Problems), Problems> {
     let (layer, problems) = layer::read(name, bytes);
     let problems = problems.sorted();
     if problems.has_errors() { Err(problems) } else { Ok((layer, problems)) }
 }
 
 /// Warns about a secret in a file that every user of the host can read.
-fn readable_secret(source: &SourceFile, layer: &Layer) -> Option<Problem> {
+fn readable_secret(source: &SourceFile, layer: &ConfigLayer) -> Option<Problem> {
     const READABLE_BY_OTHERS: u32 = 0o004;
     const PERMISSIONS: u32 = 0o7777;
     if source.mode & READABLE_BY_OTHERS == 0 {
@@ -369,7 +369,7 @@ fn readable_secret(source: &SourceFile, layer: &Layer) -> Option<Problem> {
     let mode = source.mode & PERMISSIONS;
     Some(
         Problem::warning(
-            Origin::File(secret.position.clone()),
+            ValueOrigin::File(secret.position.clone()),
             format!("{} is readable by every user of this host", secret.key.name),
         )
         .found(format!("mode {mode:04o}"))

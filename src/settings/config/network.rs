@@ -7,14 +7,14 @@ use std::net::IpAddr;
 
 use super::check::Validator;
 use super::cidr::{Cidr, IpFamily, default_dns};
-use super::origin::Origin;
+use super::origin::ValueOrigin;
 use super::problem::Problem;
 use super::values::ClusterNetworks;
-use super::{Host, kinds};
+use super::{HostFacts, kinds};
 
 impl Validator<'_> {
     /// Fills in the default networks and validates the networks against each other.
-    pub(super) fn network(&mut self, host: &Host) -> ClusterNetworks {
+    pub(super) fn network(&mut self, host: &HostFacts) -> ClusterNetworks {
         let first = self.node_ips(host).first().copied();
         let six = self.addresses("node-ip").first().is_some_and(IpAddr::is_ipv6);
         self.networks_of_ipv6_host(host);
@@ -42,7 +42,7 @@ impl Validator<'_> {
     /// Warns if the host has only an IPv6 address, where K3s would default to IPv6 networks. Here
     /// only the configuration decides, because the cluster's networks must not depend on which
     /// address came up first at boot.
-    fn networks_of_ipv6_host(&mut self, host: &Host) {
+    fn networks_of_ipv6_host(&mut self, host: &HostFacts) {
         let names = ["node-ip", "cluster-cidr", "service-cidr"];
         let silent = names.iter().all(|name| self.settings.items(name).is_empty());
         if let Some(IpAddr::V6(address)) = self.found_address(host)
@@ -50,7 +50,7 @@ impl Validator<'_> {
         {
             self.problems.push(
                 Problem::warning(
-                    Origin::Default,
+                    ValueOrigin::Default,
                     "cluster-cidr and service-cidr default to IPv4, but this host currently has \
                      only an IPv6 address",
                 )
@@ -139,7 +139,7 @@ impl Validator<'_> {
     }
 
     /// Returns the origin to report when the two networks conflict.
-    fn written_network(&self) -> Origin {
+    fn written_network(&self) -> ValueOrigin {
         let is_default = self.settings.items("service-cidr").is_empty();
         self.settings.origin(if is_default { "cluster-cidr" } else { "service-cidr" })
     }

@@ -2,7 +2,7 @@
 //! ago takes effect at the next boot, possibly on every server at once.
 
 use super::key::{ConfigKey, KeyRole};
-use super::merge::Settings;
+use super::merge::MergedSettings;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::{keys, kinds};
 
@@ -33,7 +33,7 @@ const S3: &str = "etcd-s3";
 
 /// Returns the key that an error concerns, if the datastore can run without it. K3s still receives
 /// its own keys as written, and validates them itself.
-fn harmless(problem: &Problem, written: &Settings) -> Option<&'static ConfigKey> {
+fn harmless(problem: &Problem, written: &MergedSettings) -> Option<&'static ConfigKey> {
     let named = problem.what.split([' ', ':']).next().and_then(keys::find);
     let placed =
         || written.set().find(|(_, items)| items.iter().any(|it| it.origin == problem.origin));
@@ -48,8 +48,8 @@ fn harmless(problem: &Problem, written: &Settings) -> Option<&'static ConfigKey>
 /// keys are removed from `settings` and added to `unread`.
 pub(super) fn downgrade_harmless(
     problems: &Problems,
-    written: &Settings,
-    settings: &mut Settings,
+    written: &MergedSettings,
+    settings: &mut MergedSettings,
     unread: &mut Vec<&'static str>,
     wanted: impl Fn(&Problem) -> bool,
 ) -> Problems {
@@ -73,15 +73,15 @@ pub(super) fn downgrade_harmless(
 #[cfg(test)]
 mod tests {
     use super::super::{
-        ConfigPaths, ConfigSources, Host, SourceFile, Variables, resolve_with_non_fatal,
+        ConfigPaths, ConfigSources, EnvVariables, HostFacts, SourceFile, resolve_with_non_fatal,
     };
     use super::*;
 
     fn unread(line: &str) -> Option<Vec<&'static str>> {
         let bytes = format!("cluster-init: true\n{line}\n").into();
         let file = SourceFile { name: "config.yaml".to_owned(), bytes, mode: 0o600 };
-        let host = Host { name: Some("pi-1".to_owned()), ..Host::default() };
-        let (command_line, environment) = (Vec::new(), Variables::new());
+        let host = HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() };
+        let (command_line, environment) = (Vec::new(), EnvVariables::new());
         let request =
             ConfigSources { command_line, environment, host, paths: ConfigPaths::default() };
         let loaded = resolve_with_non_fatal(&[file], Problems::default(), &request, true).ok()?;

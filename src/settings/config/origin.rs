@@ -21,7 +21,7 @@ impl fmt::Display for TextPosition {
 /// The place where a value was set. The order is the one in which messages are sorted: files by
 /// line, then the other sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Origin {
+pub enum ValueOrigin {
     /// A line of a configuration file.
     File(TextPosition),
     /// A command-line argument.
@@ -33,7 +33,7 @@ pub enum Origin {
     Default,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ValueOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(position) => position.fmt(f),

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::fmt;
 
-use super::origin::Origin;
+use super::origin::ValueOrigin;
 use super::secret::REDACTED;
 
 /// The effect that a problem has on the server's start.
@@ -37,7 +37,7 @@ impl ProblemSeverity {
 pub struct Problem {
     pub severity: ProblemSeverity,
     /// The place where the offending value was set.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
     /// The description of the problem, which begins with the key if there is one.
     pub what: String,
     /// The offending text, never a secret.
@@ -50,21 +50,21 @@ pub struct Problem {
 
 impl Problem {
     /// Creates an error, which prevents a start.
-    pub fn error(origin: Origin, what: impl Into<String>) -> Self {
+    pub fn error(origin: ValueOrigin, what: impl Into<String>) -> Self {
         Self::new(ProblemSeverity::Error, origin, what)
     }
 
     /// Creates a warning, which does not prevent a start.
-    pub fn warning(origin: Origin, what: impl Into<String>) -> Self {
+    pub fn warning(origin: ValueOrigin, what: impl Into<String>) -> Self {
         Self::new(ProblemSeverity::Warning, origin, what)
     }
 
     /// Creates an informational note.
-    pub fn note(origin: Origin, what: impl Into<String>) -> Self {
+    pub fn note(origin: ValueOrigin, what: impl Into<String>) -> Self {
         Self::new(ProblemSeverity::Note, origin, what)
     }
 
-    fn new(severity: ProblemSeverity, origin: Origin, what: impl Into<String>) -> Self {
+    fn new(severity: ProblemSeverity, origin: ValueOrigin, what: impl Into<String>) -> Self {
         Self { severity, origin, what: what.into(), found: None, expected: None, fix: None }
     }
 
@@ -140,7 +140,7 @@ fn printable(text: &str, chars_max: usize) -> String {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.origin != Origin::Default {
+        if self.origin != ValueOrigin::Default {
             write!(f, "{}: ", self.origin)?;
         }
         if self.severity != ProblemSeverity::Error {
@@ -249,7 +249,7 @@ mod tests {
             ("user@host", "user@host"),
             ("://", "://"),
         ] {
-            let problem = Problem::error(Origin::Default, "x").found(text).fix(text);
+            let problem = Problem::error(ValueOrigin::Default, "x").found(text).fix(text);
             assert_eq!(problem.to_string(), format!("x: found {shown}\n  fix: {shown}"));
         }
     }
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn an_error_is_not_repeated_as_a_warning() {
         let mut problems = Problems::default();
-        let odd = Problem::warning(Origin::CommandLine, "x is odd").found("y");
+        let odd = Problem::warning(ValueOrigin::CommandLine, "x is odd").found("y");
         problems.push(odd.clone());
         problems.push(odd.clone().at(ProblemSeverity::Error));
         problems.push(odd.clone().found("z"));
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn text_names_place_found_expected_and_fix() {
-        let problem = Problem::error(Origin::CommandLine, "token is odd")
+        let problem = Problem::error(ValueOrigin::CommandLine, "token is odd")
             .found("a\u{1b}[2J\nb")
             .expected("c")
             .fix("write d");
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn endless_values_are_truncated_in_messages() {
-        let problem = Problem::error(Origin::Default, "x").found("é".repeat(1_000));
+        let problem = Problem::error(ValueOrigin::Default, "x").found("é".repeat(1_000));
 
         assert_eq!(problem.found.unwrap().chars().count(), FOUND_CHARS_MAX + 1);
     }

@@ -24,7 +24,7 @@ pub enum MessageFormat {
 
 /// The destination of notifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Receiver {
+pub struct NotificationReceiver {
     /// The value of `notify-url`.
     pub url: Secret,
     /// The value of `notify-format`, with `auto` resolved.
@@ -54,7 +54,7 @@ fn host(text: &str) -> Result<String, &'static str> {
     Ok(authority.host().to_lowercase())
 }
 
-impl Receiver {
+impl NotificationReceiver {
     /// Creates the receiver from the values of `notify-url` and `notify-format`.
     pub(super) fn of(url: &str, format: &str) -> Option<Self> {
         let host = host(url).ok()?;

@@ -13,7 +13,7 @@ use thiserror::Error;
 use super::check::Validator;
 use super::keys::find;
 use super::kinds;
-use super::origin::Origin;
+use super::origin::ValueOrigin;
 use super::problem::Problem;
 use super::secret::Secret;
 
@@ -272,8 +272,9 @@ impl Validator<'_> {
         } else if self.settings.one(SWITCH).is_none() && texts.has_others() {
             let text = "S3 is off, so this setting has no effect";
             // Ignore environment variables, because other programs use the same names.
-            let written =
-                |origin: &Origin| matches!(origin, Origin::File(..) | Origin::CommandLine);
+            let written = |origin: &ValueOrigin| {
+                matches!(origin, ValueOrigin::File(..) | ValueOrigin::CommandLine)
+            };
             let names = texts.0.keys().filter(|name| *name != RETENTION);
             if let Some(origin) = names.map(|name| self.settings.origin(name)).find(written) {
                 let fix = "write `etcd-s3: true`, or remove the S3 settings";

@@ -21,7 +21,7 @@ pub fn is_unfilled(text: &str) -> bool {
 }
 
 /// Returns the name of the first character that is invisible or looks like another one.
-pub fn disguised(text: &str) -> Option<&'static str> {
+pub fn first_misleading_character(text: &str) -> Option<&'static str> {
     text.chars().find_map(look_alike).map(|(name, _)| name)
 }
 
@@ -70,7 +70,7 @@ mod tests {
         ] {
             assert_eq!(cleaned(text).as_deref(), clean, "{text}");
         }
-        assert_eq!(disguised("‘a’"), Some("a curly quote"));
-        assert_eq!(disguised("pié"), None);
+        assert_eq!(first_misleading_character("‘a’"), Some("a curly quote"));
+        assert_eq!(first_misleading_character("pié"), None);
     }
 }

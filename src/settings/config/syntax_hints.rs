@@ -4,7 +4,7 @@
 //! mistake is usually one of a few common ones, on that line or where the failed construct began: a
 //! line in environment file syntax, a non-breaking space, or a code fence copied from a web page.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`explain`] looks for a known mistake on the lines between the two positions of a
 //! [`ParserError`], and otherwise translates the parser's message.
@@ -32,7 +32,7 @@ impl ParserError {
     /// key at line 3 column 1`.
     pub(super) fn new(message: &str, at: Option<(usize, usize)>) -> Self {
         let mut reason = String::new();
-        let mut places = Vec::new();
+        let mut positions = Vec::new();
         let mut rest = message;
         while let Some((before, after)) = rest.split_once(" at line ") {
             reason.push_str(before);
@@ -41,14 +41,14 @@ impl ParserError {
             let (line, tail) = after.split_at(digits(after));
             let tail = tail.strip_prefix(" column ").unwrap_or(tail);
             let (column, tail) = tail.split_at(digits(tail));
-            places.push((line.parse().unwrap_or(1).max(1), column.parse().unwrap_or(1)));
+            positions.push((line.parse().unwrap_or(1).max(1), column.parse().unwrap_or(1)));
             rest = tail;
         }
         reason.push_str(rest);
-        let at = at.or_else(|| places.first().copied()).unwrap_or((1, 1));
+        let at = at.or_else(|| positions.first().copied()).unwrap_or((1, 1));
         // The parser omits the position if the construct began at the very start of the file.
         let began_before = ["simple key", "quoted scalar", "while parsing"];
-        let since = match places.last() {
+        let since = match positions.last() {
             Some(last) if *last != at => *last,
             _ if began_before.iter().any(|thing| reason.contains(thing)) => (1, 1),
             _ => at,

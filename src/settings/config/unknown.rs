@@ -8,7 +8,7 @@
 
 use super::keys::{KEYS, RETIRED, find_any};
 use super::misspelled_roles;
-use super::origin::Origin;
+use super::origin::ValueOrigin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::suggest;
 use super::yaml::{Scalar, YamlEntry, YamlValue};
@@ -19,20 +19,20 @@ pub(super) struct IgnoredLines {
     /// A warning for every ignored line.
     pub(super) warnings: Problems,
     /// An error for each ignored line that blocks the first start.
-    pub(super) doubts: Problems,
+    pub(super) first_start_errors: Problems,
 }
 
 impl IgnoredLines {
     fn report(&mut self, problem: Problem, blocks_first_start: bool) {
         if blocks_first_start {
-            self.doubts.push(problem.clone().at(ProblemSeverity::Error));
+            self.first_start_errors.push(problem.clone().at(ProblemSeverity::Error));
         }
         self.warnings.push(problem);
     }
 
     /// Reports an entry whose name is not a known key.
     pub(super) fn no_key(&mut self, entry: &YamlEntry) {
-        let origin = Origin::File(entry.position.clone());
+        let origin = ValueOrigin::File(entry.position.clone());
         if entry.name == "<<" {
             return self.merge(origin, &entry.value);
         }
@@ -51,14 +51,14 @@ impl IgnoredLines {
     fn inside(&mut self, name: &str, keys: &[Scalar]) {
         for key in keys.iter().filter(|key| decides(&key.text)) {
             let what = format!("`{}` has no effect inside `{}`", shown(&key.text), shown(name));
-            let problem = Problem::warning(Origin::File(key.position.clone()), what);
+            let problem = Problem::warning(ValueOrigin::File(key.position.clone()), what);
             let fix = format!("write `{}` in the first column", meant(&key.text));
             self.report(problem.fix(fix), true);
         }
     }
 
     /// Reports a merge key (`<<: *common`). K3s' parser discards the merged entries.
-    fn merge(&mut self, origin: Origin, value: &YamlValue) {
+    fn merge(&mut self, origin: ValueOrigin, value: &YamlValue) {
         let keys = if let YamlValue::Mapping(keys) = value { keys.as_slice() } else { &[] };
         let names: Vec<_> = keys.iter().map(|key| format!("`{}`", shown(&key.text))).collect();
         let fix = match names.as_slice() {
@@ -73,7 +73,7 @@ impl IgnoredLines {
     pub(super) fn behind(&mut self, entries: &[YamlEntry]) {
         let Some(first) = entries.first() else { return };
         let what = "everything after the line `---` is ignored, as in K3s";
-        let problem = Problem::warning(Origin::File(first.position.clone()), what)
+        let problem = Problem::warning(ValueOrigin::File(first.position.clone()), what)
             .found(format!("`{}`", shown(&first.name)))
             .fix("remove the line `---` before it");
         self.report(problem, entries.iter().any(|entry| decides(&entry.name)));
@@ -94,7 +94,7 @@ fn shown(name: &str) -> String {
 }
 
 /// Returns the warning for an unknown key, with a suggestion if there is one.
-fn of_name(origin: Origin, name: &str) -> Problem {
+fn of_name(origin: ValueOrigin, name: &str) -> Problem {
     if let Some(key) = misspelled_roles::meant(name) {
         let what = format!("unknown key `{}`", shown(name));
         return Problem::warning(origin, what)

@@ -1,11 +1,11 @@
-//! Validates the merged settings and converts them into [`Values`]. Each value is checked on its
-//! own first, and then against the others.
+//! Validates the merged settings and converts them into [`ConfigValues`]. Each value is checked on
+//! its own first, and then against the others.
 //!
 //! # Invariants
 //!
 //! - All problems are reported, not only the first. A rule that depends on an invalid value is
 //!   skipped.
-//! - `Values` are created only from settings without an error.
+//! - `ConfigValues` are created only from settings without an error.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,18 +14,20 @@ use std::time::Duration;
 use k3s_server_base::limits::WAL_LINGER_MAX;
 
 use super::check::Validator;
-use super::key::{ConfigKey, KeyRole, Repeat, ValueKind};
+use super::key::{ConfigKey, KeyRole, RepeatMode, ValueKind};
 use super::keys::KEYS;
 use super::kinds::{self, ParseProblem};
-use super::layer::Item;
-use super::merge::Settings;
-use super::origin::Origin;
+use super::layer::ConfigItem;
+use super::merge::MergedSettings;
+use super::origin::ValueOrigin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::secret::Secret;
 use super::suspicious_text;
 use super::url::{CLIENT_PORT, ServerUrl};
-use super::values::{Listen, Passthrough, StartMode, StorageMedium, TokenSource, Values};
-use super::{Host, etcd_args};
+use super::values::{
+    ConfigValues, ListenAddresses, Passthrough, StartMode, StorageMedium, TokenSource,
+};
+use super::{HostFacts, etcd_args};
 
 /// The longest `wal-linger` that is accepted. Earlier releases allowed it, so it is only capped.
 const LINGER_MAX: Duration = Duration::from_secs(1);
@@ -47,7 +49,7 @@ const WORKER_KEYS: [&str; 9] = [
 ];
 
 /// Runs all checks. The values are `None` exactly if one of the problems is an error.
-pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) {
+pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigValues>, Problems) {
     let mut check = Validator { settings, problems: Problems::default(), wrong: BTreeSet::new() };
     check.validate_each_value();
     let network = check.network(host);
@@ -65,7 +67,7 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     check.certificate_names(host, &node_name);
     let etcd = etcd_args::read(settings.items("etcd-arg"), &mut check.problems);
     let insecure_http = check.boolean("insecure-http");
-    let values = Values {
+    let values = ConfigValues {
         db_dir: check.directory("db-dir"),
         data_dir: check.directory("data-dir"),
         node_name,
@@ -96,9 +98,9 @@ pub fn validate(settings: &Settings, host: &Host) -> (Option<Values>, Problems) 
     (ok.then_some(values), check.problems)
 }
 
-pub(super) fn passthrough(settings: &Settings) -> Passthrough {
+pub(super) fn passthrough(settings: &MergedSettings) -> Passthrough {
     let theirs = |role| matches!(role, KeyRole::Both | KeyRole::Upstream);
-    let texts = |items: &[Item]| items.iter().map(|item| item.text.clone()).collect();
+    let texts = |items: &[ConfigItem]| items.iter().map(|item| item.text.clone()).collect();
     Passthrough(
         settings
             .set()
@@ -141,10 +143,13 @@ impl Validator<'_> {
                     self.wrong.insert(key.name);
                 }
                 self.problems.extend(problem);
-                if key.is_secret() && item.origin == Origin::CommandLine && !item.text.is_empty() {
+                if key.is_secret()
+                    && item.origin == ValueOrigin::CommandLine
+                    && !item.text.is_empty()
+                {
                     self.problems.push(
                         Problem::warning(
-                            Origin::CommandLine,
+                            ValueOrigin::CommandLine,
                             format!("{} is readable by every user of this host (ps)", key.name),
                         )
                         .fix(advice_for_secret(key)),
@@ -155,7 +160,7 @@ impl Validator<'_> {
     }
 
     /// Warns about configured addresses that this host does not have, because they cannot be bound.
-    fn absent_addresses(&mut self, host: &Host) {
+    fn absent_addresses(&mut self, host: &HostFacts) {
         if host.addresses.is_empty() {
             return;
         }
@@ -192,7 +197,7 @@ impl Validator<'_> {
     }
 
     /// Checks that the names fit into one certificate.
-    fn certificate_names(&mut self, host: &Host, node_name: &str) {
+    fn certificate_names(&mut self, host: &HostFacts, node_name: &str) {
         let mut names: BTreeSet<String> =
             ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into();
         names.insert(node_name.to_owned());
@@ -213,7 +218,7 @@ impl Validator<'_> {
     }
 
     /// Returns the configured node name or else the host name, in lower case, as K3s does.
-    fn node_name(&mut self, host: &Host) -> String {
+    fn node_name(&mut self, host: &HostFacts) -> String {
         let configured = self.settings.one("node-name").map(|item| item.text.to_lowercase());
         let Some(name) = configured.or_else(|| host.name.as_ref().map(|name| name.to_lowercase()))
         else {
@@ -254,19 +259,23 @@ impl Validator<'_> {
         Some(linger.min(WAL_LINGER_MAX))
     }
 
-    fn listen(&self, name: &'static str, port: u16, node_addresses: bool) -> Listen {
+    fn listen(&self, name: &'static str, port: u16, node_addresses: bool) -> ListenAddresses {
         let given: Vec<_> = self
             .settings
             .items(name)
             .iter()
             .filter_map(|item| kinds::socket_address(&item.text).ok())
             .collect();
-        if given.is_empty() { Listen::Port { port, node_addresses } } else { Listen::At(given) }
+        if given.is_empty() {
+            ListenAddresses::Port { port, node_addresses }
+        } else {
+            ListenAddresses::At(given)
+        }
     }
 
-    fn client_listen(&mut self, insecure_http: bool) -> Listen {
+    fn client_listen(&mut self, insecure_http: bool) -> ListenAddresses {
         let listen = self.listen("client-listen", CLIENT_PORT, !insecure_http);
-        if insecure_http && let Listen::At(addresses) = &listen {
+        if insecure_http && let ListenAddresses::At(addresses) = &listen {
             for address in addresses.iter().filter(|address| !address.ip().is_loopback()) {
                 self.problems.push(
                     Problem::error(
@@ -319,14 +328,14 @@ impl Validator<'_> {
             }
             (Some((url, _)), false, _) => StartMode::Join(url),
             (None, true, _) => StartMode::Reset { restore },
-            (None, false, true) => StartMode::Found,
+            (None, false, true) => StartMode::Bootstrap,
             (None, false, false) => StartMode::Standalone,
         }
     }
 
     /// Selects the token source. `token-file` overrides `token`, and both override the unit's
     /// credential.
-    fn token(&mut self, host: &Host) -> Option<TokenSource> {
+    fn token(&mut self, host: &HostFacts) -> Option<TokenSource> {
         let inline = self.settings.one("token");
         let file = self.settings.one("token-file");
         if inline.is_some()
@@ -382,7 +391,7 @@ fn empty(key: &ConfigKey) -> Result<(), ParseProblem> {
         .tolerated(severity))
 }
 
-fn problem(key: &ConfigKey, item: &Item, wrong: ParseProblem) -> Problem {
+fn problem(key: &ConfigKey, item: &ConfigItem, wrong: ParseProblem) -> Problem {
     let severity =
         if key.is_used() { wrong.severity } else { wrong.severity.max(ProblemSeverity::Warning) };
     let mut problem = Problem::error(item.origin.clone(), format!("{} {}", key.name, wrong.what))
@@ -419,7 +428,7 @@ fn meant(key: &ConfigKey, text: &str) -> Option<String> {
         .map(|word| word.trim_matches(['"', '\'']))
         .filter(|word| !word.is_empty())
         .collect();
-    if key.repeat == Repeat::Split && 1 < words.len() && words.iter().copied().all(is_right) {
+    if key.repeat == RepeatMode::Split && 1 < words.len() && words.iter().copied().all(is_right) {
         return Some(words.join(","));
     }
     clean.filter(|clean| !key.is_secret() && is_right(clean))
@@ -427,7 +436,7 @@ fn meant(key: &ConfigKey, text: &str) -> Option<String> {
 
 /// Warns about unexpanded variables and look-alike characters in an otherwise valid value. Problems
 /// with the token are reported where it is used.
-fn unseen(key: &ConfigKey, item: &Item) -> Option<Problem> {
+fn unseen(key: &ConfigKey, item: &ConfigItem) -> Option<Problem> {
     if key.name == "token" || key.name == "datastore-endpoint" {
         return None;
     }
@@ -435,7 +444,7 @@ fn unseen(key: &ConfigKey, item: &Item) -> Option<Problem> {
     if suspicious_text::is_unfilled(&item.text) {
         return Some(problem("contains a variable that was not expanded").fix(UNFILLED));
     }
-    let name = suspicious_text::disguised(&item.text)?;
+    let name = suspicious_text::first_misleading_character(&item.text)?;
     let problem = problem("contains a character that looks like another").found(name);
     Some(match suspicious_text::cleaned(&item.text).filter(|_| !key.is_secret()) {
         Some(clean) => problem.fix(written(key, item, &clean)),
@@ -444,15 +453,15 @@ fn unseen(key: &ConfigKey, item: &Item) -> Option<Problem> {
 }
 
 /// Formats the fix that sets `value`, in the syntax of the item's origin.
-fn written(key: &ConfigKey, item: &Item, value: &str) -> String {
+fn written(key: &ConfigKey, item: &ConfigItem, value: &str) -> String {
     match &item.origin {
-        Origin::File(_) if key.is_list() && value.contains(',') => {
+        ValueOrigin::File(_) if key.is_list() && value.contains(',') => {
             format!("write `{}: [{}]`", key.name, value.replace(',', ", "))
         }
-        Origin::File(_) if key.is_list() => format!("write `{value}` in `{}`", key.name),
-        Origin::File(_) | Origin::Default => format!("write `{}: {value}`", key.name),
-        Origin::CommandLine => format!("write --{}={value}", key.name),
-        Origin::Environment(name) => format!("write {name}={value}"),
+        ValueOrigin::File(_) if key.is_list() => format!("write `{value}` in `{}`", key.name),
+        ValueOrigin::File(_) | ValueOrigin::Default => format!("write `{}: {value}`", key.name),
+        ValueOrigin::CommandLine => format!("write --{}={value}", key.name),
+        ValueOrigin::Environment(name) => format!("write {name}={value}"),
     }
 }
 

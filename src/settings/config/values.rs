@@ -9,7 +9,7 @@ use super::backups::BackupSettings;
 use super::cidr::Cidr;
 use super::etcd_args::EtcdOptions;
 use super::key::ConfigKey;
-use super::origin::Origin;
+use super::origin::ValueOrigin;
 use super::secret::Secret;
 use super::url::ServerUrl;
 
@@ -19,7 +19,7 @@ pub enum StartMode {
     /// No mode is configured: resume, or bootstrap a single-server cluster.
     Standalone,
     /// `cluster-init` is set: resume, or bootstrap a cluster that other servers can join.
-    Found,
+    Bootstrap,
     /// `server` is set: resume, or join through that server. Whether this fits the data on disk is
     /// decided later.
     Join(ServerUrl),
@@ -36,7 +36,7 @@ pub struct DatastoreArgument {
     /// The name of the key.
     pub name: &'static str,
     /// The place where the key was set.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
 }
 
 impl fmt::Display for DatastoreArgument {
@@ -58,7 +58,7 @@ pub enum TokenSource {
 
 /// The addresses on which one of this daemon's services listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Listen {
+pub enum ListenAddresses {
     /// Exactly these addresses. Port 0 lets the kernel choose.
     At(Vec<SocketAddr>),
     /// One port on loopback, and optionally on the node's addresses.
@@ -69,7 +69,7 @@ pub enum Listen {
     },
 }
 
-impl Listen {
+impl ListenAddresses {
     /// Returns the socket addresses to bind, given the node's addresses.
     pub fn addresses(&self, node: &[IpAddr]) -> Vec<SocketAddr> {
         match self {
@@ -126,7 +126,7 @@ impl fmt::Debug for Passthrough {
 
 /// The validated settings that the daemon uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Values {
+pub struct ConfigValues {
     /// The data directory of this daemon.
     pub db_dir: PathBuf,
     /// The data directory of K3s.
@@ -150,11 +150,11 @@ pub struct Values {
     /// The source of the token, if one is configured.
     pub token: Option<TokenSource>,
     /// The listen addresses of the etcd client API.
-    pub client_listen: Listen,
+    pub client_listen: ListenAddresses,
     /// The listen addresses for other servers.
-    pub peer_listen: Listen,
+    pub peer_listen: ListenAddresses,
     /// The listen addresses for metrics, health checks and the status page.
-    pub metrics_listen: Listen,
+    pub metrics_listen: ListenAddresses,
     /// Whether the client API is served without TLS. If so, all its addresses are loopback.
     pub insecure_http: bool,
     /// The settings from `etcd-arg`.

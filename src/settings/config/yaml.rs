@@ -24,7 +24,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use super::origin::{Origin, TextPosition};
+use super::origin::{TextPosition, ValueOrigin};
 use super::problem::{Problem, Problems};
 use super::syntax_hints::{self, ParserError};
 use super::text;
@@ -97,7 +97,8 @@ pub struct YamlDocument {
 /// Parses a file. The name is used only in messages.
 pub fn parse(name: &str, bytes: &[u8]) -> Result<YamlDocument, Problems> {
     let file: Arc<str> = Arc::from(name);
-    let at = |line, column| Origin::File(TextPosition { file: Arc::clone(&file), line, column });
+    let at =
+        |line, column| ValueOrigin::File(TextPosition { file: Arc::clone(&file), line, column });
     if FILE_BYTES_MAX < bytes.len() {
         return Err(Problem::error(at(1, 1), "the file is too large")
             .found(format!("{} bytes", bytes.len()))
@@ -213,7 +214,8 @@ impl<'a> Document<'a> {
     fn hint(&self, hint: syntax_hints::SyntaxHint) -> Problem {
         let file = Arc::clone(self.file);
         let position = TextPosition { file, line: hint.line, column: hint.column };
-        Problem::error(Origin::File(position), format!("invalid YAML: {}", hint.what)).fix(hint.fix)
+        Problem::error(ValueOrigin::File(position), format!("invalid YAML: {}", hint.what))
+            .fix(hint.fix)
     }
 
     /// Returns the byte offset of the first text that is neither blank nor a comment.
@@ -229,8 +231,8 @@ impl<'a> Document<'a> {
         0
     }
 
-    fn origin(&self, offset: usize) -> Origin {
-        Origin::File(self.position(offset))
+    fn origin(&self, offset: usize) -> ValueOrigin {
+        ValueOrigin::File(self.position(offset))
     }
 
     fn position(&self, offset: usize) -> TextPosition {

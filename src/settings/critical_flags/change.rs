@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use crate::config::keys::find;
 use crate::config::{
-    CommandLineArgument, ConfigPaths, ConfigSources, Host, ProblemSeverity, Problems, nearest,
+    CommandLineArgument, ConfigPaths, ConfigSources, HostFacts, ProblemSeverity, Problems, nearest,
     resolve,
 };
 
@@ -20,7 +20,7 @@ use super::value::FlagValue;
 
 /// The result of changing one flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Changed {
+pub struct FlagChange {
     /// The new record.
     pub record: ClusterFlags,
     /// The flag that was changed.
@@ -68,7 +68,7 @@ pub fn change(
     text: &str,
     since: SystemTime,
     node_name: &str,
-) -> Result<Changed, ChangeRefused> {
+) -> Result<FlagChange, ChangeRefused> {
     let Some(flag) = Flag::of_name(name) else {
         let nearest = nearest(name, Flag::ALL.into_iter().map(Flag::name));
         return Err(ChangeRefused::Unknown { name: printable(name), nearest });
@@ -85,7 +85,7 @@ pub fn change(
     }
     let mut record = record.clone();
     record.change(flag, new.clone(), since, node_name);
-    Ok(Changed { record, flag, old, new })
+    Ok(FlagChange { record, flag, old, new })
 }
 
 /// Returns the flags of a server that is configured with the record's values, but with `text` for
@@ -100,7 +100,7 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
     let request = ConfigSources {
         command_line: texts.filter_map(given).collect(),
         environment: BTreeMap::new(),
-        host: Host::default(),
+        host: HostFacts::default(),
         paths: ConfigPaths::default(),
     };
     let loaded = resolve(&[], Problems::default(), &request)?;
@@ -130,7 +130,7 @@ mod tests {
 
     const LATER: SystemTime = UNIX_EPOCH;
 
-    fn set(record: &ClusterFlags, name: &str, text: &str) -> Result<Changed, ChangeRefused> {
+    fn set(record: &ClusterFlags, name: &str, text: &str) -> Result<FlagChange, ChangeRefused> {
         change(record, name, text, LATER + Duration::from_secs(60), "pi-2")
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::config::{Config, Origin, default_dns};
+use crate::config::{Config, ValueOrigin, default_dns};
 
 use super::flag::Flag;
 use super::value::FlagValue;
@@ -19,7 +19,7 @@ pub struct MatchedFlags(());
 /// This server's critical flags, each with the place where it was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CriticalFlags {
-    entries: BTreeMap<Flag, (FlagValue, Origin)>,
+    entries: BTreeMap<Flag, (FlagValue, ValueOrigin)>,
 }
 
 /// One flag in the cluster's record.
@@ -91,7 +91,7 @@ pub struct FlagMismatch {
     /// The value on this server.
     pub here: FlagValue,
     /// The place where the local value was set.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
     /// The cluster's value.
     pub cluster: ClusterSide,
     /// Whether the cluster had the local value before an operator changed it.
@@ -106,7 +106,7 @@ impl FlagMismatch {
             return false;
         };
         self.flag == Flag::ClusterDns
-            && self.origin == Origin::Default
+            && self.origin == ValueOrigin::Default
             && *self.cluster.value() == FlagValue::Addresses(default_dns(&services))
     }
 }
@@ -162,7 +162,7 @@ impl CriticalFlags {
 
     /// Compares the flags with a cluster's record.
     pub fn matches(&self, cluster: &ClusterFlags) -> Result<MatchedFlags, Mismatches> {
-        let differs = |(flag, (here, origin)): (&Flag, &(FlagValue, Origin))| {
+        let differs = |(flag, (here, origin)): (&Flag, &(FlagValue, ValueOrigin))| {
             let side = cluster.side(*flag)?;
             (side.value() != here).then(|| FlagMismatch {
                 flag: *flag,

@@ -13,7 +13,7 @@
 //!
 //! This module performs no I/O. Its callers treat a record as opaque bytes.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Changing a flag ([`super::change`]), and which node queries which and when (`join` and
 //! `server`).
@@ -136,7 +136,7 @@ pub fn start(own: &CriticalFlags, record: &[u8]) -> Result<Option<Mismatches>, F
 #[derive(Clone, Debug, PartialEq)]
 pub enum NotAdmitted {
     /// The rejection to send to the joining server.
-    Answer(AdmitReply),
+    Rejected(AdmitReply),
     /// The joining server's flags cannot be decoded.
     Malformed(FlagsDecodeError),
     /// The leader's own record cannot be decoded.
@@ -147,7 +147,7 @@ pub enum NotAdmitted {
 pub fn admission(record: &Bytes, joiner: &[u8]) -> Result<MatchedFlags, NotAdmitted> {
     let reject = |result: Answer, detail: String| {
         let flags = record.clone();
-        Err(NotAdmitted::Answer(AdmitReply { result: result.into(), flags, detail }))
+        Err(NotAdmitted::Rejected(AdmitReply { result: result.into(), flags, detail }))
     };
     if record.is_empty() {
         return reject(Answer::Later, FlagsError::Unrecorded.to_string());
@@ -229,7 +229,7 @@ mod tests {
         let joiner = record("cluster-domain: k8s.local\n");
 
         assert!(admission(&ours, &ours).is_ok());
-        let Err(NotAdmitted::Answer(response)) = admission(&ours, &joiner) else { panic!() };
+        let Err(NotAdmitted::Rejected(response)) = admission(&ours, &joiner) else { panic!() };
         assert_eq!(response.result(), Answer::FlagsDiffer);
         assert_eq!(response.detail, "cluster-domain, disable");
         assert_eq!(response.flags, ours);
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn leader_without_a_record_postpones_admission() {
-        let Err(NotAdmitted::Answer(response)) = admission(&Bytes::new(), &record("")) else {
+        let Err(NotAdmitted::Rejected(response)) = admission(&Bytes::new(), &record("")) else {
             panic!()
         };
         assert_eq!(response.result(), Answer::Later);

@@ -7,7 +7,7 @@
 //! recorded in the cluster and compared at every join and start. The comparison uses a canonical
 //! form, so a default equals the same value written out.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`CriticalFlags::of`] extracts the flags from a validated configuration.
 //! [`CriticalFlags::found`] creates the record for a new cluster, and [`CriticalFlags::matches`]
@@ -22,7 +22,7 @@
 //! - [`Flag::ALL`] contains exactly the keys that the key table marks as critical.
 //! - Flags that this release does not know are preserved when it rewrites a record.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! When to compare and which node to query (`join`, `server`), and the commands that show and
 //! change flags (`etcd`, `cli`).
@@ -39,7 +39,7 @@ mod value;
 #[cfg(test)]
 mod mismatch_tests;
 
-pub use change::{ChangeRefused, Changed, change};
+pub use change::{ChangeRefused, FlagChange, change};
 pub use compare::{
     ClusterFlags, ClusterSide, CriticalFlags, FlagMismatch, MatchedFlags, Mismatches,
     PreviousValues, RecordedFlag,
@@ -53,14 +53,16 @@ pub use value::FlagValue;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ConfigPaths, ConfigSources, Host, Loaded, Problems, SourceFile, resolve};
+    use crate::config::{
+        ConfigPaths, ConfigSources, HostFacts, LoadedConfig, Problems, SourceFile, resolve,
+    };
 
     /// Loads a configuration from the text of a file.
-    pub(super) fn loaded(text: &str) -> Result<Loaded, Problems> {
+    pub(super) fn loaded(text: &str) -> Result<LoadedConfig, Problems> {
         let request = ConfigSources {
             command_line: Vec::new(),
             environment: std::collections::BTreeMap::new(),
-            host: Host { name: Some("pi-1".to_owned()), ..Host::default() },
+            host: HostFacts { name: Some("pi-1".to_owned()), ..HostFacts::default() },
             paths: ConfigPaths::default(),
         };
         let source = SourceFile {

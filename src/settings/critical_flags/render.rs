@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use time::OffsetDateTime;
 
-use crate::config::{Origin, upstream_reading};
+use crate::config::{ValueOrigin, upstream_reading};
 use k3s_server_base::wrap::hanging;
 
 use super::compare::{ClusterSide, FlagMismatch, Mismatches};
@@ -123,8 +123,9 @@ impl fmt::Display for Mismatches {
 
 impl Mismatches {
     fn fix(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let in_files =
-            |mismatch: &&FlagMismatch| matches!(mismatch.origin, Origin::File(_) | Origin::Default);
+        let in_files = |mismatch: &&FlagMismatch| {
+            matches!(mismatch.origin, ValueOrigin::File(_) | ValueOrigin::Default)
+        };
         if self.0.iter().any(|mismatch| in_files(&mismatch)) {
             writeln!(f, "  fix: in this server's configuration file, write")?;
             for mismatch in self.0.iter().filter(in_files) {
@@ -134,8 +135,10 @@ impl Mismatches {
         for mismatch in self.0.iter().filter(|mismatch| !in_files(mismatch)) {
             let (name, value) = (mismatch.flag.name(), mismatch.cluster.value());
             match (&mismatch.origin, value.is_empty()) {
-                (Origin::Environment(variable), true) => writeln!(f, "  fix: unset {variable}")?,
-                (Origin::Environment(variable), false) => {
+                (ValueOrigin::Environment(variable), true) => {
+                    writeln!(f, "  fix: unset {variable}")?
+                }
+                (ValueOrigin::Environment(variable), false) => {
                     writeln!(f, "  fix: set {variable}={}", value.text())?;
                 }
                 (_, true) => writeln!(f, "  fix: omit --{name}")?,

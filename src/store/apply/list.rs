@@ -107,7 +107,7 @@ fn encode(
             }
             bytes_left = bytes_left.saturating_sub(bytes);
             if !budget.keep(stored.value.len()) {
-                return Err(Stop::NoRoom);
+                return Err(Stop::OverBudget);
             }
             append(stored, length, bytes, found.len() - keys, &mut pieces);
             Ok(true)

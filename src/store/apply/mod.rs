@@ -139,7 +139,7 @@ pub struct Applied {
 enum Stop {
     Refused(Refusal),
     Failed(StoreError),
-    NoRoom,
+    OverBudget,
 }
 
 type Step<T> = Result<T, Stop>;
@@ -178,7 +178,7 @@ fn into_result<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
         Ok(value) => Ok(Ok(value)),
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
         Err(Stop::Failed(error)) => Err(QueryError::Store(error)),
-        Err(Stop::NoRoom) => Err(QueryError::NoRoom),
+        Err(Stop::OverBudget) => Err(QueryError::OverBudget),
     }
 }
 
@@ -186,7 +186,7 @@ fn into_result<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
 fn into_result_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
     into_result(step).map_err(|error| match error {
         QueryError::Store(error) => error,
-        QueryError::NoRoom => unreachable!("an unbounded budget is never exhausted"),
+        QueryError::OverBudget => unreachable!("an unbounded budget is never exhausted"),
     })
 }
 
@@ -198,7 +198,7 @@ pub enum QueryError {
     Store(#[from] StoreError),
     /// The response exceeded its [`ResponseBudget`].
     #[error("the response exceeds its memory budget")]
-    NoRoom,
+    OverBudget,
 }
 
 /// Applies one committed command. Deterministic: equal stores and equal commands give equal stores.

@@ -132,7 +132,7 @@ fn collect(
         let enough = known.is_some() && found.len() == most;
         Ok(if full || enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
-    if full { Err(Stop::NoRoom) } else { Ok((found, known.unwrap_or(count))) }
+    if full { Err(Stop::OverBudget) } else { Ok((found, known.unwrap_or(count))) }
 }
 
 /// Returns the number of keys to fetch. That is one more than the limit, to detect further keys, or
@@ -220,5 +220,5 @@ fn load_key_value(
         });
     }
     let kv = view.load(&found.key, &found.entry)?;
-    if budget.keep(kv.value.len()) { Ok(kv) } else { Err(Stop::NoRoom) }
+    if budget.keep(kv.value.len()) { Ok(kv) } else { Err(Stop::OverBudget) }
 }

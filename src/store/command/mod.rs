@@ -134,7 +134,7 @@ impl Command {
 
     /// Returns whether the command may touch an unbounded number of keys, and so may take long to
     /// apply.
-    pub fn is_sweeping(&self) -> bool {
+    pub fn touches_many_keys(&self) -> bool {
         match self {
             Self::Compact(_) | Self::LeaseRevoke(_) => true,
             Self::DeleteRange(delete) => !delete.range_end.is_empty(),
@@ -270,12 +270,12 @@ mod tests {
                 Command::Txn(around(Request::RequestRange(range))),
                 Command::Txn(pb::TxnRequest { compare, ..Default::default() }),
             ] {
-                assert_eq!(command.is_sweeping(), sweeps, "{command:?}");
+                assert_eq!(command.touches_many_keys(), sweeps, "{command:?}");
             }
         }
-        assert!(!txn(&["/registry/pods/a"]).is_sweeping());
-        assert!(Command::Compact(pb::CompactionRequest::default()).is_sweeping());
-        assert!(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }).is_sweeping());
+        assert!(!txn(&["/registry/pods/a"]).touches_many_keys());
+        assert!(Command::Compact(pb::CompactionRequest::default()).touches_many_keys());
+        assert!(Command::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }).touches_many_keys());
     }
 
     #[test]

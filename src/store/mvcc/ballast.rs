@@ -10,7 +10,7 @@
 //! - [`BallastRule`] (no I/O) decides when to release or allocate the ballast, and whether puts are
 //!   allowed.
 //! - [`SpaceGuard`] checks the free space every second, and immediately when a write of the store
-//!   fails for lack of space. It sets [`Store::is_short_of_room`], which makes this node reject
+//!   fails for lack of space. It sets [`Store::is_short_of_space`], which makes this node reject
 //!   puts at once. Its owner raises and clears the cluster's NOSPACE alarm according to
 //!   [`SpaceState`], which goes through the log.
 //!
@@ -340,7 +340,7 @@ impl SpaceGuard {
 
     fn publish(&self, store: &Store) {
         let space = self.rule.space();
-        store.set_room_low(space == SpaceState::Low);
+        store.set_space_low(space == SpaceState::Low);
         self.space.send_if_modified(|now| std::mem::replace(now, space) != space);
     }
 

@@ -70,7 +70,7 @@ impl ReadTxn {
     /// Prefetches the pages that a compaction to `to` will read after `from`, for about `time`.
     /// Returns the revision that was reached, which is after `from` and at most `to`. This blocks
     /// on the card.
-    pub fn look_ahead(
+    pub fn prefetch_for_compaction(
         &self,
         from: Revision,
         to: Revision,

@@ -112,14 +112,14 @@ async fn bad_page_in_the_cache_is_read_again_from_the_card() {
     // Every cached read is corrupt, while every read from the card is correct.
     disk.fail(DiskFault {
         only: |kind| kind == DiskOperation::Read,
-        ..DiskFault::for_good(1, Eio)
+        ..DiskFault::permanent(1, Eio)
     });
     store.close().await.unwrap();
     disk.restart();
     let store = open();
     disk.fail(DiskFault {
         only: |kind| kind == DiskOperation::Read,
-        ..DiskFault::for_good(1, Eio)
+        ..DiskFault::permanent(1, Eio)
     });
     assert_eq!(read_everything(&store).unwrap(), before);
     assert!(disk.has_failed());

@@ -45,7 +45,7 @@ fn run(work: fn(&Store) -> Result<(), StoreError>, operations: u64) -> Run {
 
     disk.fail(Fault {
         only: allocates,
-        ..Fault::for_good(operations.saturating_add(1), FailureMode::Enospc)
+        ..Fault::permanent(operations.saturating_add(1), FailureMode::Enospc)
     });
     let result = work(&store);
     let survived = !disk.has_failed();

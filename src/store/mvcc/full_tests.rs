@@ -89,7 +89,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
         tokio::time::sleep(Duration::from_secs(6)).await;
     }
     assert!(1_000 < keys, "full after {keys} keys");
-    assert!(store.is_short_of_room());
+    assert!(store.is_short_of_space());
     assert_eq!(held(), 0);
 
     // Do what an operator would: delete, compact and defragment.
@@ -105,7 +105,7 @@ async fn card_that_fills_up_is_survived_without_a_restart() {
     wait_until("there is free space again", || *space.borrow() == SpaceState::Enough).await;
 
     assert_eq!(held(), SIZES.ballast);
-    assert!(!store.is_short_of_room());
+    assert!(!store.is_short_of_space());
     put(&store, 500);
     durable(&store).await.unwrap();
     assert_eq!(failed.now_or_never().map(|failure| failure.to_string()), None);
@@ -129,7 +129,7 @@ async fn starved_store_keeps_serving_and_buffers_writes_until_space_is_freed() {
 
     assert_eq!(error.fault(), Some(FailureKind::Full), "{error}");
     assert!(*store.starved().borrow());
-    assert!(store.is_short_of_room(), "puts are rejected before the next space check");
+    assert!(store.is_short_of_space(), "puts are rejected before the next space check");
     put(&store, 200);
     assert_eq!(count(&store), 300);
     // A power cut now leaves the last checkpoint.
@@ -138,7 +138,7 @@ async fn starved_store_keeps_serving_and_buffers_writes_until_space_is_freed() {
     disk.set_free(64 * MIB);
     store.space_freed();
     store.starved().wait_for(|starved| !starved).await.unwrap();
-    assert!(!store.is_short_of_room());
+    assert!(!store.is_short_of_space());
     durable(&store).await.unwrap();
     assert_eq!(count(&open(&disk.fork().env())), 300);
     assert_eq!(failed.now_or_never().map(|failure| failure.to_string()), None);
@@ -156,10 +156,10 @@ async fn puts_are_rejected_before_the_ballast_is_released() {
     let store = open(&env);
     disk.set_free(0);
     let only = |operation| operation == DiskOperation::Remove;
-    disk.fail(disk::Fault { only, ..disk::Fault::for_good(1, disk::FailureMode::Eio) });
+    disk.fail(disk::Fault { only, ..disk::Fault::permanent(1, disk::FailureMode::Eio) });
 
     let watching = tokio::spawn(guard.run(store.clone()));
-    wait_until("puts are rejected", || store.is_short_of_room()).await;
+    wait_until("puts are rejected", || store.is_short_of_space()).await;
 
     assert!(disk.exists(ballast()).unwrap(), "the ballast could not be removed");
     watching.abort();

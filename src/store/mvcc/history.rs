@@ -56,9 +56,9 @@ impl KeyChange {
 /// Changes arrive in revision order, while the `cur` table is sorted by key, so each change would
 /// rewrite a random page. The newest changes are therefore collected here and written in key order.
 ///
-/// The store lacks the buffered changes until [`Takeover::settle`] is called.
+/// The store lacks the buffered changes until [`HistoryImporter::settle`] is called.
 #[derive(Debug, Default)]
-pub struct Takeover {
+pub struct HistoryImporter {
     newest: BTreeMap<Box<[u8]>, CurRecord>,
     bytes: usize,
 }
@@ -69,7 +69,7 @@ const HELD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 /// The memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 128;
 
-impl Takeover {
+impl HistoryImporter {
     /// Imports one change. Returns `false`, and changes nothing, if a later change has already been
     /// imported.
     pub fn take(&mut self, txn: &mut WriteTxn<'_>, change: &KeyChange) -> Result<bool, StoreError> {
@@ -104,7 +104,7 @@ impl Takeover {
         Ok(true)
     }
 
-    /// Returns whether the buffer is full, so that [`Takeover::settle`] should be called.
+    /// Returns whether the buffer is full, so that [`HistoryImporter::settle`] should be called.
     pub const fn is_full(&self) -> bool {
         HELD_BYTES <= self.bytes
     }

@@ -72,7 +72,7 @@ pub use engine::{DrainOn, StoreOptions};
 pub use error::StoreError;
 pub use format::RevisionPosition;
 pub use hash::{KvHash, StateHash};
-pub use history::{KeyChange, Takeover, WrittenValue};
+pub use history::{HistoryImporter, KeyChange, WrittenValue};
 pub use read::ReadTxn;
 pub use store::{Checkpoint, Received, Receiving, SCRUB_BLOCKS, Store};
 pub use stored::StoredValue;

@@ -73,7 +73,7 @@ struct Inner {
     bytes: AtomicU64,
     /// The counter behind [`Store::records_version`].
     records_version: AtomicU64,
-    /// Whether the card is nearly full, as last set by [`Store::set_room_low`].
+    /// Whether the card is nearly full, as last set by [`Store::set_space_low`].
     space_low: AtomicBool,
 }
 
@@ -292,16 +292,16 @@ impl Store {
         engine.report_failure_of(committed)
     }
 
-    /// Waits until a write would not block on the card. See [`backend::Backend::eased`].
-    pub async fn eased(&self) -> Result<(), StoreError> {
-        let eased = self.engine()?.backend.eased();
-        eased.await;
+    /// Waits until a write would not block on the card. See [`backend::Backend::write_ready`].
+    pub async fn write_ready(&self) -> Result<(), StoreError> {
+        let write_ready = self.engine()?.backend.write_ready();
+        write_ready.await;
         Ok(())
     }
 
-    /// Returns whether [`Store::eased`] would wait now.
+    /// Returns whether [`Store::write_ready`] would wait now.
     pub fn waits_for_card(&self) -> bool {
-        futures_util::FutureExt::now_or_never(self.eased()).is_none()
+        futures_util::FutureExt::now_or_never(self.write_ready()).is_none()
     }
 
     /// Starts to make all previous writes durable, without waiting for the card. The log must
@@ -317,9 +317,9 @@ impl Store {
 
     /// Slows the write-behind until `until`, so that the log gets more of the card and clients are
     /// delayed less.
-    pub fn take_time(&self, until: Instant) {
+    pub fn slow_down_until(&self, until: Instant) {
         if let Ok(engine) = self.engine() {
-            engine.backend.take_time(until);
+            engine.backend.slow_down_until(until);
         }
     }
 
@@ -466,12 +466,12 @@ impl Store {
 
     /// Returns whether the card is full or nearly full, so that only deletes and compaction are
     /// allowed. This is cheap enough to call before every client write.
-    pub fn is_short_of_room(&self) -> bool {
+    pub fn is_short_of_space(&self) -> bool {
         self.inner.space_low.load(Ordering::Relaxed) || self.inner.reports.is_starved()
     }
 
     /// Records whether free space is low; see [`super::ballast`].
-    pub fn set_room_low(&self, low: bool) {
+    pub fn set_space_low(&self, low: bool) {
         self.inner.space_low.store(low, Ordering::Relaxed);
     }
 

@@ -463,7 +463,7 @@ impl Shared {
         add(&counters.barriers, 1);
         add(&counters.bytes_written, bytes);
         counters.batch_records.observe(u64::from(frame.records()));
-        counters.barrier_micros.observe_micros(elapsed);
+        counters.fsync_latency_micros.observe_micros(elapsed);
         frame.clear();
         let mut state = self.lock();
         let durable = state.batcher.finished(self.env.clock.now());

@@ -72,7 +72,7 @@ pub struct Recovery {
     pub cut: Option<Cut>,
     /// The number of frames that had reached only the page cache, and were recovered from their
     /// repetition.
-    pub stood_in: u64,
+    pub recovered_frames: u64,
 }
 
 /// A write that did not complete before the crash.
@@ -587,7 +587,7 @@ impl Replay {
             });
             match read {
                 Ok(()) => {
-                    self.recovery.stood_in += frame.seq - self.position.seq;
+                    self.recovery.recovered_frames += frame.seq - self.position.seq;
                     self.next_block = frame.block;
                     return Ok(Some(frame));
                 }

@@ -30,7 +30,7 @@ pub struct WalStats {
     /// The histogram of the number of records per frame.
     pub batch_records: Observations,
     /// The histogram of the microseconds from the start of a write to the return of its fsync.
-    pub barrier_micros: Observations,
+    pub fsync_latency_micros: Observations,
     /// The time for which the running fsync has blocked all writes.
     pub stalled_for: Option<Duration>,
     /// The number of segments that hold live records.
@@ -50,7 +50,7 @@ pub(super) struct Counters {
     pub(super) segments_started: AtomicU64,
     pub(super) lingered: AtomicU64,
     pub(super) batch_records: Histogram,
-    pub(super) barrier_micros: Histogram,
+    pub(super) fsync_latency_micros: Histogram,
 }
 
 impl Default for Counters {
@@ -65,7 +65,7 @@ impl Default for Counters {
             segments_started: AtomicU64::default(),
             lingered: AtomicU64::default(),
             batch_records: Histogram::new(&COUNTS),
-            barrier_micros: Histogram::new(&MICROS),
+            fsync_latency_micros: Histogram::new(&MICROS),
         }
     }
 }
@@ -82,7 +82,7 @@ impl Counters {
             segments_started: self.segments_started.load(Relaxed),
             lingered: self.lingered.load(Relaxed),
             batch_records: self.batch_records.snapshot(),
-            barrier_micros: self.barrier_micros.snapshot(),
+            fsync_latency_micros: self.fsync_latency_micros.snapshot(),
             ..WalStats::default()
         }
     }

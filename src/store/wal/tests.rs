@@ -430,7 +430,7 @@ async fn failed_preallocation_is_retried_while_no_write_waits_for_it() {
         nth: 1,
         only: |op| op == DiskOperation::SyncDir,
         failure: FailureMode::Enospc,
-        for_good: true,
+        permanent: true,
     });
     for index in 1..=10 {
         bench.wal.append(vec![entry(index, 10)], Urgency::Urgent, |_| ()).unwrap();

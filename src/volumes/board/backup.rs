@@ -8,10 +8,12 @@ use serde::Deserialize;
 
 use super::client::JobLink;
 use super::lineage::Lineage;
-use super::restic::{Access, Restic};
-use crate::failure::{Context as _, Failure, FailureKind, Result};
-use crate::generations::{self, BASE_TAG, Snapshot, StoredGeneration};
-use crate::instant::{self, Changes, MEMORY_BUDGET, REMOVED, ReaderLocks, Reuse, Scan, VOLUME};
+use super::restic::{Restic, SandboxAccess};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
+use crate::instant::{
+    self, BaseReuse, CapturedChanges, MEMORY_BUDGET, REMOVED, ReaderLocks, TreeScan, VOLUME,
+};
 use crate::protocol::{BackupTask, SessionRequest};
 use crate::records::Generation;
 use k3s_server_appliance::conditions::formatting::size;
@@ -47,7 +49,7 @@ struct Backup<'a> {
     link: &'a JobLink<'a>,
     task: &'a BackupTask,
     restic: Restic,
-    snapshots: Vec<Snapshot>,
+    snapshots: Vec<ResticSnapshot>,
     parent: Option<Parent>,
 }
 
@@ -68,7 +70,9 @@ pub(super) fn run(
     // A failed attempt leaves data behind. The other failures may mean that the store is gone.
     let kind = added.as_ref().err().map(|failure| failure.kind);
     let cleaned = match kind {
-        None | Some(FailureKind::Inconsistent | FailureKind::Full) => backup.clean_up(kind),
+        None | Some(VolumeFailureKind::Inconsistent | VolumeFailureKind::Full) => {
+            backup.clean_up(kind)
+        }
         Some(_) => Ok(()),
     };
     *found = Some(backup.generations());
@@ -86,13 +90,15 @@ impl Backup<'_> {
     fn add_generation(&mut self) -> Result<Generation> {
         let job = self.link.job;
         if fs::symlink_metadata(&job.path).is_err_and(|it| it.kind() == ErrorKind::NotFound) {
-            return Err(FailureKind::Missing.because(format!("{} is missing", job.path.display())));
+            return Err(
+                VolumeFailureKind::Missing.because(format!("{} is missing", job.path.display()))
+            );
         }
         instant::check_file_system(&job.path)?;
         let (lineage, known) =
             (Lineage::read(job), [job.known.clone(), self.generations()].concat());
         if let Some(newest) = lineage.lacks(&known).filter(|_| !self.task.force) {
-            return Err(FailureKind::Diverged.because(format!(
+            return Err(VolumeFailureKind::Diverged.because(format!(
                 "{} is not the directory that generation {} was copied from or restored to, so it \
                  may hold older data",
                 job.path.display(),
@@ -114,19 +120,21 @@ impl Backup<'_> {
     }
 
     /// Makes passes until one of them ends with an instant.
-    fn find_instant(&mut self, had_data: bool) -> Result<(Changes, Parent)> {
+    fn find_instant(&mut self, had_data: bool) -> Result<(CapturedChanges, Parent)> {
         let path = &self.link.job.path;
         let refuse_empty = |bytes| match had_data && bytes == 0 {
-            true => Err(FailureKind::Diverged.because(format!("{} is empty", path.display()))),
+            true => {
+                Err(VolumeFailureKind::Diverged.because(format!("{} is empty", path.display())))
+            }
             false => Ok(()),
         };
         let mut pass = 1;
         loop {
-            let mut scan = Scan::take(path)?;
+            let mut scan = TreeScan::take(path)?;
             refuse_empty(scan.bytes())?;
             let locks = ReaderLocks::take(&scan);
             if locks.is_some() {
-                scan = Scan::take(path)?;
+                scan = TreeScan::take(path)?;
             }
             scan.settle()?;
             let id = self.read_base(&scan, pass)?;
@@ -139,7 +147,7 @@ impl Backup<'_> {
                     if is_compared {
                         self.parent = Some(base);
                     }
-                    if failure.kind != FailureKind::Inconsistent || pass == PASSES {
+                    if failure.kind != VolumeFailureKind::Inconsistent || pass == PASSES {
                         return Err(failure);
                     }
                     tracing::info!("{}: pass {pass} is repeated: {failure}", self.link.job.claim);
@@ -150,16 +158,16 @@ impl Backup<'_> {
     }
 
     /// Stores the live directory as a base snapshot, and returns its short id.
-    fn read_base(&mut self, scan: &Scan, pass: u32) -> Result<String> {
+    fn read_base(&mut self, scan: &TreeScan, pass: u32) -> Result<String> {
         let options = match self.parent.as_ref().map(|it| (&it.id, scan.reuse(it.unverified))) {
-            Some((id, Reuse::Except(patterns))) => {
+            Some((id, BaseReuse::Except(patterns))) => {
                 let excludes = patterns.iter().map(|pattern| format!("--exclude={pattern}"));
                 excludes.chain([format!("--parent={id}")]).collect()
             }
-            Some((_, Reuse::Nothing)) | None => vec!["--force".to_owned()],
+            Some((_, BaseReuse::Nothing)) | None => vec!["--force".to_owned()],
         };
         let (link, top) = (self.link, format!("/{VOLUME}"));
-        let access = Access::Read(&link.job.path, &top);
+        let access = SandboxAccess::Read(&link.job.path, &top);
         let options = [options, vec![top.clone()]].concat();
         let summary = self.snapshot(access, &[BASE_TAG.to_owned()], &options, &mut |message| {
             let (done, total) = (size(message.bytes_done), size(message.total_bytes));
@@ -169,28 +177,28 @@ impl Backup<'_> {
     }
 
     /// Stores the changes with the tags that make them a generation.
-    fn commit(&mut self, changes: Changes, tags: &[String]) -> Result<()> {
+    fn commit(&mut self, changes: CapturedChanges, tags: &[String]) -> Result<()> {
         let staging = self.link.scratch.join("changes");
         let action = format!("write {}", staging.display());
         remove_tree(&staging)?;
         let written = fs::create_dir(&staging).and_then(|()| changes.write(&staging));
         let stored = written.cannot(action).and_then(|files| {
             let options = ["--force".to_owned(), format!("/{REMOVED}"), format!("/{VOLUME}")];
-            let access = Access::ReadEntries(&staging, &[REMOVED, VOLUME]);
+            let access = SandboxAccess::ReadEntries(&staging, &[REMOVED, VOLUME]);
             let summary = self.snapshot(access, tags, &options, &mut |_| Ok(()))?;
             if summary.total_files_processed == files {
                 return Ok(());
             }
             self.snapshots.pop();
-            self.restic.run(Access::Nothing, &["forget", &summary.snapshot_id])?;
-            Err(Failure::other("restic did not store all of the changed files"))
+            self.restic.run(SandboxAccess::Nothing, &["forget", &summary.snapshot_id])?;
+            Err(VolumeFailure::other("restic did not store all of the changed files"))
         });
         remove_tree(&staging).and(stored)
     }
 
     fn snapshot(
         &mut self,
-        access: Access<'_>,
+        access: SandboxAccess<'_>,
         tags: &[String],
         options: &[String],
         progress: &mut dyn FnMut(&BackupMessage) -> Result<()>,
@@ -207,18 +215,20 @@ impl Backup<'_> {
             }
             Ok(())
         })?;
-        let summary = summary.ok_or_else(|| Failure::other("restic reported no snapshot"))?;
-        self.snapshots.push(Snapshot { id: summary.snapshot_id.clone(), tags: tags.to_vec() });
+        let summary = summary.ok_or_else(|| VolumeFailure::other("restic reported no snapshot"))?;
+        self.snapshots
+            .push(ResticSnapshot { id: summary.snapshot_id.clone(), tags: tags.to_vec() });
         Ok(summary)
     }
 
     /// Forgets obsolete snapshots and frees their space.
-    fn clean_up(&mut self, failure: Option<FailureKind>) -> Result<()> {
+    fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
         // The last base of an inconsistent attempt saves the next attempt most of its upload.
-        let spared = self.parent.as_ref().filter(|_| failure == Some(FailureKind::Inconsistent));
+        let spared =
+            self.parent.as_ref().filter(|_| failure == Some(VolumeFailureKind::Inconsistent));
         let obsolete =
             generations::obsolete(&self.snapshots, self.task.keep, spared.map(|it| &*it.id));
-        if obsolete.is_empty() && failure != Some(FailureKind::Full) {
+        if obsolete.is_empty() && failure != Some(VolumeFailureKind::Full) {
             return Ok(());
         }
         self.link.step("removing old generations")?;
@@ -228,9 +238,9 @@ impl Backup<'_> {
             if obsolete.is_empty() { vec!["prune"] } else { vec!["forget", "--prune"] };
         arguments.extend([limit].into_iter().chain(obsolete.iter().map(String::as_str)));
         self.snapshots.retain(|snapshot| !obsolete.contains(&snapshot.id));
-        match self.restic.run(Access::Nothing, &arguments) {
-            Err(failure) if failure.kind == FailureKind::Full => {
-                self.restic.run(Access::Nothing, &["prune", "--max-repack-size=0"])
+        match self.restic.run(SandboxAccess::Nothing, &arguments) {
+            Err(failure) if failure.kind == VolumeFailureKind::Full => {
+                self.restic.run(SandboxAccess::Nothing, &["prune", "--max-repack-size=0"])
             }
             pruned => pruned,
         }
@@ -244,9 +254,9 @@ impl Backup<'_> {
         self.link.step("checking the repository")?;
         let part = self.task.successes / CHECK_EVERY % CHECK_PARTS + 1;
         let subset = format!("--read-data-subset={part}/{CHECK_PARTS}");
-        self.restic.run(Access::Nothing, &["check", &subset]).map_err(|failure| {
+        self.restic.run(SandboxAccess::Nothing, &["check", &subset]).map_err(|failure| {
             let is_damage = failure.message.contains("repository contains errors");
-            if is_damage { FailureKind::Damaged.because(failure.message) } else { failure }
+            if is_damage { VolumeFailureKind::Damaged.because(failure.message) } else { failure }
         })
     }
 }

@@ -14,11 +14,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::Agent;
 
-use crate::failure::{Context as _, Failure, Result};
-use crate::protocol::{Job, JobResult, Progress, Session, SessionRequest, store_address};
+use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::protocol::{
+    JobResult, RepositorySession, RequestProgress, SessionRequest, VolumeJob, store_address,
+};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_cluster::token::AuthorityHash;
-use k3s_server_host::http_client::{self, Trust};
+use k3s_server_host::http_client::{self, TrustedCertificates};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +38,7 @@ pub(super) struct StoreClient {
     pub(super) authority: PathBuf,
 }
 
-fn agent(trust: Trust) -> Agent {
+fn agent(trust: TrustedCertificates) -> Agent {
     let settings = Agent::config_builder().proxy(None).http_status_as_error(false);
     let settings = settings.max_redirects(0).timeout_connect(Some(CONNECT_TIMEOUT));
     http_client::client(settings.timeout_global(Some(CALL_TIMEOUT)), trust)
@@ -44,7 +46,7 @@ fn agent(trust: Trust) -> Agent {
 
 /// Tries one store after the other until a call succeeds.
 fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -> Result<T> {
-    let mut failure = Failure::other("no server is known");
+    let mut failure = VolumeFailure::other("no server is known");
     for round in 0..ROUNDS {
         thread::sleep(ROUND_PAUSE * round.min(1));
         for store in stores {
@@ -63,17 +65,20 @@ impl StoreClient {
         let AgentRequest { board, key, authority: hash, servers } = request;
         let mut stores: Vec<_> = servers.iter().filter_map(|url| store_address(url)).collect();
         let (first, pem) = any_store(&stores, |store| {
-            let response = agent(Trust::Any).get(format!("https://{store}/authority")).call();
+            let response =
+                agent(TrustedCertificates::Any).get(format!("https://{store}/authority")).call();
             let pem = response.and_then(|mut response| response.body_mut().read_to_vec());
             let pem = pem.cannot(format!("reach the volume store at {store}"))?;
             let is_ours = AuthorityHash::of(&pem).to_string() == hash;
-            let foreign = || Failure::other(format!("{store} belongs to another cluster"));
+            let foreign = || VolumeFailure::other(format!("{store} belongs to another cluster"));
             is_ours.then_some((store, pem)).ok_or_else(foreign)
         })?;
         stores.sort_by_key(|store| *store != first);
         let authority = scratch.join("ca.crt");
         fs::write(&authority, &pem).cannot(format!("write {}", authority.display()))?;
-        let agent = agent(Trust::Only(CertificateDer::pem_slice_iter(&pem).flatten().collect()));
+        let agent = agent(TrustedCertificates::Only(
+            CertificateDer::pem_slice_iter(&pem).flatten().collect(),
+        ));
         let authorization = format!("Basic {}", BASE64.encode(format!("{board}:{key}")));
         Ok(Self { agent, stores, authorization, authority })
     }
@@ -101,7 +106,7 @@ impl StoreClient {
     }
 
     /// Returns this board's next job, which the store records as started.
-    pub(super) fn next_job(&self) -> Result<Option<Job>> {
+    pub(super) fn next_job(&self) -> Result<Option<VolumeJob>> {
         any_store(&self.stores, |store| self.call(store, "next-job", &()))?
     }
 
@@ -114,15 +119,15 @@ impl StoreClient {
 /// A running job with its connection to the cluster.
 pub(super) struct JobLink<'a> {
     pub(super) client: &'a StoreClient,
-    pub(super) job: &'a Job,
+    pub(super) job: &'a VolumeJob,
     /// A private directory in memory.
     pub(super) scratch: &'a Path,
 }
 
 impl JobLink<'_> {
     /// Opens a session on the job's repository, and returns it with the address of its store.
-    pub(super) fn open(&self, request: &SessionRequest) -> Result<(SocketAddr, Session)> {
-        let unreachable = || Failure::other(format!("{} is unreachable", request.target));
+    pub(super) fn open(&self, request: &SessionRequest) -> Result<(SocketAddr, RepositorySession)> {
+        let unreachable = || VolumeFailure::other(format!("{} is unreachable", request.target));
         let store = self.job.store.ok_or_else(unreachable)?;
         Ok((store, any_store(&[store], |store| self.client.call(store, "session", request))??))
     }
@@ -134,7 +139,7 @@ impl JobLink<'_> {
         if self.job.request.is_none() {
             return Ok(Vec::new());
         }
-        let progress = Progress { job: self.job.clone(), step: step.into() };
+        let progress = RequestProgress { job: self.job.clone(), step: step.into() };
         any_store(&self.client.stores, |store| self.client.call(store, "progress", &progress))?
     }
 }

@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Context as _, Result};
-use crate::protocol::Job;
+use crate::protocol::VolumeJob;
 use crate::records::Generation;
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
@@ -38,18 +38,18 @@ pub(super) struct Lineage {
 }
 
 /// Returns the directory for the agent's own files beside a volume.
-pub(super) fn state_directory(job: &Job) -> PathBuf {
+pub(super) fn state_directory(job: &VolumeJob) -> PathBuf {
     job.path.with_file_name(".k3s-server")
 }
 
 /// Creates the state directory and its parents. K3s gives its storage path the same mode.
-pub(super) fn create_state_directory(job: &Job) -> Result<()> {
+pub(super) fn create_state_directory(job: &VolumeJob) -> Result<()> {
     let path = state_directory(job);
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
     created.cannot(format!("create {}", path.display()))
 }
 
-fn file(job: &Job) -> PathBuf {
+fn file(job: &VolumeJob) -> PathBuf {
     state_directory(job).join(format!("{}.json", job.volume))
 }
 
@@ -60,7 +60,7 @@ fn id_of(directory: &Path) -> std::io::Result<DirectoryId> {
 impl Lineage {
     /// Returns the history of the directory that is at the volume's path now; an empty one if the
     /// record is missing or describes another directory.
-    pub(super) fn read(job: &Job) -> Self {
+    pub(super) fn read(job: &VolumeJob) -> Self {
         let stored = fs::read(file(job)).ok();
         let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         stored.filter(|it| id_of(&job.path).is_ok_and(|id| id == it.directory)).unwrap_or_default()
@@ -74,7 +74,12 @@ impl Lineage {
     }
 
     /// Adds ancestors, and stores the history durably as that of `directory`.
-    pub(super) fn write(mut self, job: &Job, directory: &Path, added: &[Generation]) -> Result<()> {
+    pub(super) fn write(
+        mut self,
+        job: &VolumeJob,
+        directory: &Path,
+        added: &[Generation],
+    ) -> Result<()> {
         let mut added: Vec<_> = added.iter().collect();
         added.sort_by_key(|generation| generation.number);
         self.ancestors.extend(added.iter().map(|generation| generation.id.clone()));

@@ -13,8 +13,8 @@ use std::fs::{self, File};
 use std::path::{Component, Path};
 
 use self::client::{JobLink, StoreClient};
-use crate::failure::{Context as _, Failure, Result};
-use crate::protocol::{Job, JobResult, Task};
+use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::protocol::{JobResult, VolumeJob, VolumeTask};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
@@ -30,13 +30,13 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
         let link = JobLink { client: &client, job: &job, scratch };
         let (mut generations, mut is_skipped) = (None, false);
         let outcome = check_path(&job.path).and_then(|()| match &job.task {
-            Task::Backup(task) => backup::run(&link, task, &mut generations),
-            Task::Restore(order) if order.only_if_missing && restore::is_present(&job)? => {
+            VolumeTask::Backup(task) => backup::run(&link, task, &mut generations),
+            VolumeTask::Restore(order) if order.only_if_missing && restore::is_present(&job)? => {
                 is_skipped = true;
                 Ok("its directory is present, and was left as it is".to_owned())
             }
-            Task::Restore(order) => restore::run(&link, order),
-            Task::Quarantine => restore::quarantine(&job),
+            VolumeTask::Restore(order) => restore::run(&link, order),
+            VolumeTask::Quarantine => restore::quarantine(&job),
         });
         if !is_skipped {
             log(&job, &outcome);
@@ -54,14 +54,14 @@ fn check_path(path: &Path) -> Result<()> {
     if is_normal && fs::symlink_metadata(path).map_or(true, |found| found.is_dir()) {
         return Ok(());
     }
-    Err(Failure::other(format!("{} is not a directory below a storage path", path.display())))
+    Err(VolumeFailure::other(format!("{} is not a directory below a storage path", path.display())))
 }
 
-fn log(job: &Job, outcome: &Result<String>) {
+fn log(job: &VolumeJob, outcome: &Result<String>) {
     let claim = &job.claim;
     match (&job.task, outcome) {
-        (Task::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
-        (Task::Restore(_) | Task::Quarantine, Ok(done)) => {
+        (VolumeTask::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
+        (VolumeTask::Restore(_) | VolumeTask::Quarantine, Ok(done)) => {
             announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");
         }
         (_, Err(failure)) => {

@@ -13,8 +13,8 @@ use std::sync::mpsc;
 use std::thread;
 
 use super::client::JobLink;
-use crate::failure::{Context as _, Failure, FailureKind, Result};
-use crate::generations::Snapshot;
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::generations::ResticSnapshot;
 use crate::instant::ListedNode;
 use crate::protocol::SessionRequest;
 
@@ -36,7 +36,7 @@ const TUNING: [(&str, &str); 5] = [
 
 /// The files that a sandbox can access.
 #[derive(Clone, Copy)]
-pub(super) enum Access<'a> {
+pub(super) enum SandboxAccess<'a> {
     /// No data.
     Nothing,
     /// This directory, read-only, at this path.
@@ -64,11 +64,13 @@ fn find_program(name: &str, package: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&path).map(|it| it.join(name)).find(|it| it.is_file());
     found.ok_or_else(|| {
-        Failure::other(format!("{name} is not installed on this board: `apt install {package}`"))
+        VolumeFailure::other(format!(
+            "{name} is not installed on this board: `apt install {package}`"
+        ))
     })
 }
 
-fn sandbox(access: Access<'_>) -> Result<Command> {
+fn sandbox(access: SandboxAccess<'_>) -> Result<Command> {
     let mut command = Command::new(find_program("bwrap", "bubblewrap")?);
     command.env_clear().env("PATH", "/usr/bin:/bin").stdin(Stdio::null());
     command.args(["--die-with-parent", "--new-session", "--unshare-pid", "--unshare-ipc"]);
@@ -77,14 +79,14 @@ fn sandbox(access: Access<'_>) -> Result<Command> {
         command.args(["--ro-bind-try", system, system]);
     }
     match access {
-        Access::Nothing => {}
-        Access::Read(directory, at) => drop(command.arg("--ro-bind").arg(directory).arg(at)),
-        Access::ReadEntries(directory, names) => {
+        SandboxAccess::Nothing => {}
+        SandboxAccess::Read(directory, at) => drop(command.arg("--ro-bind").arg(directory).arg(at)),
+        SandboxAccess::ReadEntries(directory, names) => {
             for name in names {
                 command.arg("--ro-bind").arg(directory.join(name)).arg(format!("/{name}"));
             }
         }
-        Access::Write(directory) => {
+        SandboxAccess::Write(directory) => {
             command.arg("--bind").arg(directory).arg("/target");
             for capability in ["CAP_CHOWN", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP"] {
                 command.args(["--cap-add", capability]);
@@ -96,7 +98,7 @@ fn sandbox(access: Access<'_>) -> Result<Command> {
 
 /// Removes the paths in a NUL-separated list, relative to a directory and confined to it.
 pub(super) fn remove_listed(directory: &Path, list: &[u8]) -> Result<()> {
-    let mut command = sandbox(Access::Write(directory))?;
+    let mut command = sandbox(SandboxAccess::Write(directory))?;
     command.args(["--remount-ro", "/", "--chdir", "/target", "xargs", "-0r", "rm", "-rf", "--"]);
     let action = "remove the outdated files of the base snapshot";
     let mut child = command.stdin(Stdio::piped()).spawn().cannot(action)?;
@@ -126,15 +128,18 @@ impl Restic {
         let restic = Self { program, authority, variables, token: session.token };
         match (session.is_initialized, request.writes) {
             (true, _) => {}
-            (false, true) => restic.run(Access::Nothing, &["init"])?,
+            (false, true) => restic.run(SandboxAccess::Nothing, &["init"])?,
             (false, false) => {
-                return Err(Failure::other(format!("{} has no repository for it", request.target)));
+                return Err(VolumeFailure::other(format!(
+                    "{} has no repository for it",
+                    request.target
+                )));
             }
         }
         Ok(restic)
     }
 
-    fn command(&self, access: Access<'_>, arguments: &[&str]) -> Result<Command> {
+    fn command(&self, access: SandboxAccess<'_>, arguments: &[&str]) -> Result<Command> {
         let mut command = sandbox(access)?;
         command.envs(TUNING).envs(self.variables.clone());
         command.arg("--ro-bind").arg(&self.program).arg("/restic");
@@ -148,7 +153,7 @@ impl Restic {
     /// Runs a command and passes each line of its output to `each`, which can stop it by failing.
     pub(super) fn stream(
         &self,
-        access: Access<'_>,
+        access: SandboxAccess<'_>,
         arguments: &[&str],
         each: &mut dyn FnMut(&str) -> Result<()>,
     ) -> Result<()> {
@@ -179,18 +184,21 @@ impl Restic {
         if status.success() || (name == "backup" && status.code() == Some(INCOMPLETE_SNAPSHOT)) {
             return Ok(());
         }
-        Err(Failure::other(format!("restic {name} failed ({status}): {}", messages.join("; "))))
+        Err(VolumeFailure::other(format!(
+            "restic {name} failed ({status}): {}",
+            messages.join("; ")
+        )))
     }
 
     /// Runs a command whose output is not needed.
-    pub(super) fn run(&self, access: Access<'_>, arguments: &[&str]) -> Result<()> {
+    pub(super) fn run(&self, access: SandboxAccess<'_>, arguments: &[&str]) -> Result<()> {
         self.stream(access, arguments, &mut |_| Ok(()))
     }
 
     /// Returns all snapshots.
-    pub(super) fn snapshots(&self) -> Result<Vec<Snapshot>> {
+    pub(super) fn snapshots(&self) -> Result<Vec<ResticSnapshot>> {
         let mut snapshots = Vec::new();
-        self.stream(Access::Nothing, &["snapshots", "--no-lock", "--json"], &mut |line| {
+        self.stream(SandboxAccess::Nothing, &["snapshots", "--no-lock", "--json"], &mut |line| {
             let listed: Option<_> = serde_json::from_str(line).cannot("read restic's snapshots")?;
             snapshots.extend::<Vec<_>>(listed.unwrap_or_default());
             Ok(())
@@ -206,7 +214,7 @@ impl Restic {
     ) -> Result<()> {
         // The first line describes the snapshot itself.
         let mut is_first = true;
-        self.stream(Access::Nothing, &["ls", "--no-lock", "--json", snapshot], &mut |line| {
+        self.stream(SandboxAccess::Nothing, &["ls", "--no-lock", "--json", snapshot], &mut |line| {
             if std::mem::take(&mut is_first) {
                 return Ok(());
             }
@@ -216,7 +224,8 @@ impl Restic {
 
     /// Returns the content of a file in a snapshot.
     pub(super) fn dump(&self, snapshot: &str, path: &str) -> Result<Vec<u8>> {
-        let mut command = self.command(Access::Nothing, &["dump", "--no-lock", snapshot, path])?;
+        let mut command =
+            self.command(SandboxAccess::Nothing, &["dump", "--no-lock", snapshot, path])?;
         let output = command.output().cannot("start restic")?;
         let message = String::from_utf8_lossy(&output.stderr).replace(&self.token, "***");
         output
@@ -229,11 +238,11 @@ impl Restic {
 }
 
 /// Returns the failure for a line of restic's error output after which waiting is pointless.
-fn fatal_message(text: &str, retries: usize) -> Option<Failure> {
+fn fatal_message(text: &str, retries: usize) -> Option<VolumeFailure> {
     if text.contains("507 Insufficient Storage") {
         let message = "the target has reached the free space that backups must leave";
-        return Some(FailureKind::Full.because(message));
+        return Some(VolumeFailureKind::Full.because(message));
     }
     let is_refused = ["401 Unauthorized", "403 Forbidden"].iter().any(|it| text.contains(it));
-    (is_refused || RETRIES_MAX <= retries).then(|| Failure::other(format!("restic: {text}")))
+    (is_refused || RETRIES_MAX <= retries).then(|| VolumeFailure::other(format!("restic: {text}")))
 }

@@ -13,11 +13,11 @@ use rustix::fs::{CWD, RenameFlags};
 use super::backup::remove_tree;
 use super::client::JobLink;
 use super::lineage::{self, Lineage};
-use super::restic::{self, Access, Restic};
-use crate::failure::{Context as _, Failure, FailureKind, Result};
+use super::restic::{self, Restic, SandboxAccess};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
 use crate::instant::{self, REMOVED, VOLUME};
-use crate::protocol::{Job, SessionRequest};
+use crate::protocol::{SessionRequest, VolumeJob};
 use crate::records::{Generation, RestoreOrder};
 use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
 
@@ -26,7 +26,7 @@ const RESERVE_PERCENT: u64 = 10;
 
 /// Returns whether a volume has its data, so that a restore of missing volumes skips it. Fails if
 /// the directory holds other data, which only a restore that names the claim may replace.
-pub(super) fn is_present(job: &Job) -> Result<bool> {
+pub(super) fn is_present(job: &VolumeJob) -> Result<bool> {
     let lineage = Lineage::read(job);
     let is_resumed = lineage.restored_by.as_ref().is_some_and(|it| Some(it.0) == job.request);
     if is_resumed || !job.path.exists() {
@@ -39,7 +39,7 @@ pub(super) fn is_present(job: &Job) -> Result<bool> {
         (false, None) => Ok(true),
         (false, Some(_)) => {
             let message = format!("{} holds other data than its copy", job.path.display());
-            Err(FailureKind::Diverged.because(message))
+            Err(VolumeFailureKind::Diverged.because(message))
         }
     }
 }
@@ -58,7 +58,8 @@ pub(super) fn run(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
     let all = generations::complete(&restic.snapshots()?);
     let wanted =
         |it: &&StoredGeneration| order.generation.is_none_or(|n| n == it.generation.number);
-    let missing = || Failure::other(format!("{} does not have that generation", order.target));
+    let missing =
+        || VolumeFailure::other(format!("{} does not have that generation", order.target));
     let chosen = all.iter().rfind(wanted).ok_or_else(missing)?;
 
     lineage::create_state_directory(job)?;
@@ -78,7 +79,7 @@ fn check_unused(link: &JobLink<'_>, step: &str) -> Result<()> {
         return Ok(());
     }
     let message = format!("{} is in use by the pods {}", path.display(), pods.join(", "));
-    Err(FailureKind::InUse.because(message))
+    Err(VolumeFailureKind::InUse.because(message))
 }
 
 /// Restores both snapshots of a generation into a new directory.
@@ -106,13 +107,15 @@ fn fetch(
     let restore = |snapshot, excludes: &[String]| {
         let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot];
         arguments.extend(excludes.iter().map(String::as_str));
-        restic.run(Access::Write(staging), &arguments)
+        restic.run(SandboxAccess::Write(staging), &arguments)
     };
     restore(base, &excludes)?;
     restic::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;
     restore(&stored.changes, &[])?;
     if !fs::symlink_metadata(staging.join(VOLUME)).is_ok_and(|top| top.is_dir()) {
-        return Err(Failure::other(format!("generation {number} does not contain a directory")));
+        return Err(VolumeFailure::other(format!(
+            "generation {number} does not contain a directory"
+        )));
     }
     sync(staging)
 }
@@ -124,7 +127,7 @@ fn check_space(directory: &Path, needed: u64) -> Result<()> {
     if needed <= usable {
         return Ok(());
     }
-    Err(Failure::other(format!(
+    Err(VolumeFailure::other(format!(
         "the restore needs {}, but only {} can be used without filling the card",
         size(needed),
         size(usable)
@@ -156,7 +159,7 @@ fn install(
 }
 
 /// Renames the directory of a volume that now lives on another node, so that no pod starts on it.
-pub(super) fn quarantine(job: &Job) -> Result<String> {
+pub(super) fn quarantine(job: &VolumeJob) -> Result<String> {
     if !job.path.exists() {
         return Ok("the volume was moved away, and left no directory on this board".to_owned());
     }
@@ -168,7 +171,7 @@ pub(super) fn quarantine(job: &Job) -> Result<String> {
     Ok(format!("the volume was moved away; its data on this board is in {}", kept.display()))
 }
 
-fn quarantine_path(job: &Job) -> PathBuf {
+fn quarantine_path(job: &VolumeJob) -> PathBuf {
     let time = Timestamp::from_second(job.time).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
     let name = job.path.file_name().unwrap_or_default().display();
     job.path.with_file_name(format!("{name}.replaced-{time}"))

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
-use super::scan::{EntryKind, Root, Scan, Stamp, unless_gone};
+use super::scan::{EntryKind, Stamp, TreeScan, VolumeRoot, unless_gone};
 use super::{REMOVED, VOLUME};
-use crate::failure::{Context as _, FailureKind, Result};
+use crate::failure::{Context as _, Result, VolumeFailureKind};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The longest search for an instant in one pass.
@@ -44,7 +44,7 @@ struct Captured {
 
 /// The differences between the base and one instant.
 #[derive(Debug)]
-pub struct Changes {
+pub struct CapturedChanges {
     /// The changed entries and all their ancestors.
     entries: BTreeMap<PathBuf, Captured>,
     /// The paths to remove from the base before the entries are restored over it.
@@ -55,7 +55,7 @@ pub struct Changes {
 
 /// A model of the tree in which every entry is either cold or hot.
 struct Capture {
-    root: Root,
+    root: VolumeRoot,
     budget: u64,
     /// The entries that the base has, and that have not been seen to change.
     cold: BTreeMap<PathBuf, Stamp>,
@@ -67,8 +67,8 @@ struct Capture {
 
 /// Finds an instant for a scan that has been compared with its base. At most `budget` bytes are
 /// held in memory.
-pub fn capture(scan: Scan, budget: u64) -> Result<Changes> {
-    let Scan { root, unmatched, matched: cold, outdated, .. } = scan;
+pub fn capture(scan: TreeScan, budget: u64) -> Result<CapturedChanges> {
+    let TreeScan { root, unmatched, matched: cold, outdated, .. } = scan;
     let hot = unmatched.into_keys().map(|path| (path, None)).collect();
     let mut capture = Capture { root, budget, cold, hot, outdated };
     let deadline = Instant::now() + TIME_LIMIT;
@@ -91,7 +91,7 @@ pub fn capture(scan: Scan, budget: u64) -> Result<Changes> {
         match changed {
             None => return Ok(capture.finish()),
             Some(path) if deadline < Instant::now() => {
-                return Err(FailureKind::Inconsistent.because(format!(
+                return Err(VolumeFailureKind::Inconsistent.because(format!(
                     "the files never stopped changing long enough to read them; the last was ./{}",
                     path.display()
                 )));
@@ -162,7 +162,7 @@ impl Capture {
         if let Some((_, largest)) = stamps.iter().max_by_key(|(stamp, _)| bytes(stamp))
             && self.budget < total
         {
-            return Err(FailureKind::Inconsistent.because(format!(
+            return Err(VolumeFailureKind::Inconsistent.because(format!(
                 "files of {} changed during the copy, and at most {} can be captured at once; the \
                  largest is ./{}",
                 size(total),
@@ -192,7 +192,8 @@ impl Capture {
         let metadata = self.root.metadata(path).cannot(&action)?;
         let Some(slot) = self.hot.get_mut(path) else { return Ok(Vec::new()) };
         let Some(metadata) = metadata else {
-            let gone = || FailureKind::Missing.because("the directory was removed during the copy");
+            let gone =
+                || VolumeFailureKind::Missing.because("the directory was removed during the copy");
             self.forget(path);
             self.heat(path.parent().ok_or_else(gone)?);
             return Ok(Vec::new());
@@ -245,7 +246,7 @@ impl Capture {
         Ok(changed.pop())
     }
 
-    fn finish(self) -> Changes {
+    fn finish(self) -> CapturedChanges {
         let entries = self.hot.into_iter().filter_map(|(path, captured)| Some((path, captured?)));
         let entries: BTreeMap<_, _> = entries.collect();
         let is_directory = |path: &Path| entries.get(path).is_some_and(|it| it.metadata.is_dir());
@@ -256,11 +257,16 @@ impl Capture {
         removed.sort();
         let hot = entries.values().map(|captured| Stamp::of(&captured.metadata));
         let bytes = hot.chain(self.cold.into_values()).map(|stamp| stamp.size).sum();
-        Changes { entries, removed, bytes }
+        CapturedChanges { entries, removed, bytes }
     }
 }
 
-fn read_entry(root: &Root, path: &Path, metadata: Metadata, budget: u64) -> io::Result<Captured> {
+fn read_entry(
+    root: &VolumeRoot,
+    path: &Path,
+    metadata: Metadata,
+    budget: u64,
+) -> io::Result<Captured> {
     let (stamp, full_path) = (Stamp::of(&metadata), root.path.join(path));
     let content = match stamp.kind {
         EntryKind::File => {
@@ -284,7 +290,7 @@ fn read_entry(root: &Root, path: &Path, metadata: Metadata, budget: u64) -> io::
     Ok(Captured { attributes: attributes.collect(), metadata, content })
 }
 
-fn is_unchanged(root: &Root, path: &Path, captured: &Captured) -> io::Result<bool> {
+fn is_unchanged(root: &VolumeRoot, path: &Path, captured: &Captured) -> io::Result<bool> {
     if root.metadata(path)?.as_ref().map(Stamp::of) != Some(Stamp::of(&captured.metadata)) {
         return Ok(false);
     }
@@ -306,7 +312,7 @@ fn is_unchanged(root: &Root, path: &Path, captured: &Captured) -> io::Result<boo
     })
 }
 
-impl Changes {
+impl CapturedChanges {
     /// Writes the tree that restic stores as the snapshot of changes into an empty directory.
     /// Returns the number of regular files in it.
     pub fn write(self, staging: &Path) -> io::Result<u64> {

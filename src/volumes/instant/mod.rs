@@ -2,10 +2,10 @@
 //!
 //! # Method
 //!
-//! 1. [`Scan::take`] records the stamp (type, inode, size, ctime) of every entry, and then makes
-//!    sure that any later change gets another ctime.
+//! 1. [`TreeScan::take`] records the stamp (type, inode, size, ctime) of every entry, and then
+//!    makes sure that any later change gets another ctime.
 //! 2. restic reads the directory into the *base* snapshot.
-//! 3. [`Scan::compare`] checks restic's listing of the base against the scan. An entry with the
+//! 3. [`TreeScan::compare`] checks restic's listing of the base against the scan. An entry with the
 //!    same stamp in both is *cold*; all others are *hot*.
 //! 4. [`capture`] reads the hot entries into memory, and then reads them all a second time. If none
 //!    has changed, they all had this content at the instant between the two readings.
@@ -26,8 +26,8 @@ mod capture;
 mod scan;
 mod sqlite;
 
-pub use capture::{Changes, capture};
-pub use scan::{ListedNode, Reuse, Scan, check_file_system, exclude_pattern};
+pub use capture::{CapturedChanges, capture};
+pub use scan::{BaseReuse, ListedNode, TreeScan, check_file_system, exclude_pattern};
 pub use sqlite::ReaderLocks;
 
 /// The most bytes of changed files that are held in memory.

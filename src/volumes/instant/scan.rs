@@ -15,7 +15,7 @@ use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, SeekFrom};
 use serde::Deserialize;
 
 use super::{MEMORY_BUDGET, VOLUME};
-use crate::failure::{Context as _, Failure, FailureKind, Result};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
 
@@ -75,7 +75,7 @@ impl Stamp {
 
 /// A volume's directory. Paths are relative to it, and the empty path is the directory itself.
 #[derive(Debug)]
-pub(super) struct Root {
+pub(super) struct VolumeRoot {
     pub(super) path: PathBuf,
     directory: File,
     device: u64,
@@ -90,7 +90,7 @@ pub(super) fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl Root {
+impl VolumeRoot {
     pub(super) fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
         let metadata = unless_gone(fs::symlink_metadata(self.path.join(path)))?;
         if metadata.as_ref().is_some_and(|it| it.is_dir() && it.dev() != self.device) {
@@ -131,7 +131,7 @@ pub fn check_file_system(path: &Path) -> Result<()> {
     if FILE_SYSTEMS.iter().any(|known| i128::from(*known) == magic) {
         return Ok(());
     }
-    Err(Failure::other(format!(
+    Err(VolumeFailure::other(format!(
         "{} is on a file system of type {magic:#x}; expected ext4, XFS, Btrfs, F2FS or ZFS",
         path.display()
     )))
@@ -161,7 +161,7 @@ impl ListedNode {
 
 /// The way in which a pass may use the previous base, so that restic skips unchanged files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reuse {
+pub enum BaseReuse {
     /// restic reads every file.
     Nothing,
     /// restic skips unchanged files, and leaves out those that match these patterns.
@@ -170,8 +170,8 @@ pub enum Reuse {
 
 /// The stamps of a tree before a pass, and the result of comparing the base with them.
 #[derive(Debug)]
-pub struct Scan {
-    pub(super) root: Root,
+pub struct TreeScan {
+    pub(super) root: VolumeRoot,
     /// The entries that have not been found in the base with the same stamp.
     pub(super) unmatched: BTreeMap<PathBuf, Stamp>,
     /// The entries that have.
@@ -184,12 +184,12 @@ pub struct Scan {
     lossy: Vec<(String, PathBuf)>,
 }
 
-impl Scan {
+impl TreeScan {
     /// Records the stamps of a tree.
     pub fn take(path: &Path) -> Result<Self> {
         let directory = File::open(path).cannot(format!("open {}", path.display()))?;
         let device = directory.metadata().cannot(format!("inspect {}", path.display()))?.dev();
-        let root = Root { path: path.to_owned(), directory, device };
+        let root = VolumeRoot { path: path.to_owned(), directory, device };
         let (mut unmatched, mut queue) = (BTreeMap::new(), vec![PathBuf::new()]);
         while let Some(path) = queue.pop() {
             let Some(metadata) = root.metadata(&path).cannot(root.reading(&path))? else {
@@ -238,7 +238,7 @@ impl Scan {
     /// restic read those files while they changed, and would reuse the torn content for as long as
     /// their stamps stay the same. If they are left out of this pass, they are captured as changes
     /// now, and read again next time.
-    pub fn reuse(&self, unverified: Option<(i64, i64)>) -> Reuse {
+    pub fn reuse(&self, unverified: Option<(i64, i64)>) -> BaseReuse {
         let is_suspect = |stamp: &Stamp| {
             let is_in_range = |(first, last)| (first..=last).contains(&stamp.ctime);
             stamp.kind == EntryKind::File && unverified.is_some_and(is_in_range)
@@ -248,9 +248,9 @@ impl Scan {
         let pattern = |path: &Path| Some(exclude_pattern(&format!("/{VOLUME}/{}", path.to_str()?)));
         match suspects().map(|(path, _)| pattern(path)).collect::<Option<Vec<_>>>() {
             Some(all) if all.len() <= EXCLUDED_MAX && bytes <= MEMORY_BUDGET / 2 => {
-                Reuse::Except(all)
+                BaseReuse::Except(all)
             }
-            Some(_) | None => Reuse::Nothing,
+            Some(_) | None => BaseReuse::Nothing,
         }
     }
 
@@ -259,7 +259,8 @@ impl Scan {
     /// Two scans alone would miss a file that existed only while restic passed by, such as a
     /// rollback journal, and a directory that was renamed and renamed back.
     pub fn compare(&mut self, node: &ListedNode) -> Result<()> {
-        let unexpected = || Failure::other(format!("restic listed an unexpected node: {node:?}"));
+        let unexpected =
+            || VolumeFailure::other(format!("restic listed an unexpected node: {node:?}"));
         let path = Path::new(&node.path).strip_prefix(Path::new("/").join(VOLUME));
         let path = path.map_err(|_| unexpected())?;
         let ctime = node.ctime.parse::<Timestamp>().map_err(|_| unexpected())?;
@@ -277,7 +278,7 @@ impl Scan {
         } else if node.path.contains(char::REPLACEMENT_CHARACTER) {
             // The real name is unknown, so it could not be listed for removal.
             let message = format!("{} changed, and its name is not valid UTF-8", path.display());
-            return Err(FailureKind::Inconsistent.because(message));
+            return Err(VolumeFailureKind::Inconsistent.because(message));
         } else {
             self.outdated.push((path.to_owned(), node.kind));
             if node.kind == EntryKind::File {

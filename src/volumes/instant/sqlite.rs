@@ -19,7 +19,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{self, c_int, c_short, off_t};
 
 use super::MEMORY_BUDGET;
-use super::scan::{EntryKind, Root, Scan};
+use super::scan::{EntryKind, TreeScan, VolumeRoot};
 
 /// The lock bytes in the `-shm` file.
 const WRITE_LOCK: off_t = 120;
@@ -55,7 +55,7 @@ struct HeldLock {
 
 impl ReaderLocks {
     /// Locks the large databases of a scan that are in use. Returns `None` if there are none.
-    pub fn take(scan: &Scan) -> Option<Self> {
+    pub fn take(scan: &TreeScan) -> Option<Self> {
         let large = scan.unmatched.iter().filter(|(path, stamp)| {
             let shm = scan.unmatched.get(&with_suffix(path, "-shm"));
             DATABASE_BYTES_MIN <= stamp.size && shm.is_some_and(|it| it.kind == EntryKind::File)
@@ -87,7 +87,7 @@ impl Drop for ReaderLocks {
 }
 
 impl HeldLock {
-    fn take(root: &Root, database: &Path) -> Option<Self> {
+    fn take(root: &VolumeRoot, database: &Path) -> Option<Self> {
         let mut header = [0; 16];
         root.open(database).ok()?.read_exact_at(&mut header, 0).ok()?;
         let shm = root.open(&with_suffix(database, "-shm")).ok()?;

@@ -17,7 +17,7 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::*;
-use crate::failure::{FailureKind, Result};
+use crate::failure::{Result, VolumeFailureKind};
 
 struct Pass {
     dir: TempDir,
@@ -52,8 +52,8 @@ impl Pass {
         Self { dir, live, listing: Vec::new() }
     }
 
-    fn scan(&self) -> Scan {
-        let scan = Scan::take(&self.live).unwrap();
+    fn scan(&self) -> TreeScan {
+        let scan = TreeScan::take(&self.live).unwrap();
         thread::sleep(Duration::from_millis(30));
         scan
     }
@@ -93,7 +93,7 @@ impl Pass {
     }
 
     /// Captures the changes, and applies them to the base as a restore does.
-    fn finish(&self, mut scan: Scan, budget: u64) -> Result<BTreeMap<PathBuf, String>> {
+    fn finish(&self, mut scan: TreeScan, budget: u64) -> Result<BTreeMap<PathBuf, String>> {
         self.listing.iter().try_for_each(|node| scan.compare(node))?;
         let staging = tempfile::tempdir_in(self.dir.path()).unwrap();
         capture(scan, budget)?.write(staging.path()).unwrap();
@@ -148,7 +148,7 @@ fn changes_beyond_the_budget_are_no_instant() {
     pass.read_base();
     fs::write(pass.live.join("large"), "x".repeat(100_000)).unwrap();
     let failure = pass.finish(scan, 50_000).unwrap_err();
-    assert_eq!(failure.kind, FailureKind::Inconsistent);
+    assert_eq!(failure.kind, VolumeFailureKind::Inconsistent);
     assert!(failure.message.contains("./large"), "{failure}");
 }
 
@@ -163,7 +163,7 @@ fn a_name_that_is_not_utf8_is_matched_while_unchanged_and_fails_the_pass_otherwi
     let scan = pass.scan();
     fs::write(&file, "22").unwrap();
     pass.read_base();
-    assert_eq!(pass.finish(scan, 1 << 20).unwrap_err().kind, FailureKind::Inconsistent);
+    assert_eq!(pass.finish(scan, 1 << 20).unwrap_err().kind, VolumeFailureKind::Inconsistent);
 }
 
 #[test]
@@ -174,11 +174,11 @@ fn a_file_that_changed_while_it_was_read_is_not_reused_from_that_base() {
     pass.read_base();
     pass.listing.iter().for_each(|node| scan.compare(node).unwrap());
     let patterns = vec![r"/volume/torn\[1\]".to_owned()];
-    assert_eq!(pass.scan().reuse(scan.unverified), Reuse::Except(patterns));
+    assert_eq!(pass.scan().reuse(scan.unverified), BaseReuse::Except(patterns));
     pass.shell("echo again >'torn[1]'");
-    assert_eq!(pass.scan().reuse(scan.unverified), Reuse::Except(Vec::new()));
+    assert_eq!(pass.scan().reuse(scan.unverified), BaseReuse::Except(Vec::new()));
     File::create(pass.live.join("cold")).unwrap().set_len(MEMORY_BUDGET).unwrap();
-    assert_eq!(pass.scan().reuse(Some((0, i64::MAX))), Reuse::Nothing);
+    assert_eq!(pass.scan().reuse(Some((0, i64::MAX))), BaseReuse::Nothing);
 }
 
 /// The writer sets its counters in order, so at any instant they fall by at most one from the first
@@ -240,7 +240,7 @@ fn a_store_through_a_mapping_after_the_pass_is_captured() {
         output.read_line(&mut String::new()).unwrap();
     };
     store(1);
-    let scan = Scan::take(&pass.live).unwrap();
+    let scan = TreeScan::take(&pass.live).unwrap();
     scan.settle().unwrap();
     pass.read_base();
     store(2);

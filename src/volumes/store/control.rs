@@ -11,12 +11,12 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Mutex;
 
-use super::service::{OpenSession, Rejection, Reply, StoreService, blocking, json};
-use crate::failure::{Failure, Result};
-use crate::protocol::{JobResult, Progress, Session, SessionRequest, Task};
+use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
+use crate::failure::{Result, VolumeFailure};
+use crate::protocol::{JobResult, RepositorySession, RequestProgress, SessionRequest, VolumeTask};
 use crate::restore_plan::{self, ClaimUsage};
 use crate::schedule;
-use crate::state::{self, ClusterState};
+use crate::state::{self, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
@@ -32,7 +32,7 @@ static UNAUTHENTICATED: Mutex<()> = Mutex::const_new(());
 /// A request of an authenticated board.
 struct Call<'a> {
     service: &'a StoreService,
-    state: ClusterState,
+    state: VolumeClusterState,
     node: String,
 }
 
@@ -42,12 +42,12 @@ pub(super) async fn respond(
     (board, key): (&str, &str),
     path: &str,
     body: Body,
-) -> Reply {
+) -> HandlerResult {
     // The local state is enough to refuse a caller, who must not cause work for the quorum.
-    let turn = UNAUTHENTICATED.lock().await;
-    authenticate(&ClusterState::read(&service.datastore, true).await?, board, key)?;
-    drop(turn);
-    let state = ClusterState::read(&service.datastore, false).await?;
+    let permit = UNAUTHENTICATED.lock().await;
+    authenticate(&VolumeClusterState::read(&service.datastore, true).await?, board, key)?;
+    drop(permit);
+    let state = VolumeClusterState::read(&service.datastore, false).await?;
     let call = Call { service, node: authenticate(&state, board, key)?, state };
     match path {
         "/next-job" => call.next_job().await,
@@ -61,7 +61,7 @@ pub(super) async fn respond(
 /// Returns the node of a board whose key is correct. Digests are compared, so the time of the
 /// comparison reveals nothing about the key.
 fn authenticate(
-    state: &ClusterState,
+    state: &VolumeClusterState,
     name: &str,
     key: &str,
 ) -> std::result::Result<String, Rejection> {
@@ -87,10 +87,10 @@ impl Call<'_> {
     /// Commits a transaction. After a conflict the agent repeats its request.
     async fn commit(&self, transaction: TxnRequest) -> Result<()> {
         let is_done = state::commit(&self.service.datastore, transaction).await?;
-        is_done.then_some(()).ok_or_else(|| Failure::other("the volume changed concurrently"))
+        is_done.then_some(()).ok_or_else(|| VolumeFailure::other("the volume changed concurrently"))
     }
 
-    async fn next_job(&self) -> Reply {
+    async fn next_job(&self) -> HandlerResult {
         let Some(job) = schedule::next_job(&self.state, &self.node) else { return Ok(json(&())) };
         let mut record = self.state.record(&job.volume);
         schedule::record_start(&mut record, &job);
@@ -99,7 +99,7 @@ impl Call<'_> {
         Ok(json(&(!has_lapsed).then_some(job)))
     }
 
-    async fn progress(&self, Progress { job, step }: Progress) -> Reply {
+    async fn progress(&self, RequestProgress { job, step }: RequestProgress) -> HandlerResult {
         let mut record = self.state.record(&job.volume);
         let volume = self.state.volumes.get(&job.volume).filter(|volume| {
             let order = record.pending_restore(job.time);
@@ -113,17 +113,17 @@ impl Call<'_> {
         request.progress = one_line(&step);
         self.commit(self.state.replacing(&job.volume, Some(&record))).await?;
         let usage = match job.task {
-            Task::Restore(_) => ClaimUsage::read(&self.service.datastore, volume).await?,
-            Task::Backup(_) | Task::Quarantine => ClaimUsage::default(),
+            VolumeTask::Restore(_) => ClaimUsage::read(&self.service.datastore, volume).await?,
+            VolumeTask::Backup(_) | VolumeTask::Quarantine => ClaimUsage::default(),
         };
         Ok(json(&usage.pods_on(&self.node)))
     }
 
-    async fn result(&self, mut result: JobResult) -> Reply {
+    async fn result(&self, mut result: JobResult) -> HandlerResult {
         let (state, name) = (&self.state, result.job.volume.clone());
         let Some(volume) = state.volumes.get(&name) else { return Ok(json(&())) };
         let (mut record, mut changes) = (state.record(&name), Vec::new());
-        if let Task::Restore(order) = &result.job.task {
+        if let VolumeTask::Restore(order) = &result.job.task {
             // Only the operator's own pending order may move a volume.
             let is_requested = record.pending(state.now).map(|it| it.id) == result.job.request;
             if !is_requested || record.pending_restore(state.now) != Some(order) {
@@ -151,7 +151,7 @@ impl Call<'_> {
         Ok(json(&()))
     }
 
-    async fn session(&self, request: SessionRequest) -> Reply {
+    async fn session(&self, request: SessionRequest) -> HandlerResult {
         let (service, node) = (self.service, self.node.clone());
         if !schedule::may_open(&self.state, &node, &request) {
             let message = format!("{node} has no access to the repository of {}", request.volume);
@@ -165,7 +165,7 @@ impl Call<'_> {
         let is_initialized = blocking(move || probed.is_initialized()).await.map_err(unusable)?;
         let token = Password::random(&host::env());
         let password = self.state.policy()?.password.clone();
-        let session = Session { token: token.text(), password, is_initialized };
+        let session = RepositorySession { token: token.text(), password, is_initialized };
         let mut sessions = service.sessions();
         sessions.retain(|open| {
             (&open.request.volume, &open.request.target) != (&request.volume, &request.target)

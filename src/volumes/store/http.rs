@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::service::{Rejection, Reply, StoreService, json};
+use super::service::{HandlerResult, Rejection, StoreService, json};
 use super::{control, rest};
 use crate::failure::{Context as _, Result};
 
@@ -91,7 +91,7 @@ fn rejected(Rejection(status, failure): Rejection) -> Response<Body> {
     response
 }
 
-async fn route(service: &StoreService, request: Request<Body>) -> Reply {
+async fn route(service: &StoreService, request: Request<Body>) -> HandlerResult {
     let path = request.uri().path().to_owned();
     if path == "/authority" {
         let pem = fs::read(&service.datastore.files.authority).cannot("read the CA certificate")?;

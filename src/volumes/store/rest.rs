@@ -11,10 +11,10 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 
-use super::service::{OpenSession, Rejection, Reply, StoreService, blocking, json};
-use super::storage::{FILE_BYTES_MAX, FileKind, RepositoryFile};
+use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
+use super::storage::{FILE_BYTES_MAX, RepositoryFile, RepositoryFileKind};
 use crate::schedule;
-use crate::state::ClusterState;
+use crate::state::VolumeClusterState;
 
 const API_VERSION: HeaderValue = HeaderValue::from_static("application/vnd.x.restic.rest.v2");
 
@@ -47,13 +47,13 @@ pub(super) async fn respond(
     token: &str,
     path: &str,
     request: Request<Body>,
-) -> Reply {
+) -> HandlerResult {
     let OpenSession { storage, request: granted, .. } = session(service, token)?;
     let method = request.method().clone();
     if !granted.writes && !matches!(method, Method::GET | Method::HEAD) {
         return Err(Rejection::new(StatusCode::FORBIDDEN, "the session is read-only"));
     }
-    let kind = path.strip_suffix('/').and_then(FileKind::of_directory);
+    let kind = path.strip_suffix('/').and_then(RepositoryFileKind::of_directory);
     match (method, kind, RepositoryFile::parse(path)) {
         (Method::GET, ..) if path == "locks/" => Ok(listing(&[])),
         (Method::POST | Method::DELETE, ..) if path.starts_with("locks/") => {
@@ -114,7 +114,7 @@ async fn save(
     token: &str,
     file: RepositoryFile,
     request: Request<Body>,
-) -> Reply {
+) -> HandlerResult {
     let _upload = UPLOADS.acquire().await;
     let bytes = upload(request).await?;
     if !file.is_name_of(&bytes) {
@@ -123,9 +123,9 @@ async fn save(
     let _writing = service.writing.lock().await;
     let OpenSession { storage, node, request, .. } = session(service, token)?;
     // A snapshot can commit a generation, and the volume may have moved since the session began.
-    if file.kind == FileKind::Snapshots
+    if file.kind == RepositoryFileKind::Snapshots
         && !schedule::may_open(
-            &ClusterState::read(&service.datastore, false).await?,
+            &VolumeClusterState::read(&service.datastore, false).await?,
             &node,
             &request,
         )

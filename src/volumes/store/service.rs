@@ -7,11 +7,11 @@ use axum::body::Body;
 use http::{Response, StatusCode};
 use serde::Serialize;
 
-use super::storage::Storage;
-use crate::failure::{Failure, FailureKind, Result};
+use super::storage::RepositoryStorage;
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::SessionRequest;
-use crate::records::Target;
-use crate::state::ClusterState;
+use crate::records::BackupTarget;
+use crate::state::VolumeClusterState;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;
 use k3s_server_settings::config::S3;
@@ -39,24 +39,24 @@ pub(super) struct OpenSession {
     pub(super) token: Password,
     pub(super) node: String,
     pub(super) request: SessionRequest,
-    pub(super) storage: Storage,
+    pub(super) storage: RepositoryStorage,
 }
 
 /// An error response.
-pub(super) struct Rejection(pub(super) StatusCode, pub(super) Failure);
+pub(super) struct Rejection(pub(super) StatusCode, pub(super) VolumeFailure);
 
 /// A response, or the error that replaces it.
-pub(super) type Reply = std::result::Result<Response<Body>, Rejection>;
+pub(super) type HandlerResult = std::result::Result<Response<Body>, Rejection>;
 
 impl Rejection {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self(status, Failure::other(message))
+        Self(status, VolumeFailure::other(message))
     }
 }
 
-impl From<Failure> for Rejection {
-    fn from(failure: Failure) -> Self {
-        match failure.kind == FailureKind::Full {
+impl From<VolumeFailure> for Rejection {
+    fn from(failure: VolumeFailure) -> Self {
+        match failure.kind == VolumeFailureKind::Full {
             true => Self(StatusCode::INSUFFICIENT_STORAGE, failure),
             false => Self(StatusCode::SERVICE_UNAVAILABLE, failure),
         }
@@ -73,7 +73,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let joined = tokio::task::spawn_blocking(work).await;
-    joined.unwrap_or_else(|error| Err(Failure::other(error.to_string())))
+    joined.unwrap_or_else(|error| Err(VolumeFailure::other(error.to_string())))
 }
 
 impl StoreService {
@@ -94,19 +94,23 @@ impl StoreService {
     /// Returns the storage of a volume's repository on a target that this store serves.
     pub(super) fn storage(
         &self,
-        state: &ClusterState,
-        target: &Target,
+        state: &VolumeClusterState,
+        target: &BackupTarget,
         volume: &str,
-    ) -> Result<Storage> {
-        let not_served = || Failure::other(format!("{} does not serve {target}", self.name));
+    ) -> Result<RepositoryStorage> {
+        let not_served = || VolumeFailure::other(format!("{} does not serve {target}", self.name));
         match target {
             _ if !state.has_target(target) => Err(not_served()),
-            Target::Server(name) if *name == self.name => Storage::on_card(&self.directory, volume),
-            Target::Disk { server, path } if *server == self.name => {
-                Storage::on_disk(path, &self.directory, volume)
+            BackupTarget::Server(name) if *name == self.name => {
+                RepositoryStorage::on_card(&self.directory, volume)
             }
-            Target::S3 => Storage::in_s3(self.s3.as_ref().ok_or_else(not_served)?, volume),
-            Target::Server(_) | Target::Disk { .. } => Err(not_served()),
+            BackupTarget::Disk { server, path } if *server == self.name => {
+                RepositoryStorage::on_disk(path, &self.directory, volume)
+            }
+            BackupTarget::S3 => {
+                RepositoryStorage::in_s3(self.s3.as_ref().ok_or_else(not_served)?, volume)
+            }
+            BackupTarget::Server(_) | BackupTarget::Disk { .. } => Err(not_served()),
         }
     }
 }

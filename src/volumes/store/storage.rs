@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::failure::{Context as _, Failure, FailureKind, Result};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use k3s_server_base::env::{Open, host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
@@ -39,7 +39,7 @@ const INCOMING: &str = "incoming";
 
 /// A type of file in a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FileKind {
+pub(super) enum RepositoryFileKind {
     Snapshots,
     Index,
     Data,
@@ -47,7 +47,7 @@ pub(super) enum FileKind {
     Keys,
 }
 
-impl FileKind {
+impl RepositoryFileKind {
     /// All kinds, in an order of deletion that leaves a usable repository at every step.
     const ALL: [Self; 5] = [Self::Snapshots, Self::Index, Self::Data, Self::Config, Self::Keys];
 
@@ -70,12 +70,13 @@ impl FileKind {
 /// A valid name of a file in a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RepositoryFile {
-    pub(super) kind: FileKind,
+    pub(super) kind: RepositoryFileKind,
     /// The SHA-256 of the content; empty for the configuration.
     hash: String,
 }
 
-const CONFIG: RepositoryFile = RepositoryFile { kind: FileKind::Config, hash: String::new() };
+const CONFIG: RepositoryFile =
+    RepositoryFile { kind: RepositoryFileKind::Config, hash: String::new() };
 
 fn is_hash(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
@@ -85,22 +86,24 @@ impl RepositoryFile {
     /// Parses a path of the REST API.
     pub(super) fn parse(path: &str) -> Option<Self> {
         let Some((directory, hash)) = path.split_once('/') else {
-            return (path == FileKind::Config.name()).then_some(CONFIG);
+            return (path == RepositoryFileKind::Config.name()).then_some(CONFIG);
         };
-        let kind = FileKind::of_directory(directory).filter(|_| is_hash(hash))?;
+        let kind = RepositoryFileKind::of_directory(directory).filter(|_| is_hash(hash))?;
         Some(Self { kind, hash: hash.to_owned() })
     }
 
     /// Returns whether this is the right name for a content.
     pub(super) fn is_name_of(&self, content: &[u8]) -> bool {
-        self.kind == FileKind::Config || hex::encode(Sha256::digest(content)) == self.hash
+        self.kind == RepositoryFileKind::Config || hex::encode(Sha256::digest(content)) == self.hash
     }
 
     fn path(&self) -> String {
         match self.kind {
-            FileKind::Config => self.kind.name().to_owned(),
-            FileKind::Data => format!("data/{}/{}", &self.hash[..2], self.hash),
-            FileKind::Snapshots | FileKind::Index | FileKind::Keys => {
+            RepositoryFileKind::Config => self.kind.name().to_owned(),
+            RepositoryFileKind::Data => format!("data/{}/{}", &self.hash[..2], self.hash),
+            RepositoryFileKind::Snapshots
+            | RepositoryFileKind::Index
+            | RepositoryFileKind::Keys => {
                 format!("{}/{}", self.kind.name(), self.hash)
             }
         }
@@ -109,13 +112,13 @@ impl RepositoryFile {
 
 /// The place of one repository. All methods block.
 #[derive(Clone)]
-pub(super) enum Storage {
+pub(super) enum RepositoryStorage {
     Directory { path: PathBuf, reserve_percent: u64 },
     S3(Arc<ObjectFolder>),
 }
 
 fn checked(volume: &str) -> Result<&str> {
-    let invalid = || Failure::other(format!("{volume:?} cannot be the name of a repository"));
+    let invalid = || VolumeFailure::other(format!("{volume:?} cannot be the name of a repository"));
     is_file_name(volume).then_some(volume).ok_or_else(invalid)
 }
 
@@ -126,7 +129,7 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl Storage {
+impl RepositoryStorage {
     pub(super) fn on_card(directory: &Path, volume: &str) -> Result<Self> {
         let path = directory.join(checked(volume)?);
         Ok(Self::Directory { path, reserve_percent: CARD_RESERVE_PERCENT })
@@ -139,7 +142,9 @@ impl Storage {
         };
         let (own, shown) = (device(directory)?, directory.display());
         if own == device(on_card)? || own == device(Path::new("/"))? {
-            return Err(Failure::other(format!("{shown} is on the server's card, not on a disk")));
+            return Err(VolumeFailure::other(format!(
+                "{shown} is on the server's card, not on a disk"
+            )));
         }
         let writable = rustix::fs::access(directory, rustix::fs::Access::WRITE_OK);
         writable.cannot(format!("write to {shown} as the user k3s-server"))?;
@@ -159,14 +164,14 @@ impl Storage {
     /// Prepares `restic init`. It removes the key of an interrupted one, which would make restic
     /// refuse, but never a key that protects data.
     pub(super) fn create(&self) -> Result<()> {
-        if self.is_initialized()? || !self.list(FileKind::Data)?.is_empty() {
+        if self.is_initialized()? || !self.list(RepositoryFileKind::Data)?.is_empty() {
             return Ok(());
         }
-        self.remove_kind(FileKind::Keys)
+        self.remove_kind(RepositoryFileKind::Keys)
     }
 
     /// Returns the names and sizes of the files of a kind.
-    pub(super) fn list(&self, kind: FileKind) -> Result<Vec<(String, u64)>> {
+    pub(super) fn list(&self, kind: RepositoryFileKind) -> Result<Vec<(String, u64)>> {
         let mut files = match self {
             Self::Directory { path, .. } => list_directory(&path.join(kind.name()))
                 .cannot(format!("list {}", path.display()))?,
@@ -219,7 +224,8 @@ impl Storage {
         match self {
             Self::Directory { path, reserve_percent } => {
                 // Pruning has to write an index before it can free space.
-                let percent = reserve_percent / if file.kind == FileKind::Data { 1 } else { 2 };
+                let percent =
+                    reserve_percent / if file.kind == RepositoryFileKind::Data { 1 } else { 2 };
                 check_space(path.parent().unwrap_or(path), bytes.len() as u64, percent)?;
                 let written = block_on(write_paced(path, &file.path(), bytes)).flatten();
                 written.cannot(format!("write to {}", path.display()))
@@ -241,8 +247,8 @@ impl Storage {
         }
     }
 
-    fn remove_kind(&self, kind: FileKind) -> Result<()> {
-        if kind == FileKind::Config {
+    fn remove_kind(&self, kind: RepositoryFileKind) -> Result<()> {
+        if kind == RepositoryFileKind::Config {
             return self.remove(&CONFIG);
         }
         self.list(kind)?
@@ -252,7 +258,7 @@ impl Storage {
 
     /// Deletes the whole repository.
     pub(super) fn destroy(&self) -> Result<()> {
-        FileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
+        RepositoryFileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
         let Self::Directory { path, .. } = self else { return Ok(()) };
         if_found(fs::remove_dir_all(path)).map(drop).cannot(format!("remove {}", path.display()))
     }
@@ -277,7 +283,7 @@ fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()>
         return Ok(());
     }
     let message = format!("{} must keep {reserve_percent} % free", directory.display());
-    Err(FailureKind::Full.because(message))
+    Err(VolumeFailureKind::Full.because(message))
 }
 
 /// Writes a file in pieces, and leaves the card idle after each for as long as it took.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::service::{StoreService, blocking};
-use super::storage::FileKind;
+use super::storage::RepositoryFileKind;
 use crate::failure::{Context as _, Result};
-use crate::records::{Repository, Target, VolumeRecord};
+use crate::records::{BackupTarget, Repository, VolumeRecord};
 use crate::schedule::{self, RETENTION_AFTER_DELETION};
-use crate::state::{self, ClusterState};
+use crate::state::{self, VolumeClusterState};
 use k3s_server_base::announce;
 use k3s_server_base::env::{host, small_file};
 use k3s_server_base::events::EventId;
@@ -38,7 +38,7 @@ pub(super) async fn run(service: Arc<StoreService>) {
 }
 
 async fn round(service: &StoreService) -> Result<()> {
-    let state = ClusterState::read(&service.datastore, false).await?;
+    let state = VolumeClusterState::read(&service.datastore, false).await?;
     keep_password(service, &state.policy()?.password).await?;
     // A clock that is wrong must neither start nor end the retention.
     let is_clock_right = host::env().clock.is_synchronized() == Some(true);
@@ -61,7 +61,7 @@ async fn round(service: &StoreService) -> Result<()> {
 /// Deletes this store's obsolete repositories of one volume, and writes the record if it changed.
 async fn update(
     service: &StoreService,
-    state: &ClusterState,
+    state: &VolumeClusterState,
     name: &str,
     mut record: VolumeRecord,
     is_expired: bool,
@@ -85,9 +85,11 @@ async fn update(
                 true
             }
             // This server may have a new card, and then the record promises copies that are lost.
-            Ok(storage) if matches!(target, Target::Server(_)) => {
+            Ok(storage) if matches!(target, BackupTarget::Server(_)) => {
                 !repository.generations.is_empty()
-                    && blocking(move || storage.list(FileKind::Snapshots)).await?.is_empty()
+                    && blocking(move || storage.list(RepositoryFileKind::Snapshots))
+                        .await?
+                        .is_empty()
             }
             Ok(_) | Err(_) => is_expired && !state.has_target(target),
         };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use k3s_server::env::{Disk, Open};
-use k3s_server::etcd_file::bolt::{BoltReadError, FileWriter, PageLayout, Reader};
+use k3s_server::etcd_file::bolt::{BoltReadError, BoltReader, FileWriter, PageLayout};
 use k3s_server::testkit::FaultDisk;
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -32,7 +32,7 @@ fn walk(input: &[u8]) -> Result<(), BoltReadError> {
     let path = Path::new("db");
     let disk = FaultDisk::with_files(&[(PathBuf::from(path), input.to_vec())].into());
     let file = disk.open(path, Open::Read).expect("the file was just created");
-    let reader = Reader::open(file)?;
+    let reader = BoltReader::open(file)?;
     for name in reader.bucket_names()? {
         let Some(bucket) = reader.bucket(&String::from_utf8_lossy(&name))? else { continue };
         let (mut cursor, mut last) = (bucket.cursor(), Bytes::new());

@@ -1,6 +1,6 @@
 //! Fuzzes the parser of configuration files.
 
-use k3s_server::config::{self, ConfigPaths, ConfigSources, Host, Problems, SourceFile};
+use k3s_server::config::{self, ConfigPaths, ConfigSources, HostFacts, Problems, SourceFile};
 
 pub const DICTIONARY: &[&[u8]] = &[
     b"token: ",
@@ -86,10 +86,10 @@ pub fn run(input: &[u8]) {
     let request = ConfigSources {
         command_line: Vec::new(),
         environment: [].into(),
-        host: Host {
+        host: HostFacts {
             name: Some("pi-1".to_owned()),
             address: Some([192, 168, 1, 11].into()),
-            ..Host::default()
+            ..HostFacts::default()
         },
         paths: ConfigPaths::default(),
     };

@@ -22,7 +22,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let password = Token::parse("correct-horse-battery").unwrap().password;
     let entropy = SeededEntropy::new(ENTROPY_SEED);
     let (joiner, message) = Joiner::begin(&entropy, &password, context());
-    let (_, reply) = pake::answer(&entropy, &password, &context(), &message).unwrap();
+    let (_, reply) = pake::respond(&entropy, &password, &context(), &message).unwrap();
     let (_, confirmation) = joiner.finish(&reply).unwrap();
     let mut seed = Vec::new();
     for piece in [&message, &reply, &confirmation] {
@@ -43,7 +43,7 @@ pub fn run(input: &[u8]) {
     let entropy = SeededEntropy::new(ENTROPY_SEED);
     // Advance the generator, so that its output differs from that in the seed input.
     entropy.next_u64();
-    if let Ok((session, _)) = pake::answer(&entropy, &password, &context(), &theirs) {
+    if let Ok((session, _)) = pake::respond(&entropy, &password, &context(), &theirs) {
         assert!(
             session.confirm(&confirmation).is_err(),
             "the server accepted a joiner without the password"

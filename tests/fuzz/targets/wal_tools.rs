@@ -69,7 +69,7 @@ async fn write_real_log() -> Files {
         checkpoint,
     };
     let node = Node::start(parts, &options).await.unwrap();
-    node.found(&member).await.unwrap();
+    node.bootstrap(&member).await.unwrap();
     node.elect_if_alone().await.unwrap();
     for n in 0..20_u8 {
         let put = pb::PutRequest {

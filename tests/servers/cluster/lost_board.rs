@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 
-use k3s_server::k3s::handover::lease_policy::{self, Owners};
+use k3s_server::k3s::handover::lease_policy::{self, OperatorArguments};
 
 use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};
@@ -106,7 +106,7 @@ fn cluster(lan: &Lan) -> Cluster {
         [&own, &handover].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
         lease_policy::leave(
             &handover,
-            Some(&Owners::default().terms(&machine.name, &machine.name)),
+            Some(&OperatorArguments::default().terms(&machine.name, &machine.name)),
         )
         .unwrap();
         // The fence must not expire during the test, however slow the machine is.

@@ -5,7 +5,7 @@
 //! loopback address, so all of them use the usual ports. The tests assert outcomes and only print
 //! times.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`ledger`] is a write load that records acknowledged writes, and [`storage`] is an S3 server.
 //! Each other file tests one subject.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use k3s_server::env::{DiskFile, Open, host};
-use k3s_server::etcd_file::bolt::{Reader, WriteError};
-use k3s_server::etcd_file::buckets::{EtcdFile, RevisionRow, Revisions};
+use k3s_server::etcd_file::bolt::{BoltReader, WriteError};
+use k3s_server::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
 use k3s_server::etcd_file::origin::BackupOrigin;
 use k3s_server::mvcc::LeaseRecord;
 use k3s_server::proto::etcdserverpb as pb;
@@ -65,7 +65,7 @@ impl History {
     }
 }
 
-impl Revisions for History {
+impl RevisionSource for History {
     fn walk(
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
@@ -214,7 +214,8 @@ fn our_backup_has_the_buckets_of_a_real_etcd() {
         }
     });
     save(&ours);
-    let (theirs, ours) = (Reader::open(open(&theirs)).unwrap(), Reader::open(open(&ours)).unwrap());
+    let (theirs, ours) =
+        (BoltReader::open(open(&theirs)).unwrap(), BoltReader::open(open(&ours)).unwrap());
     let buckets = ours.bucket_names().unwrap();
     let origin = BackupOrigin::read(&ours).unwrap().unwrap();
     assert_eq!((origin.cluster, origin.records.len()), (ClusterId::new(0xc1), 1));
@@ -230,7 +231,7 @@ fn our_backup_has_the_buckets_of_a_real_etcd() {
         ("meta", "scheduledCompactRev"),
         ("cluster", "clusterVersion"),
     ] {
-        let find = |reader: &Reader| {
+        let find = |reader: &BoltReader| {
             reader.bucket(bucket).unwrap().and_then(|bucket| bucket.find(key.as_bytes()).unwrap())
         };
         let (theirs, ours) = (find(&theirs), find(&ours));

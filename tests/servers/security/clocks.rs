@@ -179,7 +179,7 @@ async fn connections_survive_renewal_after_a_clock_jump() {
     assert!(speaks(&mut old).await, "the old connection was cut");
 }
 
-/// The manual clock skips the hour between two checks of `keep_fresh`.
+/// The manual clock skips the hour between two checks of `renew_periodically`.
 #[tokio::test]
 async fn certificates_are_renewed_within_an_hour() {
     let dir = tempfile::tempdir().unwrap();
@@ -188,7 +188,7 @@ async fn certificates_are_renewed_within_an_hour() {
     let (sender, mut renewed) = tokio::sync::mpsc::unbounded_channel();
     let pki = board.pki.clone();
     let keeping = tokio::spawn(async move {
-        pki.keep_fresh(names, move |one| sender.send(one.unwrap().role).unwrap()).await;
+        pki.renew_periodically(names, move |one| sender.send(one.unwrap().role).unwrap()).await;
     });
     board.clock.set_wall(day(300));
     let mut roles = Vec::new();

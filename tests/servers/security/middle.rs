@@ -81,13 +81,13 @@ impl Middle {
                 let metrics = Metrics::new(versions, std::time::SystemTime::UNIX_EPOCH);
                 let acceptors = InboundPeers {
                     nodes: pki.accept(Port::Peers).unwrap(),
-                    newcomers: pki.accept(Port::Join).unwrap(),
+                    joiners: pki.accept(Port::Join).unwrap(),
                 };
                 let incoming = listeners.unwrap().accept_peers(acceptors, metrics.connections);
                 tokio::spawn(async move {
                     let _nodes = incoming.nodes;
                     let served =
-                        peers::serve_join(impostor, incoming.newcomers, std::future::pending());
+                        peers::serve_join(impostor, incoming.joiners, std::future::pending());
                     served.await.unwrap();
                 })
             }
@@ -118,7 +118,7 @@ async fn between(
                 Some(tls) => {
                     let joiner = TlsAcceptor::from(tls).accept(joiner).await?;
                     let name = ServerName::try_from("127.0.0.1").unwrap();
-                    let connector = TlsConnector::from(pki::call_stranger().unwrap());
+                    let connector = TlsConnector::from(pki::unverified_client_config().unwrap());
                     pass(joiner, connector.connect(name, onward).await?, captured).await
                 }
             }
@@ -214,7 +214,7 @@ impl Join for Impostor {
             };
             let guess = Token::parse("what-people-take-for-a-secret").unwrap().password;
             let (session, message) =
-                pake::answer(&*host::env().entropy, &guess, &context, &exchange).unwrap();
+                pake::respond(&*host::env().entropy, &guess, &context, &exchange).unwrap();
             let session = Self::put(Exchange::Guessing(session));
             return Ok(Response::new(BeginReply { session, exchange: message }));
         }
@@ -272,7 +272,7 @@ impl Visit {
         socket.bind(SocketAddr::new(IpAddr::V4(source), 0))?;
         let stream = socket.connect(server.parse().unwrap()).await?;
         stream.set_nodelay(true)?;
-        let connector = TlsConnector::from(pki::call_stranger().unwrap());
+        let connector = TlsConnector::from(pki::unverified_client_config().unwrap());
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let stream = connector.connect(name, stream).await?;
         let binding = ChannelBinding::of(stream.get_ref().1).map_err(io::Error::other)?;

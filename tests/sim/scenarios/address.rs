@@ -1,7 +1,7 @@
 //! Tests of the election of the cluster address, with models of the kernel, the network unit and
 //! the LAN.
 //!
-//! Each board runs the real [`Election`] at the interval that it requests. The checks take the view
+//! Each board runs the real [`AddressElection`] at the interval that it requests. The checks take the view
 //! of a client on the switch: they inspect the kernels that the client can reach, and ignore the
 //! state of the elections.
 
@@ -10,11 +10,11 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use k3s_server::cluster_address::election::{
-    AddressReport, Election, ElectionView, Fitness, OtherServer,
+    AddressElection, AddressReport, ElectionView, HolderFitness, OtherServer,
 };
 use k3s_server::cluster_address::protocol::{
-    ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, Mac, NetworkLink, Obstacle,
-    UnitRequest, UnitResponse,
+    AddressObstacle, ArpObservations, ArpRequest, DesiredState, LEASE, LIFETIME, MacAddress,
+    NetworkLink, UnitRequest, UnitResponse,
 };
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
@@ -22,7 +22,7 @@ use k3s_server::types::NodeId;
 use crate::world::{World, trace};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 50);
-const FOREIGN: Mac = Mac([0x80; 6]);
+const FOREIGN: MacAddress = MacAddress([0x80; 6]);
 const STEP: Duration = Duration::from_millis(25);
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -59,9 +59,9 @@ const FAULTS: [Fault; 10] =
     [Power, Cable, Hang, Freeze, Stop, K3sDown, Firewall, Deaf, Mute, Apart];
 
 struct Board {
-    mac: Mac,
+    mac: MacAddress,
     fault: Option<Fault>,
-    election: Election,
+    election: AddressElection,
     due: Instant,
     next_report: Instant,
     published: AddressReport,
@@ -70,21 +70,21 @@ struct Board {
     /// The time of the last request to hold the address, or `None` if the kernel does not have the
     /// address.
     held: Option<Instant>,
-    heard: ArpObservations,
+    observed: ArpObservations,
 }
 
 impl Board {
-    fn new(mac: Mac, count: usize, now: Instant) -> Self {
+    fn new(mac: MacAddress, count: usize, now: Instant) -> Self {
         Self {
             mac,
             fault: None,
-            election: Election::new(ADDRESS),
+            election: AddressElection::new(ADDRESS),
             due: now,
             next_report: now,
             published: AddressReport::default(),
             reports: vec![None; count],
             held: None,
-            heard: ArpObservations::default(),
+            observed: ArpObservations::default(),
         }
     }
 
@@ -100,9 +100,9 @@ impl Board {
         !self.is(&[Power, Cable, Deaf, Mute, Apart])
     }
 
-    fn receive_arp(&mut self, from: Mac, claims: bool, demands: bool) {
-        self.heard.claims.extend(claims.then_some(from));
-        (self.heard.demand, self.heard.anything) = (self.heard.demand || demands, true);
+    fn receive_arp(&mut self, from: MacAddress, claims: bool, demands: bool) {
+        self.observed.claims.extend(claims.then_some(from));
+        (self.observed.demand, self.observed.anything) = (self.observed.demand || demands, true);
     }
 }
 
@@ -123,8 +123,8 @@ struct Lan {
 impl Lan {
     fn new(count: usize, mut random: Random) -> Self {
         let now = Instant::now();
-        let mac = |_| Mac(random.noise(6).try_into().unwrap_or_default());
-        let macs: Vec<Mac> = (0..count).map(mac).collect();
+        let mac = |_| MacAddress(random.noise(6).try_into().unwrap_or_default());
+        let macs: Vec<MacAddress> = (0..count).map(mac).collect();
         Self {
             now,
             boards: macs.into_iter().map(|mac| Board::new(mac, count, now)).collect(),
@@ -145,8 +145,8 @@ impl Lan {
         }
         if !board.runs() {
             // The board's network unit has exited meanwhile.
-            board.heard = ArpObservations::default();
-            board.election.see(self.now, Err("ended".to_owned()));
+            board.observed = ArpObservations::default();
+            board.election.handle_response(self.now, Err("ended".to_owned()));
         }
         (board.fault, board.due) = (fault, self.now);
         self.overlap = None;
@@ -191,14 +191,14 @@ impl Lan {
         let (board, id) = (&self.boards[at], |at: usize| NodeId::new(at as u64 + 1));
         let other = |(other, report): (usize, &Option<(Instant, AddressReport)>)| OtherServer {
             id: id(other),
-            silent_for: report.as_ref().map_or(Duration::MAX, |(heard, _)| self.now - *heard),
+            silent_for: report.as_ref().map_or(Duration::MAX, |(observed, _)| self.now - *observed),
             report: report.clone().map(|(_, address_report)| address_report).unwrap_or_default(),
         };
         let others = board.reports.iter().enumerate().filter(|(other, _)| *other != at);
         let fitness = match (board.is(&[Stop]), board.is(&[K3sDown])) {
-            (true, _) => Fitness::Unfit,
-            (_, true) => Fitness::Alive,
-            _ => Fitness::Ready,
+            (true, _) => HolderFitness::Unfit,
+            (_, true) => HolderFitness::Alive,
+            _ => HolderFitness::Ready,
         };
         ElectionView { own: id(at), fitness, others: others.map(other).collect() }
     }
@@ -208,10 +208,11 @@ impl Lan {
         let board = &mut self.boards[at];
         let UnitRequest { want, send } = board.election.step(now, &view);
         let link = Some(NetworkLink { mac: board.mac, macs: vec![board.mac] });
-        let link = link.filter(|_| !board.is(&[Cable])).ok_or(Obstacle::NoCarrier(String::new()));
+        let link =
+            link.filter(|_| !board.is(&[Cable])).ok_or(AddressObstacle::NoCarrier(String::new()));
         board.held = (want == DesiredState::Hold && link.is_ok()).then_some(now);
-        let heard = mem::take(&mut board.heard);
-        board.election.see(now, Ok(UnitResponse { link, heard }));
+        let observed = mem::take(&mut board.observed);
+        board.election.handle_response(now, Ok(UnitResponse { link, observed }));
         board.due = now + board.election.pause(now);
         send.into_iter().for_each(|request| self.send(at, request));
     }

@@ -11,8 +11,9 @@ use k3s_server::boards::{self, K3sHealth, K3sState, record};
 use k3s_server::raft::Role;
 use k3s_server::rollout::sequencing::{self, OperatorRequest};
 use k3s_server::rollout::{
-    Action, BoardAgent, Coordinator, JobOrder, JobOutcome, JobState, JobTask, Mailbox, Rollout,
-    RolloutPlan, RolloutState, RolloutView, RootFacts, RootState, Scope,
+    BoardAgent, JobOrder, JobOutcome, JobState, JobTask, Mailbox, PassScope, Rollout,
+    RolloutAction, RolloutCoordinator, RolloutPlan, RolloutState, RolloutView, RootFacts,
+    RootState,
 };
 use k3s_server::testkit::Random;
 use tokio::task::JoinSet;
@@ -77,7 +78,7 @@ impl Mailbox for Root {
         let Board { name, job, last, .. } = &self.0.lock().boards[self.1];
         let working = job.as_ref().map(|(order, _)| JobState {
             id: order.id,
-            doing: order.task.to_string(),
+            activity: order.task.to_string(),
             outcome: None,
         });
         let facts = RootFacts { node: name.parse().ok(), ..RootFacts::default() };
@@ -89,7 +90,7 @@ impl Mailbox for Root {
         Ok(())
     }
 
-    fn ask_facts(&self) -> io::Result<()> {
+    fn request_facts(&self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -185,7 +186,8 @@ impl Model {
             // The reboot itself has happened even if the job fails, because only K3s was late.
             self.finished.insert(board.name.clone());
         }
-        board.last = Some(JobState { id: order.id, doing: String::new(), outcome: Some(outcome) });
+        board.last =
+            Some(JobState { id: order.id, activity: String::new(), outcome: Some(outcome) });
     }
 }
 
@@ -198,7 +200,7 @@ async fn daemon(model: Shared, at: usize) {
             continue;
         };
         let local = BoardAgent::new(live.node.env(), Arc::new(Root(model.clone(), at)), true);
-        let server = Coordinator::new(live.node.clone(), live.boards.clone())
+        let server = RolloutCoordinator::new(live.node.clone(), live.boards.clone())
             .with_step_timeout(STEP_TIMEOUT);
         let k3s = async {
             loop {
@@ -354,10 +356,14 @@ impl Scenario {
         let next = match request {
             _ if begins && before.is_none_or(Rollout::is_over) => {
                 let id = model.lock().random.next_u64();
-                let action = if id.is_multiple_of(2) { Action::Reboot } else { Action::RestartK3s };
+                let action = if id.is_multiple_of(2) {
+                    RolloutAction::Reboot
+                } else {
+                    RolloutAction::RestartK3s
+                };
                 let (view, plan) = (
                     RolloutView::of(&live.boards.all()),
-                    RolloutPlan::one("sim", action, Scope::All),
+                    RolloutPlan::one("sim", action, PassScope::All),
                 );
                 sequencing::begin(before, &view, &plan, id).ok()
             }

@@ -3,8 +3,8 @@
 use std::fs::{self, File};
 
 use base64::Engine as _;
-use k3s_server::http_client::{self, Trust};
-use k3s_server::k3s::objects::schema::{Any, PersistentVolume};
+use k3s_server::http_client::{self, TrustedCertificates};
+use k3s_server::k3s::objects::schema::{AnyObject, PersistentVolume};
 use k3s_server::k3s::objects::{Object as _, stored};
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -138,7 +138,8 @@ fn a_board_can_use_only_the_repositories_of_its_own_volumes_and_only_their_files
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
     let settings = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
-    let (client, policy) = (http_client::client(settings, Trust::Any), lab.state().policy.unwrap());
+    let (client, policy) =
+        (http_client::client(settings, TrustedCertificates::Any), lab.state().policy.unwrap());
     let post = |credentials: &str, path: &str, body: &str| {
         let basic = base64::engine::general_purpose::STANDARD.encode(credentials);
         let request = client.post(format!("https://{}/{path}", lab.cluster.machines[0].at(2382)));
@@ -198,7 +199,7 @@ fn copies_outlive_their_claim_and_an_annotation_excludes_one() {
     lab.enable(&[]);
     lab.fails(&["forget", VOLUME]);
     lab.cluster.any().ctl(&["del", &format!("{}{VOLUME}", PersistentVolume::PREFIX)]);
-    let mut claim = Any::default();
+    let mut claim = AnyObject::default();
     claim.metadata.annotations.insert("k3s-server.io/backup".to_owned(), "false".to_owned());
     let key = format!("/registry/persistentvolumeclaims/default/{CLAIM}");
     lab.put(&key, &envelope(&claim.encode_to_vec()));

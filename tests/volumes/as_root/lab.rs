@@ -12,7 +12,7 @@ use k3s_server::pki::ClientPaths;
 use k3s_server::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server::proto::etcdserverpb::{PutRequest, RangeRequest};
 use k3s_server::timings::SMALL;
-use k3s_server::volumes::state::ClusterState;
+use k3s_server::volumes::state::VolumeClusterState;
 use nix::sched::{CloneFlags, unshare};
 use prost::Message as _;
 use serde_json::Value;
@@ -264,8 +264,8 @@ impl Lab {
         ClientTarget { endpoints: vec![server.client_url()], files }
     }
 
-    pub fn state(&self) -> ClusterState {
-        block_on(ClusterState::read(&self.datastore(), false)).unwrap().unwrap()
+    pub fn state(&self) -> VolumeClusterState {
+        block_on(VolumeClusterState::read(&self.datastore(), false)).unwrap().unwrap()
     }
 
     /// Returns the numbers of the volume's generations on all targets.

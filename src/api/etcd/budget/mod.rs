@@ -99,9 +99,9 @@ impl fmt::Debug for Budget {
 impl Budget {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         let limits = Limits {
-            total: limits::ANSWER_BYTES_MAX,
-            account: limits::ANSWER_BYTES_PER_CONNECTION_MAX,
-            account_min: limits::ANSWER_BYTES_PER_CONNECTION_MIN,
+            total: limits::RESPONSE_MEMORY_MAX,
+            account: limits::RESPONSE_MEMORY_PER_CONNECTION_MAX,
+            account_min: limits::RESPONSE_MEMORY_PER_CONNECTION_MIN,
         };
         Self::with_limits(clock, limits, true)
     }

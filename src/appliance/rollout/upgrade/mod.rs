@@ -4,7 +4,7 @@
 //!
 //! - The unprivileged daemon and every datastore client can write an [`Upgrade`]. It can therefore
 //!   only select among sources that root on the node already trusts: apt's repositories, K3s'
-//!   releases, and files signed with a trusted key ([`Signed`]).
+//!   releases, and files signed with a trusted key ([`SignedStatement`]).
 
 mod signed;
 
@@ -12,7 +12,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::signed::{FileKind, KeyPair, PublicKey, Signed, Statement, is_file_name};
+pub use self::signed::{
+    FileStatement, KeyPair, PublicKey, SignedStatement, UpgradeFileKind, is_file_name,
+};
 use k3s_server_k3s::install::release::K3sVersion;
 
 /// The file in which the root unit lists the packages that apt kept back during the last upgrade.
@@ -32,7 +34,7 @@ pub enum Upgrade {
     /// The updates from the node's apt repositories.
     Updates,
     /// Package files that root has uploaded to a server.
-    Packages(Vec<Signed>),
+    Packages(Vec<SignedStatement>),
     /// A new K3s version.
     K3s(K3sVersion, K3sSource),
 }
@@ -47,7 +49,7 @@ pub enum K3sSource {
     /// minor version.
     Patch,
     /// Root has uploaded the binary to a server.
-    File(Box<Signed>),
+    File(Box<SignedStatement>),
 }
 
 impl Upgrade {
@@ -57,7 +59,7 @@ impl Upgrade {
     }
 
     /// Returns the uploaded files that a node needs for this upgrade.
-    pub fn files(&self) -> &[Signed] {
+    pub fn files(&self) -> &[SignedStatement] {
         match self {
             Self::Packages(files) => files,
             Self::K3s(_, K3sSource::File(file)) => std::slice::from_ref(file),
@@ -71,9 +73,9 @@ impl fmt::Display for Upgrade {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Updates => f.write_str("apt updates"),
-            Self::Packages(files) => {
-                f.write_str(&files.iter().map(Signed::to_string).collect::<Vec<_>>().join(", "))
-            }
+            Self::Packages(files) => f.write_str(
+                &files.iter().map(SignedStatement::to_string).collect::<Vec<_>>().join(", "),
+            ),
             Self::K3s(version, _) => write!(f, "K3s {version}"),
         }
     }

@@ -16,7 +16,8 @@ use sha2::{Digest as _, Sha256};
 use k3s_server_k3s::install::release::Checksum;
 use k3s_server_k3s::stored_as_text;
 
-/// The domain separator at the start of the signed bytes. Change it whenever [`Statement`] changes.
+/// The domain separator at the start of the signed bytes. Change it whenever [`FileStatement`]
+/// changes.
 const PURPOSE: &str = "k3s-server upgrade file 1";
 
 const KEY_PREFIX: &str = "ed25519:";
@@ -59,23 +60,23 @@ impl KeyPair {
     }
 
     /// Signs the description of a file.
-    pub fn sign(&self, statement: Statement) -> Signed {
+    pub fn sign(&self, statement: FileStatement) -> SignedStatement {
         let signature = BASE64.encode(self.0.sign(&statement.bytes()));
-        Signed { statement, key: self.public(), signature }
+        SignedStatement { statement, key: self.public(), signature }
     }
 }
 
 /// The intended use of an uploaded file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum FileKind {
+pub enum UpgradeFileKind {
     /// A Debian package.
     Deb,
     /// A K3s binary.
     K3s,
 }
 
-impl FileKind {
+impl UpgradeFileKind {
     const fn ending(self) -> &'static str {
         match self {
             Self::Deb => ".deb",
@@ -86,8 +87,8 @@ impl FileKind {
 
 /// The description of a file that root signs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Statement {
-    pub kind: FileKind,
+pub struct FileStatement {
+    pub kind: UpgradeFileKind,
     /// The software's name and version, for display.
     pub label: String,
     /// The file's SHA-256.
@@ -99,7 +100,7 @@ pub struct Statement {
     pub holder: Vec<String>,
 }
 
-impl Statement {
+impl FileStatement {
     fn bytes(&self) -> Vec<u8> {
         let Self { kind, label, checksum, length, holder } = self;
         serde_json::to_vec(&(PURPOSE, kind, label, checksum, length, holder)).unwrap_or_default()
@@ -108,15 +109,15 @@ impl Statement {
 
 /// A statement with a signature that has not been verified yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Signed {
-    statement: Statement,
+pub struct SignedStatement {
+    statement: FileStatement,
     key: PublicKey,
     signature: String,
 }
 
-impl Signed {
+impl SignedStatement {
     /// Returns the statement if one of the `trusted` keys signed it for a file of this `kind`.
-    pub fn verified(&self, kind: FileKind, trusted: &[PublicKey]) -> Option<&Statement> {
+    pub fn verified(&self, kind: UpgradeFileKind, trusted: &[PublicKey]) -> Option<&FileStatement> {
         let signature = BASE64.decode(&self.signature).ok()?;
         let key = UnparsedPublicKey::new(&ED25519, &self.key.0);
         key.verify(&self.statement.bytes(), &signature).ok()?;
@@ -131,14 +132,14 @@ impl Signed {
     }
 }
 
-/// Returns whether `name` has the form that [`Signed::file_name`] produces.
+/// Returns whether `name` has the form that [`SignedStatement::file_name`] produces.
 pub fn is_file_name(name: &str) -> bool {
-    let stem = |kind: FileKind| name.strip_suffix(kind.ending());
-    let stem = stem(FileKind::Deb).or_else(|| stem(FileKind::K3s));
+    let stem = |kind: UpgradeFileKind| name.strip_suffix(kind.ending());
+    let stem = stem(UpgradeFileKind::Deb).or_else(|| stem(UpgradeFileKind::K3s));
     stem.is_some_and(|stem| stem.parse::<Checksum>().is_ok())
 }
 
-impl fmt::Display for Signed {
+impl fmt::Display for SignedStatement {
     /// Writes the label without control characters, because it is displayed before it has been
     /// verified.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -155,9 +156,9 @@ mod tests {
         KeyPair::of_seed(&[seed; 32]).unwrap()
     }
 
-    fn statement() -> Statement {
-        Statement {
-            kind: FileKind::Deb,
+    fn statement() -> FileStatement {
+        FileStatement {
+            kind: UpgradeFileKind::Deb,
             label: "hello 2".into(),
             checksum: "a".repeat(64).parse().unwrap(),
             length: 7,
@@ -168,23 +169,26 @@ mod tests {
     #[test]
     fn accepts_only_an_unmodified_statement_signed_by_a_trusted_key() {
         let (signed, trusted) = (pair(1).sign(statement()), [pair(1).public()]);
-        assert_eq!(signed.verified(FileKind::Deb, &trusted), Some(&statement()));
-        assert_eq!(signed.verified(FileKind::K3s, &trusted), None);
-        assert_eq!(signed.verified(FileKind::Deb, &[]), None);
+        assert_eq!(signed.verified(UpgradeFileKind::Deb, &trusted), Some(&statement()));
+        assert_eq!(signed.verified(UpgradeFileKind::K3s, &trusted), None);
+        assert_eq!(signed.verified(UpgradeFileKind::Deb, &[]), None);
 
         let other = pair(2).sign(statement());
-        assert_eq!(other.verified(FileKind::Deb, &trusted), None);
-        let renamed = Signed { key: pair(1).public(), ..other };
-        assert_eq!(renamed.verified(FileKind::Deb, &trusted), None);
+        assert_eq!(other.verified(UpgradeFileKind::Deb, &trusted), None);
+        let renamed = SignedStatement { key: pair(1).public(), ..other };
+        assert_eq!(renamed.verified(UpgradeFileKind::Deb, &trusted), None);
         for statement in [
-            Statement { kind: FileKind::K3s, ..statement() },
-            Statement { label: "hello 3".into(), ..statement() },
-            Statement { checksum: "b".repeat(64).parse().unwrap(), ..statement() },
-            Statement { length: 8, ..statement() },
-            Statement { holder: vec!["https://10.0.0.9:2380".into()], ..statement() },
+            FileStatement { kind: UpgradeFileKind::K3s, ..statement() },
+            FileStatement { label: "hello 3".into(), ..statement() },
+            FileStatement { checksum: "b".repeat(64).parse().unwrap(), ..statement() },
+            FileStatement { length: 8, ..statement() },
+            FileStatement { holder: vec!["https://10.0.0.9:2380".into()], ..statement() },
         ] {
             let kind = statement.kind;
-            assert_eq!(Signed { statement, ..signed.clone() }.verified(kind, &trusted), None);
+            assert_eq!(
+                SignedStatement { statement, ..signed.clone() }.verified(kind, &trusted),
+                None
+            );
         }
     }
 

@@ -217,7 +217,7 @@ impl World {
             return None;
         }
         *seen += 1;
-        let strikes = *seen == fault.nth || (fault.for_good && fault.nth < *seen);
+        let strikes = *seen == fault.nth || (fault.permanent && fault.nth < *seen);
         self.failed = self.failed.or(strikes.then_some(operation));
         strikes.then_some(fault.failure)
     }

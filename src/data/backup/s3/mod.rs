@@ -29,7 +29,7 @@ use ureq::http::{Request, Response, StatusCode};
 use ureq::{Agent, Body, BodyReader, Proxy};
 
 use super::catalog::ListedFile;
-use k3s_server_host::http_client::{self, Trust};
+use k3s_server_host::http_client::{self, TrustedCertificates};
 
 /// The size of one upload part. It is the smallest that S3 accepts, except for the last part.
 const PART_BYTES: u64 = 5 << 20;
@@ -203,9 +203,9 @@ fn agent(s3: &S3) -> Result<Agent, BucketError> {
         config = config.proxy(proxy);
     }
     let trust = match &s3.authorities[..] {
-        _ if !s3.verify => Trust::Any,
-        [] => Trust::Board,
-        texts => Trust::Only(certificates(texts).map_err(BucketError::Unusable)?),
+        _ if !s3.verify => TrustedCertificates::Any,
+        [] => TrustedCertificates::Board,
+        texts => TrustedCertificates::Only(certificates(texts).map_err(BucketError::Unusable)?),
     };
     Ok(http_client::client(config, trust))
 }

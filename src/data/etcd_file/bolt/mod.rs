@@ -4,21 +4,21 @@
 //! the higher transaction number is current), the others hold a tree of named buckets, each a
 //! B+tree of sorted keys.
 //!
-//! # Shape
+//! # Structure
 //!
 //! [`PageLayout::measure`] runs over the content once to learn where the root will be,
 //! [`PageLayout::write`] runs over the same content again and produces the file front to back.
-//! Neither keeps more than one page per tree level. [`Reader`] opens a file that another program
-//! wrote and trusts nothing in it.
+//! Neither keeps more than one page per tree level. [`BoltReader`] opens a file that another
+//! program wrote and trusts nothing in it.
 //!
 //! # Invariants
 //!
 //! - The output of [`PageLayout::write`] has exactly [`PageLayout::bytes`] bytes, is accepted by
 //!   bbolt's own consistency check, and reads back the same keys and values.
-//! - A damaged file makes [`Reader`] return an error. It never panics, loops, or allocates more
+//! - A damaged file makes [`BoltReader`] return an error. It never panics, loops, or allocates more
 //!   than the file's size.
 //!
-//! # Not here
+//! # Out of scope
 //!
 //! Changing a file in place, free pages, transactions: a backup is written once.
 
@@ -27,7 +27,7 @@ mod reader;
 mod writer;
 
 pub use format::PAGE_BYTES;
-pub use reader::{BoltBucket, BoltReadError, BucketCursor, Reader};
+pub use reader::{BoltBucket, BoltReadError, BoltReader, BucketCursor};
 pub use writer::{BucketWriter, FileWriter, PageLayout, WriteError, WrittenBy, written_by};
 
 #[cfg(test)]

@@ -59,18 +59,18 @@ pub enum BoltReadError {
 
 /// An open bbolt file.
 #[derive(Clone)]
-pub struct Reader {
+pub struct BoltReader {
     file: Arc<dyn DiskFile>,
     meta: MetaPage,
 }
 
-impl fmt::Debug for Reader {
+impl fmt::Debug for BoltReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reader").field("meta", &self.meta).finish_non_exhaustive()
     }
 }
 
-impl Reader {
+impl BoltReader {
     /// Finds the newer valid meta page and checks that the file is as long as it says.
     pub fn open(file: Arc<dyn DiskFile>) -> Result<Self, BoltReadError> {
         let len = file.len()?;
@@ -194,7 +194,7 @@ enum Root {
 /// One bucket of the file.
 #[derive(Clone, Debug)]
 pub struct BoltBucket {
-    reader: Reader,
+    reader: BoltReader,
     root: Root,
 }
 
@@ -237,7 +237,7 @@ impl BoltBucket {
 /// An iterator over one bucket, in key order.
 #[derive(Debug)]
 pub struct BucketCursor {
-    reader: Reader,
+    reader: BoltReader,
     start: Option<Root>,
     /// The pages from the root down, each with the next element to look at.
     stack: Vec<(Page, usize)>,

@@ -37,7 +37,7 @@ fn write(content: &Content) -> Vec<u8> {
 }
 
 fn read(bytes: Vec<u8>) -> Result<Content, BoltReadError> {
-    let reader = Reader::open(file_holding(bytes))?;
+    let reader = BoltReader::open(file_holding(bytes))?;
     let mut content = Content::new();
     for name in reader.bucket_names()? {
         let name = String::from_utf8_lossy(&name).into_owned();
@@ -173,7 +173,7 @@ fn a_tree_that_points_back_to_itself_ends_in_an_error() {
 #[test]
 fn find_looks_up_a_key_in_a_bucket() {
     let content = Content::from([("meta".into(), numbered(10, |n| usize::try_from(n).unwrap()))]);
-    let reader = Reader::open(file_holding(write(&content))).unwrap();
+    let reader = BoltReader::open(file_holding(write(&content))).unwrap();
     let meta = reader.bucket("meta").unwrap().expect("bucket meta");
     assert_eq!(meta.find(&3u64.to_be_bytes()).unwrap(), Some(Bytes::from_static(&[3, 3, 3])));
     assert_eq!(meta.find(b"missing").unwrap(), None);

@@ -573,8 +573,10 @@ fn response_over_its_budget_is_abandoned_before_it_is_built() {
     let txn = txn(vec![], vec![op(Request::RequestRange(all.clone())); 2], vec![]);
     let run_with = |bytes| {
         let budget = Small { bytes, requested: Default::default() };
-        let full =
-            matches!(range_within(&view, &all, Counting::Whole, &budget), Err(QueryError::NoRoom));
+        let full = matches!(
+            range_within(&view, &all, Counting::Whole, &budget),
+            Err(QueryError::OverBudget)
+        );
         (full, budget.requested.load(Relaxed))
     };
     let (full, needed) = run_with(usize::MAX);
@@ -586,7 +588,10 @@ fn response_over_its_budget_is_abandoned_before_it_is_built() {
     assert!(full && requested < 2_000, "{requested}");
 
     let budget = |bytes| Small { bytes, requested: Default::default() };
-    assert!(matches!(read_only_txn_within(&view, &txn, &budget(needed)), Err(QueryError::NoRoom)));
+    assert!(matches!(
+        read_only_txn_within(&view, &txn, &budget(needed)),
+        Err(QueryError::OverBudget)
+    ));
     let twice = read_only_txn_within(&view, &txn, &budget(2 * needed)).unwrap().unwrap();
     assert_eq!(twice, read_only_txn(&view, &txn).unwrap().unwrap());
     // Keys that are only counted, or are beyond the limit, use no budget.
@@ -616,7 +621,7 @@ fn long_list_is_the_same_when_encoded_on_two_threads() {
     let (whole, needed) = list(usize::MAX);
     assert_eq!(whole.unwrap(), 1_001);
     assert!(list(needed).0.is_ok());
-    assert!(matches!(list(needed - 1).0, Err(QueryError::NoRoom)));
+    assert!(matches!(list(needed - 1).0, Err(QueryError::OverBudget)));
     assert!(list(needed / 2).1 < needed, "the rest is not read");
 }
 

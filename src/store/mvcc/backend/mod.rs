@@ -48,7 +48,7 @@
 //!   simulation the worker is a task on the same thread, so waiting would deadlock. There the
 //!   memory limit is not enforced, and the task that dropped the database awaits
 //!   [`Backend::drained`].
-//! - A task that awaits [`Backend::eased`] before a batch of writes does not reach the memory
+//! - A task that awaits [`Backend::write_ready`] before a batch of writes does not reach the memory
 //!   limit.
 //!
 //! # A full card
@@ -149,11 +149,11 @@ pub struct BackendOptions {
     /// The maximum size of the write buffer. A write beyond it blocks all of redb until the worker
     /// has caught up.
     pub held_bytes_max: usize,
-    /// The backlog above which [`Backend::eased`] waits. It is more than one epoch, so that the
-    /// worker always has one to write. It is an epoch less than the buffer's limit, because an
+    /// The backlog above which [`Backend::write_ready`] waits. It is more than one epoch, so that
+    /// the worker always has one to write. It is an epoch less than the buffer's limit, because an
     /// epoch stays in the buffer until all of it is written. A larger backlog is allowed right
     /// after a checkpoint, when redb's own buffer is empty.
-    pub eased_bytes: usize,
+    pub backlog_bytes_max: usize,
     /// The size at which an open epoch is sealed without waiting for redb's fsync.
     pub epoch_bytes_max: usize,
     /// The size of the largest single write, and of a whole turn while the worker is slowed down.
@@ -181,7 +181,7 @@ impl Default for BackendOptions {
         Self {
             held_bytes_max: limits::STATE_HELD_BYTES_MAX,
             // This leaves space for the epoch that is being written, and for one batch.
-            eased_bytes: limits::STATE_HELD_BYTES_MAX - 2 * epoch_bytes_max,
+            backlog_bytes_max: limits::STATE_HELD_BYTES_MAX - 2 * epoch_bytes_max,
             epoch_bytes_max,
             chunk_bytes: 32 << 10,
             burst_bytes: 80 << 10,
@@ -273,7 +273,7 @@ impl State {
     fn accepts_batch(&self, options: &BackendOptions) -> bool {
         let has_space =
             self.overlay.held_bytes() + options.epoch_bytes_max <= options.held_bytes_max;
-        self.waiting_bytes() <= options.eased_bytes || (self.is_flushed && has_space)
+        self.waiting_bytes() <= options.backlog_bytes_max || (self.is_flushed && has_space)
     }
 
     fn is_awaited(&self) -> bool {
@@ -379,7 +379,7 @@ impl Backend {
     }
 
     /// Slows the write-behind until `until`, giving the log a larger share of the card.
-    pub fn take_time(&self, until: Instant) {
+    pub fn slow_down_until(&self, until: Instant) {
         self.shared.lock().slow_until = Some(until);
     }
 
@@ -460,7 +460,7 @@ impl Backend {
     /// Waits until the write buffer has space for another batch. A writer that awaits this first
     /// waits as a task, whereas inside the write it would block its thread and redb's readers. This
     /// also returns if waiting is pointless, and the write then reports the error.
-    pub fn eased(&self) -> impl Future<Output = ()> + Send + 'static {
+    pub fn write_ready(&self) -> impl Future<Output = ()> + Send + 'static {
         let (shared, mut progress) = (Arc::clone(&self.shared), self.shared.progress.subscribe());
         async move {
             loop {
@@ -742,7 +742,7 @@ mod tests {
         use redb::StorageBackend as _;
 
         let options = BackendOptions {
-            eased_bytes: 2 * BLOCK_BYTES,
+            backlog_bytes_max: 2 * BLOCK_BYTES,
             epoch_bytes_max: 2 * BLOCK_BYTES,
             held_bytes_max: 6 * BLOCK_BYTES,
             ..BackendOptions::default()
@@ -750,7 +750,7 @@ mod tests {
         let (env, dir) = (k3s_server_base::env::host::env(), tempfile::tempdir().unwrap());
         let (backend, _drain) = Backend::open(&env, &dir.path().join("state"), options).unwrap();
         backend.set_len(space::offset_of(5)).unwrap();
-        let accepts_batch = || backend.eased().now_or_never().is_some();
+        let accepts_batch = || backend.write_ready().now_or_never().is_some();
         let before_and_after_a_barrier = [0, 1, 2, 3, 4].map(|block| {
             backend.write(space::offset_of(block), &[7; BLOCK_BYTES]).unwrap();
             let before = accepts_batch();

@@ -35,7 +35,8 @@ impl Turn {
     /// Returns the next turn for a backlog of `waiting_bytes`. With `is_slowed`, the turn is short
     /// unless the backlog is near its limit.
     pub(super) fn new(options: &BackendOptions, waiting_bytes: usize, is_slowed: bool) -> Self {
-        if is_slowed && waiting_bytes < options.eased_bytes.saturating_sub(options.epoch_bytes_max)
+        if is_slowed
+            && waiting_bytes < options.backlog_bytes_max.saturating_sub(options.epoch_bytes_max)
         {
             return Self { pause: options.pause, bytes: options.chunk_bytes };
         }

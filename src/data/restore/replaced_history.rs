@@ -12,7 +12,7 @@ use k3s_server_base::proto::node::{HelloReply, NodeRecord, Reset};
 use k3s_server_base::types::{NodeId, Revision, Term};
 use k3s_server_cluster::start_check::{self, sides};
 use k3s_server_raft::storage::stored;
-use k3s_server_raft::{self as raft, Leaving, Member, reset};
+use k3s_server_raft::{self as raft, Member, RetirementReason, reset};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 use k3s_server_store::wal::Wal;
@@ -73,7 +73,7 @@ impl ReplacedHistory {
         for (node, record) in nodes {
             let retired = self.nodes.entry(node).or_default();
             // A removal takes precedence over a reset that another source has for the same node.
-            if record.retired && retired.as_deref().is_none_or(Leaving::was_reset) {
+            if record.retired && retired.as_deref().is_none_or(RetirementReason::was_reset) {
                 *retired = Some(record.retired_reason);
             }
         }
@@ -104,7 +104,7 @@ impl ReplacedHistory {
     }
 
     /// Adds the response of the server `who` to the node `own`.
-    pub fn add_answer(&mut self, own: NodeId, who: NodeId, reply: &HelloReply) {
+    pub fn add_response(&mut self, own: NodeId, who: NodeId, reply: &HelloReply) {
         let mut members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
         let resets = sides::resets(reply).to_vec();
         // If the peer lacks one of this server's resets, this server may be a rehearsal and the
@@ -143,7 +143,9 @@ impl ReplacedHistory {
     /// Returns every member that has a known address and was not removed.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let reason = |member: &Member| self.nodes.get(&member.id).and_then(Option::as_deref);
-        self.members.iter().filter(move |member| reason(member).is_none_or(Leaving::was_reset))
+        self.members
+            .iter()
+            .filter(move |member| reason(member).is_none_or(RetirementReason::was_reset))
     }
 
     /// Returns the other servers that a restore on `server` leaves behind, one for each name.
@@ -160,7 +162,7 @@ impl ReplacedHistory {
         let restore = reset::on(server, &self.left(server), restore);
         let others = self.nodes.iter().filter(|(node, _)| **node != server.id);
         let retired = others.map(|(node, reason)| {
-            let removal = reason.clone().filter(|reason| !Leaving::was_reset(reason));
+            let removal = reason.clone().filter(|reason| !RetirementReason::was_reset(reason));
             reset::retire(*node, removal.unwrap_or_else(|| reset::reason(&restore)))
         });
         let resets = self.resets.iter().chain([&restore]).cloned().map(reset::record);
@@ -191,7 +193,10 @@ mod tests {
         let server = member(1, "pi-1");
         let first = reset::on(&server, &[member(2, "pi-2")], Reset { id: 70, ..Reset::default() });
         let mut history = ReplacedHistory::default();
-        let here = vec![retired(2, &reset::reason(&first)), retired(3, Leaving::Removed.words())];
+        let here = vec![
+            retired(2, &reset::reason(&first)),
+            retired(3, RetirementReason::Removed.as_str()),
+        ];
         history.add(&[server.clone(), member(5, "pi-4")], vec![first], here);
         let in_backup = [member(9, "pi-1"), member(3, "pi-3"), member(4, "pi-4")];
         history.add(&in_backup, Vec::new(), vec![(NodeId::new(6), NodeRecord::default())]);
@@ -202,7 +207,7 @@ mod tests {
         #[allow(clippy::wildcard_enum_match_arm, reason = "any other command fails the test")]
         let descriptions = succession.left.into_iter().map(|command| match command {
             Command::Cluster(ClusterChange { change: Some(Change::Retire(one)) }) => {
-                let how = if Leaving::was_reset(&one.reason) { "left" } else { "removed" };
+                let how = if RetirementReason::was_reset(&one.reason) { "left" } else { "removed" };
                 format!("{how} {}", one.node)
             }
             Command::Cluster(ClusterChange { change: Some(Change::RecordReset(one)) }) => {
