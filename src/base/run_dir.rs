@@ -14,6 +14,7 @@
 //! /run/k3s-server-handover/  written by root, when K3s starts and stops
 //!     terms.json             what the datastore may do when this board is lost
 //!     conflicts              the settings of K3s that contradict those of k3s-server
+//!     start-refused          the error in K3s' configuration that keeps a new board from starting
 //!     k3s-lease.env          environment variables for K3s' unit
 //!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit maintains
 //!     own-address, server-address           the addresses with which K3s was started

@@ -14,6 +14,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Notifier, Phases};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::Inherited;
+use k3s_server_k3s::existing_config::start_refusal;
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, LoadedConfig};
 
@@ -35,7 +36,13 @@ pub(super) struct ServerArgs {
 /// Runs the daemon. A configuration error is also recorded as the startup phase, for `health` and
 /// `status`.
 pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let loaded = call.load().map_err(|mut refusal| {
+    let loaded = call.load().and_then(|loaded| match start_refusal::read() {
+        Some(why) => Err(CommandFailure::configuration(format!(
+            "{why}\n  fix: correct K3s' configuration, then run `systemctl start k3s-server`"
+        ))),
+        None => Ok(loaded),
+    });
+    let loaded = loaded.map_err(|mut refusal| {
         Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
         if server::refuse(&refusal.text) {
             refusal.text.clear();

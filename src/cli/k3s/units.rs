@@ -7,12 +7,11 @@ use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
 use k3s_server_base::env::host;
-use k3s_server_base::systemd::Notifier;
 use k3s_server_cluster::identity;
 use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::detect::{self, K3sInstallation};
-use k3s_server_k3s::existing_config::carry;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::existing_config::{carry, start_refusal};
 use k3s_server_k3s::{disks, empty_keys, grant, program, units, unpacked, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{self, EnvVariables, MergedSettings, read_layer};
@@ -53,9 +52,16 @@ fn wait_until_mounted(directories: &[&Path]) -> Result<(), CommandFailure> {
         .map_err(|missing| failed(&missing).fix(missing.fix()))
 }
 
+fn record_refusal(reason: Option<&str>) -> Result<(), CommandFailure> {
+    start_refusal::record(reason).map_err(|error| {
+        failed(format!("cannot record the result of checking K3s' configuration: {error}"))
+    })
+}
+
 /// Runs as root before every start of the daemon. The daemon itself reports an invalid
 /// configuration.
 pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    record_refusal(None)?;
     let (Ok(loaded), paths) = (call.load(), call.paths()) else { return Ok(()) };
     let plan = || carry::plan(&loaded, &paths);
     let config = plan().map_or_else(|| loaded.config.clone(), |carried| carried.loaded.config);
@@ -70,9 +76,7 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
     // The plan depends on what is on the disks, which may have been mounted only now.
     let config = match plan() {
         Some(carry::CarriedSettings { refusal: Some(why), .. }) => {
-            // `status` shows the unit's status text.
-            Notifier::from_environment().status(&why);
-            return Err(CommandFailure::configuration(why).fix("correct K3s' configuration"));
+            return record_refusal(Some(&why));
         }
         Some(carried) => carried.loaded.config,
         None => loaded.config.clone(),

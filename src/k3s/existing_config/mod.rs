@@ -4,6 +4,7 @@
 //! that k3s-server acts on, including those that `membership` selects. [`differences`] compares the
 //! two configurations for `check` and the import, and [`conflicts`] does so for a running board.
 //! [`adopt`] takes over a K3s that the operator has pointed at this datastore by hand.
+//! [`start_refusal`] keeps a new board with an invalid K3s configuration from starting.
 
 pub mod adopt;
 pub mod carry;
@@ -11,3 +12,4 @@ pub mod conflicts;
 pub mod differences;
 pub mod effective;
 pub(crate) mod membership;
+pub mod start_refusal;

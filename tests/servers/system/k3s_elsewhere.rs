@@ -29,7 +29,7 @@ fn k3s_unit_with_another_name_is_managed_without_dbus() {
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.run(&["systemctl", "start", UNIT]);
     until("a refusal", || {
-        contains_all(&journal(host, HANDOVER), &["k3s-old.service", "systemctl disable --now"])
+        contains_all(&journal(host, HANDOVER), &[garden, "systemctl disable --now"])
     });
     assert_eq!(property(host, K3S, "MainPID"), "0");
 

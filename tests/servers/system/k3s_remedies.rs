@@ -114,7 +114,7 @@ fn k3s_with_custom_settings_is_imported_by_the_printed_fixes() {
         K3S_UNIT,
         "[Service]\nExecStart=/usr/local/bin/k3s server -d /srv/k3s -c '/srv/k3s.yaml\n",
     );
-    is_refused("", &["`data-dir`"]);
+    is_refused("", &[K3S_UNIT, "`ExecStart=`", "fix: "]);
     is_refused("data-dir: /srv/k3s\n", &[K3S_UNIT, "fix: "]);
     host.write(K3S_UNIT, "[Service]\nExecStart=/usr/local/bin/k3s server -c /srv/k3s.yaml\n");
     is_refused("", &[K3S_FILE, "--config"]);
