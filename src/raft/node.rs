@@ -214,7 +214,7 @@ impl Node {
     pub async fn start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
         let NodeParts { env, cluster, member, wal, store, mut followers, transport, led_to } =
             parts;
-        let id = member.id;
+        let (id, silent_max) = (member.id, limits::leader_silent_max(options.election_max));
         let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, &wal)))?;
         let vote_guard = VoteGuard::new(led_to, end);
         let config = Arc::new(raft_config(cluster, options, vote_guard.is_over())?);
@@ -224,7 +224,6 @@ impl Node {
         let (state, log, fences) = (store.clone(), wal.clone(), Fences::of(&store)?);
         followers.insert(0, Arc::new(fences.clone()));
         let machine = StateMachine::new(state, log, mark.clone(), followers, counters.clone());
-        let silent_max = limits::leader_silent_max(options.election_max);
         let check_quorum = CheckQuorum::new(silent_max);
         let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
         let (follower_activity, deliveries) = (peers.follower_activity(), peers.deliveries());

@@ -113,7 +113,7 @@ pub(super) fn run(
 /// a K3s that has never run.
 async fn holds_data_of_k3s(config: &Config) -> Result<bool, CommandFailure> {
     let Some(token) = rotate::token_of_k3s(&config.data_dir) else { return Ok(true) };
-    let seen = ClientTarget::of(config).look().await;
+    let seen = ClientTarget::of(config).read_tokens().await;
     let seen = seen.map_err(|error| {
         CommandFailure::failed(error.to_string())
             .fix("start the datastore first: systemctl start k3s-server")
