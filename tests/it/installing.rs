@@ -1,10 +1,10 @@
-//! `cargo install --git` takes a repository with one program in it, and asks which one is meant if
-//! there are several.
+//! Checks that `cargo install --git` finds exactly one package with a binary. If a repository has
+//! several, Cargo requires the user to name one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Cargo looks into every directory but hidden ones and `target`.
+/// Finds the manifests as Cargo does: in every directory except hidden ones and `target`.
 fn manifests(dir: &Path, out: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

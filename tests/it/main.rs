@@ -1,5 +1,5 @@
-//! Integration tests in one binary, so that they link once: each module drives the library through
-//! its public face.
+//! Integration tests of the library's public API and of the command line. They share one binary, so
+//! that they are linked only once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

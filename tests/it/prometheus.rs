@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 const RULES: &str = include_str!("../../packaging/prometheus/rules.yaml");
 const DASHBOARD: &str = include_str!("../../packaging/prometheus/dashboard.json");
 
-/// Kind and name of each metric of a running server; `tests/servers/metrics.rs` keeps it true.
+/// The type and name of each metric of a running server. `tests/servers/metrics.rs` checks that
+/// this list is current.
 const METRICS: &str = include_str!("../golden/metrics.txt");
 
 fn project(path: &str) -> PathBuf {

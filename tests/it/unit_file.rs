@@ -27,7 +27,7 @@ fn values<'u>(unit: &'u str, setting: &str) -> Vec<&'u str> {
     unit.lines().filter_map(|line| line.strip_prefix(setting)?.strip_prefix('=')).collect()
 }
 
-/// Runs systemd-analyze on copies of which the programs exist.
+/// Runs `systemd-analyze` on copies of the units that name existing programs.
 fn analyze(arguments: &[&str], name: &str) -> Output {
     let dir = tempfile::tempdir().unwrap();
     for name in UNITS.into_iter().chain([NETWORK_UNIT]) {

@@ -169,9 +169,9 @@ impl Server {
 /// A parsed `/metrics` page.
 struct Page {
     text: String,
-    /// `name{labels}` to value.
+    /// The value of each sample, by `name{labels}`.
     samples: BTreeMap<String, f64>,
-    /// Names as in `# TYPE`, and their types.
+    /// The type of each metric, by its name in `# TYPE`.
     types: BTreeMap<String, String>,
 }
 
@@ -193,7 +193,7 @@ impl Page {
         Self { text, samples, types }
     }
 
-    /// The metric that a sample belongs to.
+    /// Returns the name of the metric that a sample belongs to.
     fn name_of<'s>(&self, sample: &'s str) -> &'s str {
         let name = sample.split('{').next().unwrap();
         if self.types.contains_key(name) {
@@ -211,7 +211,7 @@ impl Page {
         self.value(sample) - before.value(sample)
     }
 
-    /// Names and types, as the golden file has them.
+    /// Returns the names and types in the format of the golden file.
     fn names(&self) -> String {
         self.types.iter().map(|(name, kind)| format!("{kind} {name}\n")).collect()
     }

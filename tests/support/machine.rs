@@ -1,5 +1,5 @@
 //! One k3s-server: a loopback address, a directory with its configuration, data and logs, and
-//! possibly a running process. [`super::ask`] has the commands and clients for it.
+//! possibly a running process. [`super::requests`] has the commands and clients for it.
 
 use std::collections::BTreeMap;
 use std::fs;

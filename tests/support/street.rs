@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const FIRST: u32 = 10 << 8;
 const COUNT: u32 = 240 << 8;
 
-/// The addresses 127.x.y.*. One process never gets the same subnet twice.
+/// A loopback subnet with the addresses 127.x.y.*. One process never gets the same subnet twice.
 #[derive(Clone, Copy, Debug)]
 pub struct Street {
     high: u8,

@@ -135,7 +135,8 @@ fn every_server_reports_lost_servers_and_a_lost_quorum() {
 #[test]
 fn status_page_escapes_error_text_and_causes_no_writes() {
     let mut server = Machine::configured("pi-1", "status-page: true\n");
-    // A second loopback address is the configured socket, and the node's address plays the LAN.
+    // A second loopback address is the configured socket, and the node's address represents the
+    // LAN.
     let [a, b, c, _] = server.address.octets();
     let (inner, obstacle) = (Ipv4Addr::new(a, b, c, 99), server.dir.join("<script>x&"));
     fs::write(&obstacle, "no directory").unwrap();

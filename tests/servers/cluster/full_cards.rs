@@ -11,11 +11,11 @@ use crate::support::machine::{Machine, until};
 use crate::support::process::Ran;
 use crate::support::require;
 
-/// A small tmpfs that plays an SD card.
+/// A small tmpfs that simulates an SD card.
 struct Card(PathBuf);
 
 impl Card {
-    /// Moves a machine's data onto a new one.
+    /// Moves a machine's data onto a new tmpfs.
     fn of(machine: &mut Machine) -> Self {
         require::root();
         let at = machine.dir.join("card");

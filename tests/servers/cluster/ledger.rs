@@ -1,6 +1,7 @@
 //! A write load that records every acknowledged write, so that a test can check that none was lost.
 //!
-//! Every write has its own key, so a write with an unknown outcome says nothing about any other.
+//! Every write has its own key, so a write with an unknown outcome does not affect the check of any
+//! other.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -60,7 +60,8 @@ fn removal_that_would_lose_the_majority_is_refused() {
     let (status, said) = cluster.any().command(&["member", "remove", &name, "--yes"]);
     println!("{said}");
     assert_ne!(status, 0);
-    // Voters, needed for a majority and responding: now, and after the removal.
+    // The numbers of voters, of voters needed for a majority, and of responding voters, both now
+    // and after the removal.
     assert_numbers(&said, [3, 2, 2]);
     assert_numbers(&said, [2, 2, 1]);
     let id = format!("{:x}", cluster.machines[staying].id());

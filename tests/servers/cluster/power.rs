@@ -187,7 +187,7 @@ fn damage_found_by_a_read_is_resynced() {
     }
 }
 
-/// A small tmpfs that plays an SD card.
+/// A small tmpfs that simulates an SD card.
 struct SmallCard(PathBuf);
 
 impl SmallCard {

@@ -20,7 +20,8 @@ fn invalid_member_changes_on_a_single_server_are_refused() {
         refused.err.contains("re-configuration failed due to not enough started members"),
         "{refused:?}"
     );
-    // Voters, needed for a majority and responding, after the removal.
+    // The numbers of voters, of voters needed for a majority, and of responding voters after the
+    // removal.
     assert_numbers(&refused.err, [0, 1, 0]);
     let unasked = server.cli(&["member", "remove", "pi-1"]);
     assert_eq!(unasked.status, 1);

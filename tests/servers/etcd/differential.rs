@@ -173,7 +173,8 @@ impl Generator {
         let stream = *self.random.pick(&STREAMS);
         if self.random.one_in(4) && 0 < self.watchers {
             let id = self.random.index(usize::try_from(self.watchers).unwrap_or(1));
-            // Which events come before the cancellation is a race, so all that are due come first.
+            // Watch events race with the cancellation, so the script first reads all pending
+            // events.
             return vec![
                 format!("watch {stream} drain"),
                 format!("watch {stream} cancel {id}"),
@@ -181,7 +182,8 @@ impl Generator {
             ];
         }
         if 0 < self.compacted && self.random.one_in(6) {
-            // etcd never answers a progress request again on a stream that had a watcher canceled by compaction.
+            // etcd never responds to a progress request again on a stream on which compaction has
+            // canceled a watcher.
             self.single_streams += 1;
             let (stream, range) = (self.single_streams, self.range());
             let start = 1 + self.random.index(usize::try_from(self.compacted).unwrap_or(1));
@@ -192,7 +194,7 @@ impl Generator {
         self.watchers += 1;
         let mut line = format!("watch {stream} create {}", self.range());
         if self.random.one_in(2) {
-            // A watcher from the future holds back the answers to progress requests.
+            // A watcher that starts at a future revision delays the responses to progress requests.
             let oldest = self.compacted.max(1);
             let start = self.some_revision().clamp(oldest, self.revision.max(oldest));
             let _ = write!(line, " rev={start}");
@@ -250,7 +252,7 @@ impl Generator {
 /// keeps the value or lease of a key deleted like this then ends the process: "unexpected error during txn with
 /// writes", seen with 3.5.30.
 fn without_what_crashes_etcd(txn: String) -> String {
-    // A prefix of nothing but 0xff has no end either.
+    // A prefix that consists only of 0xff bytes has no range end either.
     if txn.contains(" from") || txn.contains("\"\\xff\" prefix") {
         txn.replace(" ignore_value", "").replace(" ignore_lease", "")
     } else {
@@ -317,8 +319,8 @@ impl Pair {
     }
 }
 
-/// A transaction may be wrong in two ways at once. Up to 3.5, etcd looks at all its puts first; later it goes in the
-/// order of its operations, as we do. Nothing is applied either way.
+/// A transaction may be invalid in two ways at once. Up to 3.5, etcd checks all puts first. Later
+/// versions check the operations in order, as k3s-server does. Nothing is applied in either case.
 fn differ_in_order_of_checks(line: &str, one: &[String], two: &[String]) -> bool {
     let checked = |reply: &[String]| {
         let errors =
@@ -343,7 +345,7 @@ async fn run(
         let mut pair = Pair::connect(endpoints).await;
         generator.watchers = 0;
         for stream in STREAMS {
-            // etcd answers progress requests only on streams that have a watcher.
+            // etcd responds to progress requests only on streams that have a watcher.
             let create = format!("watch {stream} create ~ id=1000");
             for line in [create, format!("watch {stream} drain")] {
                 if let Err(difference) = pair.send(&line).await {
@@ -403,7 +405,7 @@ fn random_requests_get_the_same_replies_as_from_etcd() {
     }
 }
 
-/// A check of the comparison itself.
+/// Checks that the comparison itself detects a difference.
 #[test]
 fn a_planted_difference_is_found() {
     let release = Release::newest();
@@ -421,7 +423,7 @@ fn a_planted_difference_is_found() {
     });
 }
 
-/// A check that the comparison also covers watch events.
+/// Checks that the comparison also covers watch events.
 #[test]
 fn a_watched_event_that_differs_is_found() {
     let release = Release::newest();
@@ -430,7 +432,8 @@ fn a_watched_event_that_differs_is_found() {
     runtime().block_on(async {
         let mut pair = Pair::connect([one.endpoint(), two.endpoint()]).await;
         pair.send("watch s create a prefix prev_kv").await.unwrap();
-        // etcd may take up a watch after a later write of another call, unless its confirmation is waited for.
+        // Unless the client waits for the confirmation, etcd may register a watch only after a
+        // later write.
         pair.send("watch s drain").await.unwrap();
         pair.send("put a 1").await.unwrap();
         pair.sessions[0].run("put a1 one").await;

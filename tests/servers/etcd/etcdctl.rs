@@ -205,7 +205,7 @@ fn expired_lease_deletes_its_keys() {
         let mut watch = client.start("watch short --rev=1");
         // On a busy machine a short lease may expire before the second client has started.
         let leased = [2, 8, 32].into_iter().find_map(|ttl| {
-            // Before the request: the lease begins when the server grants it.
+            // Take the time before the request, because the lease begins when the server grants it.
             let asked = std::time::Instant::now();
             let said = client.run(&format!("lease grant {ttl}"));
             let id = said.split_whitespace().nth(1).unwrap();
@@ -290,7 +290,7 @@ fn lock_and_elect() {
         // The second client waits until the first one releases the lock.
         let mut second = client.start("lock printer");
         let mut waiting = client.start("watch --prefix printer --rev=1");
-        // Creation of both keys is in the history once the second has queued.
+        // Once the second client has queued, the history contains the creation of both keys.
         for _ in 0..6 {
             waiting.line();
         }
@@ -314,7 +314,7 @@ fn check_perf_runs_to_its_end() {
     let release = Release::newest();
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
-    // The verdict depends on the speed of the machine, so it is only printed.
+    // The result depends on the speed of the machine, so it is only printed.
     let (_, said) = client.attempt("check perf --load=s --auto-compact --auto-defrag", "");
     println!("{said}");
     assert!(said.contains("Throughput") && said.contains("Slowest request"), "{said}");

@@ -26,7 +26,7 @@ const KEYS_PER_WRITER: u64 = 5;
 /// A writer's record of one key.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    /// The last value sent, whether or not it was answered.
+    /// The last value that was sent, whether or not the server responded.
     sent: u64,
     /// The last value acknowledged, and its revision.
     acknowledged: Option<(u64, i64)>,

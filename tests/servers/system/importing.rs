@@ -23,7 +23,7 @@ fn stop_k3s(host: &Host) {
     host.shell(&format!("systemctl stop k3s && rm {K3S} && systemctl daemon-reload"));
 }
 
-/// Runs `etcdctl` against the etcd that plays K3s.
+/// Runs `etcdctl` against the etcd that simulates K3s.
 fn old(host: &Host, arguments: &[&str]) -> (i32, String) {
     let mut all = vec!["env", "ETCDCTL_API=3", "etcdctl", "--command-timeout=5s"];
     all.extend(arguments);

@@ -5,8 +5,8 @@
 //! tests use the operator's tools: `k3s-server`, `systemctl`, `journalctl` and `etcdctl`.
 //!
 //! The fixtures are [`host`] for one container, [`lab`] for several on a switch, [`layout`] for the
-//! package's files, [`fake`] for the fake K3s, and [`story`] and [`client`] for common scenarios.
-//! Each of the other files tests one subject.
+//! package's files, [`fake`] for the fake K3s, and [`scenario`] and [`client`] for common
+//! scenarios. Each of the other files tests one subject.
 
 mod client;
 mod fake;

@@ -16,9 +16,9 @@ use crate::system::story::CONFIG;
 const AGENT: &str = "k3s-agent.service";
 pub const TURN: &str = "k3s-server-turn.service";
 
-/// Wraps the fake K3s. `kubectl` keeps a node's cordon in the datastore; the kubelet's
-/// kubeconfig says whether its Node is ready. A start renews the certificate or leaves the
-/// Node not ready, if the test has left a file for that.
+/// A script that wraps the fake K3s. Its `kubectl` stores a node's cordon in the datastore, and
+/// reports whether the Node is ready when it is given the kubelet's kubeconfig. If the test has
+/// created the corresponding file, a start renews the certificate or leaves the Node not ready.
 pub const WRAPPER: &str = r#"#!/bin/sh
 ctl() {
     tls=/var/lib/k3s-server/tls

@@ -12,7 +12,7 @@ use crate::system::lab::Lab;
 pub const CONFIG: &str = "/etc/k3s/config.yaml";
 const TOKEN: &str = "/etc/k3s/token";
 
-/// Three hosts whose servers are one cluster, all of them ready.
+/// Boots three hosts, forms a cluster of their servers, and waits until all are ready.
 pub fn cluster() -> Lab {
     let lab = Lab::boot(3);
     bootstrap(&lab.hosts[0]);
@@ -67,7 +67,7 @@ impl Written {
     }
 }
 
-/// Writes successive values through a host while `happens` runs, and reads the last one back.
+/// Writes successive values through a host while `action` runs, and reads the last one back.
 pub fn while_writing<T>(through: &Host, happens: impl FnOnce() -> T) -> (Written, T) {
     let stop = AtomicBool::new(false);
     let (written, happened) = thread::scope(|scope| {

@@ -226,7 +226,7 @@ fn servers_resync_from_the_backup_of_another_cluster() {
 #[test]
 fn snapshot_of_k3s_on_a_new_card_gives_the_server_the_token_that_opens_it() {
     let mut cluster = Cluster::of(1, "");
-    // The name that K3s gives its keys: the first digits of the password's SHA-256.
+    // K3s names its keys after the first digits of the password's SHA-256.
     let name = k3s_server::k3s::token::bootstrap::name("the-token-of-then");
     cluster.machines[0].put(&name, "encrypted");
     let snapshot = save(&cluster, "snapshot");
@@ -285,7 +285,7 @@ fn lone_server_starts_with_a_new_token_that_only_its_log_or_state_has() {
         fs::write(&file, new).unwrap();
         machine.run(&["token", "rotate", "--new-token-file", file.to_str().unwrap()]);
         end(machine);
-        // Whether or not the server has had the time to replace it.
+        // This holds whether or not the server has had the time to replace it.
         fs::write(machine.token_file(), before).unwrap();
         machine.configure(&format!("cluster-init: true\ntoken: {new}\n"));
 

@@ -2,7 +2,7 @@
 //!
 //! A line is parsed into etcd's own request message, sent with our generated client, and the reply is printed with
 //! every field that is not zero. What differs from server to server (ids, sizes, terms) is printed as a name in
-//! angle brackets. The transcripts and the differential test both speak it, so whatever a random run finds can be
+//! angle brackets. The transcripts and the differential test both use it, so whatever a random run finds can be
 //! pasted into a transcript.
 //!
 //! ```text

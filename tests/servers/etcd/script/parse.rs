@@ -83,7 +83,7 @@ pub enum AuthCall {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// Parses one line. The error says what was not understood.
+/// Parses one line. The error names the part that is invalid.
 pub fn parse(line: &str) -> Result<Call, String> {
     let tokens = tokens(line)?;
     let mut words = Words { tokens: &tokens };
@@ -157,7 +157,7 @@ fn escape(bytes: &mut std::iter::Peekable<std::str::Bytes<'_>>) -> Result<u8, St
     }
 }
 
-/// `x*1000` is a thousand x.
+/// Expands a repetition: `x*1000` stands for 1,000 times `x`.
 fn repeat(word: Vec<u8>) -> Vec<u8> {
     let count = match word.as_slice() {
         [_, b'*', digits @ ..] => std::str::from_utf8(digits).ok().and_then(|d| d.parse().ok()),
@@ -189,7 +189,7 @@ impl Words<'_> {
         number(&self.text()?)
     }
 
-    /// The options that follow: `name` or `name=value`.
+    /// Parses the options that follow, each of the form `name` or `name=value`.
     fn options(&mut self) -> Vec<(String, Bytes)> {
         let mut options = Vec::new();
         while let [Token::Word(word), ..] = self.tokens {
@@ -223,7 +223,7 @@ impl Words<'_> {
         self.tokens.first().map_or(Ok(()), |token| Err(format!("did not expect {token:?}")))
     }
 
-    /// `(item; item; ...)`
+    /// Parses a list of the form `(item; item; ...)`.
     fn list<T>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Result<T, String>,
@@ -341,7 +341,7 @@ fn get(words: &mut Words<'_>) -> Result<pb::RangeRequest, String> {
     Ok(range)
 }
 
-/// `VERSION:DESCEND`, or numbers for values that etcd does not know.
+/// Parses a sort option such as `VERSION:DESCEND`. Numbers select values that etcd does not define.
 fn sort(bytes: &[u8]) -> Result<(i32, i32), String> {
     let text = String::from_utf8_lossy(bytes);
     let (target, order) = text.split_once(':').ok_or("sort=TARGET:ORDER")?;
@@ -521,7 +521,7 @@ fn maintenance(name: &str, words: &mut Words<'_>) -> Result<Option<Call>, String
 }
 
 fn election_call(name: &str, words: &mut Words<'_>) -> Result<Call, String> {
-    // NAME KEY REV LEASE, as `campaign` answered.
+    // The arguments are NAME KEY REV LEASE, as in the response to `campaign`.
     let leader_key = |words: &mut Words<'_>| -> Result<_, String> {
         let (name, key) = (words.bytes()?, words.bytes()?);
         let (rev, lease) = (words.number()?, words.number()?);

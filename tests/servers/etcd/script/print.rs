@@ -69,7 +69,7 @@ impl Ids {
 
 /// Prints bytes in the syntax of the script language.
 pub fn quote(bytes: &[u8]) -> String {
-    // A long run of one byte is what transcripts use for large values.
+    // Transcripts write large values as a long run of one byte.
     if let [first, rest @ ..] = bytes
         && 64 < bytes.len()
         && rest.iter().all(|byte| byte == first)
@@ -109,7 +109,7 @@ fn flags(fields: &[(&str, bool)]) -> String {
     fields.iter().filter(|(_, set)| *set).fold(String::new(), |out, (name, _)| out + " " + name)
 }
 
-/// An error of a call.
+/// Prints the error of a call.
 pub fn status(status: &Status) -> Vec<String> {
     vec![format!("error {:?}: {}", status.code(), status.message())]
 }
@@ -260,7 +260,7 @@ pub fn status_reply(ids: &Ids, reply: &pb::StatusResponse) -> Vec<String> {
     lines
 }
 
-/// The fields that etcd 3.6 added to its status.
+/// Prints the fields that etcd 3.6 added to its status.
 pub fn status_of_36(reply: &pb::StatusResponse) -> Vec<String> {
     let downgrade = reply.downgrade_info.as_ref();
     vec![format!(

@@ -27,11 +27,11 @@ use super::parse::{AuthCall, Call, parse};
 use super::print::{self, Ids};
 use crate::support::Endpoint;
 
-/// Longest time for one reply. Generous: the machine may be busy.
+/// The timeout for one reply. It is long because the machine may be busy.
 const REPLY_MAX: Duration = Duration::from_secs(15);
 /// The time for which `watch quiet` listens.
 const QUIET: Duration = Duration::from_millis(250);
-/// Replies may be large in some tests.
+/// The size limit of a reply. Some tests have large replies.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// A client of one server, with its watch streams.
@@ -47,8 +47,8 @@ pub struct Session {
 struct WatchStream {
     requests: mpsc::Sender<pb::WatchRequest>,
     responses: mpsc::Receiver<Result<pb::WatchResponse, Status>>,
-    /// Creations that were not answered yet. etcd answers them on another way than progress requests, which may
-    /// overtake them.
+    /// The number of watch creations without a response. etcd sends these responses separately from
+    /// those to progress requests, which may overtake them.
     unanswered: usize,
     /// Watchers that were created and not canceled.
     live: BTreeSet<i64>,
@@ -85,7 +85,7 @@ impl Session {
         Self { channel, ids, is_36, with_leader: false, watches: BTreeMap::new() }
     }
 
-    /// Whether the server reports version 3.6 or later.
+    /// Returns whether the server reports version 3.6 or later.
     pub const fn is_36(&self) -> bool {
         self.is_36
     }
@@ -268,7 +268,8 @@ impl Session {
         }
     }
 
-    /// Checks the stream's framing; what is in it is checked by restoring it, in the etcdctl tests.
+    /// Checks the framing of the snapshot stream. The etcdctl tests check its content by restoring
+    /// it.
     async fn snapshot(&self) -> Lines {
         use sha2::Digest as _;
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
@@ -471,7 +472,8 @@ impl Session {
         let mut caught_up = false;
         let deadline = tokio::time::Instant::now() + REPLY_MAX;
         while tokio::time::Instant::now() < deadline {
-            // etcd answers a progress request only when every watcher has caught up, so it is asked again.
+            // etcd responds to a progress request only when every watcher has caught up, so the
+            // request is repeated.
             stream
                 .send(pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
                 .await;
@@ -552,7 +554,7 @@ impl WatchStream {
             }
             RequestUnion::ProgressRequest(_) => {}
         }
-        // A stream that the server ended shows at the next receive.
+        // If the server has ended the stream, the next receive reports that.
         let _ = self.requests.send(pb::WatchRequest { request_union: Some(request) }).await;
     }
 
@@ -575,7 +577,7 @@ impl WatchStream {
         }
     }
 
-    /// Whether every creation and cancellation was answered.
+    /// Returns whether the server has responded to every creation and cancellation.
     fn owes_nothing(&self) -> bool {
         self.unanswered == 0 && self.canceling.is_empty()
     }
