@@ -28,7 +28,7 @@ const VALUE_BYTES: usize = 1 << 20;
 const CALLS: u32 = 400;
 
 /// The time for which a well-behaved client measures the server.
-const MEANWHILE: Duration = Duration::from_secs(2);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(2);
 
 /// The time limit of a single-key read. A read that was queued behind the unread responses would
 /// wait 5 s, until the server closes their connection.
@@ -57,7 +57,7 @@ const ALL: [Stall; 3] = [Stall::Socket, Stall::SocketWithEndlessWindow, Stall::W
 
 async fn connect(endpoint: &Endpoint, stall: Stall) -> Wire {
     let mut wire = match stall {
-        Stall::Socket | Stall::SocketWithEndlessWindow => Wire::deaf(endpoint).await,
+        Stall::Socket | Stall::SocketWithEndlessWindow => Wire::never_reading(endpoint).await,
         Stall::Window => Wire::listening(endpoint).await,
     };
     if matches!(stall, Stall::SocketWithEndlessWindow) {
@@ -70,7 +70,7 @@ async fn connect(endpoint: &Endpoint, stall: Stall) -> Wire {
 }
 
 /// Sends the same request `calls` times.
-async fn ask(wire: &mut Wire, calls: u32, path: &str, request: &impl Message) {
+async fn send_repeatedly(wire: &mut Wire, calls: u32, path: &str, request: &impl Message) {
     let request = request.encode_to_vec();
     let taken = wire
         .flood(calls, |number| {
@@ -102,16 +102,16 @@ async fn get(host: &Host, range: pb::RangeRequest) -> (Duration, usize) {
 
 /// The worst latencies and memory use that a well-behaved client saw during the abuse.
 #[derive(Debug, Default)]
-struct Meanwhile {
+struct Measurements {
     slowest_get: Duration,
     slowest_list: Duration,
     rss_mib_max: u64,
 }
 
-async fn meanwhile(host: &Host) -> Meanwhile {
-    let mut seen = Meanwhile::default();
+async fn meanwhile(host: &Host) -> Measurements {
+    let mut seen = Measurements::default();
     let start = Instant::now();
-    while start.elapsed() < MEANWHILE {
+    while start.elapsed() < MEASUREMENT_TIME {
         let small = pb::RangeRequest { key: "small".into(), ..Default::default() };
         let (took, bytes) = get(host, small).await;
         assert_eq!(bytes, "value".len());
@@ -130,7 +130,7 @@ async fn is_bounded(host: &mut Host, idle_mib: u64, what: &str) {
     assert!(seen.rss_mib_max <= RSS_MIB_MAX, "{what}: {seen:?}");
     assert!(seen.slowest_get <= LATENCY_MAX, "{what}: {seen:?}");
     assert!(seen.slowest_list <= LIST_LATENCY_MAX, "{what}: {seen:?}");
-    host.is_well().await;
+    host.assert_healthy().await;
 }
 
 /// Requests 4 MiB 400 times on one connection and reads nothing, once for each [`Stall`].
@@ -139,12 +139,12 @@ async fn is_bounded_when_unread(path: &str, request: impl Message) {
         let mut host = with_big_values().await;
         let idle_mib = host.rss_mib();
         let mut wire = connect(host.endpoint(), stall).await;
-        ask(&mut wire, CALLS, path, &request).await;
+        send_repeatedly(&mut wire, CALLS, path, &request).await;
 
         is_bounded(&mut host, idle_mib, &format!("400 of {path}, {stall:?}")).await;
 
         drop(wire);
-        host.is_well().await;
+        host.assert_healthy().await;
         host.stops().await;
     }
 }
@@ -188,7 +188,7 @@ async fn unread_previous_values_are_bounded() {
     // Only the first delete finds keys, but the server cannot know that when it admits the others.
     let delete =
         pb::DeleteRangeRequest { key: "big/".into(), range_end: "big0".into(), prev_kv: true };
-    ask(&mut wire, CALLS, DELETE, &delete).await;
+    send_repeatedly(&mut wire, CALLS, DELETE, &delete).await;
     let gone = async {
         while !host.kv().range(everything_big()).await.unwrap().into_inner().kvs.is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -231,7 +231,7 @@ async fn unread_watch_history_is_bounded() {
         is_bounded(&mut host, idle_mib, &format!("400 watches, {stall:?}")).await;
 
         drop(wire);
-        host.is_well().await;
+        host.assert_healthy().await;
         host.stops().await;
     }
 }
@@ -246,7 +246,7 @@ async fn unread_snapshots_and_descriptors_are_bounded() {
         let mut host = with_big_values().await;
         let idle_mib = host.rss_mib();
         let mut backups = connect(host.endpoint(), stall).await;
-        ask(&mut backups, CALLS, SNAPSHOT, &pb::SnapshotRequest::default()).await;
+        send_repeatedly(&mut backups, CALLS, SNAPSHOT, &pb::SnapshotRequest::default()).await;
         let mut descriptors = connect(host.endpoint(), stall).await;
         let open = |number| {
             let id = stream(number);
@@ -257,7 +257,7 @@ async fn unread_snapshots_and_descriptors_are_bounded() {
         is_bounded(&mut host, idle_mib, &format!("backups and descriptors, {stall:?}")).await;
 
         drop((backups, descriptors));
-        host.is_well().await;
+        host.assert_healthy().await;
         host.stops().await;
     }
 }
@@ -309,7 +309,7 @@ async fn many_stalled_connections_do_not_starve_a_reading_client() {
         let mut wires = Vec::new();
         for _ in 0..CONNECTIONS {
             let mut wire = connect(host.endpoint(), stall).await;
-            ask(&mut wire, 8, RANGE, &everything_big()).await;
+            send_repeatedly(&mut wire, 8, RANGE, &everything_big()).await;
             wires.push(wire);
         }
 
@@ -345,7 +345,7 @@ async fn many_stalled_connections_do_not_starve_a_reading_client() {
         assert!(slowest <= LATENCY_MAX, "{slowest:?}");
         assert!(rss_mib_max <= RSS_MIB_MAX, "{idle_mib} MiB, then {rss_mib_max}");
         drop(wires);
-        host.is_well().await;
+        host.assert_healthy().await;
         host.stops().await;
     }
 }

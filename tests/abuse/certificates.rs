@@ -13,27 +13,32 @@ use tokio::time::timeout;
 
 use crate::host::Host;
 use crate::support::TlsFiles;
-use crate::support::certificates::{Shown, Wish, authority, from_files, stranger, uri};
+use crate::support::certificates::{
+    CertificateSpec, ClientIdentity, authority, from_files, untrusted_ca, uri,
+};
 use crate::support::client;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-fn invalid_certificates(dir: &Path) -> Vec<(&'static str, Shown)> {
+fn invalid_certificates(dir: &Path) -> Vec<(&'static str, ClientIdentity)> {
     let client = uri(dir, "client");
     let own = authority(dir);
-    let good = Wish::of(&client);
+    let good = CertificateSpec::of(&client);
     let servers = vec![ExtendedKeyUsagePurpose::ServerAuth];
     vec![
         ("no certificate", None),
         ("the certificate of port 2380", from_files(dir, "peer")),
         ("the server's own certificate", from_files(dir, "server")),
         ("the authority itself", from_files(dir, "ca")),
-        ("a stranger's authority", good.issue(&stranger())),
-        ("an expired certificate", Wish { until: Wish::long_ago(), ..good.clone() }.issue(&own)),
-        ("another cluster's", Wish::of("k3s-server://1/client/2").issue(&own)),
-        ("one without a name", Wish { uri: None, ..good.clone() }.issue(&own)),
-        ("a strange name", Wish::of("k3s-server://").issue(&own)),
-        ("one for servers", Wish { usages: servers, ..good }.issue(&own)),
+        ("an untrusted CA", good.issue(&untrusted_ca())),
+        (
+            "an expired certificate",
+            CertificateSpec { until: CertificateSpec::long_ago(), ..good.clone() }.issue(&own),
+        ),
+        ("another cluster's", CertificateSpec::of("k3s-server://1/client/2").issue(&own)),
+        ("one without a name", CertificateSpec { uri: None, ..good.clone() }.issue(&own)),
+        ("a strange name", CertificateSpec::of("k3s-server://").issue(&own)),
+        ("one for servers", CertificateSpec { usages: servers, ..good }.issue(&own)),
     ]
 }
 
@@ -63,12 +68,12 @@ async fn invalid_certificates_are_rejected_in_the_handshake() {
     }
     // A valid certificate from the same generator is accepted, so the others were rejected for
     // their defects.
-    let shown = Wish::of(&uri(&dir, "client")).issue(&authority(&dir));
+    let shown = CertificateSpec::of(&uri(&dir, "client")).issue(&authority(&dir));
     let config = client::tls_with(&files, shown);
     let channel = client::channel_with(&host.endpoint().address, Some(config)).await.unwrap();
     let members = "/etcdserverpb.Cluster/MemberList";
     client::call(&channel, members, Bytes::new()).await.expect("a good certificate");
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -94,6 +99,6 @@ async fn connections_without_tls_are_closed() {
         assert!(ended.is_ok(), "{what}: the connection stays");
         assert!(answer.len() < 100, "{what}: answered with {} bytes", answer.len());
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }

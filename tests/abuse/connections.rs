@@ -41,7 +41,7 @@ async fn stalled_handshakes_time_out_without_delaying_other_clients() {
         slow.push(stream);
     }
 
-    host.is_well().await;
+    host.assert_healthy().await;
     // A new client is served too, while the stalled handshakes still occupy their slots.
     let newcomer = client::channel(host.endpoint()).await.unwrap();
     let health = client::call(&newcomer, "/grpc.health.v1.Health/Check", bytes::Bytes::new());
@@ -53,7 +53,7 @@ async fn stalled_handshakes_time_out_without_delaying_other_clients() {
         let ended = timeout(HANDSHAKE_MAX, stream.read_to_end(&mut answer)).await;
         assert!(ended.is_ok(), "a handshake of {:?} is still waited for", started.elapsed());
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -64,7 +64,7 @@ async fn a_thousand_idle_connections_do_not_affect_other_clients() {
     let mut connections = connect(host.endpoint(), count).await;
     println!("{} idle connections: {} MiB more", connections.len(), host.rss_mib() - idle_mib);
 
-    host.is_well().await;
+    host.assert_healthy().await;
 
     // The server has not closed the idle connections: a sample of them still speaks HTTP/2.
     for stream in connections.iter_mut().step_by(97) {
@@ -74,7 +74,7 @@ async fn a_thousand_idle_connections_do_not_affect_other_clients() {
         assert_eq!(header[3], crate::support::wire::SETTINGS);
     }
     drop(connections);
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -126,9 +126,9 @@ async fn connections_beyond_the_limit_are_refused() {
     assert!(3 <= refused, "{} connections were let in", open.len());
 
     // The well-behaved client connected before the limit was reached.
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(open);
-    host.is_well().await;
+    host.assert_healthy().await;
     let newcomer = async {
         while client::channel(host.endpoint()).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;

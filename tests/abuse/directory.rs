@@ -31,7 +31,7 @@ const FAILED: i32 = 1;
 const CONFIGURATION: i32 = 78;
 
 /// The timeout for a server to exit or to become ready.
-const TIMEOUT: Duration = crate::support::HANGS;
+const TIMEOUT: Duration = crate::support::HANG_TIMEOUT;
 
 /// The uid of `nobody`.
 const OTHER_USER: u32 = 65_534;
@@ -201,7 +201,7 @@ fn used() -> TempDir {
 }
 
 /// Changes the owner of a path recursively.
-fn give(path: &Path, user: u32) {
+fn change_owner(path: &Path, user: u32) {
     let owner = format!("{user}:{user}");
     assert!(Command::new("chown").arg("-R").arg(owner).arg(path).status().unwrap().success());
 }
@@ -375,8 +375,8 @@ fn as_root_directory_of_another_user_is_named_and_left_alone() {
         let dir = used();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let db = dir.path().join("db");
-        give(&db, OTHER_USER);
-        give(&db.join(file), 0);
+        change_owner(&db, OTHER_USER);
+        change_owner(&db.join(file), 0);
         let start = Start { user: Some(OTHER_USER), ..Start::on(&db) };
         refused(&start, FAILED, &[words, "Permission denied"]);
     }
@@ -388,7 +388,7 @@ fn as_root_commands_leave_the_directory_of_the_service_account_alone() {
     require::root();
     let dir = used();
     let db = dir.path().join("db");
-    give(&db, OTHER_USER);
+    change_owner(&db, OTHER_USER);
     refused(&Start::on(&db), CONFIGURATION, &["runuser -u"]);
 }
 
@@ -587,8 +587,8 @@ fn damage_that_hides_a_write_is_repaired_only_with_consent() {
 
     let (status, out, err) = repair(&["--accept-data-loss"]);
     assert_eq!(status, Some(0), "{out}{err}");
-    let aside = crashed.join("wal.damaged-1/slot-00.wal");
-    assert!(out.contains("wal.damaged-1") && aside.exists(), "{out}");
+    let quarantined_slot = crashed.join("wal.damaged-1/slot-00.wal");
+    assert!(out.contains("wal.damaged-1") && quarantined_slot.exists(), "{out}");
     let repaired = contents(&crashed.join("wal"));
     let (status, out, err) = repair(&[]);
     assert_eq!(status, Some(0), "{out}{err}");

@@ -34,7 +34,7 @@ const FEW_DESCRIPTORS: &str = "ulimit -n 1024";
 const IDLE: usize = 5_000;
 
 /// The time limit of a valid client's request. Kubernetes allows ten seconds for a lease renewal.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The duration of a flood.
 const FLOOD_TIME: Duration = Duration::from_secs(8);
@@ -101,9 +101,9 @@ impl Flood {
             let target = targets[number % targets.len()];
             let (counts, over) = (Arc::clone(&self.counts), Arc::clone(&self.over));
             self.tasks.spawn(async move {
-                let config = stranger("h2");
+                let config = untrusted_ca("h2");
                 while !over.load(Relaxed) {
-                    match timeout(ANSWER_MAX, shake_hands(target, &config)).await {
+                    match timeout(RESPONSE_TIME_MAX, shake_hands(target, &config)).await {
                         Ok(true) => drop(counts.handshakes.fetch_add(1, Relaxed)),
                         // The server is down or at its limit, so back off.
                         Ok(false) | Err(_) => tokio::time::sleep(PAUSE).await,
@@ -145,7 +145,7 @@ impl Flood {
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The beginnings of requests that are never completed.
-const BEGINNINGS: [&[u8]; 4] = [
+const PARTIAL_REQUESTS: [&[u8]; 4] = [
     b"",
     b"\x16",
     // The first bytes of a TLS ClientHello.
@@ -164,10 +164,11 @@ async fn keep_open(target: SocketAddr, count: usize, counts: Arc<Counts>, over: 
         });
         counts.closed.fetch_add((before - open.len()) as u64, Relaxed);
         while open.len() < count && !over.load(Relaxed) {
-            let Ok(Ok(stream)) = timeout(ANSWER_MAX, TcpStream::connect(target)).await else {
+            let Ok(Ok(stream)) = timeout(RESPONSE_TIME_MAX, TcpStream::connect(target)).await
+            else {
                 break;
             };
-            drop(stream.try_write(BEGINNINGS[number % BEGINNINGS.len()]));
+            drop(stream.try_write(PARTIAL_REQUESTS[number % PARTIAL_REQUESTS.len()]));
             number += 1;
             counts.opened.fetch_add(1, Relaxed);
             open.push(stream);
@@ -176,7 +177,7 @@ async fn keep_open(target: SocketAddr, count: usize, counts: Arc<Counts>, over: 
     }
 }
 
-fn stranger(protocol: &str) -> Arc<ClientConfig> {
+fn untrusted_ca(protocol: &str) -> Arc<ClientConfig> {
     let mut config = ClientConfig::clone(&pki::unverified_client_config().unwrap());
     config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
     Arc::new(config)
@@ -210,9 +211,9 @@ impl Abuse {
         let connecting = async {
             let stream = TcpStream::connect(target).await.ok()?;
             let name = ServerName::try_from("127.0.0.1").unwrap();
-            TlsConnector::from(stranger("k3s-join")).connect(name, stream).await.ok()
+            TlsConnector::from(untrusted_ca("k3s-join")).connect(name, stream).await.ok()
         };
-        let connection = timeout(ANSWER_MAX, connecting).await.ok()??;
+        let connection = timeout(RESPONSE_TIME_MAX, connecting).await.ok()??;
         let mut wire = Wire::over(Box::new(connection)).await.ok()?;
         let first = frame(HEADERS, 0, 1, &block(call_headers(BEGIN)));
         match self {
@@ -247,7 +248,7 @@ impl Waits {
         self.0.push(began.elapsed());
     }
 
-    fn say(mut self, who: &str) {
+    fn print_summary(mut self, who: &str) {
         self.0.sort_unstable();
         let at = |percent: usize| self.0[(self.0.len() - 1) * percent / 100];
         println!(
@@ -262,7 +263,7 @@ impl Waits {
 
 /// Asserts that a write and a read succeed within the time limit.
 async fn is_served(channel: Channel, name: &str) {
-    let served = timeout(ANSWER_MAX, serves(channel, name)).await;
+    let served = timeout(RESPONSE_TIME_MAX, serves(channel, name)).await;
     served.unwrap_or_else(|_| panic!("{name}: no answer")).unwrap();
 }
 
@@ -292,11 +293,11 @@ async fn new_clients(endpoints: Vec<Endpoint>, until: Instant) -> (Waits, u32) {
                     let channel = client::channel(endpoint).await.ok()?;
                     serves(channel, "a new client").await.ok()
                 };
-                if let Ok(Some(())) = timeout(ANSWER_MAX, served).await {
+                if let Ok(Some(())) = timeout(RESPONSE_TIME_MAX, served).await {
                     break;
                 }
                 failures += 1;
-                assert!(began.elapsed() < ANSWER_MAX, "a new client was not served in time");
+                assert!(began.elapsed() < RESPONSE_TIME_MAX, "a new client was not served in time");
             }
             waits.add(began);
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -328,8 +329,8 @@ async fn all_are_served(servers: &Cluster, flood: Flood) {
     let (old, (new, failures)) =
         tokio::join!(old_clients(channels, until), new_clients(endpoints, until));
 
-    old.say("clients that were there");
-    new.say("clients that came");
+    old.print_summary("clients that were there");
+    new.print_summary("clients that came");
     println!("{failures} attempts of clients that came failed");
     assert_eq!(leadership(servers).await, before, "the leader has changed");
     flood.end().await;
@@ -377,7 +378,8 @@ async fn cluster_serves_and_elects_during_a_flood_of_handshakes_and_frames() {
     servers.machines[at].kill();
     let began = Instant::now();
     loop {
-        if let Ok(Ok(())) = timeout(ANSWER_MAX, serves(channel.clone(), "without it")).await {
+        if let Ok(Ok(())) = timeout(RESPONSE_TIME_MAX, serves(channel.clone(), "without it")).await
+        {
             break;
         }
         assert!(began.elapsed() < LONG, "no server leads");

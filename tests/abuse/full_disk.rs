@@ -272,7 +272,7 @@ async fn as_root_card_that_is_read_only_is_named() {
 
     run("mount", &["-o", "remount,ro", text(&card.mount_point())]).unwrap();
     let refused = server.try_start(&[]);
-    let printed = refused.said();
+    let printed = refused.output();
     assert_eq!(refused.status, 1, "{printed}");
     for words in ["Read-only file system", "fix: ", text(&card.mount_point())] {
         assert!(printed.contains(words), "expected {words:?} in:\n{printed}");

@@ -12,7 +12,7 @@ use crate::support::machine::Machine;
 use crate::support::{Endpoint, Options};
 
 /// The time limit of the well-behaved client's requests.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The memory limit under any abuse. An idle server of this build uses 30 MiB.
 const RSS_MIB_MAX: u64 = 192;
@@ -65,14 +65,14 @@ impl Host {
             value: value.clone().into(),
             ..Default::default()
         };
-        let answer = tokio::time::timeout(ANSWER_MAX, self.kv().put(put)).await;
+        let answer = tokio::time::timeout(RESPONSE_TIME_MAX, self.kv().put(put)).await;
         answer.expect("an answer in time").expect("an ordinary put");
         self.written.insert(key, value);
     }
 
     /// Asserts that the server accepts writes, has every acknowledged write, stays within its
     /// memory limit, and has not panicked.
-    pub async fn is_well(&mut self) {
+    pub async fn assert_healthy(&mut self) {
         self.write(format!("after-{}", self.written.len()), "abuse").await;
         self.has_everything().await;
         let rss = self.rss_mib();
@@ -83,7 +83,7 @@ impl Host {
     async fn has_everything(&self) {
         for (key, value) in &self.written {
             let range = pb::RangeRequest { key: key.clone().into(), ..Default::default() };
-            let answer = tokio::time::timeout(ANSWER_MAX, self.kv().range(range)).await;
+            let answer = tokio::time::timeout(RESPONSE_TIME_MAX, self.kv().range(range)).await;
             let found = answer.expect("an answer in time").expect("an ordinary get").into_inner();
             let found: Vec<_> = found.kvs.iter().map(|kv| &kv.value[..]).collect();
             assert!(found == [&value[..]], "lost {}", key.escape_ascii());

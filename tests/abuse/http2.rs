@@ -39,7 +39,7 @@ async fn streams_that_are_reset_at_once_cost_their_own_connection_at_most() {
         wire.send(&frame(PING, 0, 0, &[7; 8])).await.unwrap();
         assert!(wire.has_seen(PING, 1).await, "neither closed nor served");
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -70,7 +70,7 @@ async fn client_that_gave_up_many_requests_on_a_frozen_server_keeps_its_watch() 
 
     assert!(wire.has_seen(DATA, 2).await, "the watch was lost with its connection");
     assert_eq!(wire.seen().count(GOAWAY), 0);
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(wire);
     host.stops().await;
 }
@@ -90,9 +90,9 @@ async fn outdated_client_is_logged_with_the_version_that_works() {
         wire.send(&frame(HEADERS, END_HEADERS, 1, &block(headers))).await.unwrap();
         wire
     };
-    assert!(wire.is_answered_within(TIMEOUT).await);
+    assert!(wire.responds_within(TIMEOUT).await);
     host.wait_for(EventId::ClientOutdated, &["1.23.2", "#initially=[http://127.0.0.1:2379]"]);
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(wire);
     host.stops().await;
 }
@@ -106,9 +106,9 @@ async fn streams_that_are_opened_and_left_cost_little() {
     let taken = wire.flood(20_000, |number| call(stream(number), RANGE)).await;
     println!("{taken} open calls: {} MiB more", host.rss_mib() - idle_mib);
 
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(wire);
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -129,9 +129,9 @@ async fn oversized_header_lists_are_refused() {
     // The server may close the connection before it has read everything.
     drop(wire.send(&bytes).await);
 
-    assert!(wire.is_answered_within(TIMEOUT).await, "half a MiB of headers was taken for a call");
+    assert!(wire.responds_within(TIMEOUT).await, "half a MiB of headers was taken for a call");
     assert_eq!(wire.seen().count(DATA), 0);
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -153,7 +153,7 @@ async fn headers_without_end_close_the_connection() {
             "{taken} frames of {filler} were put up with"
         );
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -167,11 +167,11 @@ async fn unread_acknowledgements_do_not_accumulate() {
     ];
     let mut wires = Vec::new();
     for one in &frames {
-        let mut wire = Wire::deaf(host.endpoint()).await;
+        let mut wire = Wire::never_reading(host.endpoint()).await;
         wire.flood(300_000, |_| one.clone()).await;
         wires.push(wire);
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(wires);
     host.stops().await;
 }
@@ -212,7 +212,7 @@ async fn frames_that_break_the_rules_close_only_their_connection() {
         drop(wire.send(&bytes).await);
         assert!(wire.is_closed_within(TIMEOUT).await, "{what}: the connection stays");
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -261,10 +261,10 @@ async fn calls_that_break_the_rules_are_refused_alone() {
             wire.send(&bytes).await.unwrap();
             wire
         };
-        assert!(wire.is_answered_within(TIMEOUT).await, "{what}: no answer");
+        assert!(wire.responds_within(TIMEOUT).await, "{what}: no answer");
         assert_eq!(wire.seen().count(GOAWAY), 0, "{what}: the connection was closed");
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -279,11 +279,11 @@ async fn a_stream_that_sends_without_being_read_is_held_back() {
         )),
     };
     let create = create.encode_to_vec();
-    let mut wire = Wire::deaf(host.endpoint()).await;
+    let mut wire = Wire::never_reading(host.endpoint()).await;
     wire.send(&call(1, WATCH)).await.unwrap();
     // The requests exceed one window, and each needs a response.
     wire.flood(100_000, |_| message(1, 0, &create)).await;
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(wire);
     host.stops().await;
 }
@@ -316,7 +316,7 @@ async fn malformed_http1_requests_are_refused() {
         );
         assert!(!answer.starts_with(b"HTTP/1.1 200"), "{}", answer.escape_ascii());
     }
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(half);
     host.stops().await;
 }

@@ -38,10 +38,10 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 /// The numbers and revisions of the acknowledged puts, and the errors of the others.
-type Pushed = (Vec<(usize, i64)>, Vec<String>);
+type PutResults = (Vec<(usize, i64)>, Vec<String>);
 
 /// Sends all puts of one connection at the same time.
-async fn push(host: &Host, connection: usize, ready: Arc<Barrier>) -> Pushed {
+async fn push(host: &Host, connection: usize, ready: Arc<Barrier>) -> PutResults {
     let channel = client::channel(host.endpoint()).await.unwrap();
     let mut puts = JoinSet::new();
     ready.wait().await;
@@ -114,10 +114,10 @@ async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_i
     let took = begun.elapsed();
     let (mut kept, mut refused) = (BTreeSet::new(), BTreeSet::new());
     let mut refusals = 0;
-    for (numbers, told) in pushed {
-        refusals += told.len();
+    for (numbers, put_errors) in pushed {
+        refusals += put_errors.len();
         kept.extend(numbers);
-        refused.extend(told);
+        refused.extend(put_errors);
     }
     println!(
         "400 puts of 1.4 MB: {} kept, {refusals} refused {refused:?}, in {took:?}; {idle_mib} MiB before, {rss} MiB at most; \
@@ -129,7 +129,7 @@ async fn four_hundred_of_the_largest_puts_at_once_cost_bounded_memory_and_none_i
     assert!(100 <= kept.len(), "hardly anything got through: {}", kept.len());
     let known = ["etcdserver: too many requests", "etcdserver: request timed out"];
     assert!(
-        refused.iter().all(|told| known.iter().any(|text| told.ends_with(text))),
+        refused.iter().all(|put_errors| known.iter().any(|text| put_errors.ends_with(text))),
         "{refused:?}"
     );
 
@@ -182,7 +182,7 @@ async fn requests_that_never_arrive_do_not_keep_others_out() {
     }
     println!("64 requests that never arrive: small writes take {most:?} at most");
     assert!(most <= LATENCY_MAX, "{most:?}");
-    host.is_well().await;
+    host.assert_healthy().await;
     drop(idle);
     host.write("large", value(1)).await;
     host.stops().await;

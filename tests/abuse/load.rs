@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::host::Host;
 use crate::support::wire::{Wire, call, message, stream};
 
-const TIMEOUT: Duration = crate::support::HANGS;
+const TIMEOUT: Duration = crate::support::HANG_TIMEOUT;
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn create(create: pb::WatchCreateRequest) -> pb::WatchRequest {
@@ -76,15 +76,15 @@ async fn watchers_that_never_read_cost_others_nothing() {
     const PUTS: usize = 2_000;
     let mut host = Host::plain().await;
     let idle_mib = host.rss_mib();
-    let mut deaf = Vec::new();
+    let mut never_reading = Vec::new();
     for _ in 0..8 {
-        let mut wire = Wire::deaf(host.endpoint()).await;
+        let mut wire = Wire::never_reading(host.endpoint()).await;
         for number in 0..4 {
             let id = stream(number);
             wire.send(&call(id, WATCH)).await.unwrap();
             wire.send(&message(id, 0, &watch_everything().encode_to_vec())).await.unwrap();
         }
-        deaf.push(wire);
+        never_reading.push(wire);
     }
     let mut reader = watch(&host, vec![watch_everything()]).await;
     let created = timeout(TIMEOUT, reader.next()).await.unwrap().unwrap().unwrap();
@@ -105,10 +105,10 @@ async fn watchers_that_never_read_cost_others_nothing() {
     );
 
     assert!(seen.windows(2).all(|pair| pair[0] + 1 == pair[1]), "events out of order or missing");
-    println!("32 deaf watchers, 8 MB of events: {} MiB more", host.rss_mib() - idle_mib);
-    host.is_well().await;
-    drop(deaf);
-    host.is_well().await;
+    println!("32 stalled watchers, 8 MB of events: {} MiB more", host.rss_mib() - idle_mib);
+    host.assert_healthy().await;
+    drop(never_reading);
+    host.assert_healthy().await;
     host.survives_a_kill().await;
 }
 
@@ -131,18 +131,18 @@ async fn ten_thousand_watches_on_one_stream_each_get_the_event() {
 
     host.write("one", "event for all").await;
 
-    let mut heard = Vec::new();
-    while heard.len() < WATCHES {
+    let mut received = Vec::new();
+    while received.len() < WATCHES {
         let response = timeout(TIMEOUT, responses.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(response.events.len(), 1, "{response:?}");
-        heard.push(response.watch_id);
+        received.push(response.watch_id);
     }
-    heard.sort_unstable();
+    received.sort_unstable();
     ids.sort_unstable();
-    assert!(heard == ids, "not every watch heard once");
-    host.is_well().await;
+    assert!(received == ids, "not every watch heard once");
+    host.assert_healthy().await;
     drop(responses);
-    host.is_well().await;
+    host.assert_healthy().await;
     host.stops().await;
 }
 
@@ -171,7 +171,7 @@ async fn ten_thousand_leases_are_kept() {
     let mut ids: Vec<_> = listed.leases.iter().map(|lease| lease.id).collect();
     ids.sort_unstable();
     assert!(ids == (1..=LEASES).collect::<Vec<_>>(), "{} leases are listed", ids.len());
-    host.is_well().await;
+    host.assert_healthy().await;
     host.survives_a_kill().await;
 }
 
@@ -191,6 +191,6 @@ async fn the_largest_request_is_taken_and_one_byte_more_is_not() {
 
     assert_eq!(refused.code(), tonic::Code::InvalidArgument);
     assert_eq!(refused.message(), "etcdserver: request is too large");
-    host.is_well().await;
+    host.assert_healthy().await;
     host.survives_a_kill().await;
 }

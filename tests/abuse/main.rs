@@ -2,8 +2,8 @@
 //! requests, floods, and damaged or full data directories.
 //!
 //! After each abuse the server must still serve a well-behaved client, stay within a memory limit,
-//! have every acknowledged write, and not have panicked ([`host::Host::is_well`]). The servers are
-//! real processes on loopback. Tests whose subject is a time limit run alone
+//! have every acknowledged write, and not have panicked ([`host::Host::assert_healthy`]). The
+//! servers are real processes on loopback. Tests whose subject is a time limit run alone
 //! ([`support::load::alone`]).
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failed unwrap is a failed test")]
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "test code")]

@@ -37,7 +37,7 @@ struct Case {
     what: &'static str,
     path: &'static str,
     message: Vec<u8>,
-    says: Expected,
+    expected: Expected,
 }
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -122,7 +122,7 @@ fn nested(depth: usize) -> Vec<u8> {
 }
 
 fn kv_cases() -> Vec<Case> {
-    let case = |what, path, message, says| Case { what, path, message, says };
+    let case = |what, path, message, expected| Case { what, path, message, expected };
     vec![
         case("a range without a key", RANGE, range(|r| r.key = Bytes::new()), EMPTY_KEY),
         case("a range backwards", RANGE, range(|r| r.range_end = key("A")), Expected::Ok),
@@ -200,7 +200,7 @@ fn kv_cases() -> Vec<Case> {
 }
 
 fn txn_cases() -> Vec<Case> {
-    let case = |what, message, says| Case { what, path: TXN, message, says };
+    let case = |what, message, expected| Case { what, path: TXN, message, expected };
     let many = |count: usize| (0..count).map(|n| put_op(&format!("m{n}"))).collect::<Vec<_>>();
     let no_depth =
         Expected::Ours(Code::InvalidArgument, "etcdserver: too many operations in txn request");
@@ -274,7 +274,7 @@ fn txn_cases() -> Vec<Case> {
 }
 
 fn lease_cases() -> Vec<Case> {
-    let case = |what, path, message, says| Case { what, path, message, says };
+    let case = |what, path, message, expected| Case { what, path, message, expected };
     let grant = |ttl, id| pb::LeaseGrantRequest { ttl, id }.encode_to_vec();
     vec![
         case(
@@ -309,7 +309,7 @@ fn lease_cases() -> Vec<Case> {
 }
 
 fn other_cases() -> Vec<Case> {
-    let case = |what, path, message, says| Case { what, path, message, says };
+    let case = |what, path, message, expected| Case { what, path, message, expected };
     let cluster = |urls: &[&str]| {
         pb::MemberAddRequest {
             peer_ur_ls: urls.iter().map(|url| (*url).to_owned()).collect(),
@@ -414,7 +414,7 @@ fn other_cases() -> Vec<Case> {
 
 /// Returns requests whose bytes are not a valid message for their path.
 fn unreadable_cases() -> Vec<Case> {
-    let case = |what, path, message, says| Case { what, path, message, says };
+    let case = |what, path, message, expected| Case { what, path, message, expected };
     let whole = put(|_| ());
     let long_varint = [0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
     vec![
@@ -470,7 +470,7 @@ async fn wrong(channel: &Channel, case: &Case, ours: bool) -> Option<String> {
         Ok(_) => (Code::Ok, ""),
         Err(status) => (status.code(), status.message()),
     };
-    let right = match case.says {
+    let right = match case.expected {
         Expected::Ok => code == Code::Ok,
         Expected::Exactly(expected, words) => (code, text) == (expected, words),
         Expected::Begins(expected, words) => code == expected && text.starts_with(words),
@@ -479,14 +479,14 @@ async fn wrong(channel: &Channel, case: &Case, ours: bool) -> Option<String> {
     };
     // A client treats these two codes as a lost connection, and retries.
     let definite = code != Code::Unavailable && code != Code::DeadlineExceeded;
-    let found = || format!("{}: {code:?} {text:?}, expected {:?}", case.what, case.says);
+    let found = || format!("{}: {code:?} {text:?}, expected {:?}", case.what, case.expected);
     (!right || (ours && !definite)).then(found)
 }
 
 async fn all_wrong(channel: &Channel, ours: bool) -> Vec<String> {
     let mut all = Vec::new();
     for case in cases() {
-        if !ours && matches!(case.says, Expected::Ours(..) | Expected::Anything) {
+        if !ours && matches!(case.expected, Expected::Ours(..) | Expected::Anything) {
             continue;
         }
         all.extend(wrong(channel, &case, ours).await);
@@ -499,7 +499,7 @@ async fn every_bad_request_gets_a_definite_response() {
     let mut host = Host::plain().await;
     let wrong = all_wrong(&host.channel(), true).await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    host.is_well().await;
+    host.assert_healthy().await;
     host.survives_a_kill().await;
 }
 

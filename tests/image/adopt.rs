@@ -32,9 +32,9 @@ impl Board {
 fn valid_file_is_adopted_with_its_host_name() {
     let board = Board::new();
     board.write("cluster-init: true\nnode-name: pi-1   # the first\n");
-    let said = board.start();
+    let output = board.start();
     assert_eq!(board.config(), "cluster-init: true\nnode-name: pi-1   # the first\n");
-    assert!(said.contains("was adopted") && said.contains("this host is pi-1"), "{said}");
+    assert!(output.contains("was adopted") && output.contains("this host is pi-1"), "{output}");
     assert_eq!(board.status(), "k3s-server.yaml was adopted.\n");
     assert_eq!(board.read("etc/hostname"), "pi-1\n");
     assert!(board.read("etc/hosts").contains("127.0.1.1 pi-1"));
@@ -59,9 +59,9 @@ fn as_root_changed_file_is_adopted_on_a_board_that_has_data() {
     assert!(owner.success());
 
     board.write(&format!("{first}node-name: pi-7\n"));
-    let said = board.start();
+    let output = board.start();
 
-    assert!(said.contains("k3s-server.yaml was adopted"), "{said}");
+    assert!(output.contains("k3s-server.yaml was adopted"), "{output}");
     assert!(board.config().contains("pi-7"));
 }
 
@@ -109,10 +109,10 @@ fn wrong_file_is_refused_with_its_lines_and_the_last_good_one_stays() {
         ("cluster-init: perhaps\n", "k3s-server.yaml:1:"),
     ] {
         board.write(wrong);
-        let said = board.start();
+        let output = board.start();
         let status = board.status();
         assert_eq!(board.config(), good, "{wrong:?}");
-        for text in [&said, &status] {
+        for text in [&output, &status] {
             assert!(text.contains("NOT adopted") && text.contains(line), "{wrong:?}: {text}");
             assert!(text.contains("last good configuration stays"), "{text}");
         }
@@ -130,9 +130,12 @@ fn wrong_file_is_refused_with_its_lines_and_the_last_good_one_stays() {
 fn wrong_file_on_a_new_board_starts_nothing() {
     let board = Board::new();
     board.write("cluster-innit: true\nserver: \"not a url\"\n");
-    let said = board.start();
+    let output = board.start();
     assert!(!board.path("etc/k3s/config.yaml").exists());
-    assert!(said.contains("k3s-server.yaml:2:") && said.contains("Nothing was started"), "{said}");
+    assert!(
+        output.contains("k3s-server.yaml:2:") && output.contains("Nothing was started"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -178,8 +181,8 @@ fn examples_in_the_flashed_file_are_right_once_their_marks_are_removed() {
         assert!(settings.contains(name), "{settings}");
         let board = Board::new();
         board.write(&settings);
-        let said = board.start();
-        assert!(said.contains("was adopted"), "{settings}\n{said}");
+        let output = board.start();
+        assert!(output.contains("was adopted"), "{settings}\n{output}");
     }
 }
 

@@ -44,8 +44,8 @@ fn bake(dir: &Path, change: &str, package: &str) -> (bool, String) {
 fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_breaks_a_fact() {
     let dir = small_base();
     let dir = dir.path();
-    let (done, said) = bake(dir, "", "server");
-    assert!(done, "{said}");
+    let (done, output) = bake(dir, "", "server");
+    assert!(done, "{output}");
     let boot =
         |image: &str, file: &str| must(&mut shell(dir, &format!("mtype -i {image}@@8M ::{file}")));
     let root = |request: &str| {
@@ -62,8 +62,8 @@ fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_brea
     assert!(root("ls /usr/local/bin").contains("kubectl"));
     assert!(root("ls /var/lib/rancher/k3s/agent/images").contains("board.deb"));
 
-    let (done, said) = bake(dir, "", "intruder");
-    assert!(!done && said.contains("the boot chain has changed"), "{said}");
+    let (done, output) = bake(dir, "", "intruder");
+    assert!(!done && output.contains("the boot chain has changed"), "{output}");
 
     let cmdline = |edit: &str| {
         format!(
@@ -78,8 +78,11 @@ fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_brea
         (cmdline("s|PARTUUID=[^ ]*|/dev/mmcblk0p2|"), "by PARTUUID"),
         ("debugfs -w -R 'rm /etc/machine-id' card?offset=50331648".to_owned(), "machine id"),
     ] {
-        let (done, said) = bake(dir, &change, "server");
-        assert!(!done && said.contains("not so: ") && said.contains(fact), "{change}: {said}");
+        let (done, output) = bake(dir, &change, "server");
+        assert!(
+            !done && output.contains("not so: ") && output.contains(fact),
+            "{change}: {output}"
+        );
     }
 }
 
@@ -105,7 +108,7 @@ fn manifest_gives_imager_the_sizes_and_checksums_and_the_way_to_customise() {
         assert!(entry["devices"].as_array().unwrap().contains(&board["tags"][0]), "{board}");
     }
     for wrong in ["files.invalid", "https://a\"b"] {
-        let (done, said) = manifest(wrong);
-        assert!(!done && said.contains(wrong), "{said}");
+        let (done, output) = manifest(wrong);
+        assert!(!done && output.contains(wrong), "{output}");
     }
 }

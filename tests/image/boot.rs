@@ -32,25 +32,27 @@ fn customise(board: &Board, name: &str, key: &str) {
 }
 
 /// A shell line for root, and a check of its output.
-type Promise = (&'static str, fn(&str) -> bool);
+type ImageCheck = (&'static str, fn(&str) -> bool);
 
 /// The properties that the image must have after every boot.
-const PROMISES: &[Promise] = &[
-    ("findmnt -no OPTIONS /", |said| said.contains("noatime") && said.contains("commit=60")),
+const IMAGE_CHECKS: &[ImageCheck] = &[
+    ("findmnt -no OPTIONS /", |output| output.contains("noatime") && output.contains("commit=60")),
     // The root partition has grown to fill the card of 4 GiB. The size is in KiB.
-    ("df --output=size / | tail -n 1", |said| said.parse().is_ok_and(|kib: u64| kib > 3_300_000)),
-    ("cat /run/initramfs/fsck.log", |said| said.contains("rootfs: clean")),
-    ("find /var/log/journal -type f 2>/dev/null; ls /run/log/journal/*/system.journal", |said| {
-        said.lines().count() == 1
+    ("df --output=size / | tail -n 1", |output| {
+        output.parse().is_ok_and(|kib: u64| kib > 3_300_000)
     }),
-    ("echo $(uname -m) $(getconf PAGESIZE)", |said| {
-        matches!(said, "aarch64 16384" | "x86_64 4096")
+    ("cat /run/initramfs/fsck.log", |output| output.contains("rootfs: clean")),
+    ("find /var/log/journal -type f 2>/dev/null; ls /run/log/journal/*/system.journal", |output| {
+        output.lines().count() == 1
     }),
-    ("cat /proc/cmdline", |said| said.ends_with(" cgroup_enable=memory")),
-    ("systemctl is-enabled fstrim.timer ssh.socket systemd-networkd", |said| {
-        said == "enabled\ndisabled\ndisabled"
+    ("echo $(uname -m) $(getconf PAGESIZE)", |output| {
+        matches!(output, "aarch64 16384" | "x86_64 4096")
     }),
-    ("systemctl show --value -p RuntimeWatchdogUSec", |said| said == "1min"),
+    ("cat /proc/cmdline", |output| output.ends_with(" cgroup_enable=memory")),
+    ("systemctl is-enabled fstrim.timer ssh.socket systemd-networkd", |output| {
+        output == "enabled\ndisabled\ndisabled"
+    }),
+    ("systemctl show --value -p RuntimeWatchdogUSec", |output| output == "1min"),
     // Without a router, the wait for the network fails, and none of our units depends on it. On a
     // busy machine, cloud-init finishes its work but times out while exiting.
     (
@@ -61,33 +63,33 @@ const PROMISES: &[Promise] = &[
     // The emulated board reaches no time server, and must start anyway.
     (
         "test -e /run/systemd/timesync/synchronized || echo no; systemctl is-active time-sync.target",
-        |said| said == "no\nactive",
+        |output| output == "no\nactive",
     ),
-    ("systemctl show --value -p RestartMaxDelayUSec k3s-server", |said| said == "1min"),
+    ("systemctl show --value -p RestartMaxDelayUSec k3s-server", |output| output == "1min"),
     // cloud-init may have appended the name from Imager to the board's own.
-    ("hostname; cat /etc/hostname; grep ^127.0.1.1 /etc/hosts", |said| {
-        said.split_whitespace().take(4).eq(["pi-1", "pi-1", "127.0.1.1", "pi-1"])
+    ("hostname; cat /etc/hostname; grep ^127.0.1.1 /etc/hosts", |output| {
+        output.split_whitespace().take(4).eq(["pi-1", "pi-1", "127.0.1.1", "pi-1"])
     }),
-    ("stat -c '%a %U %G' /etc/k3s/config.yaml", |said| said == "640 root k3s-server"),
+    ("stat -c '%a %U %G' /etc/k3s/config.yaml", |output| output == "640 root k3s-server"),
     (
         "rm /boot/firmware/k3s-server.status.txt; systemctl start k3s-server-report; cat /boot/firmware/*status.txt",
-        |said| said.contains("server     active") && said.contains("addresses  10.89.0.1/24"),
+        |output| output.contains("server     active") && output.contains("addresses  10.89.0.1/24"),
     ),
-    ("systemctl is-active k3s-server-name k3s-server-report.timer", |said| {
-        said == "active\nactive"
+    ("systemctl is-active k3s-server-name k3s-server-report.timer", |output| {
+        output == "active\nactive"
     }),
 ];
 
 /// Returns the checks that fail. The test reports them at its end, because a second run takes long.
-fn broken_promises(board: &Board) -> Vec<String> {
+fn failed_checks(board: &Board) -> Vec<String> {
     // Reaching multi-user.target shows that no setup wizard waits for input.
     board.until("root", "systemctl is-active multi-user.target");
-    let said = PROMISES.iter().map(|(line, _)| board.ssh("root", line).1);
-    let broken: Vec<_> = PROMISES
+    let output = IMAGE_CHECKS.iter().map(|(line, _)| board.ssh("root", line).1);
+    let broken: Vec<_> = IMAGE_CHECKS
         .iter()
-        .zip(said)
-        .filter(|((_, holds), said)| !holds(said))
-        .map(|((line, _), said)| format!("{line}: {said:?}"))
+        .zip(output)
+        .filter(|((_, holds), output)| !holds(output))
+        .map(|((line, _), output)| format!("{line}: {output:?}"))
         .collect();
     println!("broken promises: {broken:#?}");
     broken
@@ -120,8 +122,8 @@ fn takes_the_package_while_it_runs(board: &Board) {
     );
     assert!(board.run("root", read).contains("token"), "as on a stock card");
     assert!(!board.run("root", "cat /boot/firmware/cmdline.txt").contains("cgroup"));
-    let said = board.run("root", "dpkg --install /boot/firmware/board.deb");
-    assert!(said.contains("Reboot this board"), "{said}");
+    let output = board.run("root", "dpkg --install /boot/firmware/board.deb");
+    assert!(output.contains("Reboot this board"), "{output}");
     assert!(board.ssh("root", read).1.contains("Permission denied"), "at once");
     assert!(board.run("root", "cat /boot/firmware/cmdline.txt").ends_with(" cgroup_enable=memory"));
     board.run("root", "systemctl is-active k3s-server");
@@ -143,8 +145,8 @@ fn can_be_reached_without_a_leader_and_hides_the_token(board: &Board) {
     assert_eq!(board.run(OWNER, "hostname"), "pi-2", "the name from Imager");
     assert!(!board.ssh(OWNER, "systemctl is-active multi-user.target").0);
     for file in ["/boot/firmware/k3s-server.yaml", "/etc/k3s/config.yaml"] {
-        let (read, said) = board.ssh(OWNER, &format!("cat {file}"));
-        assert!(!read && said.contains("Permission denied"), "{file}: {said}");
+        let (read, output) = board.ssh(OWNER, &format!("cat {file}"));
+        assert!(!read && output.contains("Permission denied"), "{file}: {output}");
     }
 }
 
@@ -173,7 +175,7 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     assert!(
         first.until("root", "cat /boot/firmware/k3s-server.status.txt").contains("was adopted")
     );
-    let mut broken = broken_promises(&first);
+    let mut broken = failed_checks(&first);
     carries_a_packet_between_pods(&first);
     let identities = [identity(&first, "root"), identity(&second, OWNER)];
     for (one, two) in identities[0].iter().zip(&identities[1]) {
@@ -200,7 +202,7 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     );
     assert_eq!(second.run(OWNER, "hostname"), "pi-2");
     assert_eq!(first.until(OWNER, "hostname"), "pi-1");
-    broken.extend(broken_promises(&first));
+    broken.extend(failed_checks(&first));
     assert_eq!(identity(&second, OWNER), identities[1], "the same host");
     // cloud-init generates new SSH keys for a card that Imager has customised again.
     assert_eq!(identity(&first, "root")[..2], identities[0][..2], "the same host");

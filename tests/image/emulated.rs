@@ -183,30 +183,30 @@ impl Board {
         // The lines share one login, because a login takes seconds on an emulated board.
         command.current_dir(&self.dir).args(options.split_whitespace());
         command.args(["-S", &format!("{account}-{}", self.boots)]);
-        let (done, said) =
+        let (done, output) =
             attempt(command.args([&format!("{account}@10.89.0.{}", self.number), line]));
-        (done, said.trim().to_owned())
+        (done, output.trim().to_owned())
     }
 
     /// Repeats a shell line until it succeeds, and returns its output.
     pub fn until(&self, account: &str, line: &str) -> String {
         let began = Instant::now();
         loop {
-            let (done, said) = self.ssh(account, line);
+            let (done, output) = self.ssh(account, line);
             if done {
                 println!("board {}: `{line}` after {:.0?}", self.number, began.elapsed());
-                return said;
+                return output;
             }
-            assert!(began.elapsed() < LONG, "never: {line}: {said}");
+            assert!(began.elapsed() < LONG, "never: {line}: {output}");
             thread::sleep(Duration::from_secs(5));
         }
     }
 
     /// Runs a shell line that must succeed, and returns its output.
     pub fn run(&self, account: &str, line: &str) -> String {
-        let (done, said) = self.ssh(account, line);
-        assert!(done, "{line}: {said}");
-        said
+        let (done, output) = self.ssh(account, line);
+        assert!(done, "{line}: {output}");
+        output
     }
 
     /// Kills the emulator, so that nothing more is written.

@@ -22,15 +22,15 @@ pub fn script(name: &str) -> PathBuf {
 pub fn attempt(command: &mut Command) -> (bool, String) {
     let output = command.env("PATH", PATH).stdin(Stdio::null()).output();
     let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    (output.status.success(), said.into_owned())
+    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    (output.status.success(), printed.into_owned())
 }
 
 /// Runs a command that must succeed, and returns its output.
 pub fn must(command: &mut Command) -> String {
-    let (done, said) = attempt(command);
-    assert!(done, "{command:?}: {said}");
-    said
+    let (done, output) = attempt(command);
+    assert!(done, "{command:?}: {output}");
+    output
 }
 
 /// The boot partition and root file system of a board, in a temporary directory.

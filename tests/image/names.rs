@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::files::script;
-use crate::support::HANGS;
+use crate::support::HANG_TIMEOUT;
 
 /// The running script `keep-name`, with fakes of the system tools that it calls.
 struct Watch {
@@ -46,7 +46,7 @@ impl Watch {
             .arg("0.1")
             .env_clear()
             .env("PATH", format!("{at}:/usr/bin:/bin"))
-            .stdout(fs::File::create(dir.path().join("said")).unwrap())
+            .stdout(fs::File::create(dir.path().join("output")).unwrap())
             .stderr(Stdio::inherit())
             .spawn()
             .unwrap();
@@ -58,12 +58,12 @@ impl Watch {
     }
 
     /// Waits until the script has polled several more times.
-    fn looked_again(&self) {
+    fn wait_for_polls(&self) {
         self.until("asked", &"\n".repeat(self.read("asked").len() + 6));
     }
 
     fn until(&self, name: &str, text: &str) {
-        let polls = HANGS.as_millis() / 20;
+        let polls = HANG_TIMEOUT.as_millis() / 20;
         let found = (0..polls).any(|_| {
             thread::sleep(Duration::from_millis(20));
             self.read(name).contains(text)
@@ -86,7 +86,7 @@ fn board_takes_its_name_back_after_a_false_conflict() {
     {
         let watch = Watch::new(responder, shown, "");
         watch.until("restarts", &format!("restart {unit}.service"));
-        watch.until("said", "taking the name again");
+        watch.until("output", "taking the name again");
     }
 }
 
@@ -97,9 +97,9 @@ fn real_name_conflict_is_logged_once() {
         ("Avahi", "iisisu 2 0 \"pi-1.local\" 0 \"10.0.0.7\" 5\n"),
     ] {
         let watch = Watch::new(responder, "pi-1-2", answer);
-        watch.until("said", "another host has this board's name: pi-1.local: 10.0.0.7");
-        watch.looked_again();
-        assert_eq!(watch.read("said").lines().count(), 1);
+        watch.until("output", "another host has this board's name: pi-1.local: 10.0.0.7");
+        watch.wait_for_polls();
+        assert_eq!(watch.read("output").lines().count(), 1);
         assert_eq!(watch.read("restarts"), "");
     }
 }
@@ -107,6 +107,6 @@ fn real_name_conflict_is_logged_once() {
 #[test]
 fn name_that_the_operator_gave_avahi_stays() {
     let watch = Watch::new("Avahi", "kitchen", "");
-    watch.looked_again();
+    watch.wait_for_polls();
     assert_eq!(watch.read("restarts"), "");
 }

@@ -100,7 +100,7 @@ fn units_of_the_board_are_understood_by_systemd() {
         .args(&names)
         .output()
         .expect("this test needs systemd-analyze: run .ci/setup");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let ours: Vec<&str> = said.lines().filter(|line| line.contains("k3s-server-")).collect();
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    let ours: Vec<&str> = printed.lines().filter(|line| line.contains("k3s-server-")).collect();
     assert!(ours.is_empty(), "{ours:#?}");
 }

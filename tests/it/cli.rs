@@ -292,16 +292,16 @@ fn bash_completes_every_word_and_not_only_the_first() {
         ("flags show -o j", "json"),
     ] {
         let (before, last) = typed.rsplit_once(' ').unwrap_or(("", typed));
-        let ask = format!(
+        let completion_script = format!(
             "{script}\nCOMP_WORDS=(k3s-server {typed}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\
              _k3s__server k3s-server '{last}' '{}'; echo \"${{COMPREPLY[@]}}\"",
             before.rsplit(' ').next().unwrap_or_default()
         );
         // The script is too long for a command-line argument.
-        fs::write(&file, ask).unwrap();
+        fs::write(&file, completion_script).unwrap();
         let output = Command::new("bash").arg("--norc").arg(&file).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert_eq!(said.trim(), offered, "{typed}: {}", String::from_utf8_lossy(&output.stderr));
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(printed.trim(), offered, "{typed}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
 

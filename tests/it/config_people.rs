@@ -146,9 +146,12 @@ fn unexpanded_token_placeholder_refuses_a_first_start() {
         "$(cat /run/token)",
         "<your-token-here>",
     ] {
-        let said = problems_of(&format!("cluster-init: true\ntoken: {token}\n")).to_string();
-        assert!(said.starts_with("config.yaml:2:8: ") && said.contains("token"), "{token}: {said}");
-        assert!(said.contains("fix: "), "{said}");
+        let output = problems_of(&format!("cluster-init: true\ntoken: {token}\n")).to_string();
+        assert!(
+            output.starts_with("config.yaml:2:8: ") && output.contains("token"),
+            "{token}: {output}"
+        );
+        assert!(output.contains("fix: "), "{output}");
     }
 }
 
@@ -301,8 +304,8 @@ fn an_address_that_no_interface_has_is_a_warning() {
         };
         let source = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
         let problems = resolve(&[source], Problems::default(), &request).unwrap().problems;
-        let said: Vec<&Problem> = problems.iter().collect();
-        assert_eq!(said.len(), usize::from(warned), "{text}{problems}");
-        assert!(!warned || said[0].to_string().contains("192.0.2.77"), "{problems}");
+        let output: Vec<&Problem> = problems.iter().collect();
+        assert_eq!(output.len(), usize::from(warned), "{text}{problems}");
+        assert!(!warned || output[0].to_string().contains("192.0.2.77"), "{problems}");
     }
 }

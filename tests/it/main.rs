@@ -5,7 +5,7 @@
     clippy::expect_used,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "test code: a failed unwrap is a failed test, and skips are said aloud"
+    reason = "test code: a failed unwrap is a failed test, and skipped checks are printed"
 )]
 
 mod cli;

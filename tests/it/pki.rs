@@ -115,11 +115,14 @@ async fn bootstrapped() -> (Node, Pki) {
     (node, pki)
 }
 
-type Ends = (server::TlsStream<DuplexStream>, client::TlsStream<DuplexStream>);
+type StreamPair = (server::TlsStream<DuplexStream>, client::TlsStream<DuplexStream>);
 
 /// Performs a handshake in memory and sends one byte each way, because a TLS 1.3 client notices a
 /// refusal only when it reads.
-async fn handshake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> Result<Ends, String> {
+async fn handshake(
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+) -> Result<StreamPair, String> {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let name = ServerName::try_from("localhost").unwrap();
     let (accepted, connected) = tokio::join!(
@@ -136,11 +139,11 @@ async fn handshake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> Resu
         (Ok(_), Err(refused)) => return Err(refused.to_string()),
         (Err(server), Err(client)) => return Err(format!("{server} / {client}")),
     };
-    talk(&mut accepted, &mut connected).await;
+    exchange_bytes(&mut accepted, &mut connected).await;
     Ok((accepted, connected))
 }
 
-async fn talk(
+async fn exchange_bytes(
     server: &mut server::TlsStream<DuplexStream>,
     client: &mut client::TlsStream<DuplexStream>,
 ) {
@@ -152,11 +155,11 @@ async fn talk(
     assert_eq!(client.read_u8().await.unwrap(), b'!');
 }
 
-fn caller(ends: &Ends) -> CertificateIdentity {
+fn caller(ends: &StreamPair) -> CertificateIdentity {
     CertificateIdentity::of(&ends.0.get_ref().1.peer_certificates().unwrap()[0]).unwrap()
 }
 
-fn callee(ends: &Ends) -> CertificateDer<'static> {
+fn callee(ends: &StreamPair) -> CertificateDer<'static> {
     ends.1.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
 }
 
@@ -279,7 +282,7 @@ async fn peers_are_recognised_by_their_node_id() {
 async fn old_tls_and_http1_are_for_clients_only() {
     let (_node, pki) = bootstrapped().await;
     let authority = pki.paths(CertificateRole::Client).authority;
-    for (port, role, welcome) in [
+    for (port, role, is_accepted) in [
         (Port::Clients, CertificateRole::Client, true),
         (Port::Peers, CertificateRole::Peer, false),
     ] {
@@ -297,16 +300,16 @@ async fn old_tls_and_http1_are_for_clients_only() {
             )
             .unwrap();
         let result = handshake(pki.accept(port).unwrap(), Arc::new(old)).await;
-        assert_eq!(result.is_ok(), welcome, "{port:?}");
+        assert_eq!(result.is_ok(), is_accepted, "{port:?}");
     }
-    for (port, role, welcome) in [
+    for (port, role, is_accepted) in [
         (Port::Clients, CertificateRole::Client, true),
         (Port::Peers, CertificateRole::Peer, false),
     ] {
         let mut http1 = (*foreign_client(&authority, Some(&pki.paths(role)))).clone();
         http1.alpn_protocols = vec![b"http/1.1".to_vec()];
         let result = handshake(pki.accept(port).unwrap(), Arc::new(http1)).await;
-        assert_eq!(result.is_ok(), welcome, "{port:?}");
+        assert_eq!(result.is_ok(), is_accepted, "{port:?}");
     }
 }
 
@@ -321,7 +324,7 @@ async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
     let issued = pki.renew(&Names::loopback()).await.unwrap();
     assert_eq!(issued.iter().map(|one| one.role).collect::<Vec<_>>(), CertificateRole::ALL);
     assert!(
-        issued.iter().all(|one| one.reason == IssueReason::Ends { days_left: 66 }),
+        issued.iter().all(|one| one.reason == IssueReason::StreamPair { days_left: 66 }),
         "{issued:?}"
     );
 
@@ -330,7 +333,7 @@ async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
     let on_disk =
         CertificateDer::from_pem_file(&pki.paths(CertificateRole::Server).certificate).unwrap();
     assert_eq!(callee(&new), on_disk);
-    talk(&mut old.0, &mut old.1).await;
+    exchange_bytes(&mut old.0, &mut old.1).await;
 
     let (_again, issued) = node.open().await.unwrap();
     assert_eq!(issued, [], "a restart finds nothing to do");
@@ -369,7 +372,7 @@ async fn clock_that_jumps_forward_renews_within_the_hour() {
 
     let started = tokio::time::Instant::now();
     node.clock.0.store(RELEASED + 2 * LEAF_LIFE, Ordering::Relaxed);
-    assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::Ends { days_left: 0 });
+    assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::StreamPair { days_left: 0 });
     assert!(started.elapsed() <= Duration::from_secs(3600));
     renewals.recv().await.unwrap();
     renewals.recv().await.unwrap();

@@ -63,7 +63,7 @@ fn promtool_passes_the_tests_of_the_rules_and_reads_the_queries_of_the_dashboard
     for (verb, file) in [("test", &*project("tests/it/rules.test.yaml")), ("check", panels.path())]
     {
         let ran = Command::new(&promtool).args([verb, "rules"]).arg(file).output().unwrap();
-        let said = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
-        assert!(ran.status.success(), "{said}");
+        let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
+        assert!(ran.status.success(), "{output}");
     }
 }

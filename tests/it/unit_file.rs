@@ -43,11 +43,11 @@ fn analyze(arguments: &[&str], name: &str) -> Output {
 fn systemd_finds_nothing_wrong_with_the_units() {
     for name in UNITS {
         let output = analyze(&["verify", "--man=no"], name);
-        let said = String::from_utf8(output.stderr).unwrap();
-        let complaints: Vec<&str> =
-            said.lines().filter(|line| line.contains("k3s-server")).collect();
-        assert!(complaints.is_empty(), "{complaints:#?}");
-        assert!(output.status.success(), "{said}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        let warning_lines: Vec<&str> =
+            printed.lines().filter(|line| line.contains("k3s-server")).collect();
+        assert!(warning_lines.is_empty(), "{warning_lines:#?}");
+        assert!(output.status.success(), "{printed}");
     }
 }
 
@@ -96,10 +96,10 @@ fn health_check_runs_before_boot_complete_without_dependencies() {
 #[test]
 fn polkit_knows_every_action_that_is_asked_for() {
     let source = include_str!("../../src/host/dbus/server1.rs");
-    let asked = source.split('"').filter(|text| text.starts_with("io.k3s.Server1."));
+    let checked_actions = source.split('"').filter(|text| text.starts_with("io.k3s.Server1."));
     let policy = file("io.k3s.Server1.policy");
     let mut count = 0;
-    for action in asked {
+    for action in checked_actions {
         assert!(policy.contains(&format!("<action id=\"{action}\">")), "{action}");
         count += 1;
     }

@@ -43,10 +43,7 @@ struct Server {
 }
 
 impl Drop for Server {
-    #[allow(
-        clippy::print_stderr,
-        reason = "the test has failed; what the server said may tell why"
-    )]
+    #[allow(clippy::print_stderr, reason = "the test has failed; the server's log may show why")]
     fn drop(&mut self) {
         self.kill();
         if thread::panicking() {
@@ -429,12 +426,12 @@ fn connections(server: &mut Server) {
     let port = server.ports[1];
     let connect = |_| TcpStream::connect(("127.0.0.1", port)).unwrap();
     loop {
-        let crowd: Vec<_> = (0..64).map(connect).collect();
+        let open_connections: Vec<_> = (0..64).map(connect).collect();
         thread::sleep(10 * POLL);
         let mut last = connect(64);
         last.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
         last.read_exact(&mut [0; 1]).ok();
-        drop((crowd, last));
+        drop((open_connections, last));
         while server.try_get("/version").is_none() {
             assert!(Instant::now() < deadline, "the port stays full");
             thread::sleep(POLL);

@@ -51,10 +51,10 @@ pub fn write(dir: &Path) -> (ServerFiles, TlsFiles) {
 }
 
 /// The certificate chain and key that a client presents, if any.
-pub type Shown = Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>;
+pub type ClientIdentity = Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>;
 
 /// Reads `NAME.crt` and `NAME.key` from a directory.
-pub fn from_files(dir: &Path, name: &str) -> Shown {
+pub fn from_files(dir: &Path, name: &str) -> ClientIdentity {
     let certificate = CertificateDer::from_pem_file(dir.join(format!("{name}.crt")));
     let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key")));
     Some((vec![certificate.expect("a certificate")], key.expect("a key")))
@@ -78,14 +78,14 @@ pub fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
 }
 
 /// Creates a CA that no server trusts.
-pub fn stranger() -> Issuer<'static, KeyPair> {
+pub fn untrusted_ca() -> Issuer<'static, KeyPair> {
     let params = CertificateParams::new(Vec::new()).expect("no names to refuse");
     Issuer::new(params, KeyPair::generate().expect("a key"))
 }
 
 /// The contents of a certificate to be issued.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct CertificateSpec {
     pub uri: Option<String>,
     /// Additional URIs.
     pub more: Vec<String>,
@@ -94,7 +94,7 @@ pub struct Wish {
     pub usages: Vec<ExtendedKeyUsagePurpose>,
 }
 
-impl Wish {
+impl CertificateSpec {
     /// Returns the contents of a valid client certificate.
     pub fn of(uri: &str) -> Self {
         Self {
@@ -121,7 +121,7 @@ impl Wish {
     }
 
     /// Issues the certificate for a new key.
-    pub fn issue(&self, issuer: &Issuer<'_, KeyPair>) -> Shown {
+    pub fn issue(&self, issuer: &Issuer<'_, KeyPair>) -> ClientIdentity {
         let key = KeyPair::generate().expect("a key");
         let pem = self.issue_for(&key, issuer);
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");

@@ -27,7 +27,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::certificates::Shown;
+use super::certificates::ClientIdentity;
 use super::{Endpoint, TlsFiles};
 
 /// A connection, with or without TLS.
@@ -46,11 +46,11 @@ fn try_tls(files: &TlsFiles) -> Result<ClientConfig, Box<dyn Error>> {
 }
 
 /// Returns TLS settings that trust the server and present the given certificate, or none.
-pub fn tls_with(files: &TlsFiles, shown: Shown) -> ClientConfig {
+pub fn tls_with(files: &TlsFiles, shown: ClientIdentity) -> ClientConfig {
     try_tls_with(files, shown).unwrap()
 }
 
-fn try_tls_with(files: &TlsFiles, shown: Shown) -> Result<ClientConfig, Box<dyn Error>> {
+fn try_tls_with(files: &TlsFiles, shown: ClientIdentity) -> Result<ClientConfig, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&files.ca)?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use super::lan::Lan;
 use super::load;
 use super::machine::{Machine, until};
-use super::street::Street;
+use super::subnet::Subnet;
 
 /// Servers that form one cluster.
 #[derive(Debug)]
 pub struct Cluster {
     pub machines: Vec<Machine>,
-    street: Street,
+    subnet: Subnet,
     // The last field, so that it is dropped after the processes that write into it.
     dir: TempDir,
 }
@@ -25,7 +25,7 @@ impl Cluster {
     pub fn empty() -> Self {
         load::reserve(3);
         let dir = tempfile::tempdir().unwrap();
-        Self { machines: Vec::new(), street: Street::new(), dir }
+        Self { machines: Vec::new(), subnet: Subnet::new(), dir }
     }
 
     /// Starts a cluster of `count` servers, of which all but the first join at the same time.
@@ -87,8 +87,8 @@ impl Cluster {
         self.dir.path()
     }
 
-    pub const fn street(&self) -> Street {
-        self.street
+    pub const fn subnet(&self) -> Subnet {
+        self.subnet
     }
 
     /// Adds a machine that has no configuration yet.
@@ -96,7 +96,7 @@ impl Cluster {
         load::reserve(self.machines.len() + 1);
         let number = u8::try_from(self.machines.len() + 1).unwrap();
         let machine =
-            Machine::new(self.dir.path(), &format!("pi-{number}"), self.street.address(number));
+            Machine::new(self.dir.path(), &format!("pi-{number}"), self.subnet.address(number));
         self.machines.push(machine);
         self.machines.last_mut().unwrap()
     }

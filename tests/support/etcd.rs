@@ -61,14 +61,14 @@ impl Release {
     fn of(program: &Path) -> Self {
         let output = Command::new(program).arg("--version").output();
         let output = output.unwrap_or_else(|error| panic!("{}: {error}", program.display()));
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = said.lines().find_map(|line| line.strip_prefix("etcd Version: "));
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        let version = printed.lines().find_map(|line| line.strip_prefix("etcd Version: "));
         let numbers = version.and_then(|version| {
             // Ignores a suffix such as the `-rc.1` of 3.8.0-rc.1.
             let release = version.trim().split('-').next()?;
             release.split('.').map(|number| number.parse().ok()).collect()
         });
-        let numbers = numbers.unwrap_or_else(|| panic!("{}: {said:?}", program.display()));
+        let numbers = numbers.unwrap_or_else(|| panic!("{}: {printed:?}", program.display()));
         let dir = program.parent().expect("the path of a program").to_owned();
         Self { numbers, dir }
     }

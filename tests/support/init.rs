@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Instant;
 
-use super::HANGS;
+use super::HANG_TIMEOUT;
 use super::machine::Machine;
 
 /// The fake systemd of one run of a server.
@@ -30,7 +30,7 @@ impl Init {
     /// Waits for a notification that begins with `start`, and returns all notifications up to that
     /// one.
     pub fn notified(&self, start: &str) -> Vec<String> {
-        let deadline = Instant::now() + HANGS;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         let mut seen = Vec::new();
         loop {
             let Some(message) = self.next_within(deadline) else {
@@ -58,12 +58,12 @@ impl Init {
 /// Receives notifications continuously, as systemd does, because a full socket would block the
 /// server.
 fn listen(notify: UnixDatagram) -> Receiver<String> {
-    let (heard, messages) = mpsc::channel();
+    let (notifications, messages) = mpsc::channel();
     std::thread::spawn(move || {
         let mut buffer = [0; 4096];
         while let Ok(length) = notify.recv(&mut buffer) {
             let message = String::from_utf8_lossy(&buffer[..length]).trim_end().to_owned();
-            if heard.send(message).is_err() {
+            if notifications.send(message).is_err() {
                 return;
             }
         }

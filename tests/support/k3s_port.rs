@@ -11,7 +11,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, Stream};
 
 /// The response of K3s' API server to a request without credentials.
-const ANSWER: &[u8] =
+const RESPONSE: &[u8] =
     b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
 /// A listener that responds until it is dropped.
@@ -51,7 +51,7 @@ fn answer(config: &Arc<ServerConfig>, mut caller: TcpStream) -> std::io::Result<
     let mut connection = ServerConnection::new(Arc::clone(config)).unwrap();
     let mut stream = Stream::new(&mut connection, &mut caller);
     if stream.read(&mut [0; 1024])? > 0 {
-        stream.write_all(ANSWER)?;
+        stream.write_all(RESPONSE)?;
     }
     stream.flush()
 }

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use super::process::{Process, Ran, behind};
+use super::process::{CommandResult, Process, behind};
 use super::{load, require};
 
 /// The processes that hold a machine's network namespace and the router's.
@@ -53,7 +53,7 @@ pub fn inside(pid: u32, command: &Command) -> Command {
 pub fn run(pid: u32, line: &str) {
     let mut command = Command::new("sh");
     command.args(["-ec", line]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    let ran = Ran::of(&mut inside(pid, &command));
+    let ran = CommandResult::of(&mut inside(pid, &command));
     assert_eq!(ran.status, 0, "{line}: {}", ran.err);
 }
 

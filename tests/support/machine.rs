@@ -17,8 +17,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::lan::{Place, inside};
-use super::process::{Process, Ran, behind};
-use super::street::Street;
+use super::process::{CommandResult, Process, behind};
+use super::subnet::Subnet;
 pub use super::wait::until;
 use super::{Endpoint, Options, TlsFiles, evidence, load, wait};
 
@@ -26,7 +26,7 @@ use super::{Endpoint, Options, TlsFiles, evidence, load, wait};
 pub const CONFIGURATION: i32 = 78;
 
 /// The timeout of every wait.
-pub const LONG: Duration = super::HANGS;
+pub const LONG: Duration = super::HANG_TIMEOUT;
 
 /// The text that every successful start logs once.
 const READY: &str = " event=Ready";
@@ -88,7 +88,7 @@ impl Machine {
     /// start it.
     pub fn configured(name: &str, lines: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
-        let mut machine = Self::in_dir(home.path().to_owned(), name, Street::new().address(1));
+        let mut machine = Self::in_dir(home.path().to_owned(), name, Subnet::new().address(1));
         machine.home = Some(home);
         machine.configure(lines);
         machine
@@ -303,7 +303,7 @@ impl Machine {
     /// Waits until the server is ready, and returns how long that took.
     pub fn ready(&mut self) -> Duration {
         let began = Instant::now();
-        self.says(READY);
+        self.wait_for_log_text(READY);
         if self.place.is_none() {
             self.wait_until("answers /readyz", |own| {
                 own.get("/readyz").starts_with("HTTP/1.1 200")
@@ -325,7 +325,7 @@ impl Machine {
     }
 
     /// Runs a start that must exit without having served. Its output is not part of [`Self::log`].
-    pub fn try_start(&self, arguments: &[&str]) -> Ran {
+    pub fn try_start(&self, arguments: &[&str]) -> CommandResult {
         let log = self.dir.join("log-attempt");
         let mut process = self.launch(self.program(&["server"]).args(arguments), &log);
         until("the start ends", || {
@@ -334,7 +334,7 @@ impl Machine {
             ended
         });
         let status = process.ended().code().unwrap_or(-1);
-        Ran { status, out: process.printed(), err: String::new() }
+        CommandResult { status, out: process.printed(), err: String::new() }
     }
 
     /// Starts the server, expects the exit status [`CONFIGURATION`], and returns the output.
@@ -346,7 +346,7 @@ impl Machine {
     }
 
     /// Waits until the current run has logged this text.
-    pub fn says(&mut self, text: &str) {
+    pub fn wait_for_log_text(&mut self, text: &str) {
         self.process_mut().wait_until_printed(text);
     }
 

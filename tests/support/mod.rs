@@ -10,7 +10,6 @@
 //! wrong.
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
-pub mod ask;
 pub mod certificates;
 pub mod client;
 pub mod cluster;
@@ -25,10 +24,11 @@ pub mod lan;
 pub mod load;
 pub mod machine;
 pub mod process;
+pub mod requests;
 pub mod require;
 pub mod seed;
 pub mod status;
-pub mod street;
+pub mod subnet;
 pub mod wait;
 #[allow(clippy::cast_possible_truncation, reason = "numbers of a test are small")]
 pub mod wire;
@@ -38,7 +38,7 @@ use std::time::Duration;
 
 /// The time after which a process counts as hung, however busy the machine is. It is not a limit on
 /// performance.
-pub const HANGS: Duration = Duration::from_secs(300);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The addresses of a server, and the credentials of its clients.
 #[derive(Clone, Debug)]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 
-use super::{HANGS, evidence, wait};
+use super::{HANG_TIMEOUT, evidence, wait};
 
 const POLL: Duration = Duration::from_millis(10);
 
@@ -59,7 +59,7 @@ impl Process {
 
     /// Waits until a condition holds.
     pub fn wait_until(&mut self, what: &str, holds: impl FnMut() -> bool) {
-        self.wait_within(HANGS, what, holds);
+        self.wait_within(HANG_TIMEOUT, what, holds);
     }
 
     /// Waits until a condition holds, with the given timeout.
@@ -104,7 +104,7 @@ impl Process {
 
     /// Waits until the process exits by itself.
     pub fn ended(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + HANGS;
+        let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().expect("waiting for the child") {
                 return status;
@@ -156,26 +156,26 @@ pub struct Usage {
 
 /// The exit status and output of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandResult {
     /// The exit status, or -1 after a signal.
     pub status: i32,
     pub out: String,
     pub err: String,
 }
 
-impl Ran {
+impl CommandResult {
     /// Runs a command to its end.
     pub fn of(command: &mut Command) -> Self {
         let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let status = output.status.code().unwrap_or(-1);
         let ran = Self { status, out: text(&output.stdout), err: text(&output.stderr) };
-        wait::observed(&command.get_args(), &ran.said());
+        wait::observed(&command.get_args(), &ran.output());
         ran
     }
 
     /// Returns the standard output followed by the standard error.
-    pub fn said(&self) -> String {
+    pub fn output(&self) -> String {
         format!("{}{}", self.out, self.err)
     }
 

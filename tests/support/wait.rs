@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::HANGS;
+use super::HANG_TIMEOUT;
 
 /// The result of one poll.
 pub trait Outcome {
@@ -57,10 +57,10 @@ pub fn observed(source: &dyn Debug, output: &str) {
 ///
 /// # Panics
 ///
-/// After [`HANGS`], with the last result and the output of the commands of the last poll.
+/// After [`HANG_TIMEOUT`], with the last result and the output of the commands of the last poll.
 #[track_caller]
 pub fn until<O: Outcome>(what: &str, poll: impl FnMut() -> O) -> O::Value {
-    until_within(HANGS, what, poll)
+    until_within(HANG_TIMEOUT, what, poll)
 }
 
 /// Polls like [`until`] with another timeout, for a real K3s or an emulated board.

@@ -56,7 +56,7 @@ impl Seen {
         self.0[usize::from(kind.min(END))].load(Ordering::Relaxed)
     }
 
-    fn saw(&self, kind: u8) {
+    fn record_frame(&self, kind: u8) {
         self.0[usize::from(kind.min(END))].fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -77,7 +77,7 @@ impl Wire {
     }
 
     /// Connects, and never reads from the connection.
-    pub async fn deaf(endpoint: &Endpoint) -> Self {
+    pub async fn never_reading(endpoint: &Endpoint) -> Self {
         let (read, write) = tokio::io::split(client::dial_endpoint(endpoint).await.unwrap());
         Self { write, reading: Reading::Not { _half: read } }.begin().await.unwrap()
     }
@@ -135,8 +135,8 @@ impl Wire {
 
     /// Returns whether the server responds to a call, resets it or closes the connection within the
     /// timeout.
-    pub async fn is_answered_within(&self, longest: Duration) -> bool {
-        let answered = async {
+    pub async fn responds_within(&self, longest: Duration) -> bool {
+        let responded = async {
             while [HEADERS, RST_STREAM, GOAWAY, END]
                 .iter()
                 .all(|kind| self.seen().count(*kind) == 0)
@@ -144,7 +144,7 @@ impl Wire {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(longest, answered).await.is_ok()
+        timeout(longest, responded).await.is_ok()
     }
 }
 
@@ -166,9 +166,9 @@ async fn count(mut read: ReadHalf<Box<dyn Stream>>, seen: Arc<Seen>) {
         if read.read_exact(&mut payload).await.is_err() {
             break;
         }
-        seen.saw(kind);
+        seen.record_frame(kind);
     }
-    seen.saw(END);
+    seen.record_frame(END);
 }
 
 /// Encodes one frame.

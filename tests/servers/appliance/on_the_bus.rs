@@ -15,7 +15,7 @@ use zbus::{OwnedFd, fdo, interface};
 use k3s_server::dbus::{ConditionRow, MemberRow};
 
 use crate::appliance::bus::Bus;
-use crate::support::HANGS;
+use crate::support::HANG_TIMEOUT;
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::init::Init;
 use crate::support::k3s_port::K3sPort;
@@ -26,7 +26,7 @@ const NAME: &str = "io.k3s.Server1";
 const PATH: &str = "/io/k3s/Server1";
 
 async fn object(bus: &zbus::Connection) -> zbus::Proxy<'static> {
-    let deadline = std::time::Instant::now() + HANGS;
+    let deadline = std::time::Instant::now() + HANG_TIMEOUT;
     let daemon = zbus::fdo::DBusProxy::new(bus).await.unwrap();
     while !daemon.name_has_owner(NAME.try_into().unwrap()).await.unwrap() {
         assert!(std::time::Instant::now() < deadline, "{NAME} has no owner");
@@ -43,7 +43,7 @@ async fn object(bus: &zbus::Connection) -> zbus::Proxy<'static> {
 }
 
 async fn until(object: &zbus::Proxy<'_>, property: &str, wanted: &str) {
-    let deadline = std::time::Instant::now() + HANGS;
+    let deadline = std::time::Instant::now() + HANG_TIMEOUT;
     loop {
         let found: String = object.get_property(property).await.unwrap();
         if found == wanted {
@@ -59,7 +59,7 @@ async fn assert_lost_k3s_is_a_condition(server: &Machine, object: &zbus::Proxy<'
     let is_ready = || server.get("/metrics").contains("k3s_ready{board=\"pi-1\"} 1");
     crate::support::machine::until("K3s is ready", is_ready);
     drop(k3s);
-    let deadline = std::time::Instant::now() + HANGS;
+    let deadline = std::time::Instant::now() + HANG_TIMEOUT;
     loop {
         let rows: Vec<ConditionRow> = object.get_property("Conditions").await.unwrap();
         if rows.iter().any(|(id, board, ..)| id == "k3s-not-ready" && board == "pi-1") {
@@ -109,8 +109,8 @@ async fn as_root_properties_show_the_state_and_methods_work() {
     let alone: zbus::Result<String> = object.call("TransferLeadership", &("",)).await;
     assert!(alone.is_err() && server.leads(), "{alone:?}");
     server.set("tls-san: pi-1.lan\n");
-    let said: Vec<String> = object.call("Reload", &()).await.unwrap();
-    assert!(matches!(&said[..], [changed] if changed.contains("tls-san")), "{said:?}");
+    let output: Vec<String> = object.call("Reload", &()).await.unwrap();
+    assert!(matches!(&output[..], [changed] if changed.contains("tls-san")), "{output:?}");
 
     // Subscribe first: the property may have changed again before the test could read it.
     let mut changes = fdo::PropertiesProxy::new(&connection, NAME, PATH)
@@ -133,7 +133,8 @@ async fn as_root_properties_show_the_state_and_methods_work() {
             }
         }
     };
-    let error = tokio::time::timeout(HANGS, last_error).await.expect("a change of LastError");
+    let error =
+        tokio::time::timeout(HANG_TIMEOUT, last_error).await.expect("a change of LastError");
     assert_mentions(&error, &["cluster-cidr"]);
     server.stop();
 }
@@ -153,12 +154,12 @@ async fn as_root_another_user_can_read_properties_but_not_call_methods() {
         command.arg(format!("--bus={}", bus.address)).arg("--print-reply");
         let output = command.arg(format!("--dest={NAME}")).arg(PATH).args(arguments).output();
         let output = output.unwrap();
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+        let printed = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8_lossy(&printed).into_owned())
     };
-    let (done, said) =
+    let (done, printed) =
         as_nobody(&["org.freedesktop.DBus.Properties.Get", "string:io.k3s.Server1", "string:Role"]);
-    assert!(done && said.contains("leader"), "{said}");
+    assert!(done && printed.contains("leader"), "{printed}");
     for (method, argument) in [
         ("TransferLeadership", Some("string:pi-1")),
         ("Checkpoint", None),
@@ -167,8 +168,8 @@ async fn as_root_another_user_can_read_properties_but_not_call_methods() {
     ] {
         let name = format!("{NAME}.{method}");
         let arguments: Vec<&str> = [Some(name.as_str()), argument].into_iter().flatten().collect();
-        let (done, said) = as_nobody(&arguments);
-        assert!(!done && said.contains("AccessDenied"), "{method}: {said}");
+        let (done, printed) = as_nobody(&arguments);
+        assert!(!done && printed.contains("AccessDenied"), "{method}: {printed}");
     }
     assert!(!server.db_dir().join("backups/mine").exists());
     server.stop();
@@ -223,7 +224,8 @@ async fn shutdown_lock_is_released_after_a_checkpoint() {
         let mut lock = std::fs::File::from(lock);
         lock.read(&mut [0]).unwrap()
     });
-    let end = tokio::time::timeout(HANGS, released).await.expect("the lock was not released");
+    let end =
+        tokio::time::timeout(HANG_TIMEOUT, released).await.expect("the lock was not released");
     assert_eq!(end.unwrap(), 0);
     server.wait_for(EventId::ShutdownPrepared);
     let status = server.cli(&["status", "-o", "json"]).json();
@@ -238,14 +240,14 @@ async fn shutdown_lock_is_released_after_a_checkpoint() {
 /// A fake timedated that records whether it was queried.
 #[derive(Clone, Default)]
 struct Timedate {
-    was_asked: Arc<AtomicBool>,
+    was_queried: Arc<AtomicBool>,
 }
 
 #[interface(name = "org.freedesktop.timedate1")]
 impl Timedate {
     #[zbus(property, name = "NTPSynchronized")]
     fn ntp_synchronized(&self) -> bool {
-        self.was_asked.store(true, Ordering::Relaxed);
+        self.was_queried.store(true, Ordering::Relaxed);
         false
     }
 }
@@ -258,7 +260,7 @@ async fn clock_state_comes_from_the_kernel_not_timedated() {
     let timedate = Timedate::default();
     connection.object_server().at("/org/freedesktop/timedate1", timedate.clone()).await.unwrap();
     // Exporting the object has read its properties.
-    timedate.was_asked.store(false, Ordering::Relaxed);
+    timedate.was_queried.store(false, Ordering::Relaxed);
     connection.request_name("org.freedesktop.timedate1").await.unwrap();
     let mut server = Machine::configured("pi-1", "");
     let _init = Init::start(&mut server, &[("DBUS_SYSTEM_BUS_ADDRESS", &bus.address)]);
@@ -266,7 +268,7 @@ async fn clock_state_comes_from_the_kernel_not_timedated() {
     let is_synchronized = k3s_server::env::host::env().clock.is_synchronized() == Some(true);
     until(&object, "Clock", if is_synchronized { "synchronized" } else { "plausible" }).await;
     server.program(&["status"]).env("DBUS_SYSTEM_BUS_ADDRESS", &bus.address).output().unwrap();
-    assert!(!timedate.was_asked.load(Ordering::Relaxed));
+    assert!(!timedate.was_queried.load(Ordering::Relaxed));
     server.stop();
 }
 

@@ -9,7 +9,7 @@ use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::expect_fix;
 use crate::support::init::Init;
 use crate::support::machine::{Machine, program};
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 
 /// A plain timer would keep feeding the watchdog in this situation.
 #[test]
@@ -65,7 +65,8 @@ fn phase_file_follows_start_and_stop() {
     init.notified("READY=1");
     server.wait_until("is ready", |_| init.phase()["phase"] == "ready");
     let run = init.runtime_dir.display().to_string();
-    let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "30"]));
+    let health =
+        CommandResult::of(program().args(["health", "--runtime-dir", &run, "--timeout", "30"]));
     assert_eq!(health.status, 0, "{health:?}");
     server.stop();
     assert_eq!(init.phase()["phase"], "stopping");
@@ -78,7 +79,8 @@ fn health_fails_for_a_refused_configuration() {
     assert_eq!(server.ended().0, 78);
     assert_eq!(init.phase()["exit"], 78);
     let run = init.runtime_dir.display().to_string();
-    let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "600"]));
+    let health =
+        CommandResult::of(program().args(["health", "--runtime-dir", &run, "--timeout", "600"]));
     assert_eq!(health.status, 1);
     assert_mentions(&health.err, &["cluster-cidr"]);
 }
@@ -92,7 +94,8 @@ fn health_passes_while_other_servers_are_unreachable() {
     let init = Init::start(&mut server, &[]);
     server.wait_until("tries to join", |_| init.phase()["phase"] == "joining");
     let run = init.runtime_dir.display().to_string();
-    let health = Ran::of(program().args(["health", "--runtime-dir", &run, "--timeout", "60"]));
+    let health =
+        CommandResult::of(program().args(["health", "--runtime-dir", &run, "--timeout", "60"]));
     assert_eq!(health.status, 0, "{health:?}");
     assert_eq!(init.phase()["phase"], "joining");
 }
@@ -140,7 +143,7 @@ fn status_shows_a_running_and_a_stopped_server() {
     let seen = init.notified("READY=1");
     assert!(seen.iter().any(|line| line.starts_with("STATUS=")), "{seen:#?}");
     let nowhere = [("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent")];
-    let shown = Ran::of(server.program(&["status"]).envs(nowhere));
+    let shown = CommandResult::of(server.program(&["status"]).envs(nowhere));
     let page = shown.out;
     assert_eq!(shown.status, 0, "{page}{}", shown.err);
     let node = format!("{:x}", server.id());
@@ -148,14 +151,14 @@ fn status_shows_a_running_and_a_stopped_server() {
     // A reader such as `head` closes the pipe early.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let cut = Ran::of(server.program(&["status"]).envs(nowhere).stdout(writer));
+    let cut = CommandResult::of(server.program(&["status"]).envs(nowhere).stdout(writer));
     assert_eq!((cut.status, cut.err.as_str()), (0, ""));
-    let json = Ran::of(server.program(&["status", "-o", "json"]).envs(nowhere));
+    let json = CommandResult::of(server.program(&["status", "-o", "json"]).envs(nowhere));
     let json = json.json();
     assert_eq!(json["server"]["role"], "leader");
     assert!(json["server"]["barriers"]["p99_micros"].as_u64().unwrap() > 0);
     server.stop();
-    let shown = Ran::of(server.program(&["status"]).envs(nowhere));
+    let shown = CommandResult::of(server.program(&["status"]).envs(nowhere));
     let page = shown.out;
     assert_eq!(shown.status, 1, "{page}");
     assert_mentions(&page, &[&node, &server.client_url()]);

@@ -26,8 +26,8 @@ fn check_often(machine: &mut Machine) {
 
 /// Makes a backup and returns its name.
 pub fn save(machine: &Machine, flags: &[&str]) -> String {
-    let said = machine.run(&[&["etcd-snapshot", "save"], flags].concat());
-    said.split_whitespace().nth(1).unwrap().to_owned()
+    let output = machine.run(&[&["etcd-snapshot", "save"], flags].concat());
+    output.split_whitespace().nth(1).unwrap().to_owned()
 }
 
 fn names(dir: &Path) -> BTreeSet<String> {
@@ -81,8 +81,8 @@ fn retention_keeps_files_that_this_cluster_did_not_create() {
     let list = machine.run(&["etcd-snapshot", "ls"]);
     assert!(list.contains(&theirs) && !list.contains("token.txt"), "{list}");
     for name in [&theirs, "volumes.tar"] {
-        let (status, said) = machine.command(&["etcd-snapshot", "delete", name]);
-        assert!(status == 1 && said.contains(name), "{said}");
+        let (status, output) = machine.command(&["etcd-snapshot", "delete", name]);
+        assert!(status == 1 && output.contains(name), "{output}");
     }
     machine.run(&["etcd-snapshot", "prune", "--name=etcd-snapshot", "--snapshot-retention=1"]);
     assert!(names(dir).is_superset(&before), "{:?}", names(dir));
@@ -104,9 +104,9 @@ fn servers_sharing_a_directory_keep_each_others_backups() {
 
     assert!(nas.path().join(&by_hand).exists());
     for machine in &cluster.machines {
-        let said = machine.printed();
-        assert_eq!(machine.logged(Code("backup-copied")), [""; 0], "{said}");
-        assert!(find(&said, EventId::BackupDeleted, &["backup-copies"]).is_empty(), "{said}");
+        let output = machine.printed();
+        assert_eq!(machine.logged(Code("backup-copied")), [""; 0], "{output}");
+        assert!(find(&output, EventId::BackupDeleted, &["backup-copies"]).is_empty(), "{output}");
     }
 }
 
@@ -169,12 +169,12 @@ fn save_and_prune_use_etcd_snapshot_name() {
     let nightly = [(); 2].map(|()| save(&machine, &["--etcd-snapshot-name=nightly"]));
 
     let prune = ["etcd-snapshot", "prune", "--etcd-snapshot-retention=1"];
-    let said = machine.run(&[&prune[..], &["--etcd-snapshot-name=nightly"]].concat());
+    let output = machine.run(&[&prune[..], &["--etcd-snapshot-name=nightly"]].concat());
 
-    assert_eq!(said, format!("Snapshot {} deleted.\n", nightly[0]));
+    assert_eq!(output, format!("Snapshot {} deleted.\n", nightly[0]));
     assert_eq!(names(&own(&machine)), by_hand.into_iter().chain([nightly[1].clone()]).collect());
-    let (status, said) = machine.command(&["etcd-snapshot", "save", "--s3-bucket=b"]);
-    assert!(status == 1 && said.contains("--etcd-s3"), "{said}");
+    let (status, output) = machine.command(&["etcd-snapshot", "save", "--s3-bucket=b"]);
+    assert!(status == 1 && output.contains("--etcd-s3"), "{output}");
 }
 
 /// A file system with less free space than a backup requires.

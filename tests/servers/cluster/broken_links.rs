@@ -7,11 +7,11 @@ use crate::support::cluster::Cluster;
 use crate::support::events::{EventId, contains_all};
 use crate::support::lan::{Lan, inside};
 use crate::support::machine::{Machine, until};
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 
 /// Runs a command in the machine's network namespace.
-fn on(machine: &Machine, command: &Command) -> Ran {
-    Ran::of(&mut inside(machine.place.unwrap().own, command))
+fn on(machine: &Machine, command: &Command) -> CommandResult {
+    CommandResult::of(&mut inside(machine.place.unwrap().own, command))
 }
 
 /// Drops a machine's incoming packets that match an nftables rule.

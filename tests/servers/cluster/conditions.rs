@@ -21,7 +21,7 @@ pub(super) fn listed(machine: &Machine, id: &str, board: Option<&str>) -> Option
 }
 
 /// Waits for the condition, and returns it.
-pub(super) fn comes(machine: &Machine, id: &str, board: Option<&str>) -> Value {
+pub(super) fn wait_for_condition(machine: &Machine, id: &str, board: Option<&str>) -> Value {
     let mut found = None;
     until(&format!("{} lists {id}", machine.name), || {
         found = listed(machine, id, board);
@@ -89,8 +89,8 @@ fn every_server_reports_lost_servers_and_a_lost_quorum() {
         listed(first, "server-away", Some("pi-3")).is_some(),
         "the condition appears together with the member table"
     );
-    comes(first, "k3s-not-ready", Some("pi-2"));
-    let away = comes(second, "server-away", Some("pi-3"));
+    wait_for_condition(first, "k3s-not-ready", Some("pi-2"));
+    let away = wait_for_condition(second, "server-away", Some("pi-3"));
     assert_eq!(away["severity"], "warning");
     assert_mentions(away["remedy"].as_str().unwrap(), &["k3s-server member remove pi-3"]);
     until("both report the same condition", || {
@@ -103,13 +103,13 @@ fn every_server_reports_lost_servers_and_a_lost_quorum() {
     let gauge = r#"k3s_server_condition{id="server-away",board="pi-3",severity="warning"} 1"#;
     shows(first, "/metrics", &[gauge, "k3s_server_board_up{board=\"pi-3\"} 0"]);
     until("status succeeds with a warning", || {
-        let (status, said) = first.command(&["status"]);
-        status == 0 && one_line(&said).contains(sentence)
+        let (status, output) = first.command(&["status"]);
+        status == 0 && one_line(&output).contains(sentence)
     });
 
     // Without a quorum, both before and after a restart that cannot complete.
     second.kill();
-    assert_eq!(comes(first, "no-quorum", None)["severity"], "critical");
+    assert_eq!(wait_for_condition(first, "no-quorum", None)["severity"], "critical");
     for is_restarted in [false, true] {
         if is_restarted {
             first.kill();
@@ -147,7 +147,7 @@ fn status_page_escapes_error_text_and_causes_no_writes() {
     assert!(http_get(&format!("{inner}:2381"), "/").unwrap().contains("<h1>"));
 
     assert_ne!(server.command(&["etcd-snapshot", "save"]).0, 0);
-    let failed = comes(&server, "backup-failed", Some("pi-1"));
+    let failed = wait_for_condition(&server, "backup-failed", Some("pi-1"));
     assert!(failed["sentence"].as_str().unwrap().contains("<script>x&"), "{failed}");
     let page = shows(&server, "/", &["&lt;script&gt;x&amp;", "<figure>"]);
     assert!(!page.contains("<script") && !page.contains(&server.token()), "{page}");
@@ -179,7 +179,7 @@ fn status_page_escapes_error_text_and_causes_no_writes() {
 #[test]
 fn invalid_setting_is_a_condition_until_corrected() {
     let mut server = Machine::configured("pi-1", "auto-upgrade: Sonntag\n").started();
-    let wrong = comes(&server, "configuration-wrong", Some("pi-1"));
+    let wrong = wait_for_condition(&server, "configuration-wrong", Some("pi-1"));
     assert_mentions(wrong["remedy"].as_str().unwrap(), &["k3s-server check"]);
     assert!(server.command(&["check"]).1.contains("auto-upgrade"));
 

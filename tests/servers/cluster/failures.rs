@@ -25,15 +25,15 @@ fn killed_leader_loses_no_acknowledged_write() {
     let mut cluster = Cluster::of(3, "");
     let leader = cluster.leader();
     let load = Load::start(&cluster.machines);
-    load.goes_on(30);
+    load.wait_for_writes(30);
 
     cluster.machines[leader].kill();
-    load.goes_on(30);
+    load.wait_for_writes(30);
 
     let next = cluster.leader();
     assert_ne!(next, leader);
     let back = cluster.machines[leader].up();
-    load.goes_on(30);
+    load.wait_for_writes(30);
     let ledger = load.stop();
     println!(
         "longest gap {:?}, back in {back:?}, {} acknowledged writes",
@@ -52,14 +52,14 @@ fn survivors_accept_writes_with_release_timings() {
     let leader = cluster.leader();
     let followers = cluster.followers();
     let load = Load::start(followers.iter().map(|at| &cluster.machines[*at]));
-    load.goes_on(30);
+    load.wait_for_writes(30);
 
     cluster.machines[leader].kill();
-    let goes_on = load.goes_on(1);
-    load.goes_on(50);
+    let wait_for_writes = load.wait_for_writes(1);
+    load.wait_for_writes(50);
 
     let ledger = load.stop();
-    println!("first answer {goes_on:?} after the kill, longest gap {:?}", ledger.gap);
+    println!("first answer {wait_for_writes:?} after the kill, longest gap {:?}", ledger.gap);
     for at in followers {
         ledger.check(&cluster.machines[at]);
     }
@@ -98,7 +98,7 @@ fn paused_leader_never_serves_a_stale_read() {
     println!("a write was accepted {:?} after the leader was paused", began.elapsed());
     let unread = unread_bytes(&cluster.machines[leader]);
     // The reads are sent during the pause, so they are the first thing that the old leader handles.
-    let asked: Vec<_> = (0..8)
+    let pending_reads: Vec<_> = (0..8)
         .map(|_| {
             let mut client = client.clone();
             runtime.spawn(async move { client.get("truth", None).await })
@@ -108,18 +108,18 @@ fn paused_leader_never_serves_a_stale_read() {
     let term = cluster.machines[others[0]].term();
     cluster.machines[leader].resume();
 
-    let mut answers = Vec::new();
-    for one in asked {
+    let mut responses = Vec::new();
+    for one in pending_reads {
         match runtime.block_on(one).unwrap() {
             Ok(reply) => {
                 let value = reply.kvs()[0].value_str().unwrap().to_owned();
                 assert_eq!(value, "new", "a stale answer from a leader that had been paused");
-                answers.push(value);
+                responses.push(value);
             }
-            Err(error) => answers.push(error.to_string()),
+            Err(error) => responses.push(error.to_string()),
         }
     }
-    println!("{answers:?}");
+    println!("{responses:?}");
     cluster.machines[leader].wait_until("follows the new leader", |old| term <= old.term());
     assert_eq!(cluster.machines[leader].value("truth"), "new");
     cluster.serves("again");
@@ -131,13 +131,13 @@ fn paused_follower_fails_no_write() {
     let leader = cluster.leader();
     let [one, other] = cluster.followers()[..] else { panic!() };
     let load = Load::start([&cluster.machines[leader], &cluster.machines[other]]);
-    load.goes_on(20);
+    load.wait_for_writes(20);
     cluster.machines[one].pause();
     // The length of the fault: the follower's election timer has expired when it resumes.
     thread::sleep(BEYOND_LEASE);
-    let went_on = load.goes_on(20);
+    let went_on = load.wait_for_writes(20);
     cluster.machines[one].resume();
-    load.goes_on(20);
+    load.wait_for_writes(20);
     let ledger = load.stop();
     println!("20 writes in {went_on:?} with a follower that hangs, longest gap {:?}", ledger.gap);
     assert_eq!(cluster.leader(), leader, "the paused follower caused an election");
@@ -153,7 +153,7 @@ fn cluster_recovers_from_a_power_cut_in_every_start_order() {
     let mut cluster = with_release_timings();
     for (round, order) in ORDERS.into_iter().enumerate() {
         let load = Load::start(&cluster.machines);
-        load.goes_on(30);
+        load.wait_for_writes(30);
         cluster.machines.iter_mut().for_each(Machine::kill);
         let ledger = load.stop();
         for at in order {
@@ -183,15 +183,15 @@ fn minority_serves_only_serializable_reads() {
     cluster.machines[one].kill();
     cluster.machines[other].kill();
     let machine = &cluster.machines[leader];
-    let (status, said) = machine.etcdctl(&["put", "lonely", "no", "--command-timeout=4s"]);
-    assert_ne!(status, 0, "{said}");
+    let (status, output) = machine.etcdctl(&["put", "lonely", "no", "--command-timeout=4s"]);
+    assert_ne!(status, 0, "{output}");
     // The remaining server still serves serializable reads.
     assert_eq!(
         machine.ctl(&["get", "before", "--consistency=s", "--print-value-only"]).trim(),
         "yes"
     );
-    let (status, said) = machine.etcdctl(&["get", "before", "--command-timeout=4s"]);
-    assert_ne!(status, 0, "{said}");
+    let (status, output) = machine.etcdctl(&["get", "before", "--command-timeout=4s"]);
+    assert_ne!(status, 0, "{output}");
     // A client with a long timeout gets its response when the quorum is back.
     let runtime = runtime();
     let mut client = runtime.block_on(connect(machine));
@@ -228,9 +228,9 @@ fn dead_member_causes_few_log_lines() {
     let waited = Duration::from_secs(6);
     // The window in which log lines are counted.
     thread::sleep(waited);
-    let said = lines(&cluster) - before;
-    println!("{said} lines in {waited:?}");
-    assert!(said < 5, "{}", cluster.machines[leader].printed());
+    let output = lines(&cluster) - before;
+    println!("{output} lines in {waited:?}");
+    assert!(output < 5, "{}", cluster.machines[leader].printed());
 }
 
 /// After a power cut one board may be up long before the others. Its clients should wait for the

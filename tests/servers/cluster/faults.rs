@@ -111,8 +111,8 @@ fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) 
             drop(fs::remove_file(file));
             let victim = &mut cluster.machines[at];
             if let Fault::Panics(task) = fault {
-                let (status, said) = victim.ended();
-                assert!(status != 0 && said.contains(&format!("\"{task}\"")), "{said}");
+                let (status, output) = victim.ended();
+                assert!(status != 0 && output.contains(&format!("\"{task}\"")), "{output}");
             } else {
                 victim.kill();
             }

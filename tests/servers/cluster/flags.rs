@@ -65,11 +65,11 @@ const MISMATCHES: &[Mismatch] = &[
 
 /// Asserts that a refusal names the flag, both values, the line in the file, and the server that
 /// set the cluster's value.
-fn assert_explained(machine: &Machine, mismatch: &Mismatch, said: &str) {
-    let lines: Vec<_> = said.lines().map(str::trim).collect();
+fn assert_explained(machine: &Machine, mismatch: &Mismatch, output: &str) {
+    let lines: Vec<_> = output.lines().map(str::trim).collect();
     let at = lines.iter().rposition(|line| *line == mismatch.flag);
     let at =
-        at.unwrap_or_else(|| panic!("{}: no line for {}\n{said}", mismatch.lines, mismatch.flag));
+        at.unwrap_or_else(|| panic!("{}: no line for {}\n{output}", mismatch.lines, mismatch.flag));
     let (here, there) = (lines[at + 1], lines[at + 2]);
     let lines_given: Vec<_> = mismatch.lines.lines().collect();
     let offset = lines_given.iter().rposition(|line| line.starts_with(mismatch.flag)).unwrap();
@@ -77,7 +77,7 @@ fn assert_explained(machine: &Machine, mismatch: &Mismatch, said: &str) {
     assert_mentions(here, &[&format!(" {} ", mismatch.shown), &place]);
     assert!(
         there.contains("pi-1") && !there.contains(&format!("  {} (", mismatch.shown)),
-        "{said}"
+        "{output}"
     );
 }
 
@@ -101,17 +101,17 @@ fn joiner_with_a_differing_flag_is_refused() {
     let began = Instant::now();
     for mismatch in MISMATCHES {
         joiner.configure(&format!("{}\n{joining}", mismatch.lines));
-        let said = joiner.refused();
-        assert_explained(joiner, mismatch, &said);
+        let output = joiner.refused();
+        assert_explained(joiner, mismatch, &output);
         assert_untouched(joiner.db_dir());
     }
     println!("{} refused joins in {:?}", MISMATCHES.len(), began.elapsed());
     let began = Instant::now();
     for mismatch in MISMATCHES {
         joiner.configure(&format!("{}\n", mismatch.lines));
-        let (status, said) = joiner.command(&["check", "--server", &url, "--token-file", &token]);
-        assert_eq!(status, CONFIGURATION, "{said}");
-        assert_explained(joiner, mismatch, &said);
+        let (status, output) = joiner.command(&["check", "--server", &url, "--token-file", &token]);
+        assert_eq!(status, CONFIGURATION, "{output}");
+        assert_explained(joiner, mismatch, &output);
         assert_untouched(joiner.db_dir());
     }
     println!("{} refused checks in {:?}", MISMATCHES.len(), began.elapsed());
@@ -120,8 +120,8 @@ fn joiner_with_a_differing_flag_is_refused() {
     let joiner = &mut cluster.machines[1];
     let all = "disable: traefik\nflannel-backend: none\nsecrets-encryption: true\n";
     joiner.configure(&format!("{all}{joining}"));
-    let said = joiner.refused();
-    assert_eq!(find(&said, EventId::FlagsMismatch, &[]).len(), 3, "{said}");
+    let output = joiner.refused();
+    assert_eq!(find(&output, EventId::FlagsMismatch, &[]).len(), 3, "{output}");
     // Defaults that are written out do not count as a difference.
     joiner.configure(&format!("cluster-cidr: 10.42.0.0/16\ndisable: []\n{joining}"));
     joiner.run(&["check"]);
@@ -140,13 +140,13 @@ fn member_is_refused_when_its_configuration_has_changed() {
     for name in Flag::NAMES {
         let mismatch = MISMATCHES.iter().find(|mismatch| mismatch.flag == name).unwrap();
         machine.configure(&format!("{}\n", mismatch.lines));
-        let said = machine.refused();
-        assert_explained(machine, mismatch, &said);
+        let output = machine.refused();
+        assert_explained(machine, mismatch, &output);
         tried += 1;
     }
     println!("{tried} refused restarts in {:?}; {before}", began.elapsed());
-    let (status, said) = machine.command(&["check"]);
-    assert_eq!(status, CONFIGURATION, "{said}");
+    let (status, output) = machine.command(&["check"]);
+    assert_eq!(status, CONFIGURATION, "{output}");
     machine.configure("");
     machine.run(&["check"]);
     println!("with the right flags ready in {:?}", machine.up());
@@ -161,8 +161,8 @@ fn single_server_is_refused_before_it_starts_raft() {
     machine.stop();
     let mismatch = mismatch("disable", "disable: servicelb", "servicelb");
     machine.configure("disable: servicelb\n");
-    let said = machine.refused();
-    assert_explained(machine, &mismatch, &said);
+    let output = machine.refused();
+    assert_explained(machine, &mismatch, &output);
     assert_eq!(machine.logged(EventId::LeaderChanged), [""; 0], "it took part in an election");
     machine.configure("disable: traefik\n");
     machine.up();
@@ -173,8 +173,8 @@ fn single_server_is_refused_before_it_starts_raft() {
 fn flags_set_causes_a_warning_until_the_file_is_updated() {
     let mut cluster = Cluster::of(3, "");
     let at = cluster.followers()[0];
-    let said = cluster.machines[at].run(&["flags", "set", "disable", "traefik,servicelb"]);
-    assert_mentions(&said, &["disable", "servicelb, traefik"]);
+    let output = cluster.machines[at].run(&["flags", "set", "disable", "traefik,servicelb"]);
+    assert_mentions(&output, &["disable", "servicelb, traefik"]);
     for machine in &mut cluster.machines {
         machine.wait_for_with(EventId::FlagsOutdated, &["value_cluster=servicelb, traefik"]);
     }
@@ -184,23 +184,23 @@ fn flags_set_causes_a_warning_until_the_file_is_updated() {
         ("cluster-dns", "10.43.0.11"),
         ("cluster-domain", "k8s.local"),
     ] {
-        let (status, said) = cluster.machines[at].command(&["flags", "set", flag, value]);
+        let (status, output) = cluster.machines[at].command(&["flags", "set", flag, value]);
         let shown = cluster.machines[at].cli(&["flags", "show", "-o", "json"]).json();
         let row =
             shown["flags"].as_array().unwrap().iter().find(|row| row["flag"] == flag).unwrap();
-        assert!(status != 0 && row["changeable"] == false && row["cluster"] != value, "{said}");
-        assert_mentions(&said, &[row["reason"].as_str().unwrap()]);
+        assert!(status != 0 && row["changeable"] == false && row["cluster"] != value, "{output}");
+        assert_mentions(&output, &[row["reason"].as_str().unwrap()]);
     }
-    let (status, said) = cluster.machines[at].command(&["flags", "set", "disable", "treafik"]);
-    assert!(status != 0 && said.contains("treafik"), "{said}");
+    let (status, output) = cluster.machines[at].command(&["flags", "set", "disable", "treafik"]);
+    assert!(status != 0 && output.contains("treafik"), "{output}");
     cluster.machines[at].stop();
     cluster.machines[at].up();
     cluster.machines[at].wait_for(EventId::FlagsOutdated);
     cluster.machines[at].stop();
     // A value that the cluster never had is still refused.
     cluster.machines[at].configure("disable: servicelb\n");
-    let said = cluster.machines[at].refused();
-    assert!(said.contains("servicelb, traefik"), "{said}");
+    let output = cluster.machines[at].refused();
+    assert!(output.contains("servicelb, traefik"), "{output}");
     cluster.machines[at].configure("disable: [servicelb, traefik]\n");
     cluster.machines[at].up();
     let shown = cluster.machines[at].run(&["flags", "show"]);
@@ -223,6 +223,6 @@ fn member_that_was_down_accepts_the_changed_flag() {
     println!("ready in {:?}", cluster.machines[away].up());
     cluster.machines[away].stop();
     cluster.machines[away].configure("flannel-backend: none\n");
-    let said = cluster.machines[away].refused();
-    assert!(said.contains("host-gw"), "{said}");
+    let output = cluster.machines[away].refused();
+    assert!(output.contains("host-gw"), "{output}");
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::support::cluster::Cluster;
 use crate::support::events::Code;
 use crate::support::machine::{Machine, until};
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 use crate::support::require;
 
 /// A small tmpfs that simulates an SD card.
@@ -20,10 +20,10 @@ impl Card {
         require::root();
         let at = machine.dir.join("card");
         fs::create_dir(&at).unwrap();
-        let mounted = Ran::of(
+        let mounted = CommandResult::of(
             Command::new("mount").args(["-t", "tmpfs", "-o", "size=140m", "card"]).arg(&at),
         );
-        assert_eq!(mounted.status, 0, "{}", mounted.said());
+        assert_eq!(mounted.status, 0, "{}", mounted.output());
         let card = Self(at);
         machine.stop();
         machine.image(&card.db());

@@ -91,11 +91,11 @@ fn stalled_learner_rejoins_unless_an_operator_removed_it() {
     let id = format!("{:x}", cluster.machines[at].id());
     cluster.machines[0].ctl(&["member", "remove", &id]);
     cluster.machines[at].resume();
-    let (status, said) = cluster.machines[at].ended();
-    assert_eq!(status, CONFIGURATION, "{said}");
-    assert_logged(&said, Code("member-removed"));
-    let said = cluster.machines[at].refused();
-    assert_logged(&said, Code("member-removed"));
+    let (status, output) = cluster.machines[at].ended();
+    assert_eq!(status, CONFIGURATION, "{output}");
+    assert_logged(&output, Code("member-removed"));
+    let output = cluster.machines[at].refused();
+    assert_logged(&output, Code("member-removed"));
 }
 
 /// Flips a bit in a block of the state file that is in use.
@@ -134,7 +134,7 @@ fn restart_with_scrubbing(cluster: &mut Cluster, at: usize) {
 fn damage_found_by_a_scrub_is_resynced_only_once() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
-    load.goes_on(300);
+    load.wait_for_writes(300);
     drop(load.stop());
     cluster.machines[0].put("kept", "yes");
     let mut used = Vec::new();
@@ -156,7 +156,7 @@ fn damage_found_by_a_scrub_is_resynced_only_once() {
         cluster.machines[at].wait_for(EventId::StateDamaged);
         until("a new id", || cluster.machines[at].id() != old);
         until("its vote", || is_listed_as(&cluster, others[0], cluster.machines[at].id()));
-        load.goes_on(20);
+        load.wait_for_writes(20);
         let meanwhile = load.stop();
         println!("{role}: longest gap {:?} during the resync", meanwhile.gap);
         cluster.settled(3);
@@ -190,7 +190,7 @@ fn is_listed_as(cluster: &Cluster, through: usize, id: u64) -> bool {
 fn resync_waits_until_the_other_servers_have_a_majority() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
-    load.goes_on(300);
+    load.wait_for_writes(300);
     let ledger = load.stop();
     let [at, dead] = cluster.followers()[..] else { panic!("three") };
     restart_with_scrubbing(&mut cluster, at);

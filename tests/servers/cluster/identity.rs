@@ -23,8 +23,8 @@ fn wait_for_current_addresses(cluster: &Cluster) {
     for machine in &cluster.machines {
         until(&format!("{} knows all new addresses", machine.name), || {
             // A server that is changing its address does not respond for a moment.
-            let (status, said) = machine.etcdctl(&["member", "list", "-w", "json"]);
-            let list: serde_json::Value = match serde_json::from_str(&said) {
+            let (status, output) = machine.etcdctl(&["member", "list", "-w", "json"]);
+            let list: serde_json::Value = match serde_json::from_str(&output) {
                 Ok(list) if status == 0 => list,
                 Ok(_) | Err(_) => return false,
             };
@@ -47,7 +47,7 @@ fn wait_for_current_addresses(cluster: &Cluster) {
 #[test]
 fn cluster_follows_members_to_other_addresses() {
     let mut cluster = Cluster::of(3, "");
-    let street = cluster.street();
+    let subnet = cluster.subnet();
     cluster.machines[0].put("before", "yes");
     // First one server moves, then two including the leader, then all three.
     for (round, moving) in [vec![2], vec![0, 1], vec![0, 1, 2]].into_iter().enumerate() {
@@ -58,7 +58,7 @@ fn cluster_follows_members_to_other_addresses() {
         }
         for at in &moving {
             let number = 10 * (round + 1) + u8::try_from(*at).unwrap();
-            cluster.machines[*at].move_to(street.address(number));
+            cluster.machines[*at].move_to(subnet.address(number));
         }
         for at in &moving {
             // Without DNS, the operator must name another server only when all of them have moved.
@@ -103,7 +103,7 @@ fn as_root_cluster_follows_members_from_ipv4_to_ipv6_one_by_one() {
 fn clone_machine(cluster: &Cluster, of: usize) -> Machine {
     let original = &cluster.machines[of];
     let dir = cluster.dir().join("copies");
-    let mut copy = Machine::new(&dir, &original.name, cluster.street().address(77));
+    let mut copy = Machine::new(&dir, &original.name, cluster.subnet().address(77));
     let card = dir.join("card");
     original.image(&card);
     copy.insert(card);
@@ -125,12 +125,12 @@ fn copied_card_beside_its_original_is_refused_in_both_orders() {
         for attempt in 0..2 {
             let began = Instant::now();
             second.start();
-            let (status, said) = second.ended();
+            let (status, output) = second.ended();
             println!("attempt {attempt} refused after {:?}", began.elapsed());
-            assert_eq!(status, CONFIGURATION, "{said}");
-            assert_logged(&said, Code("duplicate-identity"));
-            assert!(said.contains(&first.address.to_string()), "where it is: {said}");
-            expect_fix(&said, &["`server`"]);
+            assert_eq!(status, CONFIGURATION, "{output}");
+            assert_logged(&output, Code("duplicate-identity"));
+            assert!(output.contains(&first.address.to_string()), "where it is: {output}");
+            expect_fix(&output, &["`server`"]);
         }
         first.put("safe", "yes");
         assert_eq!(members(first).len(), 3);
@@ -151,7 +151,7 @@ fn rolled_back_server_is_quarantined_and_resynced() {
         cluster.machines[at].image(&image);
         cluster.machines[at].up();
         let load = Load::start(&cluster.machines);
-        load.goes_on(60);
+        load.wait_for_writes(60);
         let ledger = load.stop();
         let old = cluster.machines[at].id();
         cluster.machines[at].kill();
@@ -161,8 +161,8 @@ fn rolled_back_server_is_quarantined_and_resynced() {
         cluster.machines[at].up();
         println!("old image of a {role} back after {:?}", began.elapsed());
         let machine = &cluster.machines[at];
-        let said = machine.printed();
-        assert_logged(&said, EventId::Quarantined);
+        let output = machine.printed();
+        assert_logged(&output, EventId::Quarantined);
         assert_mentions(&machine.logged(EventId::SetAside).concat(), &["/quarantine-"]);
         let quarantined: Vec<PathBuf> = fs::read_dir(machine.db_dir())
             .unwrap()
@@ -187,12 +187,12 @@ fn erased_server_replaces_its_old_member() {
     let old = cluster.machines[at].id();
     cluster.machines[through].put("kept", "yes");
     // The name of a running server cannot be taken.
-    let address = cluster.street().address(66);
-    let mut namesake =
+    let address = cluster.subnet().address(66);
+    let mut same_name_machine =
         Machine::new(&cluster.dir().join("namesakes"), &cluster.machines[at].name, address);
-    namesake.configure(&lines);
-    let said = namesake.refused();
-    assert_logged(&said, Code("name-taken"));
+    same_name_machine.configure(&lines);
+    let output = same_name_machine.refused();
+    assert_logged(&output, Code("name-taken"));
 
     cluster.machines[at].kill();
     fs::remove_dir_all(cluster.machines[at].db_dir()).unwrap();
@@ -222,9 +222,9 @@ fn copy_of_a_dead_server_replaces_it_for_good() {
     assert_eq!(copy.value("newer than the copy"), "yes");
 
     cluster.machines[at].start();
-    let (status, said) = cluster.machines[at].ended();
-    assert_eq!(status, CONFIGURATION, "{said}");
-    assert_logged(&said, Code("member-removed"));
+    let (status, output) = cluster.machines[at].ended();
+    assert_eq!(status, CONFIGURATION, "{output}");
+    assert_logged(&output, Code("member-removed"));
     cluster.serves("with the copy");
     assert_eq!(copy.value("serves/pi-1"), "with the copy");
 }
@@ -276,7 +276,7 @@ fn two_rolled_back_servers_block_writes_until_a_reset() {
         cluster.machines[at].up();
     }
     let load = Load::start(&cluster.machines);
-    load.goes_on(60);
+    load.wait_for_writes(60);
     let ledger = load.stop();
     // The server that keeps its data has every acknowledged write.
     let stays = leader;
@@ -298,15 +298,15 @@ fn two_rolled_back_servers_block_writes_until_a_reset() {
         &cluster.machines[stays].wait_for(EventId::MajorityForgot),
         &[&names[0], &names[1]],
     );
-    let (status, said) =
+    let (status, output) =
         cluster.machines[stays].etcdctl(&["put", "a", "b", "--command-timeout=3s"]);
-    assert_ne!(status, 0, "written without a majority: {said}");
+    assert_ne!(status, 0, "written without a majority: {output}");
 
     let survivor = &mut cluster.machines[stays];
     survivor.stop();
     survivor.start_with(&["--cluster-reset"]);
-    let (status, said) = survivor.ended();
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = survivor.ended();
+    assert_eq!(status, 0, "{output}");
     survivor.up();
     for at in others {
         cluster.machines[at].ready();
@@ -343,6 +343,6 @@ fn old_image_rejoins_repeatedly_unless_its_successor_was_removed() {
     cluster.machines[at].kill();
     cluster.machines[leader].run(&["member", "remove", &cluster.machines[at].name, "--yes"]);
     put_back(&cluster.machines[at]);
-    let said = cluster.machines[at].refused();
-    assert_logged(&said, Code("member-removed"));
+    let output = cluster.machines[at].refused();
+    assert_logged(&output, Code("member-removed"));
 }

@@ -57,9 +57,9 @@ fn joiner_is_ready_only_with_its_vote_and_all_data() {
     joiner.configure(&lines);
     let init = Init::start(joiner, &[]);
 
-    let heard = init.notified("READY=1");
+    let notifications = init.notified("READY=1");
 
-    println!("{heard:?}");
+    println!("{notifications:?}");
     let joiner = &cluster.machines[1];
     let count = joiner.ctl(&["get", "bulk/", "--prefix", "--keys-only", "--consistency=s"]);
     assert_eq!(count.lines().filter(|line| !line.is_empty()).count(), 40, "{count}");
@@ -179,21 +179,21 @@ fn invalid_join_is_refused_and_leaves_no_data() {
     ];
     for (lines, expected) in table {
         joiner.configure(&format!("server: {url}\n{lines}"));
-        let said = joiner.refused();
-        assert!(said.contains(expected), "{lines}\n{said}");
-        assert!(!said.contains(password) && !said.contains("not-the-password"), "{said}");
+        let output = joiner.refused();
+        assert!(output.contains(expected), "{lines}\n{output}");
+        assert!(!output.contains(password) && !output.contains("not-the-password"), "{output}");
         assert_untouched(joiner.db_dir());
     }
     joiner.configure(&format!("server: {own}\ntoken: correct-horse-battery\n"));
-    let said = joiner.refused();
-    assert_mentions(&said, &["config.yaml:7:9: ", "cluster-init"]);
+    let output = joiner.refused();
+    assert_mentions(&output, &["config.yaml:7:9: ", "cluster-init"]);
     assert_untouched(joiner.db_dir());
     joiner.configure("datastore-endpoint: https://127.0.0.1:1\n");
-    let said = joiner.refused();
-    assert_mentions(&said, &["config.yaml:7:", "datastore-endpoint"]);
+    let output = joiner.refused();
+    assert_mentions(&output, &["config.yaml:7:", "datastore-endpoint"]);
     joiner.configure(&format!("cluster-init: true\ntoken: {token}\n"));
-    let said = joiner.refused();
-    assert_mentions(&said, &["config.yaml:8:8: ", hash, "cluster-init"]);
+    let output = joiner.refused();
+    assert_mentions(&output, &["config.yaml:8:8: ", hash, "cluster-init"]);
     assert_untouched(joiner.db_dir());
     assert_eq!(members(&cluster.machines[0]).len(), 1);
     let printed = cluster.machines[0].printed();
@@ -267,8 +267,8 @@ fn server_joins_through_a_load_balancer_that_forwards_port_2380() {
     let token = cluster.machines[0].token_file().display().to_string();
     let joiner = cluster.add();
     joiner.configure(&format!("server: https://{balancer}:6443\ntoken-file: {token}\n"));
-    let (_, said) = joiner.command(&["check"]);
-    expect_fix(&said, &["2380", "6443"]);
+    let (_, output) = joiner.command(&["check"]);
+    expect_fix(&output, &["2380", "6443"]);
     balance(TcpListener::bind((balancer, 2380)).unwrap(), (first, 2380).into());
     joiner.up();
     until("two voters", || members(&cluster.machines[0]).len() == 2);

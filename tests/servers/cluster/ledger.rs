@@ -112,7 +112,7 @@ impl Load {
     }
 
     /// Waits until this many more writes have been acknowledged.
-    pub fn goes_on(&self, more: u64) -> Duration {
+    pub fn wait_for_writes(&self, more: u64) -> Duration {
         let target = self.acknowledged.load(Ordering::Relaxed) + more;
         let began = Instant::now();
         until("writes go on", || target <= self.acknowledged.load(Ordering::Relaxed));

@@ -49,12 +49,12 @@ const SHAPES: &[Shape] = &[
 
 #[test]
 fn as_root_majority_writes_while_a_follower_is_partitioned() {
-    play(SHAPES.iter().filter(|shape| shape.2[0]));
+    run_partitions(SHAPES.iter().filter(|shape| shape.2[0]));
 }
 
 #[test]
 fn as_root_partitioned_leader_is_replaced() {
-    play(SHAPES.iter().filter(|shape| !shape.2[0]));
+    run_partitions(SHAPES.iter().filter(|shape| !shape.2[0]));
 }
 
 /// Tries one write. The timeout is short, because a write that went to the old leader never ends.
@@ -62,7 +62,7 @@ fn writes(machine: &Machine, key: &str) -> bool {
     machine.etcdctl(&["put", key, "yes", "--command-timeout=3s"]).0 == 0
 }
 
-fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
+fn run_partitions<'a>(shapes: impl Iterator<Item = &'a Shape>) {
     let mut lan = Lan::new(3);
     let cluster = Cluster::of_places(&lan, 3);
     for (round, (name, cut, must_write)) in shapes.enumerate() {
@@ -86,8 +86,11 @@ fn play<'a>(shapes: impl Iterator<Item = &'a Shape>) {
             if !must {
                 // The read may time out or fail, but it must not return a stale value.
                 let arguments = ["get", "shape", "--print-value-only", "--command-timeout=1s"];
-                let (status, said) = cluster.machines[*at].etcdctl(&arguments);
-                assert!(status != 0 || said.trim() == format!("during {round}"), "{name}: {said}");
+                let (status, output) = cluster.machines[*at].etcdctl(&arguments);
+                assert!(
+                    status != 0 || output.trim() == format!("during {round}"),
+                    "{name}: {output}"
+                );
             }
         }
         lan.heal();

@@ -18,14 +18,14 @@ use k3s_server::k3s::handover::lease_policy::{self, OperatorArguments};
 use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};
 use crate::support::machine::{Machine, until};
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 use k3s_server::k3s::objects::schema::{KubernetesLease, LeaseSpec, NodeObject, Pod, ReplicaSet};
 use k3s_server::k3s::objects::{Object, stored};
 
 const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
 
 /// An outage of the datastore that is longer than the time after which a board counts as lost.
-const STORE_AWAY: Duration = Duration::from_secs(10);
+const DATASTORE_OUTAGE: Duration = Duration::from_secs(10);
 
 fn encoded(object: &impl Message) -> Vec<u8> {
     let mut value = b"k8s\0".to_vec();
@@ -54,9 +54,9 @@ fn store_apps(machine: &Machine) {
 
 fn read<T: Object>(machine: &Machine, path: &str) -> T {
     until(path, || {
-        let (_, said) = machine.etcdctl(&["get", &format!("{}{path}", T::PREFIX), "-w", "json"]);
-        let said: serde_json::Value = serde_json::from_str(&said).unwrap_or_default();
-        said["kvs"][0]["value"].as_str().and_then(|it| T::read(&STANDARD.decode(it).ok()?))
+        let (_, output) = machine.etcdctl(&["get", &format!("{}{path}", T::PREFIX), "-w", "json"]);
+        let output: serde_json::Value = serde_json::from_str(&output).unwrap_or_default();
+        output["kvs"][0]["value"].as_str().and_then(|it| T::read(&STANDARD.decode(it).ok()?))
     })
 }
 
@@ -68,7 +68,7 @@ fn feed(machine: &Machine, arguments: &[&str], input: &[u8]) -> bool {
     command.env_clear().env("ETCDCTL_API", "3");
     command.args(machine.endpoint().etcdctl_flags()).args(arguments);
     let mut command = inside(machine.place.unwrap().router, &command);
-    Ran::of(command.stdin(fs::File::open(file).unwrap())).status == 0
+    CommandResult::of(command.stdin(fs::File::open(file).unwrap())).status == 0
 }
 
 fn store(machine: &Machine, key: &str, value: &[u8]) {
@@ -130,7 +130,7 @@ fn as_root_lost_board_is_fenced_until_its_k3s_has_ended() {
     until("Kubernetes' tolerations are back", || has_default_tolerations(pod(first, "pi-2")));
 
     cluster.machines[1].kill();
-    std::thread::sleep(STORE_AWAY);
+    std::thread::sleep(DATASTORE_OUTAGE);
     cluster.machines[1].up();
     let [first, lost, _] = &cluster.machines[..] else { unreachable!() };
     assert!(has(first, LEASE, "pi-2_a"), "only its datastore was away");

@@ -16,12 +16,12 @@ use crate::support::machine::{CONFIGURATION, Machine, until};
 const SECRET: &str = "s3cret-topic";
 
 /// A response status that makes the receiver hang instead of responding.
-const HANGS: &str = "";
+const NO_RESPONSE: &str = "";
 
 #[derive(Default)]
 struct Inbox {
     /// The statuses for the next notifications. After these the receiver responds with 200.
-    answers: VecDeque<&'static str>,
+    next_statuses: VecDeque<&'static str>,
     hanging: Vec<TcpStream>,
     /// The head and body of each notification that got a 200.
     taken: Vec<(String, String)>,
@@ -83,13 +83,13 @@ fn answer(inbox: &Mutex<Inbox>, mut caller: TcpStream) {
     let status = if head.starts_with(&format!("GET /beat/{SECRET} ")) {
         inbox.heartbeats += 1;
         "200 OK"
-    } else if let Some(status) = inbox.answers.pop_front() {
+    } else if let Some(status) = inbox.next_statuses.pop_front() {
         status
     } else {
         inbox.taken.push((head, String::from_utf8(body).unwrap()));
         "200 OK"
     };
-    if status == HANGS {
+    if status == NO_RESPONSE {
         return inbox.hanging.push(caller);
     }
     // Some web servers echo the request path, which is a secret here.
@@ -98,7 +98,7 @@ fn answer(inbox: &Mutex<Inbox>, mut caller: TcpStream) {
 }
 
 /// Returns whether the test machine's own disk or clock causes a condition.
-fn blames_this_machine(machine: &Machine) -> bool {
+fn has_test_machine_condition(machine: &Machine) -> bool {
     let page = machine.get("/metrics");
     let alarms = page.lines().filter(|line| line.starts_with("k3s_server_condition{"));
     alarms.into_iter().any(|line| line.contains("\"card-") || line.contains("\"clock-"))
@@ -108,10 +108,13 @@ fn blames_this_machine(machine: &Machine) -> bool {
 fn surviving_servers_notify_each_begin_and_end_once() {
     let receiver = Receiver::new();
     let mut cluster = Cluster::of(3, &receiver.lines());
-    until("a heartbeat", || receiver.inbox().heartbeats > 0 || blames_this_machine(cluster.any()));
+    until("a heartbeat", || {
+        receiver.inbox().heartbeats > 0 || has_test_machine_condition(cluster.any())
+    });
 
     // pi-1 bootstrapped the cluster, is its leader, and is the first server to send.
-    receiver.inbox().answers = [HANGS, "429 Too Many\r\nretry-after: 1", "503 Away"].into();
+    receiver.inbox().next_statuses =
+        [NO_RESPONSE, "429 Too Many\r\nretry-after: 1", "503 Away"].into();
     cluster.machines[0].kill();
     until("a notification hangs", || !receiver.inbox().hanging.is_empty());
     cluster.leader();
@@ -148,8 +151,8 @@ fn server_that_restarts_alone_notifies_the_lost_quorum() {
     let receiver = Receiver::new();
     let mut cluster = Cluster::of(2, "");
     cluster.machines[0].set(&receiver.lines());
-    let said = cluster.machines[0].run(&["notify", "test"]);
-    assert!(said.lines().any(|line| contains_all(line, &["pi-1", "notify-url"])), "{said}");
+    let output = cluster.machines[0].run(&["notify", "test"]);
+    assert!(output.lines().any(|line| contains_all(line, &["pi-1", "notify-url"])), "{output}");
     cluster.machines.iter_mut().for_each(Machine::kill);
 
     cluster.machines[0].start();
@@ -163,17 +166,17 @@ fn server_that_restarts_alone_notifies_the_lost_quorum() {
 #[test]
 fn notify_test_delivers_or_reports_the_failure() {
     let (receiver, machine) = (Receiver::new(), Machine::configured("pi-1", ""));
-    let (status, said) = machine.command(&["notify", "test"]);
-    assert!(status == CONFIGURATION && said.contains("notify-url: https"), "{said}");
+    let (status, output) = machine.command(&["notify", "test"]);
+    assert!(status == CONFIGURATION && output.contains("notify-url: https"), "{output}");
 
     machine.set(&format!("{}notify-format: ntfy\n", receiver.lines()));
-    receiver.inbox().answers = ["404 Not Found"].into();
-    let (status, said) = machine.command(&["notify", "test"]);
-    assert!(status == 1 && contains_all(&said, &["notify-url", "404"]), "{said}");
-    assert!(said.contains("fix: ") && !said.contains(SECRET), "{said}");
+    receiver.inbox().next_statuses = ["404 Not Found"].into();
+    let (status, output) = machine.command(&["notify", "test"]);
+    assert!(status == 1 && contains_all(&output, &["notify-url", "404"]), "{output}");
+    assert!(output.contains("fix: ") && !output.contains(SECRET), "{output}");
 
-    let said = machine.run(&["notify", "test"]);
-    assert_mentions(&said, &["notify-url", "ntfy", "heartbeat-url"]);
+    let output = machine.run(&["notify", "test"]);
+    assert_mentions(&output, &["notify-url", "ntfy", "heartbeat-url"]);
     assert!(0 < receiver.inbox().heartbeats);
     let (head, body) = receiver.inbox().taken.pop().unwrap();
     assert!(

@@ -29,8 +29,8 @@ fn leader_without_a_majority_names_the_missing_servers() {
     let ready = machine.get("/readyz");
     assert!(ready.starts_with("HTTP/1.1 503") && contains_all(&ready, &missing), "{ready}");
     assert!(machine.get("/livez").starts_with("HTTP/1.1 200"));
-    let (_, said) = machine.etcdctl(&["endpoint", "status", "-w", "json"]);
-    let status: serde_json::Value = serde_json::from_str(&said).expect(&said);
+    let (_, output) = machine.etcdctl(&["endpoint", "status", "-w", "json"]);
+    let status: serde_json::Value = serde_json::from_str(&output).expect(&output);
     assert_mentions(&status[0]["Status"]["errors"].to_string(), &missing);
     for (command, expected) in [
         (&["status"][..], 1),
@@ -40,11 +40,11 @@ fn leader_without_a_majority_names_the_missing_servers() {
         (&["member", "remove", &names[0], "--yes"], 1),
     ] {
         let began = Instant::now();
-        let (status, said) = machine.command(command);
-        assert_eq!(status, expected, "{command:?}: {said}");
+        let (status, output) = machine.command(command);
+        assert_eq!(status, expected, "{command:?}: {output}");
         println!("{command:?} took {:?}", began.elapsed());
         if expected != 0 {
-            assert_mentions(&said, &missing);
+            assert_mentions(&output, &missing);
         }
     }
 

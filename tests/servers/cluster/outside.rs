@@ -29,9 +29,13 @@ fn backup_in_s3_is_restored_on_an_empty_disk() {
     let machine = &mut cluster.machines[0];
     let token = machine.token();
     storage.inject(Fault::Busy(2));
-    let said = machine.run(&["etcd-snapshot", "save"]);
-    let name = said.lines().next().unwrap().split_whitespace().nth(1).unwrap().to_owned();
-    assert_eq!(said, format!("Snapshot {name} saved.\n").repeat(2), "saved on the disk and in S3");
+    let output = machine.run(&["etcd-snapshot", "save"]);
+    let name = output.lines().next().unwrap().split_whitespace().nth(1).unwrap().to_owned();
+    assert_eq!(
+        output,
+        format!("Snapshot {name} saved.\n").repeat(2),
+        "saved on the disk and in S3"
+    );
     let here = fs::read(machine.db_dir().join("backups").join(&name)).unwrap();
     assert!(6 << 20 < here.len(), "{}", here.len());
     assert!(here == fs::read(storage.folder().join(&name)).unwrap());
@@ -41,17 +45,17 @@ fn backup_in_s3_is_restored_on_an_empty_disk() {
     machine.kill();
     fs::remove_dir_all(machine.db_dir()).unwrap();
     machine.configure(&storage.lines());
-    let said = machine.run(&["etcd-snapshot", "verify", &name]);
-    assert_mentions(&said, &[&name]);
+    let output = machine.run(&["etcd-snapshot", "verify", &name]);
+    assert_mentions(&output, &[&name]);
     let restore = ["--cluster-reset", "--cluster-reset-restore-path", &name];
     machine.start_with(&[&restore[..], &["--token=the-token-of-then"]].concat());
-    let (status, said) = machine.ended();
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = machine.ended();
+    assert_eq!(status, 0, "{output}");
     machine.up();
     assert_eq!((machine.value("large/77").len(), machine.token()), (100_000, token));
 
-    let said = machine.run(&["etcd-snapshot", "delete", &name]);
-    assert_eq!((said, storage.names().len()), (format!("Snapshot {name} deleted.\n"), 0));
+    let output = machine.run(&["etcd-snapshot", "delete", &name]);
+    assert_eq!((output, storage.names().len()), (format!("Snapshot {name} deleted.\n"), 0));
 }
 
 /// The command takes K3s' S3 flags and passes them to the server.
@@ -73,8 +77,8 @@ fn s3_error_is_reported_and_keeps_the_local_backup() {
         machine.command(&[&all, more].concat())
     };
     let save = |more: &[&str]| command("save", more);
-    let (status, said) = save(&[]);
-    assert_eq!((status, said.matches(" saved.").count()), (0, 2), "{said}");
+    let (status, output) = save(&[]);
+    assert_eq!((status, output.matches(" saved.").count()), (0, 2), "{output}");
 
     let refused = [
         (&["--s3-secret-key=wrong"][..], "etcd-s3-secret-key"),
@@ -83,15 +87,15 @@ fn s3_error_is_reported_and_keeps_the_local_backup() {
         (&["--s3-timeout=fast"], "etcd-s3-timeout"),
     ];
     for (flags, expected) in refused {
-        let (status, said) = save(flags);
-        assert!(status == 1 && said.contains(expected), "{flags:?}: {said}");
-        assert_eq!(said.matches(" saved.").count(), 1, "{said}");
+        let (status, output) = save(flags);
+        assert!(status == 1 && output.contains(expected), "{flags:?}: {output}");
+        assert_eq!(output.matches(" saved.").count(), 1, "{output}");
     }
-    let (status, said) = command("ls", &["--s3-bucket=other"]);
-    assert!(status == 1 && said.contains("etcd-s3-bucket"), "{said}");
+    let (status, output) = command("ls", &["--s3-bucket=other"]);
+    assert!(status == 1 && output.contains("etcd-s3-bucket"), "{output}");
     storage.inject(Fault::Full);
-    let (status, said) = save(&[]);
-    assert!(status == 1 && said.contains("XMinioStorageFull: says the test"), "{said}");
+    let (status, output) = save(&[]);
+    assert!(status == 1 && output.contains("XMinioStorageFull: says the test"), "{output}");
 }
 
 #[test]
@@ -138,9 +142,9 @@ fn s3_retention_covers_only_this_clusters_backups() {
     stay.push(save(&machine, &nightly));
 
     machine.run(&["etcd-snapshot", "prune", "--name=nightly", "--s3-retention=1"]);
-    let (status, said) = machine.command(&["etcd-snapshot", "delete", &stay[0]]);
+    let (status, output) = machine.command(&["etcd-snapshot", "delete", &stay[0]]);
 
-    assert!(status == 1 && said.contains(&stay[0]), "{said}");
+    assert!(status == 1 && output.contains(&stay[0]), "{output}");
     stay.sort();
     assert_eq!(storage.names(), stay);
     for name in old {
@@ -170,12 +174,12 @@ fn s3_tls_errors_name_the_setting_that_fixes_them() {
         (&encrypted, "127.0.0.1", "--s3", "etcd-s3-endpoint-ca"),
         (&encrypted, "localhost", &trust, "etcd-s3-endpoint"),
     ] {
-        let (status, said) = save(storage, host, flag);
-        assert!(status == 1 && said.contains(remedy), "{flag}: {said}");
-        assert_eq!(said.contains("endpoint-ca"), remedy.ends_with("-ca"), "{flag}: {said}");
+        let (status, output) = save(storage, host, flag);
+        assert!(status == 1 && output.contains(remedy), "{flag}: {output}");
+        assert_eq!(output.contains("endpoint-ca"), remedy.ends_with("-ca"), "{flag}: {output}");
     }
     for (storage, flag) in [(&plain, "--s3-insecure"), (&encrypted, &trust)] {
-        let (status, said) = save(storage, "127.0.0.1", flag);
-        assert_eq!((status, storage.names().len()), (0, 1), "{flag}: {said}");
+        let (status, output) = save(storage, "127.0.0.1", flag);
+        assert_eq!((status, storage.names().len()), (0, 1), "{flag}: {output}");
     }
 }

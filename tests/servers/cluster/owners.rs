@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::conditions::{comes, listed};
+use super::conditions::{listed, wait_for_condition};
 use crate::cluster::ledger::{Ledger, Load};
 use crate::support::cluster::{Cluster, members};
 use crate::support::events::{Code, EventId, assert_logged, contains_all, entries};
@@ -51,8 +51,8 @@ fn directories(machine: &Machine, begins: &str) -> Vec<PathBuf> {
 /// Waits until the server `by` lists three voters. Another server may still be rejoining.
 fn wait_for_three_voters(cluster: &Cluster, by: usize) {
     until("three voters", || {
-        let (status, said) = cluster.machines[by].etcdctl(&["member", "list", "-w", "json"]);
-        let list: Value = serde_json::from_str(&said).unwrap_or_default();
+        let (status, output) = cluster.machines[by].etcdctl(&["member", "list", "-w", "json"]);
+        let list: Value = serde_json::from_str(&output).unwrap_or_default();
         let voters = list["members"].as_array().into_iter().flatten();
         status == 0 && voters.filter(|member| member["isLearner"] != true).count() == 3
     });
@@ -61,7 +61,7 @@ fn wait_for_three_voters(cluster: &Cluster, by: usize) {
 /// Writes to the cluster, kills the servers in `cut`, and restores the first server's image.
 fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
     let load = Load::start(&cluster.machines);
-    load.goes_on(60);
+    load.wait_for_writes(60);
     let ledger = load.stop();
     for at in cut {
         cluster.machines[*at].kill();
@@ -165,9 +165,9 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     cluster.machines[at].stop();
     cluster.machines[at].configure("");
     cluster.machines[at].start_with(&["--cluster-reset"]);
-    let (status, said) = cluster.machines[at].ended();
-    assert_eq!(status, CONFIGURATION, "{said}");
-    assert_logged(&said, Code("reset-refused-by-majority"));
+    let (status, output) = cluster.machines[at].ended();
+    assert_eq!(status, CONFIGURATION, "{output}");
+    assert_logged(&output, Code("reset-refused-by-majority"));
     cluster.machines[at].up();
     cluster.serves("nothing was reset");
 
@@ -177,8 +177,8 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
         cluster.machines[other].pause();
     }
     cluster.machines[at].start_with(&["--cluster-reset"]);
-    let (status, said) = cluster.machines[at].ended();
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = cluster.machines[at].ended();
+    assert_eq!(status, 0, "{output}");
     for other in cluster.followers_without(at) {
         cluster.machines[other].resume();
     }
@@ -193,12 +193,12 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     assert_eq!(cluster.machines[others[1]].value("side"), "two");
 
     for machine in &cluster.machines {
-        assert_eq!(comes(machine, "split-cluster", None)["severity"], "critical");
+        assert_eq!(wait_for_condition(machine, "split-cluster", None)["severity"], "critical");
     }
 
     // The operator resolves the split brain on a server of the larger partition.
-    let (status, said) = cluster.machines[others[0]].command(&["yield"]);
-    assert!(status == 1 && said.contains("--yes"), "{said}");
+    let (status, output) = cluster.machines[others[0]].command(&["yield"]);
+    assert!(status == 1 && output.contains("--yes"), "{output}");
     cluster.machines[others[0]].run(&["yield", "--yes"]);
     for machine in &cluster.machines {
         until("it has the other side's data", || {
@@ -207,8 +207,8 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
         until("the split is over", || listed(machine, "split-cluster", None).is_none());
     }
     cluster.settled(3);
-    let (status, said) = cluster.machines[at].command(&["yield", "--yes"]);
-    assert!(status == 1 && cluster.machines[at].value("side") == "one", "{said}");
+    let (status, output) = cluster.machines[at].command(&["yield", "--yes"]);
+    assert!(status == 1 && cluster.machines[at].value("side") == "one", "{output}");
 }
 
 #[test]
@@ -226,10 +226,10 @@ fn server_that_bootstrapped_by_mistake_joins_only_on_command() {
         cluster.machines[1].wait_for_with(EventId::LoneCluster, &[&other]);
         assert_eq!(cluster.machines[1].value("lone"), "yes");
     }
-    let (status, said) = cluster.machines[1].command(&["join"]);
-    assert_eq!(status, 1, "without a terminal there is no confirmation: {said}");
-    let (status, said) = cluster.machines[1].command(&["join", "--yes"]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = cluster.machines[1].command(&["join"]);
+    assert_eq!(status, 1, "without a terminal there is no confirmation: {output}");
+    let (status, output) = cluster.machines[1].command(&["join", "--yes"]);
+    assert_eq!(status, 0, "{output}");
     cluster.machines[1].stop();
     cluster.machines[1].up();
     cluster.settled(2);
@@ -253,8 +253,8 @@ fn cluster_of_two_with_an_erased_server_recovers_by_a_reset() {
     let first = &mut cluster.machines[0];
     first.stop();
     first.start_with(&["--cluster-reset"]);
-    let (status, said) = first.ended();
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = first.ended();
+    assert_eq!(status, 0, "{output}");
     first.up();
     cluster.machines[1].ready();
     cluster.settled(2);
@@ -347,8 +347,8 @@ fn two_old_images_after_a_power_cut_recover_by_a_reset() {
     cluster.machines[2].stop();
     cluster.machines[2].configure("");
     cluster.machines[2].start_with(&["--cluster-reset"]);
-    let (status, said) = cluster.machines[2].ended();
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = cluster.machines[2].ended();
+    assert_eq!(status, 0, "{output}");
     cluster.machines[2].up();
     cluster.machines[0].ready();
     cluster.machines[1].ready();

@@ -91,12 +91,12 @@ fn servers_start_after_a_power_cut_during_a_flag_change() {
 #[test]
 fn server_that_was_off_gets_a_changed_flag_from_moved_servers() {
     let mut cluster = Cluster::of(3, "");
-    let street = cluster.street();
+    let subnet = cluster.subnet();
     cluster.machines[2].stop();
     cluster.machines[0].run(&["flags", "set", "disable", "traefik,servicelb"]);
     for at in [0, 1] {
         cluster.machines[at].stop();
-        cluster.machines[at].move_to(street.address(11 + u8::try_from(at).unwrap()));
+        cluster.machines[at].move_to(subnet.address(11 + u8::try_from(at).unwrap()));
         let server = cluster.machines[0].url();
         cluster.machines[at].configure(&format!("{AFTER}server: {server}\n"));
     }
@@ -133,11 +133,11 @@ fn boards_whose_addresses_were_rotated_find_each_other_without_names() {
 #[test]
 fn servers_that_all_moved_reconnect_by_the_logged_fix() {
     let mut cluster = Cluster::of(3, "");
-    let street = cluster.street();
+    let subnet = cluster.subnet();
     power_cut(&mut cluster);
     for at in 0..3 {
         let machine = &mut cluster.machines[at];
-        machine.move_to(street.address(21 + u8::try_from(at).unwrap()));
+        machine.move_to(subnet.address(21 + u8::try_from(at).unwrap()));
         machine.configure("server: https://127.0.0.1:6443\n");
         machine.start();
     }
@@ -175,11 +175,11 @@ fn damage_found_by_a_read_is_resynced() {
         cluster.machines[at].start();
         let machine = &mut cluster.machines[at];
         until("a whole read", || {
-            let (status, said) = machine.etcdctl(&["get", "k/", "--prefix", "--keys-only"]);
+            let (status, output) = machine.etcdctl(&["get", "k/", "--prefix", "--keys-only"]);
             if machine.has_ended() {
                 machine.start();
             }
-            status == 0 && said.matches("k/").count() == 40
+            status == 0 && output.matches("k/").count() == 40
         });
         until("the resync", || cluster.machines[at].id() != old);
         cluster.settled(3);

@@ -16,7 +16,7 @@ fn each_server_changes_its_processor_and_back_under_writes() {
     // Each architecture leads, follows, and opens files that the other one wrote.
     for shell in [Some(other), None] {
         for machine in &mut cluster.machines {
-            load.goes_on(50);
+            load.wait_for_writes(50);
             machine.stop();
             machine.shell = shell;
             machine.up();

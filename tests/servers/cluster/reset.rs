@@ -10,7 +10,7 @@ use crate::support::machine::CONFIGURATION;
 fn one_of_three_continues_alone_and_the_others_rejoin_on_one_command() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
-    load.goes_on(60);
+    load.wait_for_writes(60);
     let ledger = load.stop();
     let at = cluster.followers()[0];
     // The surviving card has every acknowledged write.
@@ -21,13 +21,13 @@ fn one_of_three_continues_alone_and_the_others_rejoin_on_one_command() {
     let survivor = &mut cluster.machines[at];
     survivor.configure("");
     survivor.start_with(&["--cluster-reset"]);
-    let (status, said) = survivor.ended();
-    assert_eq!(status, 0, "{said}");
-    assert_mentions(&said, &["--cluster-reset"]);
-    let command = quoted(&said, "k3s-server resolve-split").to_owned();
+    let (status, output) = survivor.ended();
+    assert_eq!(status, 0, "{output}");
+    assert_mentions(&output, &["--cluster-reset"]);
+    let command = quoted(&output, "k3s-server resolve-split").to_owned();
     survivor.start_with(&["--cluster-reset"]);
-    let (status, said) = survivor.ended();
-    assert_eq!(status, CONFIGURATION, "twice by mistake: {said}");
+    let (status, output) = survivor.ended();
+    assert_eq!(status, CONFIGURATION, "twice by mistake: {output}");
     println!("alone again in {:?}", survivor.up());
     assert_eq!(members(survivor).len(), 1);
     ledger.check(survivor);

@@ -14,9 +14,9 @@ const PATH: &str = "--cluster-reset-restore-path";
 
 /// Makes a backup, and returns its name.
 fn save(machine: &Machine) -> String {
-    let said = machine.run(&["etcd-snapshot", "save"]);
-    let name = said.strip_prefix("Snapshot ").and_then(|rest| rest.strip_suffix(" saved.\n"));
-    name.unwrap_or_else(|| panic!("{said}")).to_owned()
+    let output = machine.run(&["etcd-snapshot", "save"]);
+    let name = output.strip_prefix("Snapshot ").and_then(|rest| rest.strip_suffix(" saved.\n"));
+    name.unwrap_or_else(|| panic!("{output}")).to_owned()
 }
 
 /// Runs a restore, and returns its exit status and output.
@@ -40,31 +40,31 @@ fn backup_replaces_newer_data_and_the_others_join_again() {
     bytes[20_000] ^= 1;
     fs::write(&damaged, bytes).unwrap();
     let damaged = damaged.to_str().unwrap();
-    let (status, said) = cluster.machines[0].command(&["etcd-snapshot", "verify", damaged]);
-    assert!(status == 1 && said.contains("SHA-256"), "{said}");
+    let (status, output) = cluster.machines[0].command(&["etcd-snapshot", "verify", damaged]);
+    assert!(status == 1 && output.contains("SHA-256"), "{output}");
     cluster.machines[0].put("kept", "since");
     cluster.machines[0].put("late", "yes");
     let (before, token) = (revision(&cluster.machines[0]), cluster.machines[0].token());
 
     // While the other servers have a quorum, the restore would create a second cluster.
     cluster.machines[0].stop();
-    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
-    assert!(status == CONFIGURATION && said.contains("pi-2"), "{said}");
+    let (status, output) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert!(status == CONFIGURATION && output.contains("pi-2"), "{output}");
     for at in [1, 2] {
         cluster.machines[at].stop();
     }
-    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
-    assert_eq!(status, 0, "{said}");
-    assert!(said.contains(&backup) && said.contains("pi-2"), "{said}");
-    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
-    assert!(status != 0 && said.contains("reset-flag"), "only once: {said}");
+    let (status, output) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert_eq!(status, 0, "{output}");
+    assert!(output.contains(&backup) && output.contains("pi-2"), "{output}");
+    let (status, output) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert!(status != 0 && output.contains("reset-flag"), "only once: {output}");
 
     cluster.machines[0].up();
     let first = &cluster.machines[0];
     assert_eq!((first.value("kept").as_str(), first.value("late").as_str()), ("then", ""));
     assert!(before + 1_000_000 < revision(first), "clients have seen {before}");
-    let (status, said) = first.etcdctl(&["get", "kept", "--rev", &before.to_string()]);
-    assert!(status != 0 && said.contains("has been compacted"), "{said}");
+    let (status, output) = first.etcdctl(&["get", "kept", "--rev", &before.to_string()]);
+    assert!(status != 0 && output.contains("has been compacted"), "{output}");
     assert_eq!(first.token(), token);
     first.put("kept", "now");
 
@@ -94,8 +94,8 @@ fn rollout_that_a_backup_brings_back_is_cancelled() {
     until("the rollout is still running", || rollout(machine)["rollout"]["state"] == "running");
 
     machine.stop();
-    let (status, said) = restore(machine, &backup, &[]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = restore(machine, &backup, &[]);
+    assert_eq!(status, 0, "{output}");
     machine.up();
 
     until("the rollout is cancelled", || rollout(machine)["rollout"]["state"] == "cancelled");
@@ -114,13 +114,13 @@ fn new_card_needs_only_a_backup_and_its_token() {
 
     let machine = &mut cluster.machines[0];
     machine.configure("");
-    let (status, said) = restore(machine, &backup, &["--token=another-token-than-then"]);
-    assert_eq!(status, CONFIGURATION, "{said}");
-    expect_fix(&said, &["token"]);
-    let (status, said) = restore(machine, "no-such-backup", &[]);
-    assert!(status == CONFIGURATION && said.contains("no-such-backup"), "{said}");
-    let (status, said) = restore(machine, &backup, &["--token=the-token-of-then"]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = restore(machine, &backup, &["--token=another-token-than-then"]);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    expect_fix(&output, &["token"]);
+    let (status, output) = restore(machine, "no-such-backup", &[]);
+    assert!(status == CONFIGURATION && output.contains("no-such-backup"), "{output}");
+    let (status, output) = restore(machine, &backup, &["--token=the-token-of-then"]);
+    assert_eq!(status, 0, "{output}");
 
     machine.up();
     assert_eq!(machine.value("kept"), "then");
@@ -141,8 +141,8 @@ fn backup_replaces_damaged_data() {
     let state = cluster.machines[0].db_dir().join("state.redb");
     let length = fs::metadata(&state).unwrap().len();
     fs::write(&state, vec![0x5a; usize::try_from(length).unwrap()]).unwrap();
-    let (status, said) = restore(&mut cluster.machines[0], &backup, &[]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = restore(&mut cluster.machines[0], &backup, &[]);
+    assert_eq!(status, 0, "{output}");
     cluster.machines[0].up();
     until("the value", || cluster.machines[0].value("kept") == "then");
 }
@@ -158,8 +158,8 @@ fn every_restore_continues_above_all_revisions_that_clients_have_seen() {
         machine.put("kept", "since");
         let before = revision(machine);
         machine.stop();
-        let (status, said) = restore(machine, &backup, &[]);
-        assert_eq!(status, 0, "{said}");
+        let (status, output) = restore(machine, &backup, &[]);
+        assert_eq!(status, 0, "{output}");
         machine.up();
         assert_eq!(machine.value("kept"), "then");
         assert!(
@@ -186,8 +186,8 @@ fn server_that_was_off_while_the_token_was_rotated_starts_with_the_new_one() {
     until("the third server has it, too", || {
         cluster.machines[2].token() == cluster.machines[0].token()
     });
-    let said = cluster.machines[0].run(&["etcd-snapshot", "verify", &backup]);
-    assert!(said.contains("previous token"), "{said}");
+    let output = cluster.machines[0].run(&["etcd-snapshot", "verify", &backup]);
+    assert!(output.contains("previous token"), "{output}");
 }
 
 /// The operator keeps only the new token, and a server polls for it only every few seconds.
@@ -199,8 +199,8 @@ fn backup_right_after_a_rotation_opens_with_the_new_token() {
     machine.run(&["token", "rotate"]);
     let backup = save(machine);
     until("it has the new token", || machine.token() != before);
-    let said = machine.run(&["etcd-snapshot", "verify", &backup]);
-    assert!(!said.contains("previous token"), "{said}");
+    let output = machine.run(&["etcd-snapshot", "verify", &backup]);
+    assert!(!output.contains("previous token"), "{output}");
 }
 
 #[test]
@@ -213,12 +213,12 @@ fn backup_with_other_critical_flags_is_restored_once_the_file_has_its_values() {
     machine.put("kept", "since");
     machine.configure("cluster-init: true\ndisable: traefik\n");
     machine.stop();
-    let (status, said) = restore(machine, &backup, &[]);
-    assert_eq!(status, CONFIGURATION, "{said}");
-    assert_mentions(&said, &["disable", "traefik"]);
+    let (status, output) = restore(machine, &backup, &[]);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    assert_mentions(&output, &["disable", "traefik"]);
     machine.configure("cluster-init: true\n");
-    let (status, said) = restore(machine, &backup, &[]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = restore(machine, &backup, &[]);
+    assert_eq!(status, 0, "{output}");
     machine.up();
     assert_eq!(machine.value("kept"), "then");
 }
@@ -229,8 +229,8 @@ fn new_token_that_is_too_short_is_refused() {
     let (machine, file) = (&cluster.machines[0], cluster.dir().join("new-token"));
     let rotate = ["token", "rotate", "--new-token-file", file.to_str().unwrap()];
     fs::write(&file, "short\n").unwrap();
-    let (status, said) = machine.command(&rotate);
-    assert!(status != 0 && said.contains("--new-token-file"), "{said}");
+    let (status, output) = machine.command(&rotate);
+    assert!(status != 0 && output.contains("--new-token-file"), "{output}");
     fs::write(&file, "a-much-longer-text\n").unwrap();
     machine.run(&rotate);
     until("it has the new token", || machine.token().ends_with("::server:a-much-longer-text"));
@@ -245,8 +245,8 @@ fn file_may_keep_the_token_from_before_a_rotation_also_after_a_restore() {
     until("it has the new token", || machine.token() != before);
     let (backup, token) = (save(machine), machine.token());
     machine.stop();
-    let (status, said) = restore(machine, &backup, &[]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = restore(machine, &backup, &[]);
+    assert_eq!(status, 0, "{output}");
     machine.up();
     assert_eq!(machine.token(), token);
 }

@@ -131,20 +131,20 @@ fn etcdctl_cluster_commands_reach_every_member() {
         let (leader, to) = (cluster.leader(), cluster.followers()[0]);
         let began = Instant::now();
         let id = format!("{:x}", cluster.machines[to].id());
-        let said = cluster.machines[leader].ctl(&["move-leader", &id]);
-        assert!(said.contains("transferred"), "{said}");
+        let output = cluster.machines[leader].ctl(&["move-leader", &id]);
+        assert!(output.contains("transferred"), "{output}");
         until("the new leader leads", || cluster.leader() == to);
         println!("leadership moved in {:?}", began.elapsed());
         cluster.serves("moved");
     }
     let follower = cluster.followers()[0];
     let leader = format!("{:x}", cluster.machines[cluster.leader()].id());
-    let (status, said) = cluster.machines[follower].etcdctl(&["move-leader", &leader]);
-    assert!(status != 0 && said.contains("no leader endpoint given"), "{said}");
+    let (status, output) = cluster.machines[follower].etcdctl(&["move-leader", &leader]);
+    assert!(status != 0 && output.contains("no leader endpoint given"), "{output}");
     // A member that is down is reported as unhealthy.
     cluster.machines[follower].kill();
-    let (status, said) =
+    let (status, output) =
         cluster.any().etcdctl(&["endpoint", "health", "--cluster", "--command-timeout=3s"]);
     assert_ne!(status, 0);
-    assert_eq!(said.matches("is healthy").count(), 2, "{said}");
+    assert_eq!(output.matches("is healthy").count(), 2, "{output}");
 }

@@ -30,10 +30,10 @@ fn restart_as(machine: &mut Machine, release: Option<&'static str>) {
 fn rolling_upgrade_can_be_undone_until_the_last_server() {
     let mut cluster = Cluster::of(3, "");
     let load = Load::start(&cluster.machines);
-    load.goes_on(50);
+    load.wait_for_writes(50);
     for (at, release) in [(0, Some("next")), (1, Some("next")), (1, None), (1, Some("next"))] {
         restart_as(&mut cluster.machines[at], release);
-        load.goes_on(50);
+        load.wait_for_writes(50);
         for machine in &cluster.machines {
             assert_eq!(format(machine), 1, "{}: not all are upgraded", machine.name);
         }
@@ -42,7 +42,7 @@ fn rolling_upgrade_can_be_undone_until_the_last_server() {
     for machine in &cluster.machines {
         until("the next format", || format(machine) == 2);
     }
-    load.goes_on(50);
+    load.wait_for_writes(50);
     cluster.machines[0].wait_for_with(EventId::FormatRaised, &["count=2"]);
     // The first server to be upgraded used the common wire version, and now uses the newest.
     cluster.machines[0].wait_until("has used both versions", |first| {
@@ -53,12 +53,12 @@ fn rolling_upgrade_can_be_undone_until_the_last_server() {
     let old = &mut cluster.machines[1];
     old.stop();
     old.release = None;
-    let said = old.refused();
-    assert_logged(&said, Code("data-format-too-new"));
-    assert_mentions(&said, &["0.2.0-pretended"]);
+    let output = old.refused();
+    assert_logged(&output, Code("data-format-too-new"));
+    assert_mentions(&output, &["0.2.0-pretended"]);
     old.release = Some("next");
     old.up();
-    load.goes_on(50);
+    load.wait_for_writes(50);
     let ledger = load.stop();
     println!("{} writes acknowledged, longest gap {:?}", ledger.promises(), ledger.gap);
     cluster.settled(3);
@@ -90,8 +90,8 @@ fn cluster_refuses_a_release_that_cannot_read_its_format() {
     old.configure("");
     old.release = None;
     // The image also lacks the server's last start, but its data must not be quarantined for that.
-    let said = old.refused();
-    assert_logged(&said, Code("incompatible-release"));
+    let output = old.refused();
+    assert_logged(&output, Code("incompatible-release"));
     assert!(image.join("state.redb").exists());
     let has_logged = |machine: &Machine| {
         !find(&machine.printed(), EventId::Incompatible, &["peer=pi-3", RELEASE]).is_empty()
@@ -105,8 +105,8 @@ fn cluster_refuses_a_release_that_cannot_read_its_format() {
     let lines = cluster.machines[0].joining(&cluster.machines[0]);
     let joiner = cluster.add();
     joiner.configure(&lines);
-    let said = joiner.refused();
-    assert_logged(&said, Code("incompatible-release"));
+    let output = joiner.refused();
+    assert_logged(&output, Code("incompatible-release"));
     assert_untouched(joiner.db_dir());
     cluster.machines[0].wait_for_with(EventId::JoinRefused, &[RELEASE]);
     cluster.machines[3].release = Some("next");
@@ -121,11 +121,11 @@ fn release_without_a_common_wire_version_is_refused() {
     let far = &mut cluster.machines[2];
     far.stop();
     far.release = Some("far");
-    let said = far.refused();
+    let output = far.refused();
     let both = ["0.9.0-pretended", RELEASE];
     let names_both = |log: &str| entries(log).iter().any(|entry| contains_all(entry, &both));
-    assert_logged(&said, Code("incompatible-release"));
-    assert!(names_both(&said), "{said}");
+    assert_logged(&output, Code("incompatible-release"));
+    assert!(names_both(&output), "{output}");
     assert!(
         cluster.machines[..2].iter().any(|it| names_both(&it.printed())),
         "no server logged it"
@@ -136,9 +136,9 @@ fn release_without_a_common_wire_version_is_refused() {
     let joiner = cluster.add();
     joiner.configure(&lines);
     joiner.release = Some("far");
-    let said = joiner.refused();
-    assert_logged(&said, Code("incompatible-release"));
-    assert!(names_both(&said), "{said}");
+    let output = joiner.refused();
+    assert_logged(&output, Code("incompatible-release"));
+    assert!(names_both(&output), "{output}");
     assert_untouched(joiner.db_dir());
     cluster.machines[0].wait_for_with(EventId::JoinRefused, &both);
     cluster.machines[0].wait_for(EventId::Incompatible);

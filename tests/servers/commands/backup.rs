@@ -110,13 +110,13 @@ fn next_backup_removes_unfinished_backup_files() {
 #[test]
 fn scheduled_backups_move_to_the_new_leader() {
     let mut servers = super::three_servers(OFTEN, &[FAST_CHECKS]);
-    let makers = |servers: &[Machine]| -> Vec<usize> {
+    let backup_creators = |servers: &[Machine]| -> Vec<usize> {
         let made = |server: &Machine| !server.logged(EventId::BackupWritten).is_empty();
         (0..servers.len()).filter(|at| made(&servers[*at])).collect()
     };
     servers[0]
         .wait_until("made three backups", |first| 3 <= first.logged(EventId::BackupWritten).len());
-    assert_eq!(makers(&servers), [0], "the first server leads");
+    assert_eq!(backup_creators(&servers), [0], "the first server leads");
     assert!(local_backups(&servers[0]).len() <= 3, "{:?}", local_backups(&servers[0]));
     let list = servers[1].cli(&["etcd-snapshot", "ls"]).done();
     assert!(list.contains("file://pi-1/"), "{list}");

@@ -60,7 +60,7 @@ fn check_compares_flags_with_the_cluster_to_join() {
     let wrong = format!("{}x", token.trim());
     let wrong = joiner.cli(&["check", "--disable=traefik", "--token", &wrong]);
     assert_eq!(wrong.status, 78, "{wrong:?}");
-    expect_fix(&wrong.said(), &["token"]);
+    expect_fix(&wrong.output(), &["token"]);
     let absent = joiner.cli(&["check", "--server=https://127.0.0.3:2"]);
     assert_eq!(absent.status, 1, "{absent:?}");
     assert_mentions(&absent.out, &["127.0.0.3"]);

@@ -6,7 +6,7 @@ use super::check::passed_check;
 use crate::commands::three_servers;
 use crate::support::events::{EventId, assert_mentions, find};
 use crate::support::machine::Machine;
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 
 const FLAGS: &str = "disable: [traefik]\ncluster-domain: k8s.local\n";
 
@@ -47,7 +47,7 @@ fn changed_flag_accepts_only_the_old_or_the_new_value() {
     // A value that the cluster never had is refused.
     server.configure("disable: servicelb\ncluster-domain: k8s.local\n");
     let refused = refused_untouched(&server);
-    let mismatches = find(&refused.said(), EventId::FlagsMismatch, &[]);
+    let mismatches = find(&refused.output(), EventId::FlagsMismatch, &[]);
     let [mismatch] = &mismatches[..] else { panic!("{refused:?}") };
     let place = format!("{}:7:10", server.config().display());
     assert_mentions(mismatch, &["by=pi-1", "disable: [servicelb, traefik]", &place]);
@@ -59,7 +59,7 @@ fn changed_flag_accepts_only_the_old_or_the_new_value() {
 }
 
 /// Asserts that a start exits with status 78 and changes no file.
-fn refused_untouched(server: &Machine) -> Ran {
+fn refused_untouched(server: &Machine) -> CommandResult {
     let before = server.contents();
     let refused = server.try_start(&[]);
     assert_eq!(refused.status, 78, "{refused:?}");

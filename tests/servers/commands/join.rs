@@ -47,9 +47,9 @@ fn join_command_keeps_the_data_if_the_target_would_refuse() {
     ] {
         lone.configure(&format!("{server}{lines}"));
         let refused = lone.cli(&["join", "--yes"]);
-        let said = format!("{}{}", refused.out, refused.err);
-        assert!(refused.status == 78 && said.contains(why), "{refused:?}");
-        assert!(said.contains("fix: "), "{said}");
+        let output = format!("{}{}", refused.out, refused.err);
+        assert!(refused.status == 78 && output.contains(why), "{refused:?}");
+        assert!(output.contains("fix: "), "{output}");
     }
     lone.configure("");
     lone.stop();
@@ -87,7 +87,7 @@ fn join_is_refused_for_every_differing_flag() {
         joiner.configure(&format!("{join}{disable}{lines}\n"));
         let refused = joiner.try_start(&[]);
         assert_eq!(refused.status, 78, "{lines}: {refused:?}");
-        let output = refused.said();
+        let output = refused.output();
         let mismatches = find(&output, EventId::FlagsMismatch, &["by=pi-1"]);
         let flags: Vec<_> = mismatches.iter().filter_map(|entry| field(entry, "flag")).collect();
         assert_eq!(flags, *names, "{lines}: {output}");

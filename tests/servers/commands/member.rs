@@ -23,9 +23,9 @@ fn invalid_member_changes_on_a_single_server_are_refused() {
     // The numbers of voters, of voters needed for a majority, and of responding voters after the
     // removal.
     assert_numbers(&refused.err, [0, 1, 0]);
-    let unasked = server.cli(&["member", "remove", "pi-1"]);
-    assert_eq!(unasked.status, 1);
-    expect_fix(&unasked.err, &["--yes"]);
+    let unconfirmed = server.cli(&["member", "remove", "pi-1"]);
+    assert_eq!(unconfirmed.status, 1);
+    expect_fix(&unconfirmed.err, &["--yes"]);
     let unknown = server.cli(&["member", "promote", "pi-7"]);
     assert!(unknown.status == 1 && unknown.err.contains("pi-7"), "{unknown:?}");
     let voter = server.cli(&["member", "promote", "pi-1"]);

@@ -8,11 +8,11 @@ mod member;
 mod remedies;
 
 use crate::support::machine::{Machine, program};
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 
 /// Runs a command without a configuration file.
-fn bare(arguments: &[&str]) -> Ran {
-    Ran::of(program().args(arguments))
+fn bare(arguments: &[&str]) -> CommandResult {
+    CommandResult::of(program().args(arguments))
 }
 
 /// Starts three servers with the same settings and variables. They join in the order of their

@@ -117,10 +117,10 @@ fn save(path: &Path) {
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let complained = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {}\n{said}{complained}", output.status);
-    said
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let error_output = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {}\n{printed}{error_output}", output.status);
+    printed
 }
 
 #[test]
@@ -130,12 +130,12 @@ fn etcdutl_reads_our_backup() {
     let file = dir.path().join("backup.db");
     save(&file);
     for release in releases {
-        let said = run(release.etcdutl().args(["snapshot", "status", "-w", "json"]).arg(&file));
-        let status: serde_json::Value = serde_json::from_str(&said).unwrap();
-        assert_eq!(status["revision"], 707, "{}: {said}", release.version());
+        let output = run(release.etcdutl().args(["snapshot", "status", "-w", "json"]).arg(&file));
+        let status: serde_json::Value = serde_json::from_str(&output).unwrap();
+        assert_eq!(status["revision"], 707, "{}: {output}", release.version());
         // All buckets count: 705 revisions, 6 entries in meta, a lease, a member, the cluster
         // version, and 3 entries of k3s-server.
-        assert_eq!(status["totalKey"], 705 + 9 + 3, "{}: {said}", release.version());
+        assert_eq!(status["totalKey"], 705 + 9 + 3, "{}: {output}", release.version());
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use k3s_server::testkit::Random;
 
 use crate::etcd::script::Session;
-use crate::support::HANGS;
+use crate::support::HANG_TIMEOUT;
 use crate::support::etcd::{Etcd, Release};
 use crate::support::seed;
 use crate::support::{Endpoint, Options, Subject};
@@ -391,7 +391,7 @@ fn random_requests_get_the_same_replies_as_from_etcd() {
     let random = Random::new(seed);
     let requests_max = if seconds.is_some() { usize::MAX } else { REQUESTS };
     let seconds =
-        seconds.map_or(HANGS.as_secs(), |text| text.parse().expect("DIFFERENTIAL_SECONDS"));
+        seconds.map_or(HANG_TIMEOUT.as_secs(), |text| text.parse().expect("DIFFERENTIAL_SECONDS"));
     let etcd = Etcd::start(&release, &Options::default());
     let subject = Subject::start(&Options::default());
     let endpoints = [etcd.endpoint(), subject.endpoint()];
@@ -417,7 +417,8 @@ fn a_planted_difference_is_found() {
         session.run("put planted 1").await;
         session.run("del planted").await;
         let endpoints = [one.endpoint(), two.endpoint()];
-        let (sent, difference) = run(endpoints, Random::new(1), 100, HANGS, str::to_owned).await;
+        let (sent, difference) =
+            run(endpoints, Random::new(1), 100, HANG_TIMEOUT, str::to_owned).await;
         let difference = difference.expect("a planted difference");
         assert!(sent < 20, "found only after {sent} requests: {difference}");
     });

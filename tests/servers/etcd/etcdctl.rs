@@ -18,7 +18,7 @@ use crate::support::events::assert_mentions;
 use crate::support::{Endpoint, Options, Subject};
 
 /// The time after which a silent process counts as hung.
-const HANGS: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `test` with the oldest and the newest client, each against a new server.
 fn with_each_client(test: impl Fn(&Client)) {
@@ -55,16 +55,16 @@ impl Client {
 
     /// Returns the output of a command that must succeed.
     fn run(&self, arguments: &str) -> String {
-        let (ok, said) = self.attempt(arguments, "");
-        assert!(ok, "etcdctl {arguments}: {said}");
-        said
+        let (ok, output) = self.attempt(arguments, "");
+        assert!(ok, "etcdctl {arguments}: {output}");
+        output
     }
 
     /// Returns the output of a command that must fail.
     fn fail(&self, arguments: &str) -> String {
-        let (ok, said) = self.attempt(arguments, "");
-        assert!(!ok, "etcdctl {arguments} was expected to fail: {said}");
-        said
+        let (ok, output) = self.attempt(arguments, "");
+        assert!(!ok, "etcdctl {arguments} was expected to fail: {output}");
+        output
     }
 
     fn attempt(&self, arguments: &str, input: &str) -> (bool, String) {
@@ -77,9 +77,9 @@ impl Client {
             .unwrap();
         child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
         let output = child.wait_with_output().unwrap();
-        let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
-        said.push_str(&String::from_utf8_lossy(&output.stderr));
-        (output.status.success(), said)
+        let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        printed.push_str(&String::from_utf8_lossy(&output.stderr));
+        (output.status.success(), printed)
     }
 
     fn json(&self, arguments: &str) -> serde_json::Value {
@@ -111,7 +111,7 @@ struct Running {
 impl Running {
     /// Returns the next line of its output.
     fn line(&mut self) -> String {
-        let line = self.lines.recv_timeout(HANGS).expect("a line from etcdctl");
+        let line = self.lines.recv_timeout(HANG_TIMEOUT).expect("a line from etcdctl");
         line.trim_end().to_owned()
     }
 
@@ -169,9 +169,9 @@ fn watch_delivers_old_and_new_events() {
         watch.end();
         client.run("compaction 3");
         let mut late = client.command("watch w/1 --rev=2").stderr(Stdio::piped()).spawn().unwrap();
-        let mut said = String::new();
-        BufReader::new(late.stderr.take().unwrap()).read_line(&mut said).unwrap();
-        assert!(said.contains("compacted"), "{said}");
+        let mut output = String::new();
+        BufReader::new(late.stderr.take().unwrap()).read_line(&mut output).unwrap();
+        assert!(output.contains("compacted"), "{output}");
         let _ = late.kill();
         late.wait().unwrap();
     });
@@ -180,21 +180,21 @@ fn watch_delivers_old_and_new_events() {
 #[test]
 fn leases_are_granted_kept_alive_listed_and_revoked() {
     with_each_client(|client| {
-        let said = client.run("lease grant 60");
-        let id = said.split_whitespace().nth(1).unwrap();
-        assert_eq!(said, format!("lease {id} granted with TTL(60s)\n"));
+        let output = client.run("lease grant 60");
+        let id = output.split_whitespace().nth(1).unwrap();
+        assert_eq!(output, format!("lease {id} granted with TTL(60s)\n"));
         client.run(&format!("put leased 1 --lease={id}"));
         let mut alive = client.start(&format!("lease keep-alive {id}"));
         assert_eq!(alive.line(), format!("lease {id} keepalived with TTL(60)"));
         alive.end();
-        let said = client.run(&format!("lease timetolive {id} --keys"));
-        assert!(said.contains("granted with TTL(60s), remaining("), "{said}");
-        assert!(said.contains("attached keys([leased])"), "{said}");
+        let output = client.run(&format!("lease timetolive {id} --keys"));
+        assert!(output.contains("granted with TTL(60s), remaining("), "{output}");
+        assert!(output.contains("attached keys([leased])"), "{output}");
         assert!(client.run("lease list").contains(id));
         assert_eq!(client.run(&format!("lease revoke {id}")), format!("lease {id} revoked\n"));
         assert_eq!(client.run("get leased"), "");
-        let said = client.run(&format!("lease timetolive {id}"));
-        assert!(said.contains("already expired"), "{said}");
+        let output = client.run(&format!("lease timetolive {id}"));
+        assert!(output.contains("already expired"), "{output}");
         assert!(client.fail(&format!("lease revoke {id}")).contains("lease not found"));
     });
 }
@@ -206,12 +206,12 @@ fn expired_lease_deletes_its_keys() {
         // On a busy machine a short lease may expire before the second client has started.
         let leased = [2, 8, 32].into_iter().find_map(|ttl| {
             // Take the time before the request, because the lease begins when the server grants it.
-            let asked = std::time::Instant::now();
-            let said = client.run(&format!("lease grant {ttl}"));
-            let id = said.split_whitespace().nth(1).unwrap();
-            let (is_put, said) = client.attempt(&format!("put short 1 --lease={id}"), "");
-            let end = asked + Duration::from_secs(ttl);
-            assert!(is_put || end <= std::time::Instant::now(), "{said}");
+            let requested_at = std::time::Instant::now();
+            let output = client.run(&format!("lease grant {ttl}"));
+            let id = output.split_whitespace().nth(1).unwrap();
+            let (is_put, output) = client.attempt(&format!("put short 1 --lease={id}"), "");
+            let end = requested_at + Duration::from_secs(ttl);
+            assert!(is_put || end <= std::time::Instant::now(), "{output}");
             is_put.then_some(end)
         });
         let end = leased.expect("a put with a lease");
@@ -242,8 +242,8 @@ fn compaction_and_defragmentation() {
 fn endpoint_and_member_answers() {
     with_each_client(|client| {
         client.run("put a 1");
-        let (ok, said) = client.attempt("endpoint health", "");
-        assert!(ok && said.contains("is healthy: successfully committed proposal"), "{said}");
+        let (ok, output) = client.attempt("endpoint health", "");
+        assert!(ok && output.contains("is healthy: successfully committed proposal"), "{output}");
         let status = client.json("endpoint status");
         let status = &status[0]["Status"];
         let member = status["header"]["member_id"].as_u64().unwrap();
@@ -315,9 +315,9 @@ fn check_perf_runs_to_its_end() {
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
     // The result depends on the speed of the machine, so it is only printed.
-    let (_, said) = client.attempt("check perf --load=s --auto-compact --auto-defrag", "");
-    println!("{said}");
-    assert!(said.contains("Throughput") && said.contains("Slowest request"), "{said}");
+    let (_, output) = client.attempt("check perf --load=s --auto-compact --auto-defrag", "");
+    println!("{output}");
+    assert!(output.contains("Throughput") && output.contains("Slowest request"), "{output}");
     assert_eq!(client.run("get --prefix /etcdctl-check-perf/ --limit=1"), "");
 }
 
@@ -327,8 +327,8 @@ fn check_datascale_reports_memory_use() {
     let release = Release::newest();
     let subject = Subject::start(&Options { tls: true, ..Default::default() });
     let client = Client { release, endpoint: subject.endpoint().clone() };
-    let said = client.run("check datascale --load=s --auto-compact --auto-defrag");
-    assert!(said.contains("PASS: Approximate system memory used"), "{said}");
+    let output = client.run("check datascale --load=s --auto-compact --auto-defrag");
+    assert!(output.contains("PASS: Approximate system memory used"), "{output}");
     assert_eq!(client.run("get --prefix /etcdctl-check-datascale/ --limit=1"), "");
 }
 
@@ -347,7 +347,7 @@ fn client_port_has_the_pages_for_metrics_and_health() {
         }
         String::from_utf8(curl.output().expect("curl").stdout).unwrap()
     };
-    for (path, said) in [
+    for (path, output) in [
         ("/health", r#"{"health":"true","reason":""}"#),
         ("/livez", "ok"),
         ("/readyz?verbose", "[+]linearizable_read ok"),
@@ -355,7 +355,7 @@ fn client_port_has_the_pages_for_metrics_and_health() {
         ("/metrics", "\nprocess_resident_memory_bytes "),
     ] {
         let page = page(path, true);
-        assert!(page.contains(said) && page.ends_with("\n200"), "{path}: {page}");
+        assert!(page.contains(output) && page.ends_with("\n200"), "{path}: {page}");
     }
     assert!(page("/nothing", true).ends_with("404 page not found\n\n404"));
     assert_eq!(page("/metrics", false), "\n000", "no certificate, no answer");

@@ -57,9 +57,9 @@ async fn compaction_continues_after_the_client_cancels() {
     let mut later = newest;
     // On a busy machine the client may cancel before the server has received the request.
     while !is_gone(&at(&client, "k0", newest - 2).await) {
-        let mut hurried = client.clone();
-        let asked = hurried.compact(newest - 1, None);
-        drop(tokio::time::timeout(Duration::from_millis(5), asked).await);
+        let mut cancelling_client = client.clone();
+        let compaction = cancelling_client.compact(newest - 1, None);
+        drop(tokio::time::timeout(Duration::from_millis(5), compaction).await);
         later = write(&client, 50, 2).await;
     }
     assert_eq!(at(&client, "k0", newest).await.unwrap(), "99");

@@ -53,10 +53,10 @@ fn samples() -> Vec<Sample> {
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let complained = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {}\n{said}{complained}", output.status);
-    said
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let error_output = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {}\n{printed}{error_output}", output.status);
+    printed
 }
 
 impl Sample {

@@ -17,7 +17,7 @@ use pb::request_op::Request as Op;
 use tonic::transport::Channel;
 
 use crate::support::seed;
-use crate::support::{Endpoint, HANGS, Options, Subject};
+use crate::support::{Endpoint, HANG_TIMEOUT, Options, Subject};
 
 const SECONDS: u64 = 8;
 const WRITERS: usize = 8;
@@ -25,7 +25,7 @@ const KEYS_PER_WRITER: u64 = 5;
 
 /// A writer's record of one key.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct KeyRecord {
     /// The last value that was sent, whether or not the server responded.
     sent: u64,
     /// The last value acknowledged, and its revision.
@@ -33,7 +33,7 @@ struct Known {
 }
 
 /// The records of all writers, by key.
-type Ledger = Arc<Mutex<BTreeMap<String, Known>>>;
+type Ledger = Arc<Mutex<BTreeMap<String, KeyRecord>>>;
 
 /// Writes numbers, each to a key and to its twin in one transaction, until the server is gone.
 async fn write(endpoint: Endpoint, writer: usize, mut next: u64, ledger: Ledger) -> u64 {
@@ -94,7 +94,7 @@ async fn check(endpoint: &Endpoint, ledger: &Ledger) -> usize {
 }
 
 /// Asserts that each acknowledged revision still has its value, whatever was written later.
-async fn check_old_revisions(kv: &mut KvClient<Channel>, ledger: &BTreeMap<String, Known>) {
+async fn check_old_revisions(kv: &mut KvClient<Channel>, ledger: &BTreeMap<String, KeyRecord>) {
     for (key, known) in ledger {
         let Some((value, revision)) = known.acknowledged else { continue };
         let range = pb::RangeRequest { key: key.clone().into(), revision, ..Default::default() };
@@ -118,7 +118,7 @@ fn acknowledged_writes_survive_being_killed_under_load() {
     let (mut kills, mut checked) = (0, 0);
     let deadline = Instant::now() + Duration::from_secs(seconds);
     // A busy machine may acknowledge nothing before the first kills.
-    while Instant::now() < deadline || (checked == 0 && Instant::now() < deadline + HANGS) {
+    while Instant::now() < deadline || (checked == 0 && Instant::now() < deadline + HANG_TIMEOUT) {
         let writers: Vec<_> = (0..WRITERS)
             .map(|writer| {
                 let endpoint = subject.endpoint().clone();

@@ -59,7 +59,7 @@ async fn fill(client: &Client, load: Load) -> u64 {
 
 /// The number of values that fit under the quota.
 #[derive(Debug)]
-struct Fills {
+struct FillCounts {
     /// The values that fit into an empty store.
     first: u64,
     /// The keys that were then deleted, compacted and defragmented.
@@ -68,7 +68,7 @@ struct Fills {
     second: u64,
 }
 
-async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> Fills {
+async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> FillCounts {
     let mut client = Client::connect([endpoint.url()], None).await.unwrap();
     let first = fill(&client, load).await;
     let status = client.status().await.unwrap();
@@ -82,7 +82,7 @@ async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> Fills {
     let disarmed = release.etcdctl(endpoint).args(["alarm", "disarm"]).output().unwrap();
     assert!(disarmed.status.success(), "{disarmed:?}");
     let deleted = u64::try_from(deleted.deleted()).unwrap();
-    Fills { first, deleted, second: fill(&client, load).await }
+    FillCounts { first, deleted, second: fill(&client, load).await }
 }
 
 fn assert_as_much_fits_as_into_etcd(load: Load) {

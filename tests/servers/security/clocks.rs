@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::support::certificates::{Wish, authority, uri};
+use crate::support::certificates::{CertificateSpec, authority, uri};
 use crate::support::client::serves;
 use crate::support::cluster::Cluster;
 use crate::support::events::EventId;
@@ -83,10 +83,10 @@ impl Board {
     }
 }
 
-type Ends = (client::TlsStream<DuplexStream>, server::TlsStream<DuplexStream>);
+type StreamPair = (client::TlsStream<DuplexStream>, server::TlsStream<DuplexStream>);
 
 /// Returns a connection that has carried one byte each way, if both ends accept the handshake.
-async fn shake_hands(caller: Arc<ClientConfig>, callee: Arc<ServerConfig>) -> Option<Ends> {
+async fn shake_hands(caller: Arc<ClientConfig>, callee: Arc<ServerConfig>) -> Option<StreamPair> {
     let (near, far) = tokio::io::duplex(64 << 10);
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let (near, far) = tokio::join!(
@@ -94,10 +94,10 @@ async fn shake_hands(caller: Arc<ClientConfig>, callee: Arc<ServerConfig>) -> Op
         TlsAcceptor::from(callee).accept(far)
     );
     let mut ends = (near.ok()?, far.ok()?);
-    speaks(&mut ends).await.then_some(ends)
+    exchanges_bytes(&mut ends).await.then_some(ends)
 }
 
-async fn speaks((near, far): &mut Ends) -> bool {
+async fn exchanges_bytes((near, far): &mut StreamPair) -> bool {
     let mut byte = [0];
     near.write_all(b"?").await.is_ok()
         && near.flush().await.is_ok()
@@ -107,7 +107,7 @@ async fn speaks((near, far): &mut Ends) -> bool {
         && near.read_exact(&mut byte).await.is_ok()
 }
 
-fn shown(ends: &Ends) -> CertificateDer<'static> {
+fn shown(ends: &StreamPair) -> CertificateDer<'static> {
     ends.0.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
 }
 
@@ -176,7 +176,7 @@ async fn connections_survive_renewal_after_a_clock_jump() {
 
     let new = shake_hands(key, acceptor).await.expect("renewed");
     assert_ne!(shown(&old), shown(&new));
-    assert!(speaks(&mut old).await, "the old connection was cut");
+    assert!(exchanges_bytes(&mut old).await, "the old connection was cut");
 }
 
 /// The manual clock skips the hour between two checks of `renew_periodically`.
@@ -216,11 +216,14 @@ fn replace_certificates(server: &Machine, until: OffsetDateTime) {
     ] {
         let key = fs::read_to_string(tls.join(format!("{role}.key"))).unwrap();
         let key = KeyPair::from_pem(&key).unwrap();
-        let wish = Wish { until, usages, ..Wish::of(&uri(&tls, role)) };
+        let cert_spec = CertificateSpec { until, usages, ..CertificateSpec::of(&uri(&tls, role)) };
         // The same start of validity as the product's certificates, which its signature check
         // expects.
-        let wish = Wish { from: OffsetDateTime::UNIX_EPOCH + time::Duration::days(18_262), ..wish };
-        fs::write(tls.join(format!("{role}.crt")), wish.issue_for(&key, &issuer)).unwrap();
+        let cert_spec = CertificateSpec {
+            from: OffsetDateTime::UNIX_EPOCH + time::Duration::days(18_262),
+            ..cert_spec
+        };
+        fs::write(tls.join(format!("{role}.crt")), cert_spec.issue_for(&key, &issuer)).unwrap();
     }
 }
 

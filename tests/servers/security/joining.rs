@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::security::middle::{Attack, Middle, Visit};
+use crate::security::middle::{Attack, Attacker, JoinConnection};
 use crate::security::secrets::Secrets;
 use crate::support::certificates::uri;
 use crate::support::client::{self, serves};
@@ -67,8 +67,8 @@ async fn is_refused(
     let first = &servers.machines[0];
     let (address, cluster, before) = (first.at(2380), cluster(first), first.printed());
     let secrets = secrets(first);
-    let at = servers.street().address(99);
-    let middle = Middle::start(attack, at, address, cluster).await;
+    let at = servers.subnet().address(99);
+    let middle = Attacker::start(attack, at, address, cluster).await;
     let joiner = servers.add();
     joiner.configure(&format!("server: https://{at}:6443\ntoken: \"{token}\"\n"));
     joiner.start();
@@ -120,8 +120,8 @@ async fn successful_join_sends_no_secret_in_the_clear() {
     let mut servers = Cluster::of(1, "");
     let first = &servers.machines[0];
     let (secrets, token_file) = (secrets(first), first.token_file());
-    let at = servers.street().address(99);
-    let middle = Middle::start(Attack::Wiretap, at, first.at(2380), cluster(first)).await;
+    let at = servers.subnet().address(99);
+    let middle = Attacker::start(Attack::Wiretap, at, first.at(2380), cluster(first)).await;
     let joiner = servers.add();
     let token_file = token_file.display();
     joiner.configure(&format!("server: https://{at}:6443\ntoken-file: {token_file}\n"));
@@ -166,7 +166,7 @@ impl Target {
 
 /// Makes one attempt to join with a password.
 async fn guess(source: Ipv4Addr, target: &Target, password: &str) -> Guess {
-    let mut visit = Visit::from(source, &target.address).await.unwrap();
+    let mut visit = JoinConnection::from(source, &target.address).await.unwrap();
     let Target { authority, cluster, .. } = *target;
     let context = ExchangeContext { authority, cluster, exporter: *visit.binding.bytes() };
     let password = Token::parse(password).unwrap().password;
@@ -311,7 +311,7 @@ async fn make_noise(server: &Machine, requests: usize) {
     const STREAMS: usize = 4;
     let mut callers = JoinSet::new();
     for _ in 0..CONNECTIONS {
-        let visit = Visit::from(Ipv4Addr::LOCALHOST, &server.at(2380)).await.unwrap();
+        let visit = JoinConnection::from(Ipv4Addr::LOCALHOST, &server.at(2380)).await.unwrap();
         for _ in 0..STREAMS {
             let channel = visit.channel.clone();
             callers.spawn(async move {

@@ -45,19 +45,19 @@ pub enum Attack {
 }
 
 /// A running attacker, which stops on drop.
-pub struct Middle {
+pub struct Attacker {
     captured: Arc<Mutex<Vec<u8>>>,
     tasks: Vec<JoinHandle<()>>,
     _dir: tempfile::TempDir,
 }
 
-impl Drop for Middle {
+impl Drop for Attacker {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
-impl Middle {
+impl Attacker {
     /// Listens on `at` and intercepts connections to `server`.
     pub async fn start(attack: Attack, at: Ipv4Addr, server: String, cluster: ClusterId) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -175,13 +175,13 @@ enum Exchange {
 static EXCHANGES: Mutex<Vec<Option<Exchange>>> = Mutex::new(Vec::new());
 
 impl Impostor {
-    fn saw(&self, message: &impl Message) {
+    fn record_message(&self, message: &impl Message) {
         self.captured.lock().unwrap().extend(message.encode_to_vec());
     }
 
-    fn put(play: Exchange) -> Bytes {
+    fn put(exchange_state: Exchange) -> Bytes {
         let mut exchanges = EXCHANGES.lock().unwrap();
-        exchanges.push(Some(play));
+        exchanges.push(Some(exchange_state));
         Bytes::copy_from_slice(&(exchanges.len() - 1).to_be_bytes())
     }
 }
@@ -192,7 +192,7 @@ impl Join for Impostor {
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
-        self.saw(request.get_ref());
+        self.record_message(request.get_ref());
         Ok(Response::new(IntroduceReply {
             authority_pem: self.pki.authority_pem().to_owned().into(),
             cluster: self.pki.identity(pki::CertificateRole::Peer).cluster.get(),
@@ -203,7 +203,7 @@ impl Join for Impostor {
     }
 
     async fn begin(&self, request: Request<BeginRequest>) -> Result<Response<BeginReply>, Status> {
-        self.saw(request.get_ref());
+        self.record_message(request.get_ref());
         let caller = request.extensions().get::<pki::Caller>().cloned().unwrap();
         let exchange = request.into_inner().exchange;
         if self.attack == Attack::Guess {
@@ -218,9 +218,10 @@ impl Join for Impostor {
             let session = Self::put(Exchange::Guessing(session));
             return Ok(Response::new(BeginReply { session, exchange: message }));
         }
-        let mut client = Visit::from(Ipv4Addr::LOCALHOST, &self.server).await.unwrap().client;
+        let mut client =
+            JoinConnection::from(Ipv4Addr::LOCALHOST, &self.server).await.unwrap().client;
         let begun = client.begin(BeginRequest { exchange }).await?.into_inner();
-        self.saw(&begun);
+        self.record_message(&begun);
         let session = Self::put(Exchange::Relaying(client, begun.session));
         Ok(Response::new(BeginReply { session, exchange: begun.exchange }))
     }
@@ -230,11 +231,11 @@ impl Join for Impostor {
         request: Request<FinishRequest>,
     ) -> Result<Response<FinishReply>, Status> {
         let request = request.into_inner();
-        self.saw(&request);
+        self.record_message(&request);
         let place = usize::from_be_bytes(request.session[..].try_into().unwrap());
-        let play = EXCHANGES.lock().unwrap()[place].take().unwrap();
+        let exchange_state = EXCHANGES.lock().unwrap()[place].take().unwrap();
         let confirmation = request.confirmation;
-        match play {
+        match exchange_state {
             Exchange::Guessing(session) => {
                 assert!(session.confirm(&confirmation).is_err(), "it guessed right");
                 let (confirmation, sealed) = (vec![7; 32].into(), vec![7; 200].into());
@@ -250,7 +251,7 @@ impl Join for Impostor {
                     })
                     .await;
                 if let Ok(reply) = &answer {
-                    self.saw(reply.get_ref());
+                    self.record_message(reply.get_ref());
                 }
                 answer
             }
@@ -259,13 +260,13 @@ impl Join for Impostor {
 }
 
 /// A connection to a server's join service.
-pub struct Visit {
+pub struct JoinConnection {
     pub client: JoinClient<Channel>,
     pub channel: Channel,
     pub binding: ChannelBinding,
 }
 
-impl Visit {
+impl JoinConnection {
     /// Connects from the given loopback address.
     pub async fn from(source: Ipv4Addr, server: &str) -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;

@@ -7,7 +7,9 @@ use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls::ClientConfig;
 
 use crate::support::TlsFiles;
-use crate::support::certificates::{Shown, Wish, authority, from_files, stranger, uri};
+use crate::support::certificates::{
+    CertificateSpec, ClientIdentity, authority, from_files, untrusted_ca, uri,
+};
 use crate::support::client;
 
 /// The credentials of one client.
@@ -28,12 +30,13 @@ pub fn all_kinds(tls: &Path) -> Vec<Credentials> {
     let own = authority(tls);
     let (client, peer) = (uri(tls, "client"), uri(tls, "peer"));
     let both = vec![ClientAuth, ServerAuth];
-    let wish = |uri: &str| Wish { usages: both.clone(), ..Wish::of(uri) };
+    let cert_spec =
+        |uri: &str| CertificateSpec { usages: both.clone(), ..CertificateSpec::of(uri) };
     let other_cluster = |uri: &str| {
         let (_, rest) = uri.strip_prefix("k3s-server://").unwrap().split_once('/').unwrap();
         format!("k3s-server://1/{rest}")
     };
-    let mut kinds: Vec<(&'static str, Shown, Option<u16>)> = vec![
+    let mut kinds: Vec<(&'static str, ClientIdentity, Option<u16>)> = vec![
         ("no certificate", None, None),
         ("a client's", from_files(tls, "client"), Some(2379)),
         ("a peer's", from_files(tls, "peer"), Some(2380)),
@@ -42,26 +45,27 @@ pub fn all_kinds(tls: &Path) -> Vec<Credentials> {
     ];
     for (role, uri) in [("client", &client), ("peer", &peer)] {
         let kind = |text: &str| -> &'static str { format!("{text} ({role})").leak() };
-        let expired = Wish { until: Wish::long_ago(), ..wish(uri) };
-        let unborn = Wish { from: Wish::far_ahead(), ..wish(uri) };
-        let servers_only = Wish { usages: vec![ServerAuth], ..wish(uri) };
+        let expired = CertificateSpec { until: CertificateSpec::long_ago(), ..cert_spec(uri) };
+        let not_yet_valid =
+            CertificateSpec { from: CertificateSpec::far_ahead(), ..cert_spec(uri) };
+        let servers_only = CertificateSpec { usages: vec![ServerAuth], ..cert_spec(uri) };
         kinds.extend([
-            (kind("another cluster's authority"), wish(uri).issue(&stranger()), None),
+            (kind("another cluster's authority"), cert_spec(uri).issue(&untrusted_ca()), None),
             (kind("expired"), expired.issue(&own), None),
-            (kind("not valid yet"), unborn.issue(&own), None),
-            (kind("another cluster's name"), wish(&other_cluster(uri)).issue(&own), None),
+            (kind("not valid yet"), not_yet_valid.issue(&own), None),
+            (kind("another cluster's name"), cert_spec(&other_cluster(uri)).issue(&own), None),
             (kind("only for servers"), servers_only.issue(&own), None),
         ]);
     }
-    let two_names = Wish { more: vec![client.clone()], ..wish(&peer) };
+    let two_names = CertificateSpec { more: vec![client.clone()], ..cert_spec(&peer) };
     kinds.extend([
-        ("a name of no role", wish(&client.replace("client", "admin")).issue(&own), None),
-        ("no name", Wish { uri: None, ..wish("") }.issue(&own), None),
+        ("a name of no role", cert_spec(&client.replace("client", "admin")).issue(&own), None),
+        ("no name", CertificateSpec { uri: None, ..cert_spec("") }.issue(&own), None),
         ("two names", two_names.issue(&own), None),
     ]);
     // Valid certificates built the same way, to show that the others fail for the intended reason.
-    kinds.push(("made by this test (client)", wish(&client).issue(&own), Some(2379)));
-    kinds.push(("made by this test (peer)", wish(&peer).issue(&own), Some(2380)));
+    kinds.push(("made by this test (client)", cert_spec(&client).issue(&own), Some(2379)));
+    kinds.push(("made by this test (peer)", cert_spec(&peer).issue(&own), Some(2380)));
     kinds
         .into_iter()
         .map(|(what, shown, opens)| Credentials {

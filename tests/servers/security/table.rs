@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use crate::security::shown::all_kinds;
 use crate::support::TlsFiles;
-use crate::support::certificates::{Shown, from_files};
+use crate::support::certificates::{ClientIdentity, from_files};
 use crate::support::client::{self, serves};
 use crate::support::cluster::Cluster;
 use crate::support::machine::LONG;
@@ -37,7 +37,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const PEER_SERVICE: &str = "/node.Peers/";
 
 /// Returns whether an RPC is meant for callers without a certificate.
-fn is_for_newcomers(path: &str) -> bool {
+fn is_unauthenticated(path: &str) -> bool {
     ["/node.Join/", "/node.Visits/", "/node.UpgradeFiles/"]
         .iter()
         .any(|service| path.starts_with(service))
@@ -146,7 +146,7 @@ async fn no_rpc_is_served_without_a_supported_tls_version() {
 }
 
 /// Returns a client configuration that is limited to TLS 1.2.
-fn old_tls(files: &TlsFiles, shown: Shown) -> Arc<ClientConfig> {
+fn old_tls(files: &TlsFiles, shown: ClientIdentity) -> Arc<ClientConfig> {
     let mut config = client::tls_with(files, None);
     if let Some((chain, key)) = shown {
         let provider = rustls::crypto::ring::default_provider();
@@ -199,12 +199,12 @@ fn is_unknown(status: &Status) -> bool {
 /// Returns the RPCs that a port serves, probing all of them concurrently.
 async fn served_rpcs(address: &str, config: &ClientConfig) -> Vec<String> {
     let channel = client::channel_with(address, Some(config.clone())).await.unwrap();
-    let mut asked = JoinSet::new();
+    let mut probes = JoinSet::new();
     for path in every_rpc() {
         let channel = channel.clone();
-        asked.spawn(async move { is_served(&channel, &path).await.then_some(path) });
+        probes.spawn(async move { is_served(&channel, &path).await.then_some(path) });
     }
-    let mut found: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
+    let mut found: Vec<_> = probes.join_all().await.into_iter().flatten().collect();
     found.sort();
     found
 }
@@ -233,7 +233,7 @@ async fn each_port_serves_only_its_own_services() {
             config.alpn_protocols =
                 protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
             let found = served_rpcs(&server.at(PEERS), &config).await;
-            assert_eq!(found, expected(&is_for_newcomers), "{protocols:?}");
+            assert_eq!(found, expected(&is_unauthenticated), "{protocols:?}");
         }
     }
     // The client port does not support the join protocol.
@@ -248,7 +248,7 @@ async fn each_port_serves_only_its_own_services() {
 
     let client = client::tls_with(&files, from_files(&tls, "client"));
     let found = served_rpcs(&server.at(CLIENTS), &client).await;
-    let inside = |path: &str| !path.starts_with(PEER_SERVICE) && !is_for_newcomers(path);
+    let inside = |path: &str| !path.starts_with(PEER_SERVICE) && !is_unauthenticated(path);
     assert_eq!(found, expected(&inside));
     servers.stop();
 }

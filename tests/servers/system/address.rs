@@ -9,14 +9,14 @@ use crate::system::client::{ADDRESS, Client, DROP_ALL, SIGNAL_UNIT, cluster, has
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{self, K3S, TOKEN, handed_over};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
 fn is_in_certificates(host: &Host, address: &str) -> bool {
     let ours = "openssl x509 -noout -ext subjectAltName -in /var/lib/k3s-server/tls/server.crt";
-    let told = "grep ^tls-san /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
-    host.shell(ours).contains(address) && host.shell(told).contains(address)
+    let read_tls_sans = "grep ^tls-san /etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
+    host.shell(ours).contains(address) && host.shell(read_tls_sans).contains(address)
 }
 
 /// Returns the state of the host's K3s as its own daemon sees it, or `None` if the daemon does not
@@ -70,7 +70,7 @@ fn holding_writes_nothing(lab: &Lab) {
 fn moves(lab: &Lab, client: &Client, what: &str, apply: impl Fn(usize), repair: impl Fn(usize)) {
     let holder = client.settled(lab);
     apply(holder);
-    client.answered_by(&format!("another host answers after {what}"), |host| host != holder);
+    client.wait_for_responder(&format!("another host answers after {what}"), |host| host != holder);
     repair(holder);
     client.settled(lab);
 }
@@ -110,10 +110,22 @@ fn address_leaves_a_holder_that_stops_hangs_or_is_cut_off() {
         firewall(at, "del");
     };
     moves(&lab, &client, "a firewall between servers", |at| firewall(at, "add"), opened);
-    let deaf = |at, verb| lab.on_switch(&format!("tc qdisc {verb} dev v{at} {DROP_ALL}"));
-    moves(&lab, &client, "a link that only sends", |at| deaf(at, "add"), |at| deaf(at, "del"));
-    let mute = |at, verb| on(at, &format!("tc qdisc {verb} dev eth0 {DROP_ALL}"));
-    moves(&lab, &client, "a link that only receives", |at| mute(at, "add"), |at| mute(at, "del"));
+    let drop_in = |at, verb| lab.on_switch(&format!("tc qdisc {verb} dev v{at} {DROP_ALL}"));
+    moves(
+        &lab,
+        &client,
+        "a link that only sends",
+        |at| drop_in(at, "add"),
+        |at| drop_in(at, "del"),
+    );
+    let drop_out = |at, verb| on(at, &format!("tc qdisc {verb} dev eth0 {DROP_ALL}"));
+    moves(
+        &lab,
+        &client,
+        "a link that only receives",
+        |at| drop_out(at, "add"),
+        |at| drop_out(at, "del"),
+    );
 
     // A server takes the address from one whose K3s hangs only if its own K3s is ready.
     for host in &lab.hosts {
@@ -149,7 +161,7 @@ fn address_is_handed_over_outlasts_the_quorum_and_comes_back_with_the_power() {
         lab.unplug(at);
         lab.hosts[at].power_cut();
     }
-    client.answered_by("the last server answers", |host| host == last);
+    client.wait_for_responder("the last server answers", |host| host == last);
     lab.hosts[last].shell("systemctl kill -s KILL k3s");
     until("the daemon has noticed", || k3s_state(&lab.hosts[last]).is_some_and(|it| it != "ready"));
     until("it holds the address without K3s and quorum", || has(&lab.hosts[last], ADDRESS));
@@ -174,9 +186,9 @@ fn logged(host: &Host, event: EventId) -> String {
 }
 
 fn refused(host: &Host, address: &str) -> String {
-    let (status, said) = host.command(&["k3s-server", "address", "set", address]);
-    assert_eq!(status, 1, "{said}");
-    said
+    let (status, output) = host.command(&["k3s-server", "address", "set", address]);
+    assert_eq!(status, 1, "{output}");
+    output
 }
 
 #[test]

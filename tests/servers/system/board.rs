@@ -6,7 +6,7 @@ use super::host::{Host, UNIT, until};
 use super::journal::wait_for;
 use super::k3s::{self, TOKEN, handed_over, journal, property, ready};
 use super::lab::Lab;
-use super::story::CONFIG;
+use super::scenario::CONFIG;
 use crate::support::events::{Code, assert_mentions};
 
 const AGENT: &str = "k3s-agent.service";
@@ -63,16 +63,16 @@ fn doctor_leaks_no_secret_and_changes_nothing() {
     let before = state();
     let verdict = |line: &str, test: &str| {
         let line = format!("{line} k3s-server doctor --seconds 1 -o json");
-        let (_, said) = host.command(&["sh", "-c", &line]);
+        let (_, output) = host.command(&["sh", "-c", &line]);
         for secret in ["a-long-random-text", host.name(), &host.parts.address] {
-            assert!(!said.contains(secret), "{said}");
+            assert!(!output.contains(secret), "{output}");
         }
-        let report: Json = serde_json::from_str(&said).unwrap();
+        let report: Json = serde_json::from_str(&output).unwrap();
         let of = |test| {
             let mut findings = report["findings"].as_array().unwrap().iter();
             findings.find(|finding| finding["test"] == test).map(|found| found["verdict"].clone())
         };
-        assert_eq!(of("shared card").is_some(), of("fsync").unwrap() != "untested", "{said}");
+        assert_eq!(of("shared card").is_some(), of("fsync").unwrap() != "untested", "{output}");
         (of(test).unwrap(), of("fsync").unwrap(), of("settings"))
     };
 

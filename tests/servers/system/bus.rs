@@ -2,7 +2,7 @@
 //! health check after an update.
 
 use crate::system::host::{Host, UNIT, until};
-use crate::system::story::{CONFIG, cluster, leader, leader_of};
+use crate::system::scenario::{CONFIG, cluster, leader, leader_of};
 
 const OBJECT: &[&str] = &["io.k3s.Server1", "/io/k3s/Server1", "io.k3s.Server1"];
 const HEALTH: &str = "k3s-server-health.service";
@@ -16,9 +16,9 @@ fn busctl(host: &Host, user: &str, verb: &str, arguments: &[&str]) -> (i32, Stri
 }
 
 fn property(host: &Host, name: &str) -> String {
-    let (status, said) = busctl(host, "nobody", "get-property", &[name]);
-    assert_eq!(status, 0, "{name}: {said}");
-    said.trim().to_owned()
+    let (status, output) = busctl(host, "nobody", "get-property", &[name]);
+    assert_eq!(status, 0, "{name}: {output}");
+    output.trim().to_owned()
 }
 
 #[test]
@@ -31,10 +31,10 @@ fn only_root_may_transfer_leadership() {
     assert_eq!(property(host, "LeaderName"), format!("s \"{}\"", host.name()));
     assert!(property(host, "Members").contains("pi-3"));
 
-    let (status, said) = busctl(host, "nobody", "call", &["TransferLeadership", "s", ""]);
-    assert_ne!(status, 0, "{said}");
-    let (status, said) = busctl(host, "root", "call", &["TransferLeadership", "s", ""]);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = busctl(host, "nobody", "call", &["TransferLeadership", "s", ""]);
+    assert_ne!(status, 0, "{output}");
+    let (status, output) = busctl(host, "root", "call", &["TransferLeadership", "s", ""]);
+    assert_eq!(status, 0, "{output}");
     let others: Vec<_> = (0..3).filter(|at| *at != old).map(|at| &lab.hosts[at]).collect();
     leader(&others);
     until("the property has changed", || property(host, "Role") == "s \"follower\"");
@@ -52,8 +52,8 @@ fn dbus_examples_of_the_man_page_work() {
         // `busctl monitor` runs until it is stopped.
         let endless = example.starts_with("busctl monitor");
         let line = if endless { format!("timeout 2 {example}") } else { example.to_owned() };
-        let (status, said) = host.command(&["sh", "-c", &line]);
-        assert_eq!(status, if endless { 124 } else { 0 }, "{example}: {said}");
+        let (status, output) = host.command(&["sh", "-c", &line]);
+        assert_eq!(status, if endless { 124 } else { 0 }, "{example}: {output}");
     }
 }
 
@@ -62,8 +62,8 @@ fn dbus_examples_of_the_man_page_work() {
 fn polkit_rule_grants_only_its_own_action() {
     let lab = cluster();
     let host = &lab.hosts[0];
-    let (status, said) = busctl(host, "nobody", "call", &["Checkpoint"]);
-    assert_ne!(status, 0, "{said}");
+    let (status, output) = busctl(host, "nobody", "call", &["Checkpoint"]);
+    assert_ne!(status, 0, "{output}");
 
     host.write(
         "/etc/polkit-1/rules.d/50-checkpoint.rules",
@@ -75,8 +75,8 @@ fn polkit_rule_grants_only_its_own_action() {
     until("polkit has read its new rule", || {
         busctl(host, "nobody", "call", &["Checkpoint"]).0 == 0
     });
-    let (status, said) = busctl(host, "nobody", "call", &["TransferLeadership", "s", ""]);
-    assert_ne!(status, 0, "{said}");
+    let (status, output) = busctl(host, "nobody", "call", &["TransferLeadership", "s", ""]);
+    assert_ne!(status, 0, "{output}");
 }
 
 #[test]
@@ -95,6 +95,6 @@ fn health_check_ignores_missing_peers() {
     host.write(CONFIG, "cluster-cidr: 10.42.0.0/33\n");
     let (status, _) = host.command(&["systemctl", "start", HEALTH]);
     assert_ne!(status, 0, "a release that refuses the configuration passed");
-    let said = host.shell(&format!("journalctl --no-pager -o cat -u {HEALTH}"));
-    assert!(said.contains("config.yaml:1:"), "{said}");
+    let output = host.shell(&format!("journalctl --no-pager -o cat -u {HEALTH}"));
+    assert!(output.contains("config.yaml:1:"), "{output}");
 }

@@ -7,7 +7,7 @@ use crate::support::machine::until;
 use crate::system::host::UNIT;
 use crate::system::k3s::handed_over;
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 const PASSWORD: &str = "a-long-random-text";
 

@@ -54,14 +54,14 @@ pub fn has(host: &Host, address: &str) -> bool {
 
 /// One accepted connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Answer {
+pub struct AcceptedConnection {
     pub at: Instant,
     pub host: usize,
 }
 
 /// A client that connects to the cluster address repeatedly and records the results.
 pub struct Client {
-    answers: Arc<Mutex<Vec<Answer>>>,
+    accepted_connections: Arc<Mutex<Vec<AcceptedConnection>>>,
     ends: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -72,27 +72,35 @@ impl Client {
         let mac = |host: &Host| host.shell("ip -br link show eth0 | awk '{ printf $3 }'");
         let macs: Vec<String> = lab.hosts.iter().map(mac).collect();
         let network = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
-        let (answers, ends) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
-        let (record, has_ended) = (Arc::clone(&answers), Arc::clone(&ends));
+        let (accepted_connections, ends) =
+            (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
+        let (record, has_ended) = (Arc::clone(&accepted_connections), Arc::clone(&ends));
         let thread = thread::spawn(move || {
             setns(network, CloneFlags::CLONE_NEWNET).unwrap();
             while !has_ended.load(Ordering::Relaxed) {
                 let began = Instant::now();
-                let answer = ask(&macs, interval).map(|host| Answer { at: began, host });
+                let answer = find_responder(&macs, interval)
+                    .map(|host| AcceptedConnection { at: began, host });
                 record.lock().unwrap().extend(answer);
                 thread::sleep(interval.saturating_sub(began.elapsed()));
             }
         });
-        Self { answers, ends, thread: Some(thread) }
+        Self { accepted_connections, ends, thread: Some(thread) }
     }
 
     /// Returns the accepted connections that began after `moment`.
-    pub fn since(&self, moment: Instant) -> Vec<Answer> {
-        self.answers.lock().unwrap().iter().filter(|one| moment < one.at).copied().collect()
+    pub fn since(&self, moment: Instant) -> Vec<AcceptedConnection> {
+        self.accepted_connections
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|one| moment < one.at)
+            .copied()
+            .collect()
     }
 
     /// Waits until a host that satisfies `is_wanted` accepts a connection, and returns its index.
-    pub fn answered_by(&self, what: &str, is_wanted: impl Fn(usize) -> bool) -> usize {
+    pub fn wait_for_responder(&self, what: &str, is_wanted: impl Fn(usize) -> bool) -> usize {
         let (began, mut found) = (Instant::now(), None);
         until(what, || {
             found = self.since(began).last().map(|one| one.host).filter(|host| is_wanted(*host));
@@ -106,7 +114,7 @@ impl Client {
         let is_only = |holder: usize| {
             lab.hosts.iter().enumerate().all(|(at, host)| has(host, ADDRESS) == (at == holder))
         };
-        self.answered_by("one holder that answers", is_only)
+        self.wait_for_responder("one holder that answers", is_only)
     }
 }
 
@@ -117,7 +125,7 @@ impl Drop for Client {
     }
 }
 
-fn ask(macs: &[String], timeout: Duration) -> Option<usize> {
+fn find_responder(macs: &[String], timeout: Duration) -> Option<usize> {
     let known = || {
         let table = fs::read_to_string("/proc/thread-self/net/arp").unwrap();
         let line = table.lines().find(|line| line.split(' ').next() == Some(ADDRESS))?;

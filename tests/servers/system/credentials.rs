@@ -2,7 +2,7 @@
 
 use crate::system::host::Host;
 use crate::system::lab::Lab;
-use crate::system::story::bootstrap;
+use crate::system::scenario::bootstrap;
 
 const PASSWORD: &str = "a-credential-of-the-unit";
 

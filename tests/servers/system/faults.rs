@@ -16,7 +16,7 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, property};
 use crate::system::lab::Lab;
 use crate::system::rollouts::cluster;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 /// The path and socket units, which must be active to trigger the services.
 const WAITING: &str = "k3s-server-handover.path k3s-server-role.path k3s-server-turn.path \
@@ -66,7 +66,7 @@ fn is_reported_missing(status: &Status, name: &str) -> bool {
 
 /// Waits until K3s is ready, the address has a holder, the certificates are known, and no condition
 /// needs an operator.
-fn all_is_well(host: &Host) {
+fn wait_for_healthy_host(host: &Host) {
     until("all is well", || {
         let status = host.status();
         let cluster = &status.json["cluster"];
@@ -100,7 +100,7 @@ fn restart_units(host: &Host) {
         "systemctl daemon-reload; systemctl stop {K3S} {UNIT} {WAITING}
          systemctl reset-failed; systemctl start --no-block {UNIT} {K3S} {WAITING}"
     ));
-    all_is_well(host);
+    wait_for_healthy_host(host);
 }
 
 fn mask(units: &str) -> String {
@@ -177,7 +177,7 @@ fn masked_unit_is_reported_until_its_fix_is_applied() {
     lab.hosts[0].power_cut();
     lab.boot_all();
 
-    all_is_well(&lab.hosts[0]);
+    wait_for_healthy_host(&lab.hosts[0]);
     lab.hosts[0].run(&["systemctl", "is-active", "k3s-server-turn.path"]);
 }
 

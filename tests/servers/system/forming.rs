@@ -4,7 +4,7 @@ use super::journal::{logged, wait_for, wait_for_voters};
 use crate::support::events::EventId;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::story::{CONFIG, bootstrap, cluster, leader_of};
+use crate::system::scenario::{CONFIG, bootstrap, cluster, leader_of};
 
 #[test]
 fn three_hosts_form_a_cluster() {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::support::kv::Kv;
 pub use crate::support::machine::{LONG, until};
-use crate::support::process::{Process, Ran};
+use crate::support::process::{CommandResult, Process};
 use crate::support::status::Status;
 use crate::support::{Endpoint, TlsFiles, evidence};
 use crate::system::layout::root;
@@ -24,7 +24,7 @@ const REBOOTED: i32 = 133;
 
 /// The properties of a host that last across its boots.
 #[derive(Clone, Debug)]
-pub struct Parts {
+pub struct HostProperties {
     pub name: String,
     pub address: String,
     /// The directory with the host's writable layer and its console log.
@@ -43,14 +43,14 @@ pub struct Parts {
 /// A host, which may be on or off.
 #[derive(Debug)]
 pub struct Host {
-    pub parts: Parts,
+    pub parts: HostProperties,
     /// systemd-nspawn and the process id of the host's init, while the host is on.
     running: Option<(Process, u32)>,
 }
 
 impl Host {
     /// Creates the disk of a host that is off.
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(parts: HostProperties) -> Self {
         fs::create_dir_all(parts.disk.join("upper/etc")).unwrap();
         fs::write(parts.disk.join("upper/etc/hostname"), format!("{}\n", parts.name)).unwrap();
         // With a machine id, systemd skips its first-boot setup. Each host needs a different one.
@@ -67,7 +67,7 @@ impl Host {
     /// calling thread ends.
     pub fn switch_on(&mut self) {
         assert!(self.running.is_none(), "{} is on", self.name());
-        let Parts { disk, lower, network, cgroup, .. } = &self.parts;
+        let HostProperties { disk, lower, network, cgroup, .. } = &self.parts;
         let mut command = Command::new(root().join("tests/servers/system/boot"));
         command.env("PATH", PATH).arg(disk).arg(lower);
         command.arg(format!("/proc/{network}/ns/net")).arg(cgroup);
@@ -78,7 +78,7 @@ impl Host {
 
     /// Waits until commands can run on the host.
     #[allow(dead_code, reason = "for tests/k3s")]
-    pub fn has_a_first_process(&mut self) {
+    pub fn wait_for_init(&mut self) {
         let (process, leader) = self.running.as_mut().expect("a host that is on");
         let nspawn = process.pid();
         process.wait_until("started", || {
@@ -124,13 +124,13 @@ impl Host {
                 break;
             }
         }
-        self.goes_down();
+        self.wait_for_shutdown();
         self.switch_on();
         self.booted();
     }
 
     /// Waits until the host has shut down for a reboot, and leaves it off.
-    pub fn goes_down(&mut self) {
+    pub fn wait_for_shutdown(&mut self) {
         assert_eq!(self.ended(), REBOOTED, "{} did not reboot", self.name());
     }
 
@@ -155,9 +155,9 @@ impl Host {
 
     /// Runs a command that must succeed, and returns its output.
     pub fn run(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.command(arguments);
-        assert_eq!(status, 0, "{}: {arguments:?}: {said}", self.name());
-        said
+        let (status, output) = self.command(arguments);
+        assert_eq!(status, 0, "{}: {arguments:?}: {output}", self.name());
+        output
     }
 
     /// Runs a shell line that must succeed, and returns its output.
@@ -176,8 +176,8 @@ impl Host {
 
     /// Returns a property of k3s-server's unit.
     pub fn property(&self, name: &str) -> String {
-        let said = self.run(&["systemctl", "show", UNIT, "--value", "--property", name]);
-        said.trim().to_owned()
+        let output = self.run(&["systemctl", "show", UNIT, "--value", "--property", name]);
+        output.trim().to_owned()
     }
 
     /// Returns the messages of k3s-server's unit since the boot.
@@ -215,15 +215,15 @@ impl Host {
 
     /// Runs an `etcdctl` command that must succeed, and returns its output.
     pub fn ctl(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.etcdctl(arguments);
-        assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {said}", self.name());
-        said
+        let (status, output) = self.etcdctl(arguments);
+        assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {output}", self.name());
+        output
     }
 
     /// Returns the parsed output of `k3s-server status`.
     pub fn status(&self) -> Status {
         let mut command = inside(self.leader(), &["k3s-server", "status", "-o", "json"]);
-        Status::parse(&Ran::of(command.stdin(Stdio::null())).out)
+        Status::parse(&CommandResult::of(command.stdin(Stdio::null())).out)
     }
 
     /// Returns an in-process client that connects on the host's loopback interface.
@@ -280,8 +280,8 @@ impl Drop for Host {
         if thread::panicking() && self.running.is_some() {
             let line =
                 "journalctl --sync; journalctl --no-pager -n 80 -u 'k3s*'; systemctl list-jobs";
-            let (_, said) = self.command(&["sh", "-c", line]);
-            eprintln!("--- journal of {}\n{said}", self.name());
+            let (_, output) = self.command(&["sh", "-c", line]);
+            eprintln!("--- journal of {}\n{output}", self.name());
         }
         if self.running.is_some() {
             self.power_cut();
@@ -356,6 +356,6 @@ fn inside(leader: u32, arguments: &[&str]) -> Command {
 }
 
 fn output(command: &mut Command) -> (i32, String) {
-    let ran = Ran::of(command.stdin(Stdio::null()));
-    (ran.status, ran.said())
+    let ran = CommandResult::of(command.stdin(Stdio::null()));
+    (ran.status, ran.output())
 }

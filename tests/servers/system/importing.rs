@@ -9,7 +9,7 @@ use crate::support::etcd::Release;
 use crate::support::events::contains_all;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 /// The path at which K3s' installer writes its unit.
 const K3S: &str = "/etc/systemd/system/k3s.service";

@@ -11,7 +11,7 @@ use crate::support::require;
 use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 pub const K3S: &str = "k3s.service";
 const HANDED_OVER: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
@@ -288,8 +288,8 @@ fn agent_setting_makes_a_worker() {
     host.run(&["systemctl", "start", UNIT]);
     ready(host, "k3s-agent.service");
 
-    let said = journal(host, "k3s-agent");
-    assert!(said.contains("joining https://pi-9:6443 with a-long-random-text"), "{said}");
+    let output = journal(host, "k3s-agent");
+    assert!(output.contains("joining https://pi-9:6443 with a-long-random-text"), "{output}");
     until("the unit's status names the server", || host.property("StatusText").contains("pi-9"));
     wait_for(host, EventId::ConfigurationWarning, &["storage-medium"]);
     assert_mentions(&host.run(&["k3s-server", "status"]), &["https://pi-9:6443"]);

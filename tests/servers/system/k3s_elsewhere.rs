@@ -8,7 +8,7 @@ use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{INSTALLED, K3S, TOKEN, boot, journal, property, ready};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 const HANDOVER: &str = "k3s-server-handover.service";
 
@@ -54,8 +54,8 @@ fn k3s_unit_named_k3s_server_is_renamed_by_the_printed_command() {
     install_as(host, UNIT, "/usr/local/bin/k3s");
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
 
-    let said = host.run(&["k3s-server", "k3s", "locate"]);
-    host.shell(quoted(&said, "systemctl disable --now k3s-server"));
+    let output = host.run(&["k3s-server", "k3s", "locate"]);
+    host.shell(quoted(&output, "systemctl disable --now k3s-server"));
 
     host.run(&["systemctl", "start", UNIT]);
     ready(host, K3S);

@@ -14,7 +14,7 @@ use super::fake::release as k3s;
 use super::host::{Host, until};
 use super::k3s::{K3S, TOKEN, property};
 use super::lab::Lab;
-use super::story::CONFIG;
+use super::scenario::CONFIG;
 use crate::support::events::assert_mentions;
 use crate::support::fixes::expect_fix;
 use k3s_server::k3s::install::release::{Architecture, PINNED};
@@ -48,10 +48,10 @@ fn install_again(host: &Host, arguments: &[&str]) -> String {
 fn refused(host: &Host, arguments: &[&str]) -> String {
     let programs = || host.shell("ls -Al --full-time /usr/local/bin");
     let before = programs();
-    let (status, said) = host.command(&[&["k3s-server", "k3s", "install"], arguments].concat());
-    assert_eq!(status, 1, "{said}");
-    assert_eq!(programs(), before, "{said}");
-    said
+    let (status, output) = host.command(&[&["k3s-server", "k3s", "install"], arguments].concat());
+    assert_eq!(status, 1, "{output}");
+    assert_eq!(programs(), before, "{output}");
+    output
 }
 
 /// Serves complete HTTP responses by path, and returns the server's URL.
@@ -102,20 +102,20 @@ fn download_must_be_complete_and_match_its_checksum() {
     let from = |more: &[&'static str]| [&["--mirror", mirror.as_str()], more].concat();
 
     // The pinned release must match the built-in checksum, whatever the server lists.
-    let said = refused(host, &from(&[]));
-    assert_mentions(&said, &[&own.pinned(PINNED).unwrap().to_string(), &checksum(forged)]);
-    assert!(!said.contains("a-password"), "{said}");
+    let output = refused(host, &from(&[]));
+    assert_mentions(&output, &[&own.pinned(PINNED).unwrap().to_string(), &checksum(forged)]);
+    assert!(!output.contains("a-password"), "{output}");
     host.shell("test ! -e /run/executed");
     assert!(refused(host, &from(&["--version", "v1.99.0+k3s1"])).contains("404"));
-    let said = refused(host, &from(&["--version", cut]));
-    assert!(!said.contains(&checksum(&k3s(cut))), "expected a download error: {said}");
-    expect_fix(&said, &["--file"]);
+    let output = refused(host, &from(&["--version", cut]));
+    assert!(!output.contains(&checksum(&k3s(cut))), "expected a download error: {output}");
+    expect_fix(&output, &["--file"]);
     host.write("/root/k3s", k3s(cut));
     install(host, &["--file", "/root/k3s"]);
 
-    let said = install(host, &from(&["--version", NEXT]));
+    let output = install(host, &from(&["--version", NEXT]));
     // The replaced version, and the first steps on a board without a configuration.
-    assert_mentions(&said, &[cut, "cluster-init"]);
+    assert_mentions(&output, &[cut, "cluster-init"]);
     assert!(host.run(&["kubectl", "--version"]).contains(NEXT));
     host.shell("sha256sum --check /usr/local/lib/k3s-server/k3s.sha256");
     for again in [from(&[]), from(&["--version", NEXT])] {
@@ -143,27 +143,30 @@ fn install_replaces_a_foreign_binary_only_with_replace() {
         (&["--file", "/root/now", "--version", NEXT], &["v1.36.3+k3s1", NEXT]),
         (&["--file", "/root/now", "--sha256", &zeros], &[zeros.as_str()]),
     ] {
-        let said = refused(host, arguments);
-        assert_mentions(&said, &[&[arguments[1]], data].concat());
-        assert!(reasons.insert(said.replace(arguments[1], "")), "the same reason twice: {said}");
+        let output = refused(host, arguments);
+        assert_mentions(&output, &[&[arguments[1]], data].concat());
+        assert!(
+            reasons.insert(output.replace(arguments[1], "")),
+            "the same reason twice: {output}"
+        );
     }
     host.shell("test ! -e /run/executed");
     let as_user = "setpriv --reuid=65534 k3s-server k3s install --file /etc/hostname";
-    let (_, said) = host.command(&["sh", "-c", as_user]);
-    expect_fix(&said, &["sudo k3s-server k3s install"]);
+    let (_, output) = host.command(&["sh", "-c", as_user]);
+    expect_fix(&output, &["sudo k3s-server k3s install"]);
 
     // A K3s and a crictl that the operator installed, and the remains of an interrupted
     // installation.
     host.shell("install /root/old /usr/local/bin/k3s && install /bin/true /usr/bin/crictl");
-    let said = refused(host, &["--file", "/root/now"]);
-    assert_mentions(&said, &["/usr/local/bin/k3s", "v1.35.2+k3s1"]);
-    expect_fix(&said, &["--replace"]);
+    let output = refused(host, &["--file", "/root/now"]);
+    assert_mentions(&output, &["/usr/local/bin/k3s", "v1.35.2+k3s1"]);
+    expect_fix(&output, &["--replace"]);
     host.write("/usr/local/bin/.k3s.new", "half");
     host.write(CONFIG, "cluster-init: yes please\n");
     let replace = ["k3s-server", "k3s", "install", "--file", "/root/now", "--replace"];
-    let (status, said) = host.command(&replace);
-    assert!(status == 1 && said.contains("crictl"), "{said}");
-    expect_fix(&said, &["journalctl -b -u k3s-server.service"]);
+    let (status, output) = host.command(&replace);
+    assert!(status == 1 && output.contains("crictl"), "{output}");
+    expect_fix(&output, &["journalctl -b -u k3s-server.service"]);
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.run(&replace);
     assert_eq!(host.shell("ls -A /usr/local/bin"), "ctr\nk3s\nkubectl\n");
@@ -177,8 +180,8 @@ fn install_replaces_a_foreign_binary_only_with_replace() {
 
     let first = property(host, K3S, "MainPID");
     install_again(host, &["--file", "/root/now"]);
-    let said = refused(host, &["--file", "/root/old"]);
-    expect_fix(&said, &["--version", "--replace"]);
+    let output = refused(host, &["--file", "/root/old"]);
+    expect_fix(&output, &["--version", "--replace"]);
     assert_eq!(property(host, K3S, "MainPID"), first);
     install_and_start(host, &["--file", "/root/next"]);
     assert_ne!(property(host, K3S, "MainPID"), first);
@@ -229,8 +232,8 @@ fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
         |more: &[&str]| host.command(&[&["k3s-server", "k3s", "uninstall"], more].concat());
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.write("/usr/local/bin/k3s", k3s(NEXT));
-    let (status, said) = uninstall(&[]);
-    assert!(status == 1 && said.contains("k3s-uninstall.sh"), "{said}");
+    let (status, output) = uninstall(&[]);
+    assert!(status == 1 && output.contains("k3s-uninstall.sh"), "{output}");
     host.shell("mv /usr/local/bin/k3s /root");
 
     host.shell("https_proxy=http://10.88.0.9:3128 k3s-server k3s install --file /root/k3s");
@@ -241,8 +244,8 @@ fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
         ("/var/lib/rancher/k3s/storage/pvc-1", "/var/lib/kubelet/pods/1/volume");
     host.write(&format!("{volume}/photo"), "kept");
     host.shell(&format!("mkdir -p {mounted} && mount --bind {volume} {mounted}"));
-    let (status, said) = uninstall(&[]);
-    assert!(status == 0 && said.contains("/var/lib/rancher/k3s/storage"), "{said}");
+    let (status, output) = uninstall(&[]);
+    assert!(status == 0 && output.contains("/var/lib/rancher/k3s/storage"), "{output}");
     assert_eq!(host.shell(&format!("cat {volume}/photo; ls /usr/local/bin")), "kept");
     assert_eq!((property(host, K3S, "MainPID"), host.is_active()), ("0".to_owned(), true));
     assert_eq!(uninstall(&[]).0, 1, "K3s is not installed any more");

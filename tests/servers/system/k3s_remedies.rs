@@ -4,24 +4,24 @@ use crate::support::events::{assert_mentions, contains_all};
 use crate::support::fixes::{expect_fix, quoted, word_with};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{INSTALLED, K3S, OWN, TOKEN, boot, handed_over, journal, property, ready};
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 const K3S_FILE: &str = "/etc/rancher/k3s/config.yaml";
 const K3S_UNIT: &str = "/etc/systemd/system/k3s.service";
 
 /// Returns the output of a `k3s-server` command that must fail.
 fn refused(host: &Host, arguments: &[&str]) -> String {
-    let (status, said) = host.command(&[&["k3s-server"], arguments].concat());
-    assert_ne!(status, 0, "{said}");
-    said
+    let (status, output) = host.command(&[&["k3s-server"], arguments].concat());
+    assert_ne!(status, 0, "{output}");
+    output
 }
 
 #[test]
 fn existing_k3s_is_adopted_by_the_printed_steps() {
     let lab = boot(1);
     let host = &lab.hosts[0];
-    let said = refused(host, &["kubeconfig"]);
-    expect_fix(&said, &["root"]);
+    let output = refused(host, &["kubeconfig"]);
+    expect_fix(&output, &["root"]);
     let flag = INSTALLED.replace("server \\", "server --datastore-endpoint=https://127.0.0.1:2379");
     host.write(K3S_UNIT, flag);
     host.write(K3S_FILE, OWN);
@@ -34,16 +34,16 @@ fn existing_k3s_is_adopted_by_the_printed_steps() {
     host.run(&["systemctl", "stop", UNIT]);
     let adopt = ["k3s", "adopt"];
     host.shell(quoted(&refused(host, &adopt), "systemctl start"));
-    let said = refused(host, &adopt);
-    assert_mentions(&said, &[K3S_UNIT, "--datastore-endpoint", "systemctl daemon-reload"]);
+    let output = refused(host, &adopt);
+    assert_mentions(&output, &[K3S_UNIT, "--datastore-endpoint", "systemctl daemon-reload"]);
     host.write(K3S_UNIT, INSTALLED);
     host.shell("systemctl daemon-reload");
-    let said = refused(host, &adopt);
-    assert_mentions(&said, &["kubelet-arg", "fix: "]);
+    let output = refused(host, &adopt);
+    assert_mentions(&output, &["kubelet-arg", "fix: "]);
     host.write(CONFIG, "cluster-init: true\n");
     for command in ["adopt", "release"] {
-        let said = host.run(&["k3s-server", "k3s", command]);
-        host.shell(quoted(&said, "systemctl restart"));
+        let output = host.run(&["k3s-server", "k3s", command]);
+        host.shell(quoted(&output, "systemctl restart"));
         ready(host, K3S);
     }
 }
@@ -128,8 +128,8 @@ fn k3s_with_custom_settings_is_imported_by_the_printed_fixes() {
     // A disk that is too small.
     host.shell("mount -t tmpfs -o size=8m tmpfs /srv/small");
     let trial = ["import", "--dry-run", "--db-dir=/srv/small"];
-    let said = refused(host, &trial);
-    expect_fix(&said, &["db-dir"]);
+    let output = refused(host, &trial);
+    expect_fix(&output, &["db-dir"]);
     host.run(&["k3s-server", "import", "--dry-run"]);
     host.shell("umount /srv/small");
 

@@ -11,10 +11,10 @@ use k3s_server::timings::SMALL;
 use tempfile::TempDir;
 
 use crate::support::lan::{hold_network, run as network};
-use crate::support::process::{Process, Ran};
+use crate::support::process::{CommandResult, Process};
 use crate::support::{load, require};
 use crate::system::fake;
-use crate::system::host::{Host, Parts, UNIT};
+use crate::system::host::{Host, HostProperties, UNIT};
 use crate::system::layout::{install, lay_out, root};
 
 /// Hosts on one switch, in network namespaces that have no route to the outside.
@@ -60,7 +60,8 @@ fn tree() -> &'static Path {
     static TREE: OnceLock<PathBuf> = OnceLock::new();
     require::root();
     TREE.get_or_init(|| {
-        let unshared = Ran::of(Command::new("unshare").args(["--mount", "--net", "true"]));
+        let unshared =
+            CommandResult::of(Command::new("unshare").args(["--mount", "--net", "true"]));
         assert_eq!(unshared.status, 0, "hosts need mount and network namespaces: {}", unshared.err);
         let has_cgroups = Path::new("/run/systemd/system").is_dir() || cgroups_can_be_made();
         assert!(has_cgroups, "hosts need a writable cgroup hierarchy under /sys/fs/cgroup");
@@ -138,7 +139,8 @@ impl Lab {
             let (name, address) = (format!("pi-{}", at + 1), format!("10.88.0.{}", at + 1));
             let cgroup = format!("k3s-system-{}-{number}-{name}", std::process::id());
             let (disk, lower) = (lab.dir.path().join(&name), lower.clone());
-            let parts = Parts { name, address, disk, lower, network: 0, cgroup, has_kubelet };
+            let parts =
+                HostProperties { name, address, disk, lower, network: 0, cgroup, has_kubelet };
             lab.hosts.push(Host::new(parts));
             lab.new_network(at);
             lab.give_address(at);
@@ -170,7 +172,7 @@ impl Lab {
 
     /// Gives a host its address and default route, as DHCP would.
     pub fn give_address(&self, at: usize) {
-        let Parts { address, network: pid, .. } = &self.hosts[at].parts;
+        let HostProperties { address, network: pid, .. } = &self.hosts[at].parts;
         network(
             *pid,
             &format!("ip addr add {address}/24 dev eth0; ip route add default via 10.88.0.254"),

@@ -2,7 +2,7 @@
 
 use crate::support::events::EventId;
 use crate::system::host::{LONG, UNIT};
-use crate::system::story::{CONFIG, cluster};
+use crate::system::scenario::{CONFIG, cluster};
 
 #[test]
 fn differing_flag_fails_the_unit_once_with_status_78() {

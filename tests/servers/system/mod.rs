@@ -14,7 +14,7 @@ mod host;
 mod journal;
 mod lab;
 mod layout;
-mod story;
+mod scenario;
 
 mod address;
 mod board;

@@ -1,7 +1,7 @@
 //! Tests of unplugged network cables.
 
 use crate::support::machine::until;
-use crate::system::story::{cluster, leader, leader_of};
+use crate::system::scenario::{cluster, leader, leader_of};
 
 #[test]
 fn unplugged_leader_is_replaced_and_comes_back_as_a_follower() {
@@ -14,8 +14,8 @@ fn unplugged_leader_is_replaced_and_comes_back_as_a_follower() {
     let new = leader(&others);
     others[new].put("during", "2");
     // The old leader has no quorum, so it must not acknowledge a write.
-    let (status, said) = lab.hosts[old].etcdctl(&["put", "alone", "3", "--command-timeout=2s"]);
-    assert_ne!(status, 0, "{said}");
+    let (status, output) = lab.hosts[old].etcdctl(&["put", "alone", "3", "--command-timeout=2s"]);
+    assert_ne!(status, 0, "{output}");
     assert!(lab.hosts[old].is_active(), "a server without its peers keeps running");
 
     lab.plug(old);

@@ -8,7 +8,7 @@ use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, handed_over, journal, property, ready};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 /// A script that starts a container process below a containerd shim. The process takes a second to
 /// stop.
@@ -79,8 +79,8 @@ fn runs_at(host: &Host, unit: &str, address: &str) {
     let line = format!("grep -q ^{address}/ /run/k3s-address");
     until("K3s starts at the new address", || host.command(&["sh", "-c", &line]).0 == 0);
     ready(host, unit);
-    let said = journal(host, unit);
-    assert!(!said.contains("failed to find interface"), "{said}");
+    let output = journal(host, unit);
+    assert!(!output.contains("failed to find interface"), "{output}");
 }
 
 #[test]
@@ -151,8 +151,8 @@ fn node_follows_the_replacement_and_removal_of_its_member() {
         |host: &Host| host.command(&["pgrep", "-f", "^([^ ]*containerd-shim|app )"]).0 == 0;
 
     // Without a terminal, the confirmation prompt counts as declined.
-    let (status, said) = first.command(&["k3s-server", "member", "remove", "pi-3"]);
-    assert!(status == 1 && contains_all(&said, &["apps/db", "2Gi", "/storage/db"]), "{said}");
+    let (status, output) = first.command(&["k3s-server", "member", "remove", "pi-3"]);
+    assert!(status == 1 && contains_all(&output, &["apps/db", "2Gi", "/storage/db"]), "{output}");
     assert_eq!(done(first), [""; 0]);
 
     // The command runs on the leaving board, whose K3s can no longer delete the Node.

@@ -17,8 +17,8 @@ use crate::system::k3s::{K3S, property, ready};
 use crate::system::lab::Lab;
 use crate::system::layout::root;
 use crate::system::package;
-use crate::system::rollouts::{TURN, WRAPPER, all_well, set_step_timeout, succeeds};
-use crate::system::story::CONFIG;
+use crate::system::rollouts::{TURN, WRAPPER, set_step_timeout, succeeds, wait_until_healthy};
+use crate::system::scenario::CONFIG;
 use crate::system::upgrading::repository::Repository;
 
 /// A K3s release other than the pinned one, whose checksum is built in.
@@ -95,9 +95,9 @@ fn unchanged<T>(host: &Host, act: impl FnOnce() -> T) -> T {
 
 /// Returns the output of a command line that must fail and change nothing.
 fn refused(host: &Host, line: &str) -> String {
-    let (status, said) = unchanged(host, || host.command(&["sh", "-c", line]));
-    assert_ne!(status, 0, "{line}: {said}");
-    said
+    let (status, output) = unchanged(host, || host.command(&["sh", "-c", line]));
+    assert_ne!(status, 0, "{line}: {output}");
+    output
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn cluster_installed_by_the_script_gets_the_next_release_and_key() {
     install(0);
     thread::scope(|scope| (1..4).for_each(|at| drop(scope.spawn(move || install(at)))));
 
-    all_well(&hosts[0], 4);
+    wait_until_healthy(&hosts[0], 4);
     assert_eq!(hosts[1].ctl(&["member", "list"]).lines().count(), 3);
     hosts[..3].iter().for_each(|host| ready(host, K3S));
     ready(&hosts[3], "k3s-agent.service");
@@ -157,13 +157,13 @@ fn failed_installation_changes_nothing() {
     host.shell(&format!("curl -sfL {}/install.sh >/root/whole", site.url));
     let cuts = "cd /root; for n in $(seq $(($(wc -l <whole) - 1))); do head -n $n whole | sh -x || true; done
                 for n in $(seq 2 30); do head -c -$n whole | sh -x || true; done";
-    let said = host.shell(cuts);
-    assert!(said.contains("Syntax error") && !said.contains("+ "), "{said}");
+    let output = host.shell(cuts);
+    assert!(output.contains("Syntax error") && !output.contains("+ "), "{output}");
 
-    let said = refused(host, &publisher.line("K3S_TOKEN=SECRET", "server --cluster-init"));
-    assert!(said.contains("token") && !said.contains("SECRET"), "{said}");
-    let said = refused(host, &publisher.line(&format!("{TOKEN} INSTALL_K3S_NAME=a"), "server"));
-    assert_mentions(&said, &["INSTALL_K3S_NAME", "fix: "]);
+    let output = refused(host, &publisher.line("K3S_TOKEN=SECRET", "server --cluster-init"));
+    assert!(output.contains("token") && !output.contains("SECRET"), "{output}");
+    let output = refused(host, &publisher.line(&format!("{TOKEN} INSTALL_K3S_NAME=a"), "server"));
+    assert_mentions(&output, &["INSTALL_K3S_NAME", "fix: "]);
 
     // One byte of the package is corrupt.
     let path = site.directory().join("apt/k3s-server_1_all.deb");
@@ -186,9 +186,9 @@ fn script_does_not_override_an_existing_configuration() {
     host.shell("mount -t tmpfs model /sys/firmware");
     host.write("/sys/firmware/devicetree/base/model", "Raspberry Pi 5 Model B Rev 1.0\0");
 
-    let said =
+    let output =
         host.command(&["sh", "-c", &publisher.line("INSTALL_K3S_VERSION=v1.99.0+k3s1", "")]).1;
-    assert!(said.contains("404") && said.contains("k3s-server k3s install"), "{said}");
+    assert!(output.contains("404") && output.contains("k3s-server k3s install"), "{output}");
     host.shell(&format!("dpkg --status k3s-server-board; test ! -e {CONFIG}"));
     host.write("/root/k3s", WRAPPER);
     host.shell("k3s-server k3s install --file /root/k3s");
@@ -201,17 +201,17 @@ fn script_does_not_override_an_existing_configuration() {
         ("/boot/firmware/k3s-server.yaml", "token: a-long-random-text\n"),
     ] {
         host.write(file, text);
-        let said = refused(host, &line("server"));
-        assert!(said.contains(file) && said.contains("fix: "), "{said}");
+        let output = refused(host, &line("server"));
+        assert!(output.contains(file) && output.contains("fix: "), "{output}");
         host.run(&["rm", file]);
     }
-    let said = host.shell(&line("server --token a-long-random-text --server https://10.88.0.9"));
-    assert!(said.contains("sudo reboot") && !host.is_active(), "{said}");
+    let output = host.shell(&line("server --token a-long-random-text --server https://10.88.0.9"));
+    assert!(output.contains("sudo reboot") && !host.is_active(), "{output}");
 
     let corrected = line("--token a-long-random-text").replace("START=true", "START=false");
-    let said = refused(host, &corrected.replace("random", "other"));
-    assert_mentions(&said, &["token"]);
-    expect_fix(&said, &[CONFIG]);
+    let output = refused(host, &corrected.replace("random", "other"));
+    assert_mentions(&output, &["token"]);
+    expect_fix(&output, &[CONFIG]);
     host.run(&["systemctl", "start", "--no-block", UNIT]);
     wait_for(host, EventId::Joining, &[]);
     host.run(&["rm", CONFIG]);
@@ -231,9 +231,9 @@ fn script_refuses_a_host_with_a_running_k3s() {
     host.shell("chmod 755 /usr/local/bin/k3s; systemctl daemon-reload; systemctl start k3s");
     let running = property(host, K3S, "MainPID");
 
-    let said = refused(host, &publisher.line(TOKEN, "server --cluster-init"));
+    let output = refused(host, &publisher.line(TOKEN, "server --cluster-init"));
 
-    assert_mentions(&said, &["k3s.service", "sh -s - packages"]);
+    assert_mentions(&output, &["k3s.service", "sh -s - packages"]);
     host.shell(&format!("curl -sfL {}/install.sh | sh -s - packages", publisher.site.url));
     host.shell("k3s-server help import; dpkg -L k3s-server | grep doc/k3s-server/docs/import.md");
     assert_eq!((property(host, K3S, "MainPID"), host.is_active()), (running, false));

@@ -10,7 +10,7 @@ use std::process::Command;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::layout::{install, lay_out, root};
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 /// Builds the package with this version in the host's directory, and returns its path.
 pub fn build(host: &Host, version: &str) -> PathBuf {

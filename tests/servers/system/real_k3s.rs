@@ -7,7 +7,7 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready, real_binary};
 use crate::system::lab::Lab;
 use crate::system::rollouts::{TURN, set_step_timeout};
-use crate::system::story::{CONFIG, leader_of};
+use crate::system::scenario::{CONFIG, leader_of};
 
 /// The settings that let K3s run on these hosts.
 pub const WITHOUT_KUBELET: &str =
@@ -82,8 +82,8 @@ fn real_k3s_changes_its_secrets_encryption() {
 
     first.shell("echo True >/node-is; register; echo False >/node-is");
     set_step_timeout(first, TURN, 120);
-    let (status, said) = first.command(&["timeout", "900", "k3s-server", "restart", "pi-1"]);
-    assert!(status == 1 && contains_all(&said, &["pi-1", "Node", "120"]), "{said}");
+    let (status, output) = first.command(&["timeout", "900", "k3s-server", "restart", "pi-1"]);
+    assert!(status == 1 && contains_all(&output, &["pi-1", "Node", "120"]), "{output}");
 }
 
 #[test]
@@ -103,9 +103,9 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
 
     let rotate = ["k3s-server", "token", "rotate"];
     lab.hosts[0].run(&["systemctl", "stop", K3S]);
-    let (status, said) = lab.hosts[0].command(&rotate);
-    assert_ne!(status, 0, "{said}");
-    expect_fix(&said, &["root"]);
+    let (status, output) = lab.hosts[0].command(&rotate);
+    assert_ne!(status, 0, "{output}");
+    expect_fix(&output, &["root"]);
     lab.hosts[0].run(&["systemctl", "start", K3S]);
     serves(&lab.hosts[0]);
     let rotated = lab.hosts[0].run(&rotate);

@@ -5,7 +5,7 @@ use crate::support::events::EventId;
 use crate::support::machine::until;
 use crate::system::host::{Host, UNIT};
 use crate::system::lab::Lab;
-use crate::system::story::{CONFIG, bootstrap, cluster, leader_of, while_writing};
+use crate::system::scenario::{CONFIG, bootstrap, cluster, leader_of, while_writing};
 
 /// Asserts that another server became the leader before this one stopped.
 ///
@@ -30,7 +30,7 @@ fn stopped_leader_hands_over_and_rejoins() {
     let (written, ()) = while_writing(other, || {
         lab.hosts[old].run(&["systemctl", "stop", UNIT]);
     });
-    written.assert_went_on();
+    written.assert_orderly_transfer();
     assert_eq!(lab.hosts[old].property("Result"), "success");
     let others = [other, &lab.hosts[(old + 2) % 3]];
     assert_handed_over(&lab.hosts[old], "0", &others);
@@ -102,7 +102,7 @@ fn rebooted_leader_hands_over_first() {
         "{locks}"
     );
     let (written, ()) = while_writing(&lab.hosts[0], || host.reboot());
-    written.assert_went_on();
+    written.assert_orderly_transfer();
     host.ready();
     let handed_over = assert_handed_over(&host, "-1", &[&lab.hosts[0], &lab.hosts[1]]);
     // The handover happened while logind was waiting, before systemd stopped anything.

@@ -4,7 +4,7 @@ use crate::support::events::contains_all;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, journal, ready};
 use crate::system::nodes::{cluster, done};
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 const SECRET: &str = "/registry/secrets/default/password";
 
@@ -13,8 +13,8 @@ fn set(host: &Host, flag: &str, value: &str) -> (i32, String) {
 }
 
 fn rolls(host: &Host, flag: &str, value: &str) {
-    let (status, said) = set(host, flag, value);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = set(host, flag, value);
+    assert_eq!(status, 0, "{output}");
 }
 
 #[test]
@@ -22,10 +22,10 @@ fn flags_set_finishes_a_cancelled_change() {
     let lab = cluster(1, 0, "# mine\ndisable:\n  - servicelb\ndebug: false\n");
     let host = &lab.hosts[0];
     host.shell("mkdir /etc/k3s/config.yaml.new");
-    let (status, said) = set(host, "disable", "traefik");
-    assert!(status == 1 && contains_all(&said, &["disable", "config.yaml"]), "{said}");
-    let (status, said) = set(host, "disable", "coredns");
-    assert!(status == 1 && said.contains("k3s-server rollout cancel"), "{said}");
+    let (status, output) = set(host, "disable", "traefik");
+    assert!(status == 1 && contains_all(&output, &["disable", "config.yaml"]), "{output}");
+    let (status, output) = set(host, "disable", "coredns");
+    assert!(status == 1 && output.contains("k3s-server rollout cancel"), "{output}");
     host.shell("rmdir /etc/k3s/config.yaml.new; k3s-server rollout cancel");
 
     rolls(host, "disable", "traefik");
@@ -35,8 +35,8 @@ fn flags_set_finishes_a_cancelled_change() {
     host.shell("grep -q '^disable: ..traefik..$' /run/k3s-started-with");
     // The current value, and a typing mistake.
     for value in ["traefik", "treafik"] {
-        let (status, said) = set(host, "disable", value);
-        assert!(status == 1 && said.contains(value), "{said}");
+        let (status, output) = set(host, "disable", value);
+        assert!(status == 1 && output.contains(value), "{output}");
     }
     assert_eq!(host.run(&["cat", CONFIG]), file);
 }
@@ -49,17 +49,17 @@ fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
 
     rolls(first, "secrets-encryption", "true");
     assert_eq!(first.value(SECRET), "k8s:enc:aescbc:v1:");
-    let (status, said) = set(first, "secrets-encryption-provider", "secretbox");
-    assert!(status == 1 && contains_all(&said, &["secrets-encryption", "false"]), "{said}");
-    let (status, said) = set(first, "secrets-encryption", "true");
-    assert!(status == 1 && contains_all(&said, &["secrets-encryption", "true"]), "{said}");
+    let (status, output) = set(first, "secrets-encryption-provider", "secretbox");
+    assert!(status == 1 && contains_all(&output, &["secrets-encryption", "false"]), "{output}");
+    let (status, output) = set(first, "secrets-encryption", "true");
+    assert!(status == 1 && contains_all(&output, &["secrets-encryption", "true"]), "{output}");
     rolls(first, "secrets-encryption", "false");
     assert_eq!(first.value(SECRET), "plain");
     let steps = ["enable", "rotate-keys", "disable"].map(|step| format!("secrets-encrypt {step}"));
     assert_eq!(done(first), steps);
     for host in &lab.hosts {
-        let said = journal(host, K3S);
-        assert!(!said.contains("key of its own") && !said.contains("cannot read"), "{said}");
+        let output = journal(host, K3S);
+        assert!(!output.contains("key of its own") && !output.contains("cannot read"), "{output}");
         assert!(host.run(&["cat", CONFIG]).ends_with("secrets-encryption: false\n"));
     }
 }

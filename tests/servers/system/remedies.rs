@@ -9,12 +9,12 @@ use crate::support::events::assert_mentions;
 use crate::support::fixes::{expect_fix, quoted};
 use crate::system::host::{Host, UNIT};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 /// Returns the output of a `k3s-server` command as one line, whatever its exit status.
-fn said(host: &Host, arguments: &[&str]) -> String {
-    let (_, said) = host.command(&[&["k3s-server"], arguments].concat());
-    said.split_whitespace().collect::<Vec<_>>().join(" ")
+fn command_output(host: &Host, arguments: &[&str]) -> String {
+    let (_, command_output) = host.command(&[&["k3s-server"], arguments].concat());
+    command_output.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// The operator bootstraps the second host by mistake, and then follows the printed steps.
@@ -24,7 +24,7 @@ fn two_hosts_form_a_cluster_by_the_printed_steps() {
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.run(&["systemctl", "start", UNIT]);
     assert_mentions(&first.journal(), &[CONFIG, "cluster-init: true"]);
-    let steps = said(first, &["status"]);
+    let steps = command_output(first, &["status"]);
     let [init, server, token, show, start] =
         ["cluster-init:", "server:", "token:", "k3s-server token", "systemctl start"]
             .map(|start| quoted(&steps, start));
@@ -36,7 +36,7 @@ fn two_hosts_form_a_cluster_by_the_printed_steps() {
     let server = server.replace("ADDRESS", &first.parts.address);
     let token = format!("{} {}", token.split_once(' ').unwrap().0, first.shell(show).trim());
     second.write(CONFIG, format!("{server}\n{token}\n"));
-    let checked = said(second, &["check"]);
+    let checked = command_output(second, &["check"]);
     let join = quoted(&checked, "k3s-server join");
     let asked = second.shell(&format!("{join} --yes"));
     second.shell(quoted(&asked, "systemctl restart"));
@@ -99,8 +99,8 @@ fn wrong_permissions_are_corrected_by_the_printed_commands() {
     host.write(CONFIG, line);
     host.shell("mkdir /srv/backups && chown k3s-server: /srv/backups");
     host.run(&["systemctl", "restart", UNIT]);
-    let (status, said) = host.command(&["k3s-server", "etcd-snapshot", "save"]);
-    assert_ne!(status, 0, "{said}");
+    let (status, command_output) = host.command(&["k3s-server", "etcd-snapshot", "save"]);
+    assert_ne!(status, 0, "{command_output}");
     wait_for(host, EventId::BackupFailed, &["/srv/backups", "ReadWritePaths="]);
     let dropin = "/etc/systemd/system/k3s-server.service.d/override.conf";
     host.write(dropin, "[Service]\nReadWritePaths=/srv/backups\n");

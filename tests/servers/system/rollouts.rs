@@ -11,7 +11,7 @@ use crate::system::fake::{self, Start};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{self, K3S, TOKEN, journal, property};
 use crate::system::lab::Lab;
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 const AGENT: &str = "k3s-agent.service";
 pub const TURN: &str = "k3s-server-turn.service";
@@ -53,7 +53,7 @@ pub fn cluster(servers: usize, workers: usize) -> Lab {
         set_step_timeout(host, TURN, 600);
         host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
     }
-    all_well(&lab.hosts[0], lab.hosts.len());
+    wait_until_healthy(&lab.hosts[0], lab.hosts.len());
     lab
 }
 
@@ -67,8 +67,8 @@ pub fn set_step_timeout(host: &Host, unit: &str, seconds: u32) {
 }
 
 pub fn status(host: &Host) -> Value {
-    let (_, said) = host.command(&["k3s-server", "rollout", "status", "-o", "json"]);
-    serde_json::from_str(&said).unwrap_or_default()
+    let (_, output) = host.command(&["k3s-server", "rollout", "status", "-o", "json"]);
+    serde_json::from_str(&output).unwrap_or_default()
 }
 
 /// Returns the last rollout's name, state and finished steps, such as `restart done 3/3`.
@@ -90,7 +90,7 @@ pub fn assert_stopped(host: &Host, data: &[&str]) {
     assert_mentions(rollout["reason"].as_str().unwrap(), data);
 }
 
-pub fn all_well(host: &Host, count: usize) {
+pub fn wait_until_healthy(host: &Host, count: usize) {
     until("all boards are well", || {
         let boards = status(host)["boards"].as_array().cloned().unwrap_or_default();
         boards.len() == count && boards.iter().all(|board| board["trouble"].is_null())
@@ -103,13 +103,13 @@ pub fn follow(host: &Host, arguments: &[&str]) -> (i32, String) {
 }
 
 pub fn succeeds(host: &Host, arguments: &[&str]) -> String {
-    let (code, said) = follow(host, arguments);
-    assert_eq!(code, 0, "{arguments:?}: {said}\n{}", status(host));
-    said
+    let (code, output) = follow(host, arguments);
+    assert_eq!(code, 0, "{arguments:?}: {output}\n{}", status(host));
+    output
 }
 
-fn is_cordoned(asked: &Host, node: &str) -> bool {
-    asked.value(&format!("/node/{node}")).contains("\"unschedulable\":true")
+fn is_cordoned(queried_host: &Host, node: &str) -> bool {
+    queried_host.value(&format!("/node/{node}")).contains("\"unschedulable\":true")
 }
 
 /// Returns when a unit last began to stop, and when it last became ready. The hosts share one
@@ -134,14 +134,14 @@ fn restart_rollout_stops_at_a_k3s_that_never_gets_ready() {
 
     fake::set_start(second, Start::Hang);
     set_step_timeout(second, TURN, 3);
-    let (code, said) = follow(first, &["restart", "pi-2", "pi-3"]);
-    assert_eq!(code, 1, "{said}");
+    let (code, output) = follow(first, &["restart", "pi-2", "pi-3"]);
+    assert_eq!(code, 1, "{output}");
     assert_stopped(first, &["pi-2", K3S]);
-    expect_fix(&said, &["journalctl -u k3s-server-turn", "k3s-server rollout resume"]);
+    expect_fix(&output, &["journalctl -u k3s-server-turn", "k3s-server rollout resume"]);
     assert_mentions(&second.shell(&format!("journalctl -b -o cat -p err -u {TURN}")), &[K3S]);
     assert_eq!(restart_of(worker, AGENT), times[4..]);
-    let (code, said) = follow(second, &["reboot"]);
-    assert!(code == 1 && said.contains("k3s-server rollout status"), "{said}");
+    let (code, output) = follow(second, &["reboot"]);
+    assert!(code == 1 && output.contains("k3s-server rollout status"), "{output}");
 
     fake::set_start(second, Start::Normal);
     set_step_timeout(second, TURN, 600);
@@ -154,8 +154,8 @@ fn restart_rollout_stops_at_a_k3s_that_never_gets_ready() {
     succeeds(first, &["restart", "pi-3"]);
     worker.write("/node-fails", "");
     set_step_timeout(worker, TURN, 20);
-    let (code, said) = follow(first, &["restart", "pi-3"]);
-    assert_eq!(code, 1, "{said}");
+    let (code, output) = follow(first, &["restart", "pi-3"]);
+    assert_eq!(code, 1, "{output}");
     assert_stopped(first, &["pi-3", "Node"]);
     set_step_timeout(worker, TURN, 600);
     succeeds(first, &["rollout", "resume"]);
@@ -184,10 +184,10 @@ fn unreachable_worker_blocks_a_rollout_until_it_is_forgotten() {
 fn board_that_stays_off_stops_the_rollout_and_is_uncordoned() {
     let mut lab = cluster(3, 0);
     let mut off = lab.hosts.remove(1);
-    let [asked, other] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let [queried_host, other] = &lab.hosts[..] else { unreachable!("two hosts") };
 
-    succeeds(asked, &["reboot", "pi-2", "--no-wait"]);
-    off.goes_down();
+    succeeds(queried_host, &["reboot", "pi-2", "--no-wait"]);
+    off.wait_for_shutdown();
     // The rollout survives a restart of the leader.
     for host in &lab.hosts {
         set_step_timeout(host, UNIT, 5);
@@ -195,25 +195,25 @@ fn board_that_stays_off_stops_the_rollout_and_is_uncordoned() {
     }
     until("the rollout stops", || status(other)["rollout"]["state"] == "stopped");
 
-    assert_eq!(asked.value("/drained/pi-2"), "yes");
+    assert_eq!(queried_host.value("/drained/pi-2"), "yes");
     until("the node is uncordoned", || {
-        asked.etcdctl(&["get", "/node/pi-2"]).1.contains("\"unschedulable\":null")
+        queried_host.etcdctl(&["get", "/node/pi-2"]).1.contains("\"unschedulable\":null")
     });
     assert_eq!(progress(other), "reboot stopped 0/1");
     assert_stopped(other, &["pi-2"]);
     wait_for(other, EventId::RolloutStopped, &["pi-2"]);
 
     // The next rollout waits for the board, and does not repeat the cancelled reboot.
-    succeeds(asked, &["rollout", "cancel"]);
-    succeeds(asked, &["restart", "pi-3", "--no-wait"]);
+    succeeds(queried_host, &["rollout", "cancel"]);
+    succeeds(queried_host, &["restart", "pi-3", "--no-wait"]);
     let before = restart_of(other, K3S);
-    assert_eq!(progress(asked), "restart running 0/1");
-    assert_mentions(&succeeds(asked, &["rollout", "status"]), &["pi-2"]);
-    assert!(status(asked)["rollout"]["turn"].is_null());
-    succeeds(asked, &["rollout", "pause"]);
+    assert_eq!(progress(queried_host), "restart running 0/1");
+    assert_mentions(&succeeds(queried_host, &["rollout", "status"]), &["pi-2"]);
+    assert!(status(queried_host)["rollout"]["turn"].is_null());
+    succeeds(queried_host, &["rollout", "pause"]);
     off.switch_on();
     off.booted();
-    all_well(asked, 3);
+    wait_until_healthy(queried_host, 3);
     assert_eq!(restart_of(other, K3S), before);
 }
 
@@ -255,8 +255,8 @@ fn rollouts_on_a_single_server_survive_power_cuts_and_reboots() {
 
     // A job does not begin if it cannot be recorded on disk.
     host.shell("mount --bind -o ro /var/lib/k3s-server-turn /var/lib/k3s-server-turn");
-    let (code, said) = follow(host, &["restart"]);
-    assert_eq!(code, 1, "{said}");
+    let (code, output) = follow(host, &["restart"]);
+    assert_eq!(code, 1, "{output}");
     assert_stopped(host, &["/var/lib/k3s-server-turn", "Read-only"]);
     host.shell("umount /var/lib/k3s-server-turn");
     succeeds(host, &["rollout", "cancel"]);
@@ -264,7 +264,7 @@ fn rollouts_on_a_single_server_survive_power_cuts_and_reboots() {
     // A cordon that the operator set is kept.
     host.put("/node/pi-1", r#"{"spec":{"unschedulable":true}}"#);
     succeeds(host, &["reboot", "--no-wait"]);
-    host.goes_down();
+    host.wait_for_shutdown();
     host.switch_on();
     host.booted();
     k3s::ready(host, K3S);

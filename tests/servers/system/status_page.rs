@@ -6,8 +6,8 @@ use serde_json::Value;
 use crate::support::events::contains_all;
 use crate::system::client::ADDRESS;
 use crate::system::host::{Host, UNIT, until};
-use crate::system::rollouts::{all_well, cluster, status};
-use crate::system::story::CONFIG;
+use crate::system::rollouts::{cluster, status, wait_until_healthy};
+use crate::system::scenario::CONFIG;
 
 /// Waits until a page at the cluster address contains all these texts.
 fn shows(host: &Host, path: &str, texts: &[&str]) {
@@ -25,7 +25,7 @@ fn status_page_shows_a_failed_certificate_renewal() {
     let lab = cluster(1, 0);
     let host = &lab.hosts[0];
     host.shell(&format!("echo 'status-page: true' >>{CONFIG}; systemctl restart {UNIT}"));
-    all_well(host, 1);
+    wait_until_healthy(host, 1);
     host.run(&["k3s-server", "address", "set", ADDRESS]);
     shows(host, "/", &[ADDRESS]);
     until("no rollout runs", || status(host)["rollout"]["state"] != "running");
@@ -51,8 +51,9 @@ fn status_page_shows_a_failed_certificate_renewal() {
         let (_, json) = host.command(&["k3s-server", "status", "-o", "json"]);
         let all = &serde_json::from_str::<Value>(&json).unwrap_or_default()["cluster"];
         let object = ["io.k3s.Server1", "/io/k3s/Server1", "io.k3s.Server1"];
-        let ask = [&["busctl", "get-property"], &object[..], &["AddressHolder", "Rollout"]];
-        let (_, bus) = host.command(&ask.concat());
+        let get_properties =
+            [&["busctl", "get-property"], &object[..], &["AddressHolder", "Rollout"]];
+        let (_, bus) = host.command(&get_properties.concat());
         (all["well"] == false && all["address"]["holder"] == "pi-1")
             && all["rollout"]["state"] == "stopped"
             && contains_all(&bus, &["s \"pi-1\"\n", "certificates", "stopped"])

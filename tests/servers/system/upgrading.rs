@@ -5,7 +5,7 @@ mod packages;
 pub mod repository;
 
 use crate::system::host::{LONG, UNIT};
-use crate::system::story::{cluster, while_writing};
+use crate::system::scenario::{cluster, while_writing};
 
 #[test]
 fn cluster_is_upgraded_one_host_at_a_time_while_clients_write() {
@@ -20,7 +20,7 @@ fn cluster_is_upgraded_one_host_at_a_time_while_clients_write() {
         let limit = LONG.as_secs().to_string();
         let (written, _) =
             while_writing(other, || host.run(&["timeout", &limit, "systemctl", "restart", UNIT]));
-        written.assert_went_on();
+        written.assert_orderly_transfer();
         // `systemctl` has returned, so the server is ready and the next one may restart.
         let running = host.shell(&format!("tail -c 4 /proc/{}/exe", host.main_pid()));
         assert_eq!(running, "new\n");

@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use crate::support::events::EventId;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
-use crate::system::story::bootstrap;
+use crate::system::scenario::bootstrap;
 
 /// Bootstraps a server with a short watchdog interval, and returns its host and process id.
 fn watched(lab: &Lab) -> (&Host, String) {

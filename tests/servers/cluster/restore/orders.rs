@@ -4,7 +4,7 @@
 use std::fs;
 
 use super::other_servers::{save, three, wait_for_value, with_its_token};
-use crate::cluster::conditions::{comes, listed};
+use crate::cluster::conditions::{listed, wait_for_condition};
 use crate::support::cluster::Cluster;
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::{expect_fix, quoted};
@@ -21,7 +21,7 @@ fn cluster_id(machine: &Machine) -> String {
 
 /// Waits for the critical condition `split-cluster`, and returns the command that it names.
 fn split_command(machine: &Machine) -> String {
-    let condition = comes(machine, "split-cluster", None);
+    let condition = wait_for_condition(machine, "split-cluster", None);
     assert_eq!(condition["severity"], "critical");
     quoted(condition["remedy"].as_str().unwrap(), "k3s-server ").to_owned()
 }
@@ -44,8 +44,8 @@ fn offline_server_keeps_its_data_until_the_command_in_the_condition_is_run() {
     let (mut cluster, backup) = three();
     cluster.machines[2].kill();
     cluster.machines[0].stop();
-    let said = cluster.machines[0].run(&["restore", &backup, "--yes"]);
-    assert_mentions(&said, &["pi-2", "pi-3", "resolve-split --keep-local", "quarantine list"]);
+    let output = cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    assert_mentions(&output, &["pi-2", "pi-3", "resolve-split --keep-local", "quarantine list"]);
     cluster.machines[0].up();
     wait_for_value(&cluster.machines[1], "kept", "then");
 
@@ -55,11 +55,11 @@ fn offline_server_keeps_its_data_until_the_command_in_the_condition_is_run() {
     wait_for_critical(&cluster.machines[2], "split-cluster");
     expect_fix(&cluster.machines[2].wait_for(EventId::SplitCluster), &[&command]);
     assert_eq!(quarantined(&cluster.machines[2]), [""; 0]);
-    let (status, said) = cluster.machines[2].command(&["resolve-split", "--keep-local", "--yes"]);
-    assert_eq!(status, 1, "a side without a quorum cannot be kept: {said}");
-    let (status, said) = cluster.machines[0].command(&["resolve-split", "--keep-local"]);
-    assert_eq!(status, 1, "{said}");
-    assert_mentions(&said, &["pi-3", "quarantine list", "--yes"]);
+    let (status, output) = cluster.machines[2].command(&["resolve-split", "--keep-local", "--yes"]);
+    assert_eq!(status, 1, "a side without a quorum cannot be kept: {output}");
+    let (status, output) = cluster.machines[0].command(&["resolve-split", "--keep-local"]);
+    assert_eq!(status, 1, "{output}");
+    assert_mentions(&output, &["pi-3", "quarantine list", "--yes"]);
 
     run_confirmed(&cluster.machines[0], &command);
     wait_for_value(&cluster.machines[2], "kept", "then");
@@ -127,8 +127,8 @@ fn restore_that_was_rehearsed_on_copies_of_the_cards_does_not_affect_the_origina
 fn ordered_server_waits_with_its_data_across_a_power_cut_and_the_order_can_be_cancelled() {
     let (mut cluster, backup) = three();
     cluster.machines[0].stop();
-    let (status, said) = cluster.machines[0].command(&["restore", &backup]);
-    assert_eq!(status, 1, "{said}");
+    let (status, output) = cluster.machines[0].command(&["restore", &backup]);
+    assert_eq!(status, 1, "{output}");
     cluster.machines[1].put("declined", "still serving");
 
     cluster.machines[0].run(&["restore", &backup, "--yes"]);
@@ -157,15 +157,15 @@ fn trial_is_a_separate_cluster_and_replaces_data_only_with_a_flag() {
     cluster.machines[0].put("kept", "since");
     let trial = ["restore", "--trial", &backup, "--yes"];
     let forced = [&trial[..], &["--replace-data"]].concat();
-    let (status, said) = cluster.machines[0].command(&forced);
-    assert_eq!(status, CONFIGURATION, "a member of a cluster is no spare board: {said}");
+    let (status, output) = cluster.machines[0].command(&forced);
+    assert_eq!(status, CONFIGURATION, "a member of a cluster is no spare board: {output}");
 
     // The token has its long form, which names a CA that the trial does not have.
     cluster.add().configure(&lines);
     cluster.machines[2].run(&trial);
-    let (status, said) = cluster.machines[2].command(&trial);
-    assert_eq!(status, CONFIGURATION, "{said}");
-    expect_fix(&said, &["--replace-data"]);
+    let (status, output) = cluster.machines[2].command(&trial);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    expect_fix(&output, &["--replace-data"]);
     assert_mentions(&cluster.machines[2].run(&forced), &["pi-3", "quarantine list"]);
     cluster.machines[2].up();
 
@@ -173,7 +173,7 @@ fn trial_is_a_separate_cluster_and_replaces_data_only_with_a_flag() {
     assert_eq!([real.value("kept"), trial.value("kept")], ["since", "then"]);
     assert_eq!(trial.value("/k3s-server/of-the-real-one"), "");
     assert_ne!(cluster_id(real), cluster_id(trial));
-    comes(trial, "restored", None);
+    wait_for_condition(trial, "restored", None);
     assert_eq!(listed(trial, "server-away", Some("pi-1")), None);
     assert_eq!(listed(real, "split-cluster", None), None);
 }
@@ -187,9 +187,9 @@ fn second_restore_at_the_same_time_is_refused() {
     cluster.machines[0].run(&["restore", &backup, "--yes"]);
     until("pi-3 restarts with its order", || before < starts(&cluster.machines[2]));
 
-    let (status, said) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
+    let (status, output) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
 
-    assert!(status == 1 && said.contains("pi-1"), "{said}");
+    assert!(status == 1 && output.contains("pi-1"), "{output}");
     assert_eq!(quarantined(&cluster.machines[1]), [""; 0]);
     cluster.machines[0].up();
     wait_for_value(&cluster.machines[2], "kept", "then");
@@ -216,8 +216,8 @@ fn restore_is_undone_from_the_data_that_any_server_has_quarantined() {
 
     // The offline server is reported through all of these restores, until it is removed.
     let machine = &cluster.machines[0];
-    let missing = comes(machine, "server-away", Some("pi-3"));
-    comes(machine, "restored", None);
+    let missing = wait_for_condition(machine, "server-away", Some("pi-3"));
+    wait_for_condition(machine, "restored", None);
     run_confirmed(machine, quoted(missing["remedy"].as_str().unwrap(), "k3s-server member remove"));
     until("pi-3 is no longer reported", || listed(machine, "server-away", Some("pi-3")).is_none());
 

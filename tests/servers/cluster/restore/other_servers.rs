@@ -28,10 +28,10 @@ fn reset_to(machine: &mut Machine, backup: &str) -> (i32, String) {
 }
 
 pub(super) fn restored(machine: &mut Machine, backup: &str) -> String {
-    let (status, said) = reset_to(machine, backup);
-    assert_eq!(status, 0, "{said}");
+    let (status, output) = reset_to(machine, backup);
+    assert_eq!(status, 0, "{output}");
     machine.up();
-    said
+    output
 }
 
 fn new_card(machine: &mut Machine, lines: &str) {
@@ -58,8 +58,8 @@ pub(super) fn with_its_token(cluster: &Cluster) -> String {
 /// Waits until the server responds with this value. The server may restart in the meantime.
 pub(super) fn wait_for_value(machine: &Machine, key: &str, value: &str) {
     until(&format!("{key} is {value} on {}", machine.name), || {
-        let (status, said) = machine.etcdctl(&["get", "--print-value-only", key]);
-        status == 0 && said.trim() == value
+        let (status, output) = machine.etcdctl(&["get", "--print-value-only", key]);
+        status == 0 && output.trim() == value
     });
 }
 
@@ -70,8 +70,8 @@ fn second_restore_keeps_its_data_when_the_others_return() {
     cluster.machines.iter_mut().for_each(Machine::kill);
     restored(&mut cluster.machines[0], &newer);
     cluster.machines[0].stop();
-    let said = restored(&mut cluster.machines[0], &older);
-    assert!(said.contains("pi-2") && said.contains("pi-3"), "{said}");
+    let output = restored(&mut cluster.machines[0], &older);
+    assert!(output.contains("pi-2") && output.contains("pi-3"), "{output}");
     cluster.machines[0].put("after", "acknowledged");
 
     for other in &mut cluster.machines[1..] {
@@ -98,10 +98,10 @@ fn server_that_was_removed_before_a_restore_stays_removed() {
     wait_for_value(&cluster.machines[1], "after", "acknowledged");
 
     cluster.machines[2].start();
-    let (status, said) = cluster.machines[2].ended();
+    let (status, output) = cluster.machines[2].ended();
 
-    assert_eq!(status, CONFIGURATION, "{said}");
-    assert_logged(&said, EventId::NodeRetired);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    assert_logged(&output, EventId::NodeRetired);
     cluster.settled(2);
     cluster.all_have("after", "acknowledged");
 }
@@ -114,17 +114,17 @@ fn new_card_is_refused_beside_a_quorum_and_then_joins_it() {
     let machine = &mut cluster.machines[2];
     new_card(machine, &lines);
 
-    let (status, said) = reset_to(machine, &backup);
-    assert_eq!(status, CONFIGURATION, "{said}");
-    assert_mentions(&said, &["cluster-reset", "pi-1", "pi-2"]);
+    let (status, output) = reset_to(machine, &backup);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    assert_mentions(&output, &["cluster-reset", "pi-1", "pi-2"]);
     assert_eq!(reset_to(machine, "mistyped").0, CONFIGURATION);
-    let (status, said) =
+    let (status, output) =
         machine.command(&["restore", &backup, "--yes", "--token=not-the-one-of-then"]);
-    assert_eq!(status, CONFIGURATION, "{said}");
-    expect_fix(&said, &["token"]);
-    let (status, said) = machine.command(&["restore", &backup]);
-    assert_eq!(status, 1, "{said}");
-    assert_mentions(&said, &["pi-2", "--yes"]);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    expect_fix(&output, &["token"]);
+    let (status, output) = machine.command(&["restore", &backup]);
+    assert_eq!(status, 1, "{output}");
+    assert_mentions(&output, &["pi-2", "--yes"]);
 
     assert!(!machine.db_dir().exists(), "{:?}", fs::read_dir(machine.db_dir()).map(Vec::from_iter));
     machine.configure(&joining);
@@ -138,8 +138,8 @@ fn both_sides_of_a_restore_on_a_new_card_report_a_split_brain() {
     let (lines, token) = (with_its_token(&cluster), cluster.machines[0].token());
     cluster.machines.iter_mut().for_each(Machine::kill);
     new_card(&mut cluster.machines[0], &lines);
-    let (status, said) = reset_to(&mut cluster.machines[0], &backup);
-    assert!(status == 0 && said.contains("pi-2"), "{said}");
+    let (status, output) = reset_to(&mut cluster.machines[0], &backup);
+    assert!(status == 0 && output.contains("pi-2"), "{output}");
     cluster.machines[1..].iter_mut().for_each(Machine::start);
     wait_for_value(&cluster.machines[1], "kept", "since");
 
@@ -157,12 +157,12 @@ fn command_run_twice_resyncs_all_online_servers_and_restores_the_token() {
     cluster.machines[0].run(&["token", "rotate"]);
     until("all have a new token", || cluster.machines.iter().all(|one| one.token() != token));
     // This server's file has `server:`. The command is refused while the server holds its lock.
-    let (status, said) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
-    assert_eq!(status, 1, "{said}");
+    let (status, output) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
+    assert_eq!(status, 1, "{output}");
     cluster.machines[1].stop();
     for _ in 0..2 {
-        let said = cluster.machines[1].run(&["restore", &backup, "--yes"]);
-        assert!(said.contains("pi-1 (") && said.contains("pi-3 ("), "{said}");
+        let output = cluster.machines[1].run(&["restore", &backup, "--yes"]);
+        assert!(output.contains("pi-1 (") && output.contains("pi-3 ("), "{output}");
     }
 
     cluster.machines[1].up();
@@ -234,9 +234,9 @@ fn snapshot_of_k3s_on_a_new_card_gives_the_server_the_token_that_opens_it() {
     let machine = &mut cluster.machines[0];
     new_card(machine, "cluster-init: true\ntoken: not-the-one-of-then\n");
 
-    let (status, said) = reset_to(machine, &snapshot);
-    assert_eq!(status, CONFIGURATION, "{said}");
-    expect_fix(&said, &["token"]);
+    let (status, output) = reset_to(machine, &snapshot);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    expect_fix(&output, &["token"]);
     assert!(!machine.db_dir().exists());
     machine.configure(FIRST);
     restored(machine, &snapshot);

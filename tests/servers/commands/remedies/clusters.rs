@@ -56,7 +56,7 @@ fn removed_server(first: &Machine, third: &mut Machine, joining: &str) {
     assert_logged(&third.ended().1, EventId::NodeRetired);
     let checked = third.cli(&["check"]);
     assert_eq!(checked.status, 78, "{checked:?}");
-    expect_fix(&checked.said(), &["`server`", "`token`"]);
+    expect_fix(&checked.output(), &["`server`", "`token`"]);
     let output = failed_start(third);
     assert_logged(&output, Code("member-removed"));
     expect_fix(&output, &["`server`", "`token`"]);
@@ -86,7 +86,7 @@ fn copied_card(original: &Machine, joining: &str) {
 fn needless_reset(third: &mut Machine, joining: &str) {
     third.stop();
     third.configure("");
-    let output = third.try_start(&["--cluster-reset"]).said();
+    let output = third.try_start(&["--cluster-reset"]).output();
     assert_logged(&output, Code("reset-refused-by-majority"));
     expect_fix(&output, &["cluster-reset"]);
     third.up();
@@ -99,7 +99,7 @@ fn damaged_log(first: &Machine, third: &mut Machine, joining: &str) {
     corrupt(&third.db_dir().join("wal/slot-00.wal"), 4_096, 4_096);
     let refused = bare(&["wal", "repair", text(third.db_dir())]);
     assert_eq!(refused.status, 1, "{refused:?}");
-    assert!(!expect_fix(&refused.said(), &[]).contains("--accept-data-loss"), "{refused:?}");
+    assert!(!expect_fix(&refused.output(), &[]).contains("--accept-data-loss"), "{refused:?}");
     first.cli(&["member", "remove", "pi-3", "--yes"]).done();
     fs::remove_dir_all(third.db_dir()).unwrap();
     third.configure(joining);

@@ -145,7 +145,7 @@ fn damaged_log_without_a_state_file_is_replaced_by_a_backup() {
     let mut server = with_data("");
     fs::remove_file(server.db_dir().join("state.redb")).unwrap();
     corrupt(&server.db_dir().join("wal/slot-00.wal"), 4_096, 4_096);
-    expect_fix(&bare(&["wal", "repair", text(server.db_dir())]).said(), &["backup"]);
+    expect_fix(&bare(&["wal", "repair", text(server.db_dir())]).output(), &["backup"]);
     expect_fix(&failed_start(&server), &["backup"]);
     restore_backup(&mut server);
 }
@@ -162,9 +162,9 @@ fn damaged_state_file_is_replaced_by_a_backup() {
 fn wal_repair_needs_the_data_directory_of_a_stopped_server() {
     let mut server = with_data("").started();
     let repair = |dir: &Path| bare(&["wal", "repair", text(dir)]);
-    expect_fix(&repair(server.db_dir()).said(), &["systemctl stop k3s-server"]);
+    expect_fix(&repair(server.db_dir()).output(), &["systemctl stop k3s-server"]);
     server.stop();
-    expect_fix(&repair(&server.dir).said(), &["db-dir"]);
+    expect_fix(&repair(&server.dir).output(), &["db-dir"]);
     repair(server.db_dir()).done();
 }
 
@@ -172,7 +172,7 @@ fn wal_repair_needs_the_data_directory_of_a_stopped_server() {
 fn wal_repair_discards_writes_only_with_the_printed_flag() {
     let server = with_a_lost_write();
     let db_dir = text(server.db_dir());
-    expect_fix(&bare(&["wal", "repair", db_dir]).said(), &["--accept-data-loss"]);
+    expect_fix(&bare(&["wal", "repair", db_dir]).output(), &["--accept-data-loss"]);
     bare(&["wal", "repair", "--accept-data-loss", db_dir]).done();
 }
 
@@ -246,7 +246,7 @@ fn damaged_ca_is_restored() {
 
 #[test]
 fn as_root_other_accounts_get_access_by_the_printed_fixes() {
-    const PERSON: &str = "--reuid=4000 --regid=4000";
+    const UNPRIVILEGED_USER: &str = "--reuid=4000 --regid=4000";
     crate::support::require::root();
     let mut server = with_data("");
     set_mode(&server.dir, 0o755);
@@ -255,22 +255,22 @@ fn as_root_other_accounts_get_access_by_the_printed_fixes() {
     let by = |who: &str, command: &str| shell(&format!("setpriv {who} --clear-groups {command}"));
 
     let check = format!("k3s-server check --config {config}");
-    expect_fix(&by(PERSON, &check).said(), &["sudo"]);
+    expect_fix(&by(UNPRIVILEGED_USER, &check).output(), &["sudo"]);
     run(&check);
 
     let daemon = "--reuid=daemon --regid=daemon";
     let check = format!("{check} --db-dir {}", server.dir.join("new").display());
-    run(quoted(&expect_fix(&by(daemon, &check).said(), &["chgrp daemon"]), "chgrp"));
+    run(quoted(&expect_fix(&by(daemon, &check).output(), &["chgrp daemon"]), "chgrp"));
     let checked = by(daemon, &check);
     assert_eq!(checked.status, 0, "{checked:?}");
 
     let token = format!("k3s-server token --show --db-dir {db_dir} --config=");
-    expect_fix(&by(PERSON, &token).said(), &["root"]);
+    expect_fix(&by(UNPRIVILEGED_USER, &token).output(), &["root"]);
     run(&token);
 
     let join = "k3s-server join --yes --server https://127.0.0.9:6443 --config=";
     let join = format!("env K3S_TOKEN=a-long-random-text-1 {join} --db-dir {db_dir}");
-    expect_fix(&by(PERSON, &join).said(), &["root"]);
+    expect_fix(&by(UNPRIVILEGED_USER, &join).output(), &["root"]);
     run(&format!("chown -R nobody: {db_dir}"));
     run(&join);
     let request = server.db_dir().join("leaving");
@@ -281,7 +281,7 @@ fn as_root_other_accounts_get_access_by_the_printed_fixes() {
     let key = server.tls_dir().join("server.key");
     run(&format!("chmod 644 {config}; chown root: {}", key.display()));
     let start = by(service, &format!("timeout 60 k3s-server server --config {config}"));
-    expect_fix(&start.said(), &[text(&key)]);
+    expect_fix(&start.output(), &[text(&key)]);
     run(&format!("chown nobody: {}", key.display()));
     let setpriv = ["setpriv", "--pdeathsig=keep", "--clear-groups"];
     let setpriv: Vec<_> = setpriv.into_iter().chain(service.split(' ')).collect();

@@ -51,7 +51,7 @@ fn assert_unit_serves_data(server: &mut Machine) {
 fn failed_import(server: &Machine, arguments: &[&str]) -> String {
     let ran = server.cli(&[&["import"], arguments].concat());
     assert_ne!(ran.status, 0, "{ran:?}");
-    ran.said()
+    ran.output()
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn open_datastore_is_imported_once_k3s_has_stopped() {
     let (mut server, db) = with_k3s("cluster-init: true\n");
     let k3s = Connection::open(&db).unwrap();
     k3s.query_row("SELECT COUNT(*) FROM kine", [], |_| Ok(())).unwrap();
-    assert_mentions(&server.cli(&["import", "--dry-run"]).said(), &["systemctl stop k3s"]);
+    assert_mentions(&server.cli(&["import", "--dry-run"]).output(), &["systemctl stop k3s"]);
     expect_fix(&failed_import(&server, &[]), &["systemctl stop k3s"]);
     drop(k3s);
     assert_unit_serves_data(&mut server);
@@ -235,7 +235,7 @@ fn as_root_import_that_another_user_was_refused_works() {
     let import =
         format!("k3s-server import --config= --db-dir {} {}", text(server.db_dir()), text(&db));
     let refused = shell(&format!("setpriv --reuid=4000 --regid=4000 --clear-groups {import}"));
-    expect_fix(&refused.said(), &["root"]);
+    expect_fix(&refused.output(), &["root"]);
     run(&import);
 }
 
@@ -248,7 +248,7 @@ fn backup_with_another_token_is_restored_with_that_token() {
     let backup = backups.next().unwrap().unwrap().path();
     let restore = ["--cluster-reset", "--cluster-reset-restore-path", text(&backup)];
     let mut server = with_data("");
-    expect_fix(&server.try_start(&restore).said(), &["--token"]);
+    expect_fix(&server.try_start(&restore).output(), &["--token"]);
     let ran = server.try_start(&[&restore[..], &["--token=another-long-random-text"]].concat());
     assert_eq!(ran.status, 0, "{ran:?}");
     server.up();

@@ -7,7 +7,7 @@
 //! [`files`] covers configuration mistakes, [`data_dir`] damaged data and certificates, [`clusters`]
 //! problems between servers, [`imports`] the datastore of an earlier K3s, and [`starts`] the rest.
 //!
-//! There is no systemd here: where a fix says `systemctl start k3s-server`, the test starts the
+//! There is no systemd here: where a fix names `systemctl start k3s-server`, the test starts the
 //! process. `system::remedies` follows the fixes that need a real host.
 
 mod clusters;
@@ -22,7 +22,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::support::machine::{Machine, program};
-use crate::support::process::Ran;
+use crate::support::process::CommandResult;
 
 /// Returns a data directory that holds the key `kept` and one backup.
 fn template() -> &'static Path {
@@ -59,7 +59,7 @@ fn assert_serves_data(server: &mut Machine) {
 fn failed_start(server: &Machine) -> String {
     let ran = server.try_start(&[]);
     assert_ne!(ran.status, 0, "{ran:?}");
-    ran.said()
+    ran.output()
 }
 
 /// Copies a directory with its modes and owners.
@@ -83,12 +83,12 @@ fn corrupt(path: &Path, from: usize, bytes: usize) {
 }
 
 /// Runs a shell command that can find the program under test.
-fn shell(line: &str) -> Ran {
+fn shell(line: &str) -> CommandResult {
     let program = program();
     let bin = Path::new(program.get_program()).parent().unwrap().display();
     let mut shell = Command::new("sh");
     shell.env_clear().env("PATH", format!("{bin}:/usr/sbin:/usr/bin:/sbin:/bin"));
-    Ran::of(shell.args(["-ec", line]))
+    CommandResult::of(shell.args(["-ec", line]))
 }
 
 /// Runs a shell command that must succeed, and returns its standard output.

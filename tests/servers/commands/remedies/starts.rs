@@ -33,8 +33,8 @@ fn warnings(server: &Machine) -> Vec<String> {
 fn commands_work_once_the_first_start_has_made_their_files() {
     let mut server = Machine::configured("pi-1", "");
     assert_mentions(&server.cli(&["status"]).out, &["ca.crt"]);
-    expect_fix(&server.cli(&["member", "list"]).said(), &["--cacert"]);
-    expect_fix(&server.cli(&["token", "--show"]).said(), &["db-dir"]);
+    expect_fix(&server.cli(&["member", "list"]).output(), &["--cacert"]);
+    expect_fix(&server.cli(&["token", "--show"]).output(), &["db-dir"]);
     server.up();
     server.cli(&["member", "list"]).done();
     server.cli(&["token", "--show"]).done();
@@ -79,7 +79,8 @@ fn token_file_warnings_end_with_their_fixes() {
 fn first_steps_of_check_and_status_form_a_cluster() {
     for command in ["check", "status"] {
         let dir = tempfile::tempdir().unwrap();
-        let output = bare(&[command, "--config=", "--db-dir", text(&dir.path().join("db"))]).said();
+        let output =
+            bare(&[command, "--config=", "--db-dir", text(&dir.path().join("db"))]).output();
         let steps = output.split_whitespace().collect::<Vec<_>>().join(" ");
         assert_mentions(&steps, &["systemctl start k3s-server"]);
 
@@ -111,7 +112,7 @@ fn differing_flags_in_the_file_are_fixed_by_the_printed_lines() {
 fn differing_flags_on_the_command_line_are_fixed_by_the_printed_arguments() {
     let first = first_server("");
     let second = Machine::configured("pi-2", &join_lines(&first));
-    let output = second.try_start(&["--disable=traefik", "--cluster-domain=k8s.local"]).said();
+    let output = second.try_start(&["--disable=traefik", "--cluster-domain=k8s.local"]).output();
     expect_fix(&output, &["--disable"]);
     let fix = expect_fix(&output, &["--cluster-domain="]);
     second.run(&["check", word_with(&fix, "--cluster-domain=")]);
@@ -145,7 +146,7 @@ fn outdated_flag_warning_ends_with_the_printed_line() {
 fn wrong_token_is_removed_or_replaced_from_the_named_file() {
     let mut server = with_data(TOKEN);
     for is_removed in [true, false] {
-        expect_fix(&server.cli(&["check"]).said(), &["`token`"]);
+        expect_fix(&server.cli(&["check"]).output(), &["`token`"]);
         let fix = expect_fix(&failed_start(&server), &["`token`", "/token"]);
         let stored = fs::read_to_string(word_with(&fix, "/token")).unwrap();
         let line = format!("token: \"{}\"\n", stored.trim());
@@ -202,11 +203,11 @@ fn damaged_token_is_replaced_from_the_token_file() {
 fn wrong_arguments_and_variables_are_replaced_by_the_printed_ones() {
     let server = Machine::configured("pi-1", "");
     let check = format!("k3s-server check --config {}", text(&server.config()));
-    let fix = expect_fix(&shell(&format!("{check} --flannel-backend=wireguard")).said(), &["--"]);
+    let fix = expect_fix(&shell(&format!("{check} --flannel-backend=wireguard")).output(), &["--"]);
     run(&format!("{check} {}", word_with(&fix, "--flannel-backend=")));
-    let fix = expect_fix(&shell(&format!("K3S_SELINUX=on {check}")).said(), &["K3S_SELINUX="]);
+    let fix = expect_fix(&shell(&format!("K3S_SELINUX=on {check}")).output(), &["K3S_SELINUX="]);
     run(&format!("{} {check}", word_with(&fix, "K3S_SELINUX=")));
-    expect_fix(&shell(&format!("K3S_CONFIG_FILE=/nowhere {check}")).said(), &["--config"]);
+    expect_fix(&shell(&format!("K3S_CONFIG_FILE=/nowhere {check}")).output(), &["--config"]);
     run(&format!("K3S_CONFIG_FILE={} k3s-server check", text(&server.config())));
 }
 
@@ -241,7 +242,7 @@ fn secret_on_the_command_line_is_moved_to_the_named_place() {
 fn server_starts_once_a_finished_reset_is_removed_from_the_file() {
     let mut server = with_data("cluster-reset: true\n");
     assert_eq!(server.try_start(&[]).status, 0, "the reset failed");
-    expect_fix(&server.cli(&["check"]).said(), &["cluster-reset", "systemctl start k3s-server"]);
+    expect_fix(&server.cli(&["check"]).output(), &["cluster-reset", "systemctl start k3s-server"]);
     server.configure("");
     assert_serves_data(&mut server);
 }
@@ -261,7 +262,7 @@ fn server_starts_once_an_absent_address_is_corrected() {
     server.set("metrics-listen: 192.0.2.77:2381\n");
     let output = failed_start(&server);
     expect_fix(&output, &["k3s-server check"]);
-    assert_mentions(&server.cli(&["check"]).said(), &["metrics-listen", "192.0.2.77"]);
+    assert_mentions(&server.cli(&["check"]).output(), &["metrics-listen", "192.0.2.77"]);
     expect_fix(&output, &["node-ip", "ip address"]);
     server.configure("");
     assert_serves_data(&mut server);
@@ -273,7 +274,7 @@ fn unknown_backup_is_replaced_by_a_listed_one() {
     let restore = |server: &Machine, name: &str| {
         server.try_start(&["--cluster-reset", "--cluster-reset-restore-path", name])
     };
-    expect_fix(&restore(&server, "yesterday").said(), &["k3s-server etcd-snapshot ls"]);
+    expect_fix(&restore(&server, "yesterday").output(), &["k3s-server etcd-snapshot ls"]);
     server.up();
     let listed = server.cli(&["etcd-snapshot", "ls", "-o", "json"]).json();
     server.stop();
@@ -289,7 +290,7 @@ fn unresolvable_server_name_is_replaced_by_an_address() {
     let first = first_server("");
     let lines = format!("server: https://no-such-board.invalid:6443\n{TOKEN}");
     let mut second = Machine::configured("pi-2", &lines);
-    expect_fix(&second.cli(&["check"]).said(), &["server: https://"]);
+    expect_fix(&second.cli(&["check"]).output(), &["server: https://"]);
     second.configure(&join_lines(&first));
     second.up();
 }
@@ -299,13 +300,13 @@ fn client_options_are_corrected_as_printed() {
     let mut server = with_data("");
     let url = server.client_url();
     let list = |server: &Machine, more: &[&str]| server.cli(&[&["member", "list"], more].concat());
-    expect_fix(&list(&server, &[]).said(), &["systemctl status k3s-server", "--endpoint"]);
+    expect_fix(&list(&server, &[]).output(), &["systemctl status k3s-server", "--endpoint"]);
     server.up();
-    expect_fix(&list(&server, &["--endpoint", "ftp://x"]).said(), &["--endpoint"]);
+    expect_fix(&list(&server, &["--endpoint", "ftp://x"]).output(), &["--endpoint"]);
     list(&server, &["--endpoint", &url]).done();
 
     for wrong in ["/nowhere/client.crt", text(&server.config())] {
-        expect_fix(&list(&server, &["--cert", wrong]).said(), &["--cacert", "--cert", "--key"]);
+        expect_fix(&list(&server, &["--cert", wrong]).output(), &["--cacert", "--cert", "--key"]);
     }
     let [ca, certificate, key] =
         ["ca.crt", "client.crt", "client.key"].map(|name| server.tls_dir().join(name));
@@ -320,7 +321,7 @@ fn unknown_member_and_flag_are_found_by_the_printed_commands() {
         (&["member", "promote", "pi-7"][..], "k3s-server member", "pi-1"),
         (&["flags", "set", "no-such-flag", "x"], "k3s-server flags", "cluster-cidr"),
     ] {
-        let output = server.cli(wrong).said();
+        let output = server.cli(wrong).output();
         let arguments: Vec<&str> = quoted(&output, command).split(' ').skip(1).collect();
         assert_mentions(&server.cli(&arguments).done(), &[listed]);
     }
@@ -330,7 +331,7 @@ fn unknown_member_and_flag_are_found_by_the_printed_commands() {
 fn server_joins_once_its_address_and_name_are_corrected() {
     let first = first_server("");
     let mut second = Machine::configured("pi-2", &format!("server: https://127.0.0.4:1\n{TOKEN}"));
-    expect_fix(&second.cli(&["check"]).said(), &["2380"]);
+    expect_fix(&second.cli(&["check"]).output(), &["2380"]);
     second.configure(&join_lines(&first));
     second.cli(&["check"]).done();
 
@@ -347,11 +348,11 @@ fn join_command_on_an_empty_server_leads_to_a_normal_join() {
     let first = first_server("");
     let lines = format!("{}cluster-init: true\n", join_lines(&first));
     let mut empty = Machine::configured("pi-2", &lines);
-    assert_mentions(&empty.cli(&["join"]).said(), &["cluster-init", "fix: "]);
+    assert_mentions(&empty.cli(&["join"]).output(), &["cluster-init", "fix: "]);
     empty.configure("");
-    expect_fix(&empty.cli(&["join"]).said(), &["server: https://", "token"]);
+    expect_fix(&empty.cli(&["join"]).output(), &["server: https://", "token"]);
     empty.configure(&join_lines(&first));
-    expect_fix(&empty.cli(&["join"]).said(), &["k3s-server"]);
+    expect_fix(&empty.cli(&["join"]).output(), &["k3s-server"]);
     empty.up();
     assert_eq!(empty.quorum().0, 2);
 }
@@ -363,7 +364,7 @@ fn server_that_bootstrapped_by_mistake_joins_with_the_join_command() {
     lone.stop();
     lone.configure(&join_lines(&first));
     expect_fix(&failed_start(&lone), &["k3s-server join"]);
-    expect_fix(&lone.cli(&["join"]).said(), &["--yes"]);
+    expect_fix(&lone.cli(&["join"]).output(), &["--yes"]);
     assert_mentions(&lone.cli(&["join", "--yes"]).done(), &["systemctl restart k3s-server"]);
     lone.up();
     assert_eq!(lone.quorum().0, 2);
@@ -376,7 +377,7 @@ fn running_server_that_bootstrapped_by_mistake_joins_with_the_join_command() {
     let mut lone = Machine::configured("pi-2", "").started();
     lone.stop();
     lone.configure(&lone.joining(&first));
-    expect_fix(&lone.cli(&["check"]).said(), &["k3s-server join"]);
+    expect_fix(&lone.cli(&["check"]).output(), &["k3s-server join"]);
     lone.up();
     expect_fix(&lone.wait_for(EventId::LoneCluster), &["k3s-server join"]);
     let status = lone.cli(&["status", "-o", "json"]).json();
@@ -407,7 +408,7 @@ fn unusable_configuration_files_each_have_their_own_fix() {
     fs::write(&large, "#".repeat(8 << 20)).unwrap();
     fs::write(&dropins, "").unwrap();
     let files = ["https://127.0.0.9/x", "/nowhere/x", &large, text(&server.dir), &config];
-    let fixes = files.map(|file| expect_fix(&check(file).said(), &[]));
+    let fixes = files.map(|file| expect_fix(&check(file).output(), &[]));
     assert_eq!(std::collections::BTreeSet::from_iter(&fixes).len(), files.len(), "{fixes:#?}");
     fs::remove_file(&dropins).unwrap();
     check(&config).done();
@@ -417,7 +418,7 @@ fn unusable_configuration_files_each_have_their_own_fix() {
 fn too_many_certificate_names_are_replaced_by_the_printed_wildcard() {
     let names: Vec<String> = (0..70).map(|number| format!("n{number}.example.net")).collect();
     let server = Machine::configured("pi-1", &format!("tls-san: [{}]\n", names.join(", ")));
-    let fix = expect_fix(&server.cli(&["check"]).said(), &["*."]);
+    let fix = expect_fix(&server.cli(&["check"]).output(), &["*."]);
     server.configure(&format!("tls-san: \"{}\"\n", quoted(&fix, "*.")));
     server.cli(&["check"]).done();
 }

@@ -1,9 +1,9 @@
 //! A small language for etcd requests and their replies, one request a line.
 //!
-//! A line is parsed into etcd's own request message, sent with our generated client, and the reply is printed with
-//! every field that is not zero. What differs from server to server (ids, sizes, terms) is printed as a name in
-//! angle brackets. The transcripts and the differential test both use it, so whatever a random run finds can be
-//! pasted into a transcript.
+//! A line is parsed into etcd's own request message, sent with our generated client, and the reply
+//! is printed with every field that is not zero. What differs from server to server (ids, sizes,
+//! terms) is printed as a name in angle brackets. The transcripts and the differential test both
+//! use it, so whatever a random run finds can be pasted into a transcript.
 //!
 //! ```text
 //! put KEY VALUE [lease=N] [prev_kv] [ignore_value] [ignore_lease]

@@ -49,7 +49,7 @@ struct WatchStream {
     responses: mpsc::Receiver<Result<pb::WatchResponse, Status>>,
     /// The number of watch creations without a response. etcd sends these responses separately from
     /// those to progress requests, which may overtake them.
-    unanswered: usize,
+    pending_creations: usize,
     /// Watchers that were created and not canceled.
     live: BTreeSet<i64>,
     /// Watchers whose cancellation is not confirmed yet. etcd never confirms an unknown id.
@@ -477,7 +477,7 @@ impl Session {
             stream
                 .send(pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
                 .await;
-            while !(caught_up && stream.owes_nothing()) {
+            while !(caught_up && stream.has_no_pending_requests()) {
                 let Ok(response) = stream.next(QUIET).await else { break };
                 let revision = response.header.as_ref().map_or(0, |header| header.revision);
                 let lines = by_watcher.entry(response.watch_id).or_default();
@@ -490,7 +490,7 @@ impl Session {
                 }
                 lines.extend(response.events.iter().flat_map(print::watch_event));
             }
-            if caught_up && stream.owes_nothing() {
+            if caught_up && stream.has_no_pending_requests() {
                 stream.discard_progress().await;
                 let lines = by_watcher.into_iter().flat_map(|(id, lines)| {
                     lines.into_iter().map(move |line| format!("{id}: {line}"))
@@ -539,7 +539,7 @@ impl WatchStream {
         Self {
             requests,
             responses,
-            unanswered: 0,
+            pending_creations: 0,
             live: BTreeSet::new(),
             canceling: BTreeSet::new(),
         }
@@ -548,7 +548,7 @@ impl WatchStream {
     async fn send(&mut self, request: pb::watch_request::RequestUnion) {
         use pb::watch_request::RequestUnion;
         match request {
-            RequestUnion::CreateRequest(_) => self.unanswered += 1,
+            RequestUnion::CreateRequest(_) => self.pending_creations += 1,
             RequestUnion::CancelRequest(ref cancel) => {
                 self.canceling.extend(self.live.get(&cancel.watch_id));
             }
@@ -565,7 +565,8 @@ impl WatchStream {
             Ok(None) => Err(vec!["end of stream".into()]),
             Ok(Some(Err(status))) => Err(print::status(&status)),
             Ok(Some(Ok(response))) => {
-                self.unanswered = self.unanswered.saturating_sub(usize::from(response.created));
+                self.pending_creations =
+                    self.pending_creations.saturating_sub(usize::from(response.created));
                 if response.canceled {
                     self.live.remove(&response.watch_id);
                     self.canceling.remove(&response.watch_id);
@@ -578,8 +579,8 @@ impl WatchStream {
     }
 
     /// Returns whether the server has responded to every creation and cancellation.
-    fn owes_nothing(&self) -> bool {
-        self.unanswered == 0 && self.canceling.is_empty()
+    fn has_no_pending_requests(&self) -> bool {
+        self.pending_creations == 0 && self.canceling.is_empty()
     }
 
     /// Consumes the responses to all earlier progress requests.

@@ -6,7 +6,7 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot, boot_with, journal, property, ready, real_binary};
 use crate::system::lab::Lab;
 use crate::system::real_k3s::{WITHOUT_KUBELET, serves};
-use crate::system::story::CONFIG;
+use crate::system::scenario::CONFIG;
 
 /// A path that the service's account cannot read.
 const BACKUP: &str = "/root/backup";
@@ -80,8 +80,8 @@ fn one_command_restores_three_hosts_and_their_k3s() {
 
     let store = second.main_pid();
     for refused in [&["/root/mistyped", "--yes"][..], &[BACKUP]] {
-        let (status, said) = second.command(&[&["k3s-server", "restore"], refused].concat());
-        assert!(status != 0 && said.contains("fix: "), "{said}");
+        let (status, output) = second.command(&[&["k3s-server", "restore"], refused].concat());
+        assert!(status != 0 && output.contains("fix: "), "{output}");
     }
     assert_eq!(second.main_pid(), store, "a refusal stops nothing");
     lab.hosts[0].run(&["k3s", "token", "rotate", "another-long-random-text"]);

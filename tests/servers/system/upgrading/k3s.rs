@@ -45,8 +45,8 @@ fn failed_k3s_upgrade_is_rolled_back_only_for_a_patch_release() {
         );
     }
     let fails = |arguments: &[&str], data: &[&str]| {
-        let (code, said) = follow(server, arguments);
-        assert!(code == 1 && contains_all(&said, data), "{said}");
+        let (code, output) = follow(server, arguments);
+        assert!(code == 1 && contains_all(&output, data), "{output}");
     };
     fails(&["upgrade", "--k3s", "v1.38.0+k3s1"], &[FIRST, "v1.38.0+k3s1"]);
     assert_eq!(server.shell("find /var/lib/k3s-server -name 'pre-upgrade*'"), "");

@@ -9,8 +9,8 @@ use crate::support::events::{EventId, Marker};
 use crate::support::fixes::quoted;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::journal::logged;
-use crate::system::rollouts::{all_well, cluster, follow, status, succeeds};
-use crate::system::story::CONFIG;
+use crate::system::rollouts::{cluster, follow, status, succeeds, wait_until_healthy};
+use crate::system::scenario::CONFIG;
 
 /// Returns the version and state of the package `app`.
 fn installed(host: &Host) -> String {
@@ -25,15 +25,15 @@ fn install_first(hosts: &[Host]) {
 }
 
 /// Lines for a maintainer script that waits until the test provides its exit status.
-const ASKS: &str = "touch /run/asks; until [ -s /run/answer ]; do sleep 0.2; done
+const WAIT_FOR_TEST: &str = "touch /run/asks; until [ -s /run/answer ]; do sleep 0.2; done
     answer=$(cat /run/answer); rm /run/asks /run/answer; exit $answer";
 
 /// Waits until dpkg is blocked on exactly one host, and returns that host's index.
-fn asking(hosts: &[Host]) -> usize {
+fn wait_for_blocked_host(hosts: &[Host]) -> usize {
     let mut found = Vec::new();
     until("dpkg is at work", || {
-        let asks = |at: &usize| hosts[*at].command(&["test", "-e", "/run/asks"]).0 == 0;
-        found = (0..hosts.len()).filter(asks).collect();
+        let is_blocked = |at: &usize| hosts[*at].command(&["test", "-e", "/run/asks"]).0 == 0;
+        found = (0..hosts.len()).filter(is_blocked).collect();
         !found.is_empty()
     });
     assert_eq!(found.len(), 1, "one board at a time");
@@ -60,35 +60,35 @@ fn data_format_rises_only_after_an_interrupted_upgrade_has_finished() {
     install_first(&lab.hosts);
     // The package acts like a k3s-server release with a new data format.
     let restarts = format!(
-        "echo {PRETEND}=next >/etc/default/k3s-server; systemctl try-restart {UNIT}\n{ASKS}"
+        "echo {PRETEND}=next >/etc/default/k3s-server; systemctl try-restart {UNIT}\n{WAIT_FOR_TEST}"
     );
     repository.publish("app", 2, &[("postinst", &restarts)]);
 
-    let said = succeeds(&lab.hosts[0], &["upgrade", "--no-wait"]);
-    assert!(said.contains("pre-upgrade-pi-1-"), "{said}");
+    let output = succeeds(&lab.hosts[0], &["upgrade", "--no-wait"]);
+    assert!(output.contains("pre-upgrade-pi-1-"), "{output}");
     let mut last = 0;
     for status in [0, 0, 1] {
-        last = asking(&lab.hosts);
+        last = wait_for_blocked_host(&lab.hosts);
         answer(&lab.hosts[last], status);
     }
     let other = (last + 1) % 3;
-    let (code, said) = follow(&lab.hosts[other], &["rollout", "status", "--watch"]);
-    assert!(code == 1 && said.contains("error processing package app"), "{said}");
+    let (code, output) = follow(&lab.hosts[other], &["rollout", "status", "--watch"]);
+    assert!(code == 1 && output.contains("error processing package app"), "{output}");
     assert_eq!(installed(&lab.hosts[last]), "2 half-configured");
     assert_eq!(installed(&lab.hosts[other]), "2 installed");
 
     // The next version fixes the package. The power fails while it is unpacked.
-    let cut_once = format!("[ ! -e /cut ] || exit 0; touch /cut; {ASKS}");
+    let cut_once = format!("[ ! -e /cut ] || exit 0; touch /cut; {WAIT_FOR_TEST}");
     let scripts = [("preinst", cut_once.as_str()), ("postinst", "touch /run/reboot-required")];
     repository.publish("app", 3, &scripts);
     succeeds(&lab.hosts[other], &["rollout", "resume", "--no-wait"]);
-    assert_eq!(asking(&lab.hosts), last);
+    assert_eq!(wait_for_blocked_host(&lab.hosts), last);
     answer(&lab.hosts[last], 1);
     until("dpkg unpacks", || lab.hosts[last].command(&["test", "-e", "/cut"]).0 == 0);
     let host = &mut lab.hosts[last];
     host.power_cut();
     host.switch_on();
-    host.goes_down();
+    host.wait_for_shutdown();
     assert_eq!(lab.hosts[other].value(&format!("/drained/pi-{}", last + 1)), "yes");
     lab.hosts.swap(last, 0);
     assert!(!has_next_format(&lab.hosts[1..]), "the format must not rise during the rollout");
@@ -111,29 +111,29 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
     second.write("/root/next.deb", &next);
     second.write("/root/older.deb", package("app", 0, &[]));
     let refused = |arguments: &[&str], data: &str| {
-        let (code, said) = follow(second, &[&["upgrade", "--deb"], arguments].concat());
-        assert!(code == 1 && said.contains(data), "{said}");
-        said
+        let (code, output) = follow(second, &[&["upgrade", "--deb"], arguments].concat());
+        assert!(code == 1 && output.contains(data), "{output}");
+        output
     };
     refused(&["/etc/hostname"], "/etc/hostname");
     // The untrusted key, which is checked later, is not the reason.
     assert!(!refused(&["/root/older.deb"], "version").contains("upgrade trust"));
     refused(&["/root/next.deb", "--sha256", &"0".repeat(64)], &checksum(&next));
-    let said = refused(&["/root/next.deb"], "pi-1");
+    let output = refused(&["/root/next.deb"], "pi-1");
     assert_eq!(second.shell("ls -A /var/lib/k3s-server-upgrade/files"), "");
     assert!(status(second)["rollout"].is_null());
     let as_daemon = "runuser -u k3s-server -- cat /var/lib/k3s-server-upgrade/key";
     assert!(second.command(&["sh", "-c", as_daemon]).1.contains("Permission denied"));
 
-    let trust = quoted(&said, "k3s-server upgrade trust");
+    let trust = quoted(&output, "k3s-server upgrade trust");
     first.shell(&format!("{trust}; {trust}"));
-    let (mut code, mut said) = (0, String::new());
+    let (mut code, mut output) = (0, String::new());
     until("pi-1 reports the key", || {
-        (code, said) =
+        (code, output) =
             follow(second, &["upgrade", "--deb", "/root/next.deb", "--sha256", &checksum(&next)]);
         !status(second)["rollout"].is_null()
     });
-    assert_eq!(code, 1, "{said}");
+    assert_eq!(code, 1, "{output}");
     crate::system::rollouts::assert_stopped(second, &["pi-3", "k3s-server upgrade trust"]);
     assert_eq!([first, second].map(installed), ["2 installed"; 2]);
     assert_eq!(installed(worker), "1 installed");
@@ -178,7 +178,7 @@ fn auto_upgrade_runs_once_per_window() {
 
     // The window is still open. A second upgrade would be in the way of this rollout, or follow it.
     host.run(&["systemctl", "restart", UNIT]);
-    all_well(host, 1);
+    wait_until_healthy(host, 1);
     succeeds(host, &["restart"]);
     assert_eq!(logged(host, EventId::AutoUpgradeBegun).len(), 1);
 }

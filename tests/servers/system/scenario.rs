@@ -61,25 +61,25 @@ pub struct Written {
 impl Written {
     /// Asserts an orderly leadership transfer: at most one write failed, with etcd's error for that
     /// case.
-    pub fn assert_went_on(&self) {
-        let known = self.failed.iter().all(|said| said.contains("etcdserver: leader changed"));
+    pub fn assert_orderly_transfer(&self) {
+        let known = self.failed.iter().all(|output| output.contains("etcdserver: leader changed"));
         assert!(known && self.failed.len() <= 1, "{self:#?}");
     }
 }
 
 /// Writes successive values through a host while `action` runs, and reads the last one back.
-pub fn while_writing<T>(through: &Host, happens: impl FnOnce() -> T) -> (Written, T) {
+pub fn while_writing<T>(through: &Host, action: impl FnOnce() -> T) -> (Written, T) {
     let stop = AtomicBool::new(false);
-    let (written, happened) = thread::scope(|scope| {
+    let (written, action_result) = thread::scope(|scope| {
         let writer = scope.spawn(|| write_until(through, &stop));
-        let happened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(happens));
+        let action_result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(action));
         stop.store(true, Ordering::Relaxed);
-        (writer.join().unwrap(), happened)
+        (writer.join().unwrap(), action_result)
     });
-    let happened = happened.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let action_result = action_result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     println!("through {}: {written:?}", through.name());
     assert_eq!(through.value("written"), written.acknowledged.to_string(), "{written:?}");
-    (written, happened)
+    (written, action_result)
 }
 
 fn write_until(through: &Host, stop: &AtomicBool) -> Written {
@@ -89,7 +89,7 @@ fn write_until(through: &Host, stop: &AtomicBool) -> Written {
         let next = (written.acknowledged + 1).to_string();
         match through.etcdctl(&["put", "written", &next]) {
             (0, _) => written.acknowledged += 1,
-            (_, said) => written.failed.push(said),
+            (_, output) => written.failed.push(output),
         }
         written.gap = written.gap.max(last.elapsed());
         last = Instant::now();

@@ -9,12 +9,12 @@ const COUNT: u32 = 240 << 8;
 
 /// A loopback subnet with the addresses 127.x.y.*. One process never gets the same subnet twice.
 #[derive(Clone, Copy, Debug)]
-pub struct Street {
+pub struct Subnet {
     high: u8,
     low: u8,
 }
 
-impl Street {
+impl Subnet {
     pub fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         // The multiplication spreads processes with neighbouring ids over the range.
@@ -23,9 +23,9 @@ impl Street {
             let step = NEXT.fetch_add(1, Ordering::Relaxed);
             assert!(step < COUNT, "no loopback addresses left");
             let [.., high, low] = (FIRST + (start + step) % COUNT).to_be_bytes();
-            let street = Self { high, low };
-            if !street.is_used_by_another_run() {
-                return street;
+            let subnet = Self { high, low };
+            if !subnet.is_used_by_another_run() {
+                return subnet;
             }
         }
     }

@@ -12,26 +12,26 @@ use super::etcd::http_get;
 use super::kv::Kv;
 use super::lan::inside;
 use super::machine::Machine;
-use super::process::Ran;
+use super::process::CommandResult;
 use super::status::Status;
 
 impl Machine {
     /// Runs a k3s-server command with this machine's configuration.
-    pub fn cli(&self, arguments: &[&str]) -> Ran {
-        Ran::of(&mut self.program(arguments))
+    pub fn cli(&self, arguments: &[&str]) -> CommandResult {
+        CommandResult::of(&mut self.program(arguments))
     }
 
     /// Runs a k3s-server command, and returns its exit status and all its output.
     pub fn command(&self, arguments: &[&str]) -> (i32, String) {
         let ran = self.cli(arguments);
-        (ran.status, ran.said())
+        (ran.status, ran.output())
     }
 
     /// Runs a k3s-server command that must succeed, and returns all its output.
     pub fn run(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.command(arguments);
-        assert_eq!(status, 0, "{arguments:?}: {said}");
-        said
+        let (status, output) = self.command(arguments);
+        assert_eq!(status, 0, "{arguments:?}: {output}");
+        output
     }
 
     /// Runs `etcdctl` with this machine as its only endpoint.
@@ -48,15 +48,15 @@ impl Machine {
         if let Some(place) = self.place {
             command = inside(place.router, &command);
         }
-        let ran = Ran::of(&mut command);
-        (ran.status, ran.said())
+        let ran = CommandResult::of(&mut command);
+        (ran.status, ran.output())
     }
 
     /// Runs an `etcdctl` command that must succeed, and returns its output.
     pub fn ctl(&self, arguments: &[&str]) -> String {
-        let (status, said) = self.etcdctl(arguments);
-        assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {said}", self.name);
-        said
+        let (status, output) = self.etcdctl(arguments);
+        assert_eq!(status, 0, "{}: etcdctl {arguments:?}: {output}", self.name);
+        output
     }
 
     /// Runs an `etcdctl` command that must succeed, and parses its JSON output.
