@@ -114,7 +114,7 @@ fn main() {
             let holder = client.settled(&lab);
             let began = Instant::now();
             event(&mut lab, holder);
-            client.answered_by("another host answers", |host| host != holder);
+            client.wait_for_responder("another host answers", |host| host != holder);
             let answers = client.since(before);
             let gap = answers.windows(2).map(|pair| pair[1].at - pair[0].at).max().unwrap();
             let moved = answers.iter().find(|one| one.host != holder).unwrap().at - began;

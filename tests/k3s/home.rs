@@ -135,7 +135,7 @@ impl Home {
 
     /// Waits until a board that shuts down for a reboot is off.
     pub fn wait_for_shutdown(&mut self, at: usize) {
-        self.lab.hosts[at].goes_down();
+        self.lab.hosts[at].wait_for_shutdown();
         self.lab.unplug(at);
     }
 
@@ -145,7 +145,7 @@ impl Home {
         self.lab.hosts[at].switch_on();
         thread::sleep(Duration::from_secs(4));
         self.lab.give_address(at);
-        self.lab.hosts[at].has_a_first_process();
+        self.lab.hosts[at].wait_for_init();
         point(&self.lab, self.setup.is_stock, [&self.api.addresses, &self.app_addresses]);
     }
 

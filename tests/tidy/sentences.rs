@@ -25,13 +25,13 @@ const MATCHERS: &[&str] = &[
     "find",
     "matches",
     "notified",
-    "says",
     "shows",
     "split_once",
     "starts_with",
     "strip_prefix",
     "strip_suffix",
     "wait_for",
+    "wait_for_log_text",
     "wait_for_with",
 ];
 

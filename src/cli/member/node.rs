@@ -29,7 +29,9 @@ impl NodeOfMember {
     ) -> io::Result<Self> {
         let found = match Kubectl::on(connection, &K3sPaths::default()) {
             Some(kubectl) => DepartingNode::find(kubectl, member, name),
-            None if connection.read_tokens().await.is_ok_and(|seen| seen.bootstrap.is_empty()) => Ok(None),
+            None if connection.read_tokens().await.is_ok_and(|seen| seen.bootstrap.is_empty()) => {
+                Ok(None)
+            }
             None => Err(io::Error::other(
                 "draining requires root, on a server whose K3s is managed by k3s-server",
             )),

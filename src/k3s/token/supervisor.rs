@@ -76,8 +76,8 @@ mod tests {
 
     use super::*;
 
-    /// K3s' side of one call: its certificate is for 127.0.0.1, and it closes without a word of
-    /// farewell.
+    /// Serves one request as K3s does, with a certificate for 127.0.0.1, and closes the connection
+    /// without a TLS `close_notify`.
     async fn serves_once(
         response: &'static str,
     ) -> (u16, Vec<u8>, tokio::task::JoinHandle<String>) {

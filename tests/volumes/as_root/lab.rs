@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::machine::{program, until};
-use crate::support::process::{Process, Ran, behind};
+use crate::support::process::{CommandResult, Process, behind};
 
 /// The claim of the stored pod, which runs on `pi-2`.
 pub const CLAIM: &str = "files-pi-2";
@@ -49,8 +49,8 @@ pub struct Lab {
 
 /// Runs a script that must succeed in a directory, and returns its output.
 pub fn shell(directory: &Path, script: &str) -> String {
-    let ran = Ran::of(Command::new("sh").args(["-ec", script]).current_dir(directory));
-    assert_eq!(ran.status, 0, "{script}: {}", ran.said());
+    let ran = CommandResult::of(Command::new("sh").args(["-ec", script]).current_dir(directory));
+    assert_eq!(ran.status, 0, "{script}: {}", ran.output());
     ran.out
 }
 
