@@ -1,11 +1,11 @@
-# The commands of the README, and the checks behind them. Each does its own set-up.
+# The commands of the README, and the checks behind them. Each target installs what it needs.
 #
 #   make demo     bootstrap a cluster of three servers on loopback, kill its leader, bring it back, and leave it running
 #   make run      build, and start one server on loopback with its data under ./demo
 #   make check    after an edit: format, clippy, tidy, unit tests and a short simulation
-#   make test     get what the tests need, and run all three tiers; needs root
+#   make test     install what the tests need, and run all three tiers; needs root
 #
-# The tiers by themselves: `cargo test`, `make test-servers` and, as root, `make test-system`.
+# To run one tier, use `cargo test`, `make test-servers` or, as root, `make test-system`.
 
 .POSIX:
 PROFILE =
@@ -43,11 +43,11 @@ test-servers:
 test-system: setup
 	@.ci/test system
 
-# The events of a year on a real K3s with pods; see docs/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
-#   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s takes that one
-#   make test-k3s ONLY=reboot,dead-worker  some events
+# Runs failures and maintenance on a real K3s with pods; see docs/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
+#   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s uses that binary
+#   make test-k3s ONLY=reboot,dead-worker  only these events
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
-#   make test-k3s STOCK=1                  on K3s' embedded etcd, for the table's other rows
+#   make test-k3s STOCK=1                  on K3s' embedded etcd, for comparison
 test-k3s: setup
 	tests/k3s/run
 
@@ -56,7 +56,8 @@ test-k3s: setup
 test-robustness: setup
 	tests/robustness/run
 
-# The unit tests, the simulator, the crash tests and etcd's transcripts as arm64 programs. On amd64 under qemu-user: root.
+# The unit tests, the simulator, the crash tests and etcd's transcripts as arm64 binaries.
+# On amd64 they run under qemu-user, which needs root.
 #   make test-arm64 ONLY="sim mixed"       some of: lib sim crash state_crash etcd mixed
 test-arm64:
 	@.ci/setup servers
@@ -69,15 +70,15 @@ test-arm64:
 deb:
 	PROFILE=$(PROFILE) packaging/deb $(ARCH)
 
-# install.sh and a signed apt repository of the packages that `make deb` has left, in target/publish.
+# install.sh and a signed apt repository of the packages that `make deb` has built, in target/publish.
 #   make repository SIGNING_KEY=FILE REPOSITORY_URL=URL      see packaging/repository
 repository:
 	packaging/repository target/publish target/deb/*.deb
 
 # All files of a release, in target/publish: packages, image, checksums, the list of libraries with
-# their licences, and notes. With SIGNING_KEY and REPOSITORY_URL also what `make repository` makes.
-#   make release                           for both architectures, with the image: root, and hours
-#   make release ARCH=amd64                one package, and what belongs to it
+# their licences, and notes. With SIGNING_KEY and REPOSITORY_URL, it also builds the apt repository.
+#   make release                           for both architectures, with the image; needs root, and takes hours
+#   make release ARCH=amd64                only the files for one architecture
 release:
 	PROFILE=$${PROFILE:-dist} packaging/release $(ARCH)
 
@@ -101,7 +102,7 @@ lint:
 bench:
 	cargo bench
 
-# How long a client misses the cluster address after each kind of failure; see docs/address.md. Needs root.
+# Measures how long the cluster address is unreachable after each kind of failure; see docs/address.md. Needs root.
 bench-address: setup
 	cargo bench --features process-tests --bench address
 
@@ -130,20 +131,20 @@ bench-k3s: setup
 	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
 		columns=$(STORES) ours=target/$${PROFILE:-dist}/k3s-server
 
-# The goals of volume backups on emulated cards; see bench/volumes.py. Needs root, and about three hours. APP=postgres (needs
+# Measures volume backups on emulated cards; see bench/volumes.py. Needs root, and about three hours. APP=postgres (needs
 # Debian's postgresql), SCALE=0.1 and TRIALS=20 change the app, the size of its data and the number of copies.
 bench-volumes: setup
 	cargo build --workspace --release --bins --examples
 	target/release/examples/bench-sd on-cards typical-a1 target/release/k3s-server \
 		bench/volumes.py ours=target/release/k3s-server app=$(APP) scale=$(SCALE) trials=$(TRIALS)
 
-# An fsync on an emulated card beside an image pull, a database and a reader, with each setting of the board's package
-# and without it. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.
+# Measures an fsync on an emulated card during an image pull, a database and a reader, with and without each setting
+# of the board package. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.
 bench-shared: setup
 	cargo build --workspace --bins --examples
 	target/debug/examples/bench-sd shared rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) ours=target/debug/k3s-server
 
-# A pod's reads and fsyncs during a backup, an upload, an import, a snapshot and a scrub. Needs root.
+# Measures a pod's reads and fsyncs during a backup, an upload, an import, a snapshot and a scrub. Needs root.
 bench-bulk: setup
 	cargo build --workspace --bins --examples
 	target/debug/examples/bench-sd bulk rounds=$(ROUNDS) cards=$(CARDS) ours=target/debug/k3s-server

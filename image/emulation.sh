@@ -1,9 +1,9 @@
 # shellcheck shell=sh
-# Sourced: lets this machine run arm64 programs. The calling script runs `stop_emulating` when it ends.
+# Source this file to run arm64 binaries on this machine. The calling script must run `stop_emulating` when it exits.
 
 EMULATED=/proc/sys/fs/binfmt_misc/k3s-image-arm64
 
-# A Pi 5's processor. qemu's own has pointer authentication, which makes Debian 13's programs five times slower.
+# Emulates a Pi 5's processor. qemu's default has pointer authentication, which makes Debian 13 five times slower.
 export QEMU_CPU=cortex-a76
 
 stop_emulating() {
@@ -11,7 +11,7 @@ stop_emulating() {
     emulating=
 }
 
-# What arm64 programs begin with, in octal for `printf`; and which of these bytes count.
+# The magic bytes of an arm64 binary and their mask, in octal for `printf`.
 ELF_ARM64='\\x7fELF\\x02\\x01\\x01\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\x02\\x00\\xb7\\x00'
 ELF_MASK='\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\x00\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\xfe\\xff\\xff\\xff'
 
@@ -23,7 +23,7 @@ emulate() { # architecture
     need_programs qemu-aarch64-static:qemu-user-static
     [ -e /proc/sys/fs/binfmt_misc/register ] || mount -t binfmt_misc binfmt_misc /proc/sys/fs/binfmt_misc
     say "arm64 programs run emulated on this machine until this is done"
-    # F: the emulator is opened now, so that it is found in every tree.
+    # The flag F opens the emulator now, so that it also works inside every chroot.
     # shellcheck disable=SC2059 # the escapes are for printf
     printf ":k3s-image-arm64:M::$ELF_ARM64:$ELF_MASK:%s:F" "$(command -v qemu-aarch64-static)" \
         >/proc/sys/fs/binfmt_misc/register

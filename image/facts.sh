@@ -1,8 +1,8 @@
 # shellcheck shell=sh
-# Sourced by image/bake: each fact about Raspberry Pi OS that the image relies on. A release that breaks one ends the build
-# here, and not the first boot of a board.
+# Checks the assumptions that the image makes about Raspberry Pi OS. image/bake sources this file, so a release that
+# breaks an assumption fails the build instead of a board's first boot.
 
-expect() { # fact, command that shows it
+expect() { # assumption, command that checks it
     fact=$1
     shift
     "$@" >/dev/null 2>&1 || fail "expected of the image, and not so: $fact. Take the pinned release of Raspberry Pi OS Lite (64-bit)"
@@ -49,7 +49,7 @@ check_boot() { # directory with the boot partition's files
     expect "the boot partition has no README.txt or k3s-server.yaml yet" is_absent "$1/README.txt" "$1/k3s-server.yaml"
 }
 
-# Two cards of one image must be two hosts.
+# The image must contain no identity, so that two cards from the same image become different hosts.
 check_no_identity() { # tree
     expect "the machine id is \`uninitialized\`, as before a first boot" grep -qx uninitialized "$1/etc/machine-id"
     expect "there are no ssh host keys" is_absent "$1"/etc/ssh/ssh_host_*_key

@@ -1,4 +1,4 @@
-# A card for a Raspberry Pi 5 with two slots, a slot being taken for good only after k3s-server-health.service has passed.
+# An A/B image for a Raspberry Pi 5. A new slot becomes permanent only after k3s-server-health.service has passed.
 #
 #   rpi-image-gen build -S image/rpi-image-gen -c k3s-server.yaml
 include:

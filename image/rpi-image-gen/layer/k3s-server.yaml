@@ -30,10 +30,11 @@ mmdebstrap:
     - mkdir -p $1/tmp/k3s-server && cp pkgs/k3s-server_*_arm64.deb $1/tmp/k3s-server/
     - chroot $1 sh -c "apt-get install -y --no-install-recommends /tmp/k3s-server/*.deb"
     - rm -rf $1/tmp/k3s-server
-    # Both have to be there for the bind mounts, and both empty: what an image holds there would replace what the host has at every boot.
+    # Both directories must exist for the bind mounts. They must be empty, because files from the image would overwrite
+    # the host's files at every boot.
     - install -d -m 0755 $1/etc/k3s
     - install -d -m 0700 $1/var/lib/k3s-server
     - rm -rf $1/etc/k3s/config.yaml $1/etc/k3s/config.yaml.d
-    # A new slot is kept only if the release works in it; a layout without slots never asks.
+    # A new slot is kept only if the health check passes in it. A layout without slots never runs the check.
     - systemctl --root=$1 enable k3s-server-health.service
     - igconf isy k3sserver_enable || systemctl --root=$1 disable k3s-server.service
