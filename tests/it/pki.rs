@@ -324,7 +324,7 @@ async fn renewal_reaches_new_handshakes_and_leaves_old_connections_alone() {
     let issued = pki.renew(&Names::loopback()).await.unwrap();
     assert_eq!(issued.iter().map(|one| one.role).collect::<Vec<_>>(), CertificateRole::ALL);
     assert!(
-        issued.iter().all(|one| one.reason == IssueReason::StreamPair { days_left: 66 }),
+        issued.iter().all(|one| one.reason == IssueReason::Ends { days_left: 66 }),
         "{issued:?}"
     );
 
@@ -372,7 +372,7 @@ async fn clock_that_jumps_forward_renews_within_the_hour() {
 
     let started = tokio::time::Instant::now();
     node.clock.0.store(RELEASED + 2 * LEAF_LIFE, Ordering::Relaxed);
-    assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::StreamPair { days_left: 0 });
+    assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::Ends { days_left: 0 });
     assert!(started.elapsed() <= Duration::from_secs(3600));
     renewals.recv().await.unwrap();
     renewals.recv().await.unwrap();
