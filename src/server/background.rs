@@ -31,16 +31,16 @@ use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
 
 /// The components that the background tasks need.
-pub(super) struct BackgroundTaskInputs<'a> {
+pub(super) struct TaskInputs<'a> {
     pub(super) config: &'a Config,
     pub(super) context: &'a ProcessContext,
-    pub(super) entered: &'a CheckedNode,
+    pub(super) checked: &'a CheckedNode,
     pub(super) live: &'a LiveNode,
     pub(super) api: &'a Api,
     pub(super) settings: ApiSettings,
 }
 
-impl BackgroundTaskInputs<'_> {
+impl TaskInputs<'_> {
     /// Starts all background tasks. The scrub task reports the damage that it finds through
     /// `damaged`.
     pub(super) fn start(
@@ -65,7 +65,7 @@ impl BackgroundTaskInputs<'_> {
     /// token and certificates.
     fn start_peer_tasks(&self, tasks: &mut Tasks) {
         let CheckedNode { dir, peers, password, peer_records, pki, transport, flags, .. } =
-            self.entered;
+            self.checked;
         let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
         let incarnation = peers.call_metadata().incarnation;
         let finder = ProbeClient { cluster, node, incarnation, transport: Arc::clone(transport) };
@@ -99,7 +99,7 @@ impl BackgroundTaskInputs<'_> {
     /// Starts the tasks with which the servers jointly manage K3s and the boards.
     fn start_cluster_tasks(&self, tasks: &mut Tasks) {
         let (config, LiveNode { node, boards, lifecycle, .. }) = (self.config, self.live);
-        let CheckedNode { transport, password, worker_endpoint, .. } = self.entered;
+        let CheckedNode { transport, password, worker_endpoint, .. } = self.checked;
         let rollouts = RolloutCoordinator::new(self.node(), boards.clone());
         worker_endpoint.get_or_init(|| {
             Box::new(WorkerEndpoint { server: rollouts.clone(), password: password.clone() })
@@ -134,7 +134,7 @@ impl BackgroundTaskInputs<'_> {
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) {
-        let (dir, LiveNode { leases, backups, .. }) = (&self.entered.dir, self.live);
+        let (dir, LiveNode { leases, backups, .. }) = (&self.checked.dir, self.live);
         let stop = stopped(stopping);
         tasks.spawn("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
         let retention = match self.config.etcd.auto_compaction {
@@ -176,12 +176,12 @@ impl BackgroundTaskInputs<'_> {
     /// Starts the tasks that report to systemd, the journal and the operator.
     fn start_reporting_tasks(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, condition_view, .. } = self.context;
-        let (boards, peer_records) = (&self.live.boards, &self.entered.peer_records);
+        let (boards, peer_records) = (&self.live.boards, &self.checked.peer_records);
         let watched = IoCheckInputs {
             node: self.node(),
             boards: boards.clone(),
             config: self.config.clone(),
-            path: self.entered.dir.path.clone(),
+            path: self.checked.dir.path.clone(),
             scrub: Arc::clone(scrubbing),
             peer_records: Arc::clone(peer_records),
             io_results: conditions::IoCheckResults::default(),

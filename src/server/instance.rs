@@ -8,7 +8,7 @@ use futures_util::TryFutureExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::background::BackgroundTaskInputs;
+use super::background::TaskInputs;
 use super::context::ProcessContext;
 use super::error::RunError;
 use super::host::address::AddressWatcher;
@@ -82,39 +82,32 @@ pub(super) async fn begin(
     let (stop_serving, stopping) = watch::channel(false);
     let (clock, stops) = (Arc::clone(&env.clock), stopping.clone());
     let follower = AddressWatcher { config: config.clone(), clock, pause, stopping: stops };
-    let mut entered = match enter(config, context, &follower).await? {
-        ControlFlow::Continue(entered) => entered,
+    let mut checked = match enter(config, context, &follower).await? {
+        ControlFlow::Continue(checked) => checked,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
-    certificates::announce_client_files(&entered.pki);
-    let live = match LiveNode::start(config, env, &entered, stopping.clone()).await {
+    certificates::announce_client_files(&checked.pki);
+    let live = match LiveNode::start(config, env, &checked, stopping.clone()).await {
         Ok(live) => live,
-        Err(error) => return entered.resync_after_error(env, error).await.map(ControlFlow::Break),
+        Err(error) => return checked.resync_after_error(env, error).await.map(ControlFlow::Break),
     };
     dbus_state.show(Some(live.backups.clone()));
     phases.set(StartupPhase::Settling, "connected to the cluster and catching up");
     let settings = settings(config);
     let scrubbing = Arc::new(scrub::ScrubProgress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
-    let api = Api::new(live.parts(config, env, settings, &entered));
-    entered.dispatch.start_serving(live.running(&api));
+    let api = Api::new(live.parts(config, env, settings, &checked));
+    checked.dispatch.start_serving(live.running(&api));
 
-    let settling = settling(env, &live.node, &entered, *notifier);
+    let settling = settling(env, &live.node, &checked, *notifier);
     let unsettled = PendingStartup { settling, settled, follower, stopping: stopping.clone() };
     let damaged = watch::Sender::default();
-    let resync = resync(env, &live.node, &entered, damaged.subscribe());
-    watch_for_reasons_to_leave(env, &live.node, &mut entered, &stopping);
-    let parts = BackgroundTaskInputs {
-        config,
-        context,
-        entered: &entered,
-        live: &live,
-        api: &api,
-        settings,
-    };
+    let resync = resync(env, &live.node, &checked, damaged.subscribe());
+    watch_for_reasons_to_leave(env, &live.node, &mut checked, &stopping);
+    let parts = TaskInputs { config, context, checked: &checked, live: &live, api: &api, settings };
     let mut background = parts.start(&scrubbing, damaged, stopping.clone());
-    let addresses = entered.member.client_urls.join(", ");
-    let CheckedNode { dir, clients, peers, mut serving, .. } = entered;
+    let addresses = checked.member.client_urls.join(", ");
+    let CheckedNode { dir, clients, peers, mut serving, .. } = checked;
     let incoming =
         clients.accept(ConnectionLimits::CLIENTS, metrics_server.metrics.connections.clone());
     let serves = serve(api, incoming, metrics_server, stopping.clone());
@@ -149,60 +142,60 @@ pub(super) async fn begin(
 fn watch_for_reasons_to_leave(
     env: &Env,
     node: &Node,
-    entered: &mut CheckedNode,
+    checked: &mut CheckedNode,
     stopping: &watch::Receiver<bool>,
 ) {
-    let member = removable(env, node, entered);
-    entered.serving.spawn(removal::leave_when_removed(member, stopping.clone()).err_into());
-    let stale_image_check = stale_image_check(env, node, entered);
-    entered
+    let member = removable(env, node, checked);
+    checked.serving.spawn(removal::leave_when_removed(member, stopping.clone()).err_into());
+    let stale_image_check = stale_image_check(env, node, checked);
+    checked
         .serving
         .spawn(stale_image::leave_when_outdated(stale_image_check, stopping.clone()).err_into());
 }
 
-fn removable(env: &Env, node: &Node, entered: &CheckedNode) -> removal::RemovalWatch {
+fn removable(env: &Env, node: &Node, checked: &CheckedNode) -> removal::RemovalWatch {
     removal::RemovalWatch {
         node: node.clone(),
-        peer_records: Arc::clone(&entered.peer_records),
-        transport: Arc::clone(&entered.transport),
-        contacts: entered.contacts.clone(),
-        rejoin: Rejoin::of(env, &entered.dir),
+        peer_records: Arc::clone(&checked.peer_records),
+        transport: Arc::clone(&checked.transport),
+        contacts: checked.contacts.clone(),
+        rejoin: Rejoin::of(env, &checked.dir),
     }
 }
 
 fn stale_image_check(
     env: &Env,
     node: &Node,
-    entered: &CheckedNode,
+    checked: &CheckedNode,
 ) -> stale_image::StaleImageCheck {
     let running_check = RunningCheck {
-        cluster: entered.dir.identity.cluster,
-        incarnation: entered.peers.call_metadata().incarnation,
-        own: entered.own.clone(),
-        peer_records: Arc::clone(&entered.peer_records),
-        transport: Arc::clone(&entered.transport),
+        cluster: checked.dir.identity.cluster,
+        incarnation: checked.peers.call_metadata().incarnation,
+        own: checked.own.clone(),
+        peer_records: Arc::clone(&checked.peer_records),
+        transport: Arc::clone(&checked.transport),
     };
     stale_image::StaleImageCheck {
         node: node.clone(),
         running_check,
-        rejoin: Rejoin::of(env, &entered.dir),
+        rejoin: Rejoin::of(env, &checked.dir),
     }
 }
 
 fn resync(
     env: &Env,
     node: &Node,
-    entered: &CheckedNode,
+    checked: &CheckedNode,
     damaged: watch::Receiver<u64>,
 ) -> ResyncTask {
-    let dir = &entered.dir;
+    let dir = &checked.dir;
     let rejoin = Rejoin::of(env, dir);
     let (env, node, path) = (env.clone(), node.clone(), dir.path.clone());
     ResyncTask { env, node, rejoin, path, timings: Timings::of_process(), damaged }
 }
 
-fn settling(env: &Env, node: &Node, entered: &CheckedNode, notifier: Notifier) -> FinalStartup {
-    let CheckedNode { dir, member, contacts, transport, flags, .. } = entered;
+fn settling(env: &Env, node: &Node, checked: &CheckedNode, notifier: Notifier) -> FinalStartup {
+    let CheckedNode { dir, member, contacts, transport, flags, .. } = checked;
     FinalStartup {
         node: node.clone(),
         identity: dir.identity,

@@ -37,15 +37,15 @@ impl LiveNode {
     pub(super) async fn start(
         config: &Config,
         env: &Env,
-        entered: &CheckedNode,
+        checked: &CheckedNode,
         stopping: watch::Receiver<bool>,
     ) -> Result<Self, RunError> {
-        let dir = &entered.dir;
+        let dir = &checked.dir;
         let revision = dir.store.read()?.revision();
         let hub = Hub::new(revision, WatchLimits::default());
         let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
-        let node = start_node(config, env, entered, &hub, &leases).await?;
-        let source = source::BackupProducer::new(&node, &entered.pki, &entered.password, stopping);
+        let node = start_node(config, env, checked, &hub, &leases).await?;
+        let source = source::BackupProducer::new(&node, &checked.pki, &checked.password, stopping);
         let backups = BackupService::new(config, env, source);
         let run = env.entropy.next_u64();
         let boards = ReportRegistry::new(node.watch_status(), Arc::clone(&env.clock), run);
@@ -73,10 +73,10 @@ impl LiveNode {
         config: &Config,
         env: &Env,
         settings: ApiSettings,
-        entered: &CheckedNode,
+        checked: &CheckedNode,
     ) -> etcd::ApiParts {
         let (node, boards) = (&self.node, self.boards.clone());
-        let (transport, config) = (Arc::clone(&entered.transport), config.clone());
+        let (transport, config) = (Arc::clone(&checked.transport), config.clone());
         etcd::ApiParts {
             node: node.clone(),
             hub: self.hub.clone(),
@@ -92,7 +92,7 @@ impl LiveNode {
             }),
             defragment: defragment::defragment(node.clone()),
             settings,
-            flags: Arc::clone(&entered.flags),
+            flags: Arc::clone(&checked.flags),
         }
     }
 }
@@ -100,11 +100,11 @@ impl LiveNode {
 async fn start_node(
     config: &Config,
     env: &Env,
-    entered: &CheckedNode,
+    checked: &CheckedNode,
     hub: &Hub,
     leases: &Arc<Leases>,
 ) -> Result<Node, RunError> {
-    let CheckedNode { dir, member, .. } = entered;
+    let CheckedNode { dir, member, .. } = checked;
     let parts = NodeParts {
         env: env.clone(),
         cluster: dir.identity.cluster,
@@ -116,8 +116,8 @@ async fn start_node(
             Arc::new(LeaseClocks { leases: Arc::clone(leases), store: dir.store.clone() }),
             Arc::new(NextStep { store: dir.store.clone(), clock: Arc::clone(&env.clock) }),
         ],
-        transport: Arc::clone(&entered.transport),
-        led_to: entered.peer_records.led_to(),
+        transport: Arc::clone(&checked.transport),
+        led_to: checked.peer_records.led_to(),
     };
     let election_min = config.etcd.election_timeout;
     let options = raft::NodeOptions {
@@ -125,7 +125,7 @@ async fn start_node(
         election_min,
         election_max: limits::election_max(election_min),
         learner_silent_max: Timings::of_process().learner_silent,
-        checkpoint: entered.tuning.checkpoint,
+        checkpoint: checked.tuning.checkpoint,
     };
     let node = Node::start(parts, &options).await?;
     if dir.identity.phase == k3s_server_cluster::identity::MembershipPhase::Bootstrapping {

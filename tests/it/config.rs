@@ -445,7 +445,7 @@ fn written(key: &config::ConfigKey) -> String {
 
 #[test]
 fn example_file_follows_the_table() {
-    expect_file!["../../config.example.yaml"].assert_eq(&example());
+    expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/config.example.yaml")].assert_eq(&example());
 }
 
 #[test]
