@@ -15,7 +15,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.uber.org/zap"
 )
 
@@ -26,8 +25,8 @@ const hangTimeout = 2 * time.Minute
 type datastore interface {
 	// arguments returns the command line of a server. A server without data joins through seed.
 	arguments(c *cluster, s, seed *server) []string
-	// persistedRequests reads the committed writes from the logs of the stopped servers.
-	persistedRequests(c *cluster) ([]model.EtcdRequest, error)
+	// committedEntries reads the log of a stopped server.
+	committedEntries(s *server) ([]dumpedEntry, error)
 }
 
 type server struct {

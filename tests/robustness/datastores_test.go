@@ -5,9 +5,7 @@ package robustness
 import (
 	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.etcd.io/etcd/tests/v3/robustness/report"
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 )
@@ -38,12 +37,35 @@ func (etcd) arguments(c *cluster, s, _ *server) []string {
 	}
 }
 
-func (etcd) persistedRequests(c *cluster) ([]model.EtcdRequest, error) {
-	var dirs []string
-	for _, s := range c.servers {
-		dirs = append(dirs, s.dataDir())
+// committedEntries converts etcd's log to the form of our dump, so that the control also covers the
+// conversion to the model.
+func (etcd) committedEntries(s *server) (dumped []dumpedEntry, _ error) {
+	state, entries, err := report.ReadWAL(zap.NewNop(), s.dataDir())
+	if err != nil {
+		return nil, err
 	}
-	return report.PersistedRequests(zap.NewNop(), dirs)
+	for _, entry := range entries {
+		request := &pb.InternalRaftRequest{}
+		// etcd 3.5 publishes its members with v2 requests, which the current API cannot decode.
+		isRequest := entry.GetType() == raftpb.EntryNormal && proto.Unmarshal(entry.Data, request) == nil
+		if !isRequest || entry.GetIndex() > state.GetCommit() {
+			continue
+		}
+		for kind, part := range map[string]proto.Message{
+			"put": request.Put, "delete_range": request.DeleteRange, "txn": request.Txn,
+			"compaction": request.Compaction, "lease_grant": request.LeaseGrant, "lease_revoke": request.LeaseRevoke,
+		} {
+			if !part.ProtoReflect().IsValid() {
+				continue
+			}
+			encoded, err := proto.Marshal(part)
+			if err != nil {
+				return nil, err
+			}
+			dumped = append(dumped, dumpedEntry{Index: int(entry.GetIndex()), Kind: kind, Request: encoded})
+		}
+	}
+	return dumped, nil
 }
 
 type k3sServer struct{}
@@ -73,22 +95,31 @@ type dumpedEntry struct {
 	Request []byte
 }
 
-// persistedRequests merges the logs of all servers: a log lacks its beginning after a purge or a
-// snapshot, and lacks its end if the server was stopped before it learned of the last commit.
-func (k3sServer) persistedRequests(c *cluster) ([]model.EtcdRequest, error) {
+func (k3sServer) committedEntries(s *server) (dumped []dumpedEntry, _ error) {
+	dump, err := exec.Command(s.binary, "wal", "dump", "-o", "json", s.dataDir()).Output()
+	if err != nil {
+		return nil, err
+	}
+	for lines := json.NewDecoder(bytes.NewReader(dump)); lines.More(); {
+		var entry dumpedEntry
+		if err := lines.Decode(&entry); err != nil {
+			return nil, err
+		}
+		dumped = append(dumped, entry)
+	}
+	return dumped, nil
+}
+
+// persistedRequests merges the logs of all stopped servers: a log lacks its beginning after a purge
+// or a snapshot, and lacks its end if the server was stopped before it learned of the last commit.
+func (c *cluster) persistedRequests() ([]model.EtcdRequest, error) {
 	entries, last := map[int]dumpedEntry{}, 0
 	for _, s := range c.servers {
-		dump, err := exec.Command(s.binary, "wal", "dump", "-o", "json", s.dataDir()).Output()
+		dumped, err := c.store.committedEntries(s)
 		if err != nil {
-			return nil, fmt.Errorf("dumping the log of %s: %w", s.name(), err)
+			return nil, fmt.Errorf("reading the log of %s: %w", s.name(), err)
 		}
-		for lines := json.NewDecoder(bytes.NewReader(dump)); ; {
-			var entry dumpedEntry
-			if err := lines.Decode(&entry); errors.Is(err, io.EOF) {
-				break
-			} else if err != nil {
-				return nil, err
-			}
+		for _, entry := range dumped {
 			if known, ok := entries[entry.Index]; ok && !bytes.Equal(known.Request, entry.Request) {
 				return nil, fmt.Errorf("%s has committed another entry at index %d", s.name(), entry.Index)
 			}

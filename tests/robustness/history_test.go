@@ -68,7 +68,7 @@ func (s scenario) run(t *testing.T) validate.RobustnessResult {
 	for _, server := range c.servers {
 		c.stop(server, syscall.SIGKILL)
 	}
-	persisted, err := s.store.persistedRequests(c)
+	persisted, err := c.persistedRequests()
 	c.must(err)
 	encoded, err := json.Marshal(persisted)
 	c.must(err)
