@@ -148,7 +148,7 @@ mod tests {
             (&three_sides, false, None, "WhichSide"),
             (&three_sides, false, Some("d"), "ab"),
             (&copies, true, None, "b"),
-            (&copies, false, None, "Namesakes"),
+            (&copies, false, None, "DuplicateNames"),
         ] {
             assert_eq!(replaced(all, keep_local, other), expected, "{keep_local} {other:?}");
         }
