@@ -63,7 +63,7 @@ mutants! {
     /// A former leader that has lost entries votes for a candidate that lacks them, including
     /// itself.
     LostLeadIgnored = "lost-lead-ignored",
-    /// A node keeps running from an old image of its card.
+    /// A node that starts from an old image of its card wrongly keeps that data.
     RollbackAccepted = "rollback-accepted",
     /// A node accepts entries from an unknown peer.
     UnknownPeerAccepted = "stranger-heard",

@@ -16,6 +16,10 @@ pub(super) enum WalCommand {
     /// Check every segment and frame and report the first damage; the server may be running
     Verify(InspectArgs),
     /// Print every committed write in order; the server may be running
+    ///
+    /// The log records that a write is committed together with a later write. After a crash or a
+    /// power cut, the last acknowledged write may therefore be missing from the output, although
+    /// the server still has it.
     Dump(InspectArgs),
     /// Replace the damaged log of a stopped server with a new one
     ///

@@ -134,7 +134,9 @@ pub async fn follow(
                     return Err(RolloutError::Replaced);
                 }
             }
-            Err(_) => show(1, Some("waiting, because this server is not responding".to_owned()))?,
+            Err(_) => {
+                show(1, Some("this server does not report the progress; retrying".to_owned()))?
+            }
         }
         env.clock.sleep(INTERVAL).await;
     }

@@ -100,7 +100,7 @@ pub enum OperatorRequest {
     Cancel,
 }
 
-/// Returns the record with the operator's request applied.
+/// Returns the rollout after the operator's request to pause, resume or cancel it.
 pub fn apply_request(
     rollout: Option<&Rollout>,
     request: OperatorRequest,

@@ -164,7 +164,7 @@ events! {
     ClockSet = 0x63fe87d19c60da5691ed570cae0399d3, INFO;
     /// The kernel lacks a feature that K3s needs or that protects the SD card.
     PrerequisiteMissing = 0x8086056bd47e9f96e973bbeabce00695, WARN,
-        "the message names the file to edit and the line to write; `k3s-server status` shows them again";
+        "run `k3s-server status` to see each problem with the kernel or the SD card, and its fix";
     /// K3s' embedded etcd uses this daemon's ports, or is configured to.
     UpstreamConflict = 0xb85775ea9e9f8f45c56d43691328a337, ERROR,
         "to switch to k3s-server, import K3s' data first: preview it with `k3s-server import --dry-run`, run `systemctl stop k3s`, and start k3s-server with `cluster-init: true` (see /usr/share/doc/k3s-server/docs/import.md); a K3s that you configure yourself then needs `datastore-endpoint: https://127.0.0.1:2379` and no `cluster-init` or `server`; to keep the embedded etcd instead, run `systemctl disable --now k3s-server`";

@@ -206,8 +206,12 @@ impl Shared {
     }
 
     fn member(&self, to: &Member) -> Result<Arc<Peer>, CallError> {
-        let not_a_peer =
-            || CallError::Unreachable(format!("node {} is not a peer of this node", to.id));
+        let not_a_peer = || {
+            CallError::Unreachable(format!(
+                "cannot call node {}: it is this node, or there are too many peers",
+                to.id
+            ))
+        };
         let peer = self.peer(to.id).ok_or_else(not_a_peer)?;
         if lock(&peer.address_book).record(to) {
             peer.wake();

@@ -58,7 +58,8 @@ impl ReplacedHistory {
         Ok((history, members))
     }
 
-    /// Adds what this server's own files record.
+    /// Adds members, resets and node records to this history, and marks the resets as part of this
+    /// server's own data.
     pub fn add_own(
         &mut self,
         members: &[Member],

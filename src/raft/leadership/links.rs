@@ -93,7 +93,8 @@ impl Link {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokenLink {
     pub link: Link,
-    /// The time of the last observation, or `None` if the latest check observed the fault.
+    /// `None` if the latest check found the link broken. Otherwise the time at which it was last
+    /// found broken; it has not been seen to work since.
     pub last_seen: Option<Instant>,
 }
 

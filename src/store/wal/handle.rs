@@ -321,7 +321,8 @@ pub(super) struct State {
     /// The number of free blocks in the active segment.
     free_blocks: u32,
     filler: FillerState,
-    /// Whether a slot is being filled, in which case the filler is woken after each fsync.
+    /// Whether a spare log file is being filled with zeros. If so, each fsync of the log wakes the
+    /// thread that fills it.
     filling: bool,
     closing: bool,
     closers: Vec<oneshot::Sender<Result<(), Failed>>>,

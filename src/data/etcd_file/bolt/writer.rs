@@ -110,7 +110,7 @@ impl PageLayout {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// Walks the same content again and writes the file.
+    /// Writes the bbolt file. `fill` must produce the same content as it did for [`Self::measure`].
     pub fn write(
         &self,
         sink: &mut dyn Write,

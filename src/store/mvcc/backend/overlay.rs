@@ -200,7 +200,7 @@ impl Overlay {
     /// location that becomes free.
     pub fn complete(&mut self, record: &MapRecord, unneeded: impl FnMut(BlockLocation)) {
         let Some(writes) = self.sealed.pop_front() else {
-            unreachable!("an epoch became durable that was never closed");
+            unreachable!("a batch of state writes became durable, but no batch was sealed");
         };
         self.held_blocks -= writes.blocks.len();
         record.apply(&mut self.places, unneeded);
