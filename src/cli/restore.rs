@@ -144,7 +144,8 @@ fn confirm_and_replace(
         return Err(failure);
     }
     unit::start().map_err(|error| failed(format!("the backup is restored, but {error}")))?;
-    Ok(writeln!(out, "This server now serves the restored data.")?)
+    writeln!(out, "This server now serves the restored data.")?;
+    Ok(writeln!(out, "`k3s-server status` shows when K3s and any other servers are ready.")?)
 }
 
 /// Creates the data directory as the unit's `StateDirectory=` would.

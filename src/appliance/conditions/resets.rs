@@ -41,8 +41,9 @@ pub(super) fn ordered(order: &Order) -> Finding {
 
 pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
     let remedy = format!(
-        "switch {name} on, then run `k3s-server resolve-split --keep-local` on this server; if it is gone \
-         for good, run `k3s-server member remove {name}`"
+        "wait if {name} was online during the restore, because it is then resyncing. Otherwise switch \
+         it on, then run `k3s-server resolve-split --keep-local` on this server; if it is gone for \
+         good, run `k3s-server member remove {name}`"
     );
     let sentence = format!("{name} has not rejoined since the restore or reset");
     Finding::new(Kind::ServerAway, sentence, &remedy).on(name)

@@ -105,7 +105,10 @@ pub(super) fn has_quorum(boards: &[BoardOverview]) -> bool {
 /// because removal needs one.
 pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Option<Finding> {
     let BoardOverview { name, host, .. } = board;
-    let removal = format!("; if it is permanently gone, run `k3s-server member remove {name}`");
+    let removal = format!(
+        "; if its SD card is dead, `k3s-server config new-board {name}` prints the file for a new \
+         one; if it is permanently gone, run `k3s-server member remove {name}`"
+    );
     let removal = if has_quorum { &removal } else { "" };
     let remedy = format!(
         "check the power supply and network cable of {name}, then run `k3s-server status` \
