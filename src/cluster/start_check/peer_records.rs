@@ -4,7 +4,6 @@
 //! the state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
@@ -16,7 +15,7 @@ use super::wire;
 use crate::start_check::discovery_request::PreviousMember;
 use k3s_server_base::proto::node::{Order, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
-use k3s_server_raft::Member;
+use k3s_server_raft::{Member, Node, QuorumLoss, Status};
 
 /// One run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,8 +77,16 @@ pub struct PeerRecords {
     callers: watch::Sender<BTreeSet<NodeId>>,
     /// This node's name, and its addresses in this run.
     own: OnceLock<Member>,
-    /// Whether this node is a voter and has a leader.
-    serves: AtomicBool,
+    /// The state of this node's Raft instance, once that runs.
+    raft: Mutex<Option<RaftState>>,
+}
+
+/// Subscriptions to a node's state. A [`Node`] here would be a reference cycle, because the node's
+/// transport holds the records.
+#[derive(Debug)]
+struct RaftState {
+    status: watch::Receiver<Status>,
+    quorum_loss: watch::Receiver<Option<QuorumLoss>>,
 }
 
 impl PeerRecords {
@@ -188,13 +195,24 @@ impl PeerRecords {
         self.own.get()
     }
 
-    pub(super) fn note_serves(&self, serves: bool) {
-        self.serves.store(serves, Ordering::Relaxed);
+    /// Makes [`Self::serves`] report the state of `node`.
+    pub(super) fn note_running(&self, node: &Node) {
+        let state =
+            RaftState { status: node.watch_status(), quorum_loss: node.watch_quorum_loss() };
+        *self.raft.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
     }
 
-    /// Returns whether this node is a voter and has a leader.
+    /// Returns whether this node is a voter and has a live leader at this moment. Peers decide on
+    /// this whether to replace their data, so it is never cached.
     pub fn serves(&self) -> bool {
-        self.serves.load(Ordering::Relaxed)
+        let raft = self.raft.lock().unwrap_or_else(PoisonError::into_inner);
+        raft.as_ref().is_some_and(|RaftState { status, quorum_loss }| {
+            // Raft's own status keeps naming the last leader until there is a new one.
+            let has_quorum = quorum_loss.borrow().is_none();
+            let status = status.borrow();
+            let votes = status.member(status.node).is_some_and(|own| !own.learner);
+            votes && has_quorum && status.leader.is_some()
+        })
     }
 
     pub(super) fn note_lack_of_space(&self, lack: Option<LackOfSpace>) {

@@ -107,15 +107,10 @@ struct CallSchedule {
     prompted: BTreeSet<NodeId>,
 }
 
-/// Returns whether the node has a live leader. Raft's own status keeps naming the last leader until
-/// there is a new one.
-fn has_quorum(node: &Node) -> bool {
-    crate::status::status(node).leader.is_some()
-}
-
 impl RunningCheck {
     /// Completes when the node must stop serving its data.
     pub async fn run(self, node: &Node) -> DataProblem {
+        self.peer_records.note_running(node);
         let mut order = self.peer_records.order.subscribe();
         tokio::select! {
             biased;
@@ -135,8 +130,6 @@ impl RunningCheck {
         loop {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
-            let votes = now.member(self.own.node).is_some_and(|own| !own.learner);
-            self.peer_records.note_serves(votes && has_quorum(node));
             if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
                 leader = now.leader;
                 self.refresh_reset_history(node);

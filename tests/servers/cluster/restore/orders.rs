@@ -84,6 +84,7 @@ fn servers_that_boot_one_by_one_beside_a_restored_spare_board_keep_their_data() 
     cluster.machines[1..3].iter_mut().for_each(Machine::start);
 
     cluster.machines[..3].iter().for_each(|machine| wait_for_value(machine, "kept", "since"));
+    until("the three servers have a quorum", || cluster.machines[0].cli_status().serves);
     split_command(&cluster.machines[3]);
     cluster.machines[3].run(&["yield", "--yes"]);
     wait_for_value(&cluster.machines[3], "kept", "since");
