@@ -349,6 +349,8 @@ impl Dir {
         let key = self.read_key(&key_path)?;
         if let Some(key) = &key {
             check_match(&path, &certificate, &key_path, key)?;
+            rcgen::Issuer::from_ca_cert_der(&certificate, key)
+                .map_err(|error| PkiError::CertificateDamaged { path, found: error.to_string() })?;
         }
         Ok(Authority { pem, certificate, ends, can_sign: key.is_some() })
     }
