@@ -36,6 +36,10 @@ pub struct ProbeClient {
 }
 
 impl ProbeClient {
+    /// The number of requests that a server must miss to count as offline. A busy board may miss
+    /// one.
+    pub const ATTEMPTS: usize = 3;
+
     /// Returns the members that have contacted `via` since it started, with their current
     /// addresses.
     pub async fn members_seen_by(&self, via: &Member) -> Vec<Member> {

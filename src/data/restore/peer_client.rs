@@ -18,9 +18,6 @@ use k3s_server_raft::{self as raft, Member};
 use super::error::RestoreError;
 use super::replaced_history::ReplacedHistory;
 
-/// The number of requests that a server must miss to count as offline. A busy board may miss one.
-const ATTEMPTS: usize = 3;
-
 /// The responses, by node.
 pub(super) type PeerResponses = BTreeMap<NodeId, HelloReply>;
 
@@ -90,7 +87,7 @@ impl PeerClient {
                 return responses;
             }
             queried.extend(next.iter().map(|member| member.id));
-            for _ in 0..ATTEMPTS {
+            for _ in 0..ProbeClient::ATTEMPTS {
                 for (who, reply) in finder.responses(&next).await {
                     history.add_response(finder.node, who, &reply);
                     responses.insert(who, reply);

@@ -152,7 +152,11 @@ impl PeerLinks {
             incarnation: self.peers.call_metadata().incarnation,
             transport: Arc::clone(&self.transport),
         };
-        let there = finder.responding(&members).await;
+        let mut there = BTreeSet::new();
+        for _ in 0..ProbeClient::ATTEMPTS {
+            let silent = members.iter().filter(|member| !there.contains(&member.id));
+            there.extend(finder.responding(&silent.cloned().collect::<Vec<_>>()).await);
+        }
         Ok(k3s_server_data::recovery::reset_flag::check_others(
             dir.identity.node,
             &members,
