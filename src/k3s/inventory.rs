@@ -30,10 +30,11 @@ const UNITS: [&str; 14] = [
 
 /// The files that a start of the daemon or of K3s creates once. A board's role and settings
 /// determine which of them it has.
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 9] = [
     (run_dir::DAEMON, "phase.json"),
     (run_dir::DAEMON, "hand-over-address"),
     (run_dir::HANDOVER, "terms.json"),
+    (run_dir::HANDOVER, "conflicts"),
     (run_dir::HANDOVER, "k3s-lease.env"),
     (run_dir::HANDOVER, "k3s.run"),
     (run_dir::HANDOVER, "k3s.restarts"),

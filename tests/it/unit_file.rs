@@ -137,3 +137,10 @@ fn unit_has_the_settings_that_the_daemon_needs() {
     }
     assert!(file("k3s-server-handover.service").contains("After=k3s-server.service"));
 }
+
+#[test]
+fn volume_backups_run_in_the_idle_io_class() {
+    for name in ["k3s-server-volume-agent.service", "k3s-server-volume-store.service"] {
+        assert_eq!(values(&file(name), "IOSchedulingClass"), ["idle"], "{name}");
+    }
+}
