@@ -386,3 +386,22 @@ async fn restore(
     }
     for_each(datastore, volumes, out, async |volume| volume.restore(&options).await).await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_as_the_list_prints_it_selects_the_whole_minute() {
+        let minute = "2026-03-01T14:00:00Z".parse::<Timestamp>().unwrap().as_second();
+        for (text, expected) in [
+            ("3", GenerationChoice::Number(3)),
+            ("2026-03-01 14:00", GenerationChoice::NotAfter(minute + 59)),
+            ("2026-03-01 14:00 UTC", GenerationChoice::NotAfter(minute + 59)),
+            ("2026-03-01T15:00:10+01:00", GenerationChoice::NotAfter(minute + 10)),
+        ] {
+            assert_eq!(parse_choice(text), Ok(expected), "{text}");
+        }
+        assert!(parse_choice("yesterday").is_err());
+    }
+}

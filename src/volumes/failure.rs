@@ -54,7 +54,10 @@ impl VolumeFailureKind {
                 "stop the app and run `k3s-server volume restore CLAIM`; to keep the directory as \
                  it is instead, run `k3s-server volume backup CLAIM --force`"
             }
-            Self::Full => "free space on the target, or lower `k3s-server volume enable --keep`",
+            Self::Full => {
+                "free space on the target, or lower `k3s-server volume enable --keep`; then run \
+                 `k3s-server volume backup`"
+            }
             Self::Damaged => {
                 "move the repository's directory away on the target, and run `k3s-server volume \
                  backup`"

@@ -250,7 +250,7 @@ impl VolumeCommand<'_> {
         let id = host::env().entropy.next_u64();
         change_record(self.datastore, self.name, |state, record| {
             let is_backup = matches!(action, VolumeAction::Backup { .. });
-            if is_backup && record.pending_restore(state.now).is_some() {
+            if is_backup && schedule::is_being_restored(state, record) {
                 return Err(VolumeFailure::other("a restore of it has not finished"));
             }
             let (action, progress) = (action.clone(), String::new());

@@ -15,6 +15,10 @@ use crate::state::{Volume, VolumeClusterState, VolumeHost};
 /// interval, because a failed attempt also writes to the receiver's card.
 const RETRY_DELAY: u32 = 15 * 60;
 
+/// The longest delay after attempts that found the target full, in seconds. Each of them writes all
+/// the free space of the receiver's card, and then deletes it again.
+const RETRY_DELAY_WHEN_FULL: u32 = 7 * 86_400;
+
 /// The time for which a receiver may be unreachable before another one gets a full copy.
 const RECEIVER_TIMEOUT: Duration = Duration::from_hours(1);
 
@@ -22,7 +26,7 @@ const RECEIVER_TIMEOUT: Duration = Duration::from_hours(1);
 pub const STARTS_MAX: u32 = 3;
 
 /// The time for which the copies of a deleted or excluded volume are kept, in seconds.
-pub const RETENTION_AFTER_DELETION: i64 = 30 * 86_400;
+const RETENTION_AFTER_DELETION: i64 = 30 * 86_400;
 
 /// Returns the targets of a volume's backups: another server, and the second target.
 pub fn targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
@@ -58,7 +62,11 @@ fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> b
     let (since, delay) = match repository.generations.last() {
         _ if repository.is_running || repository.failure.is_some() => {
             let doublings = repository.failures.saturating_sub(1).min(16);
-            (repository.attempted_at, (RETRY_DELAY << doublings).min(policy.interval_seconds))
+            let longest = match repository.failure.as_ref().map(|failure| failure.kind) {
+                Some(VolumeFailureKind::Full) => RETRY_DELAY_WHEN_FULL.max(policy.interval_seconds),
+                _ => policy.interval_seconds,
+            };
+            (repository.attempted_at, (RETRY_DELAY << doublings).min(longest))
         }
         Some(newest) => (newest.time, policy.interval_seconds),
         None => return true,
@@ -188,6 +196,30 @@ pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, res
     if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
         request.outcome = Some(outcome.clone());
     }
+}
+
+/// Returns whether a restore keeps the operator from requesting a backup. A move to a board that is
+/// unreachable does not, so a backup cancels it.
+pub fn is_being_restored(state: &VolumeClusterState, record: &VolumeRecord) -> bool {
+    let order = record.pending_restore(state.now);
+    order.is_some_and(|order| state.board_of(&order.node).is_some_and(|board| board.is_up))
+}
+
+/// Starts or cancels the retention of a volume's copies, and returns whether it has ended. A clock
+/// that may be wrong neither starts nor ends it.
+pub fn update_retention(
+    state: &VolumeClusterState,
+    name: &str,
+    record: &mut VolumeRecord,
+    is_clock_right: bool,
+) -> bool {
+    if state.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none()) {
+        record.expires_at = None;
+    } else if is_clock_right {
+        record.expires_at.get_or_insert(state.now + RETENTION_AFTER_DELETION);
+    }
+    // `volume forget` sets 0, which needs no clock.
+    record.expires_at.is_some_and(|end| end == 0 || (is_clock_right && end <= state.now))
 }
 
 /// Returns whether a server's repository is superseded: the volume's current receiver has a full

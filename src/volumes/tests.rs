@@ -119,6 +119,51 @@ fn failures_back_off_and_become_conditions_until_a_backup_succeeds() {
 }
 
 #[test]
+fn attempts_on_a_full_target_back_off_to_a_week_and_others_to_the_interval() {
+    for (kind, hours) in [(VolumeFailureKind::Full, 7 * 24), (VolumeFailureKind::Other, 6)] {
+        let mut state = cluster();
+        state.boards.truncate(2);
+        for _ in 0..12 {
+            state.now += 30 * 24 * HOUR;
+            attempt(&mut state, Some(kind));
+        }
+        state.now += hours * HOUR - 1;
+        assert_eq!(schedule::next_job(&state, "pi-1"), None, "{kind:?}");
+        state.now += 1;
+        assert!(schedule::next_job(&state, "pi-1").is_some(), "{kind:?}");
+    }
+}
+
+#[test]
+fn copies_expire_30_days_after_their_volume_is_deleted_and_only_by_a_synchronized_clock() {
+    let (mut state, mut record) = (cluster(), VolumeRecord::default());
+    let volumes = std::mem::take(&mut state.volumes);
+    for (days, is_clock_right, expected) in [
+        (-99, false, false),
+        (0, true, false),
+        (29, true, false),
+        (30, false, false),
+        (30, true, true),
+    ] {
+        state.now = NOW + days * 24 * HOUR;
+        let is_expired = schedule::update_retention(&state, "pv", &mut record, is_clock_right);
+        assert_eq!(is_expired, expected, "after {days} days");
+    }
+    state.volumes = volumes;
+    assert!(!schedule::update_retention(&state, "pv", &mut record, true));
+    assert_eq!(record.expires_at, None);
+}
+
+#[test]
+fn a_move_blocks_backups_only_while_its_destination_is_reachable() {
+    let mut state = cluster();
+    request_move(&mut state, "pi-4");
+    assert!(schedule::is_being_restored(&state, &state.record("pv")));
+    state.boards[3].is_up = false;
+    assert!(!schedule::is_being_restored(&state, &state.record("pv")));
+}
+
+#[test]
 fn a_volume_without_a_copy_is_a_condition_only_while_backups_are_on() {
     let mut state = cluster();
     assert_eq!(conditions(&state), []);

@@ -66,7 +66,9 @@ pub(super) fn run(
     let newest = generations::complete(&snapshots).pop();
     let parent = newest.map(|it| Parent { id: it.generation.id, unverified: it.unverified });
     let mut backup = Backup { link, task, restic, snapshots, parent };
-    let added = backup.add_generation();
+    // The check comes first. A generation in a damaged repository may refer to the damaged data,
+    // and must not push out the older ones.
+    let added = backup.check().and_then(|()| backup.add_generation());
     // A failed attempt leaves data behind. The other failures may mean that the store is gone.
     let kind = added.as_ref().err().map(|failure| failure.kind);
     let cleaned = match kind {
@@ -78,7 +80,6 @@ pub(super) fn run(
     *found = Some(backup.generations());
     let Generation { number, bytes, .. } = added?;
     cleaned?;
-    backup.check()?;
     Ok(format!("generation {number} ({}) is on {}", size(bytes), task.target))
 }
 

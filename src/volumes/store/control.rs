@@ -166,11 +166,8 @@ impl Call<'_> {
         let token = Password::random(&host::env());
         let password = self.state.policy()?.password.clone();
         let session = RepositorySession { token: token.text(), password, is_initialized };
-        let mut sessions = service.sessions();
-        sessions.retain(|open| {
-            (&open.request.volume, &open.request.target) != (&request.volume, &request.target)
-        });
-        sessions.push(OpenSession { token, node, request, storage });
+        service.end_session(&request.volume, &request.target);
+        service.sessions().push(OpenSession { token, node, request, storage });
         Ok(json(&session))
     }
 }

@@ -91,6 +91,11 @@ impl StoreService {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Ends the session of a repository, if it has one. The caller holds [`Self::writing`].
+    pub(super) fn end_session(&self, volume: &str, target: &BackupTarget) {
+        self.sessions().retain(|it| it.request.volume != volume || it.request.target != *target);
+    }
+
     /// Returns the storage of a volume's repository on a target that this store serves.
     pub(super) fn storage(
         &self,

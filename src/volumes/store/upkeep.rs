@@ -11,7 +11,7 @@ use super::service::{StoreService, blocking};
 use super::storage::RepositoryFileKind;
 use crate::failure::{Context as _, Result};
 use crate::records::{BackupTarget, Repository, VolumeRecord};
-use crate::schedule::{self, RETENTION_AFTER_DELETION};
+use crate::schedule;
 use crate::state::{self, VolumeClusterState};
 use k3s_server_base::announce;
 use k3s_server_base::env::{host, small_file};
@@ -40,19 +40,11 @@ pub(super) async fn run(service: Arc<StoreService>) {
 async fn round(service: &StoreService) -> Result<()> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
     keep_password(service, &state.policy()?.password).await?;
-    // A clock that is wrong must neither start nor end the retention.
     let is_clock_right = host::env().clock.is_synchronized() == Some(true);
     let mut result = Ok(());
     for (name, (record, _)) in &state.records {
         let mut updated = record.clone();
-        if state.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none()) {
-            updated.expires_at = None;
-        } else if is_clock_right {
-            updated.expires_at.get_or_insert(state.now + RETENTION_AFTER_DELETION);
-        }
-        // `volume forget` sets 0, which needs no clock.
-        let has_ended = |end: i64| end == 0 || (is_clock_right && end <= state.now);
-        let is_expired = updated.expires_at.is_some_and(has_ended);
+        let is_expired = schedule::update_retention(&state, name, &mut updated, is_clock_right);
         result = result.and(update(service, &state, name, updated, is_expired).await);
     }
     result
@@ -79,6 +71,8 @@ async fn update(
         let is_gone = match service.storage(state, target, name) {
             Ok(storage) if is_obsolete(&repository) => {
                 let _writing = service.writing.lock().await;
+                // A backup that still runs must fail, because its base is about to be deleted.
+                service.end_session(name, target);
                 blocking(move || storage.destroy()).await?;
                 let claim = &record.claim;
                 announce!(EventId::VolumeCopiesDeleted, "{claim}: deleted the copies on {target}");

@@ -47,6 +47,8 @@ fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plai
     assert!(agent.ended().success() && lab.finish(command).0);
     let expected = fingerprint(&volume);
     let (dir, _) = lab.with_restic(RECEIVER, manual_restore());
+    let (_, password) = lab.with_restic(RECEIVER, "echo \"$RESTIC_PASSWORD\"");
+    assert_eq!(lab.cluster.any().cli(&["volume", "password"]).out, password);
     assert_eq!(fingerprint(&dir.join("volume")), expected);
 
     lab.new_card(OWNER);
@@ -129,6 +131,9 @@ fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
     shell(&card, "for pack in store/pvc-1/data/*/*; do echo >>$pack; done");
     let failure = (0..4).map(|_| lab.finish(lab.start(&["backup"]))).find(|(is_done, _)| !is_done);
     assert!(failure.unwrap().1.contains("restic check"));
+    let kept = lab.generations();
+    assert!(lab.fails(&["backup"]).contains("restic check"));
+    assert_eq!(lab.generations(), kept, "a damaged repository gets no new generations");
     shell(&card, "mv store/pvc-1 store/damaged");
     lab.succeeds(&["backup"]);
 }

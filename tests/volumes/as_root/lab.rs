@@ -35,7 +35,8 @@ const SANDBOX_SHIM: &str = r#"#!/bin/sh
 /usr/bin/bwrap "$@"; status=$?
 cd "${0%/*}" || exit 1
 echo >>runs
-if [ "$(wc -l <runs)" = "$(cat pause-after)" ]; then
+limit=$(cat pause-after)
+if [ "$limit" != 0 ] && [ "$(wc -l <runs)" = "$limit" ]; then
     : >paused
     while [ -e paused ]; do sleep 0.05; done
 fi
