@@ -156,6 +156,7 @@ fn damage_found_by_a_scrub_is_resynced_only_once() {
         cluster.machines[at].wait_for(EventId::StateDamaged);
         until("a new id", || cluster.machines[at].id() != old);
         until("its vote", || is_listed_as(&cluster, others[0], cluster.machines[at].id()));
+        cluster.machines[at].ready();
         load.wait_for_writes(20);
         let meanwhile = load.stop();
         println!("{role}: longest gap {:?} during the resync", meanwhile.gap);
@@ -207,6 +208,7 @@ fn resync_waits_until_the_other_servers_have_a_majority() {
     let through = cluster.leader();
     until("its vote", || is_listed_as(&cluster, through, cluster.machines[at].id()));
     cluster.settled(3);
+    cluster.machines[at].ready();
     ledger.check(&cluster.machines[at]);
     cluster.serves("three of three");
 }

@@ -75,6 +75,8 @@ fn put_back(cluster: &mut Cluster, image: PathBuf, cut: &[usize]) -> Ledger {
 /// write.
 fn assert_resyncs(mut cluster: Cluster, ledger: &Ledger) -> Cluster {
     cluster.machines[0].wait_for(EventId::Quarantined);
+    // The instance with the old image stays ready for a moment. Only its successor is admitted.
+    cluster.machines[0].wait_for(EventId::Admitted);
     wait_for_three_voters(&cluster, 1);
     for machine in &mut cluster.machines {
         machine.ready();
@@ -185,6 +187,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     cluster.machines[at].up();
     cluster.machines[at].put("side", "one");
     let others = cluster.followers_without(at);
+    until("the others have a leader", || cluster.machines[others[0]].kv().value("side"));
     cluster.machines[others[0]].put("side", "two");
     for machine in &mut cluster.machines {
         expect_fix(&machine.wait_for(EventId::SplitCluster), &["k3s-server "]);

@@ -183,6 +183,7 @@ fn damage_found_by_a_read_is_resynced() {
         });
         until("the resync", || cluster.machines[at].id() != old);
         cluster.settled(3);
+        cluster.machines[at].ready();
         cluster.serves("whole again");
     }
 }

@@ -42,6 +42,10 @@ fn one_of_three_continues_alone_and_the_others_rejoin_on_one_command() {
         cluster.machines[other].wait_for(EventId::RestoreFollowed);
     }
     cluster.settled(3);
+    // A server learns of its own promotion later than the leader does.
+    for machine in &mut cluster.machines {
+        machine.ready();
+    }
     cluster.all_have("alone", "yes");
     cluster.machines.iter().for_each(|machine| ledger.check(machine));
     cluster.serves("three again");

@@ -16,9 +16,10 @@ impl Entry {
         self.0[name].as_str().unwrap_or_default()
     }
 
-    /// Returns the time of the entry in microseconds. All hosts of a lab share one clock.
+    /// Returns the time at which the entry was sent, in microseconds. All hosts of a lab share one
+    /// clock.
     pub fn time(&self) -> u64 {
-        self.field("__REALTIME_TIMESTAMP").parse().unwrap()
+        self.field("_SOURCE_REALTIME_TIMESTAMP").parse().unwrap()
     }
 }
 

@@ -355,6 +355,8 @@ fn token_rotated_by_k3s_reaches_every_server() {
     for host in &lab.hosts {
         ready(host, K3S);
     }
+    // K3s writes its token when it starts, and systemd ignores another change during that handover.
+    handed_over(first);
 
     first.run(&["k3s", "token", "rotate", "another-long-random-text"]);
 

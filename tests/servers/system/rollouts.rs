@@ -138,7 +138,8 @@ fn restart_rollout_stops_at_a_k3s_that_never_gets_ready() {
     assert_eq!(code, 1, "{output}");
     assert_stopped(first, &["pi-2", K3S]);
     expect_fix(&output, &["journalctl -u k3s-server-turn", "k3s-server rollout resume"]);
-    assert_mentions(&second.shell(&format!("journalctl -b -o cat -p err -u {TURN}")), &[K3S]);
+    let errors = format!("journalctl --sync; journalctl -b -o cat -p err -u {TURN}");
+    assert_mentions(&second.shell(&errors), &[K3S]);
     assert_eq!(restart_of(worker, AGENT), times[4..]);
     let (code, output) = follow(second, &["reboot"]);
     assert!(code == 1 && output.contains("k3s-server rollout status"), "{output}");
