@@ -132,11 +132,12 @@ bench-k3s: setup
 		columns=$(STORES) ours=target/$${PROFILE:-dist}/k3s-server
 
 # Measures volume backups on emulated cards; see bench/volumes.py. Needs root, and about three hours. APP=postgres (needs
-# Debian's postgresql), SCALE=0.1 and TRIALS=20 change the app, the size of its data and the number of copies.
+# Debian's postgresql), SCALE=0.1 and TRIALS=20 change the app, the size of its data and the number of copies. With
+# K3S=/path/to/k3s, the latency of writes is measured through Kubernetes.
 bench-volumes: setup
 	cargo build --workspace --release --bins --examples
 	target/release/examples/bench-sd on-cards typical-a1 target/release/k3s-server \
-		bench/volumes.py ours=target/release/k3s-server app=$(APP) scale=$(SCALE) trials=$(TRIALS)
+		bench/volumes.py ours=target/release/k3s-server app=$(APP) scale=$(SCALE) trials=$(TRIALS) k3s=$(K3S)
 
 # Measures an fsync on an emulated card during an image pull, a database and a reader, with and without each setting
 # of the board package. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.

@@ -1,16 +1,17 @@
 #!/usr/bin/env python3
 """Measures the backups of volumes on three real servers, whose data is in three directories.
 
-    bench/volumes.py [app=sqlite|postgres] [scale=1] [trials=200] [day=4] [ours=PROGRAM] DIR DIR DIR
+    bench/volumes.py [app=sqlite|postgres] [scale=1] [trials=200] [day=4] [ours=PROGRAM] [k3s=PROGRAM] DIR DIR DIR
 
 `make bench-volumes` runs it on emulated cards. The volume is on pi-1. At scale 1 it holds a SQLite database of 300 MB
 in WAL mode and 5,000 small files, and an app commits five times a second. Above scale 1, the database is padded with
 random data. The first `day` backups each follow six hours' worth of changes, and `trials` more follow back to back. Each
-of them is restored with plain restic, as docs/volumes.md describes, and checked by the database. It needs root.
+of them is restored with plain restic, as docs/volumes.md describes, and checked by the database. With `k3s`, the writes
+whose latency is measured go through a real K3s; otherwise they go directly to the datastore. It needs root.
 """
-import asyncio, glob, os, random, shutil, sqlite3, ssl, struct, subprocess, sys, tempfile, threading, time
+import asyncio, concurrent.futures, glob, http.client, json, os, random, shutil, sqlite3, ssl, struct, subprocess, sys, tempfile, threading, time
 
-OPTIONS = dict(app="sqlite", scale="1", trials="200", day="4", ours="target/debug/k3s-server")
+OPTIONS = dict(app="sqlite", scale="1", trials="200", day="4", ours="target/debug/k3s-server", k3s="")
 OPTIONS.update(argument.split("=", 1) for argument in sys.argv[1:-3] if not argument.endswith("="))
 CARDS, SCALE, PROGRAM = sys.argv[-3:], float(OPTIONS["scale"]), os.path.abspath(OPTIONS["ours"])
 WORK = tempfile.mkdtemp(prefix="bench-volumes-", dir="/var/tmp")
@@ -103,10 +104,64 @@ def start_cluster():
                             env={"MALLOC_MMAP_THRESHOLD_": "131072", "PATH": os.environ["PATH"]}))
     annotation = field(12, field(1, "pv.kubernetes.io/provisioned-by"), field(2, "rancher.io/local-path"))
     affinity = field(9, field(1, field(1, field(1, field(1, "kubernetes.io/hostname"), field(2, "In"), field(3, "pi-1")))))
-    spec = field(1, field(1, "storage"), field(2, field(1, "1Gi"))) + field(2, field(20, field(1, VOLUME))) + affinity
-    volume = b"k8s\0" + field(2, field(1, field(1, "pvc-1"), annotation), field(2, spec))
+    spec = field(1, field(1, "storage"), field(2, field(1, "1Gi"))) + field(2, field(20, field(1, VOLUME)))
+    spec += field(3, "ReadWriteOnce") + affinity
+    kind = field(1, field(1, "v1"), field(2, "PersistentVolume"))
+    volume = b"k8s\0" + kind + field(2, field(1, field(1, "pvc-1"), annotation), field(2, spec))
     asyncio.run(put([("/registry/persistentvolumes/pvc-1", volume)], 30))
     return stores
+
+
+class Kubernetes:
+    """A K3s server without a kubelet, on the datastore of pi-3."""
+    ADDRESS, PORT = "10.77.0.1", 7443
+
+    def __init__(self, program):
+        # K3s needs a default route, and writes below /etc/rancher.
+        subprocess.run(["sh", "-ec", f"""ip link add br0 type bridge; ip address add {self.ADDRESS}/24 dev br0; ip link set br0 up
+            ip route add default via 10.77.0.254; mkdir upper work
+            mount -t overlay etc -o lowerdir=/etc,upperdir=upper,workdir=work /etc"""], cwd=WORK, check=True)
+        tls, self.tls, self.local = f"{CARDS[2]}/db/tls", f"{WORK}/k3s/server/tls", threading.local()
+        self.server = start(
+            program, "server", "--config=/dev/null", "--token=a-long-random-text", f"--data-dir={WORK}/k3s",
+            f"--https-listen-port={self.PORT}", "--disable-agent", "--disable-cloud-controller", "--egress-selector-mode=disabled",
+            "--disable=coredns,servicelb,traefik,local-storage,metrics-server", "--datastore-endpoint=https://127.0.0.3:2379",
+            f"--datastore-cafile={tls}/ca.crt", f"--datastore-certfile={tls}/client.crt", f"--datastore-keyfile={tls}/client.key",
+            env={"PATH": os.environ["PATH"]})
+        wait_for(self.has_started)
+
+    def has_started(self):
+        assert self.server.poll() is None, open(f"{WORK}/log").read()[-3000:]
+        try:
+            return self.request("GET", "/api/v1/namespaces/default/serviceaccounts/default") == 200
+        except (OSError, http.client.HTTPException):
+            self.local = threading.local()
+            return False
+
+    def request(self, method, path, body=None):
+        if not hasattr(self.local, "connection"):
+            context = ssl.create_default_context(cafile=f"{self.tls}/server-ca.crt")
+            context.load_cert_chain(f"{self.tls}/client-admin.crt", f"{self.tls}/client-admin.key")
+            self.local.connection = http.client.HTTPSConnection(self.ADDRESS, self.PORT, context=context, timeout=40)
+        self.local.connection.request(method, path, body, {"Content-Type": "application/json"})
+        with self.local.connection.getresponse() as response:
+            response.read()
+            return response.status
+
+    def create(self, data, began):
+        body = json.dumps({"metadata": {"name": f"c-{random.getrandbits(64):x}"}, "data": {"text": data.hex()}})
+        status = self.request("POST", "/api/v1/namespaces/default/configmaps", body.encode())
+        assert status == 201, f"a write failed with status {status}"
+        return time.monotonic() - began
+
+    def write(self, pairs, rate):
+        """Creates a ConfigMap for each value at a fixed rate, and returns the latencies."""
+        with concurrent.futures.ThreadPoolExecutor(100) as clients:
+            writes = []
+            for _, value in pairs:
+                writes.append(clients.submit(self.create, value, time.monotonic()))
+                time.sleep(1 / rate)
+            return [write.result() for write in writes]
 
 
 class Sqlite:
@@ -237,6 +292,7 @@ def measure():
     app = {"sqlite": Sqlite, "postgres": Postgres}[OPTIONS["app"]]()
     subprocess.run(["sync", "-f", VOLUME], check=True)
     stores, turn, commits = start_cluster(), threading.Lock(), []
+    send = Kubernetes(os.path.abspath(OPTIONS["k3s"])).write if OPTIONS["k3s"] else lambda *load: asyncio.run(put(*load))
 
     def write():
         while True:
@@ -256,12 +312,14 @@ def measure():
         # The load's own writes would count as the backup's, so it runs beside the first copy and the first trials.
         has_load, is_running = number == 0 or day < number <= day + 3, True
         pairs = iter(lambda: is_running and (f"/registry/bench/{random.randrange(99)}", random.randbytes(400)), False)
-        load = threading.Thread(target=lambda: latencies.extend(asyncio.run(put(pairs, 30)) if has_load else []))
         before, oldest, began = written(), commits[-1][0], time.monotonic()
-        load.start()
-        is_done, output, memory = run("backup")
-        is_running, seconds = False, time.monotonic() - began
-        load.join()
+        with concurrent.futures.ThreadPoolExecutor(1) as thread:
+            load = thread.submit(send, pairs if has_load else [], 30)
+            try:
+                is_done, output, memory = run("backup")
+            finally:
+                is_running, seconds = False, time.monotonic() - began
+        latencies += load.result()
         wear.append(written() - before)
         try:
             is_sound = not is_done or oldest <= app.newest_if_sound(restore_by_hand())
@@ -282,7 +340,7 @@ def measure():
 | attempts with a consistent copy | {good} of {1 + day + trials}, with {open(f'{WORK}/log').read().count('is repeated')} repeated passes |
 | written by the first copy, and by each after six hours' changes | {', '.join(f'{it / 1e6:.0f}' for it in wear[:1 + day])} MB |
 | memory of a backup, of a restore, and of a store | {peak / 1e6:.0f}, {memory / 1e6:.0f} and {store_peak / 1e3:.0f} MB |
-| p50 and p99 of {len(latencies)} writes to the datastore during copies | {', '.join(f'{latencies[len(latencies) * it // 100] * 1e3:.0f}' for it in (50, 99))} ms |
+| p50 and p99 of {len(latencies)} writes to {'Kubernetes' if OPTIONS['k3s'] else 'the datastore'} during copies | {', '.join(f'{latencies[len(latencies) * it // 100] * 1e3:.0f}' for it in (50, 99))} ms |
 | the longest of the app's {len(commits)} commits | {max(seconds for _, seconds in commits) * 1e3:.0f} ms |
 | `volume restore` | {time.monotonic() - began:.0f} s |""")
     return corrupt
