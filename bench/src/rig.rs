@@ -16,6 +16,9 @@ use crate::sys;
 /// The mount options of the product's image.
 const MOUNT_OPTIONS: &str = "noatime,commit=60";
 
+/// The suffix after the name of a profile that gives the card a deep queue.
+pub const DEEP_SUFFIX: &str = "-deep";
+
 /// The storage of one server.
 pub enum Medium {
     /// An emulated card.
@@ -43,10 +46,10 @@ impl Medium {
         Emulated::make(name, profile, bytes, seed).map(Self::Emulated)
     }
 
-    /// Creates a card that the datastore shares with other programs. The suffix `-deep` after the
-    /// name of a profile gives the card a deep queue.
+    /// Creates a card that the datastore shares with other programs. The name of the profile may
+    /// end in [`DEEP_SUFFIX`].
     pub fn shared(name: &str, profile: &str, seed: u64) -> Result<Self, Box<dyn Error>> {
-        let plain = profile.trim_end_matches("-deep");
+        let plain = profile.trim_end_matches(DEEP_SUFFIX);
         let mut card = Self::emulated(name, plain, 2 << 30, seed)?;
         card.match_write_cache_to_profile(plain)?;
         if plain != profile {

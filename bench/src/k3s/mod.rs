@@ -23,6 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::machine;
 use crate::neighbour::Neighbour;
+use crate::rig::DEEP_SUFFIX;
 use crate::subject::Subject;
 use results::Results;
 use scenario::{Cards, Lengths, Scenario};
@@ -92,7 +93,9 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
         )
         .into());
     }
-    cards.iter().try_for_each(|card| crate::card::profile_named(card).map(drop))?;
+    for card in &cards {
+        crate::card::profile_named(card.trim_end_matches(DEEP_SUFFIX))?;
+    }
     let columns = columns(words("columns"))?;
     enter_own_network()?;
 

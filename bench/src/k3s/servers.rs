@@ -21,8 +21,6 @@ use crate::sys;
 /// A flag that Ctrl-C sets. Every wait then fails.
 pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-const CARD_BYTES: u64 = 2 << 30;
-
 /// The restart delay of K3s' unit.
 const RESTART_PAUSE: Duration = Duration::from_secs(5);
 
@@ -235,10 +233,8 @@ impl Servers {
         let ours = programs.ours.program.clone();
         let mut all = Self { servers: Vec::new(), cards: Vec::new(), exits: 0, ours };
         for number in 1..=count {
-            let mut card =
-                Medium::emulated(&format!("k3s-{number}"), profile, CARD_BYTES, number as u64)?;
+            let card = Medium::shared(&format!("k3s-{number}"), profile, number as u64)?;
             card.slow(false)?;
-            card.match_write_cache_to_profile(profile)?;
             fs::create_dir(card.path().join("db"))?;
             all.cards.push(card);
         }
