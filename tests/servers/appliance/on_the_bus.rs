@@ -16,7 +16,7 @@ use k3s_server::dbus::{ConditionRow, MemberRow};
 
 use crate::appliance::bus::Bus;
 use crate::support::HANG_TIMEOUT;
-use crate::support::events::{EventId, assert_mentions};
+use crate::support::events::EventId;
 use crate::support::init::Init;
 use crate::support::k3s_port::K3sPort;
 use crate::support::machine::Machine;
@@ -127,15 +127,14 @@ async fn as_root_properties_show_the_state_and_methods_work() {
         loop {
             let change = changes.next().await.expect("the signal stream stays open");
             let args = change.args().unwrap();
-            // Earlier changes may arrive first.
-            if let Some(error) = args.changed_properties.get("LastError") {
-                return error.to_string();
+            // Earlier changes may arrive first, including the error of the refused backup.
+            let error = args.changed_properties.get("LastError");
+            if error.is_some_and(|error| error.to_string().contains("cluster-cidr")) {
+                return;
             }
         }
     };
-    let error =
-        tokio::time::timeout(HANG_TIMEOUT, last_error).await.expect("a change of LastError");
-    assert_mentions(&error, &["cluster-cidr"]);
+    tokio::time::timeout(HANG_TIMEOUT, last_error).await.expect("LastError names the bad key");
     server.stop();
 }
 
