@@ -178,18 +178,29 @@ async fn as_root_another_user_can_read_properties_but_not_call_methods() {
 #[derive(Clone, Default)]
 struct Logind {
     locks: Arc<Mutex<Vec<StdFd>>>,
+    /// Whether a request has arrived. The first one times out, as when logind starts late.
+    has_started: Arc<AtomicBool>,
 }
 
 #[interface(name = "org.freedesktop.login1.Manager")]
 impl Logind {
-    fn inhibit(&self, what: String, who: String, _why: String, mode: String) -> OwnedFd {
+    fn inhibit(
+        &self,
+        what: String,
+        who: String,
+        _why: String,
+        mode: String,
+    ) -> fdo::Result<OwnedFd> {
+        if !self.has_started.swap(true, Ordering::Relaxed) {
+            return Err(fdo::Error::TimedOut("logind has not started".to_owned()));
+        }
         assert_eq!(
             (what.as_str(), who.as_str(), mode.as_str()),
             ("shutdown", "k3s-server", "delay")
         );
         let (ours, theirs) = std::io::pipe().unwrap();
         self.locks.lock().unwrap().push(ours.into());
-        StdFd::from(theirs).into()
+        Ok(StdFd::from(theirs).into())
     }
 
     #[zbus(property, name = "InhibitDelayMaxUSec")]
