@@ -260,7 +260,9 @@ fn watches_opened_before_the_first_leader_wait_for_it() {
             }
         }
     });
-    assert_eq!(machine.json(&["member", "list"])["members"].as_array().unwrap().len(), 3);
+    // etcdctl 3.5 would ask for a linearizable list, which waits for the leader.
+    let members = runtime.block_on(async { connect(machine).await.member_list().await });
+    assert_eq!(members.unwrap().members().len(), 3);
     let elected = find(&machine.printed(), EventId::LeaderChanged, &["term=2"]);
     assert!(elected.is_empty(), "a leader was elected too early for this test");
     assert!(!watching.is_finished(), "refused, or answered without a leader");
