@@ -259,7 +259,7 @@ impl Handover<'_> {
                 self.give(password.expose()).await?;
             }
         }
-        if self.lacks_cluster_address(&written) {
+        if self.waits_for_token(&written) || self.lacks_cluster_address(&written) {
             (self.stop)().map_err(HandoverError::Stop)?;
         }
         let settings = self.settings(flags.as_ref(), &token_file);
@@ -268,6 +268,14 @@ impl Handover<'_> {
         let outcome = self.give_token().await?;
         link_node_token(&token_file)?;
         Ok(outcome)
+    }
+
+    /// Returns whether K3s was started for the first time before the datastore was ready. It then
+    /// waits four minutes for its token file, and has read a configuration that may lack the
+    /// cluster's flags. It has created nothing yet, so a restart is safe.
+    fn waits_for_token(&self, written: &str) -> bool {
+        let exists = |name| server_file(&self.config.data_dir, name).exists();
+        !written.is_empty() && !exists("token") && !exists("tls/server-ca.crt") && (self.runs)()
     }
 
     /// Returns whether K3s is running without the cluster address in either its certificate or its

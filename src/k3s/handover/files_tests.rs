@@ -171,6 +171,33 @@ async fn nothing_changes_at_the_next_start() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn k3s_that_started_before_the_datastore_is_restarted_with_the_token() {
+    let mut board = Board::new("");
+    fs::remove_dir_all(board.path("db")).unwrap();
+    board.hand_over().await.unwrap_err();
+    board.runs = true;
+    board.joins_cluster("first-password");
+
+    board.hand_over().await.unwrap();
+
+    assert!(board.stopped.get());
+    assert!(board.is_same("k3s/server/token", "db/token"));
+    assert!(board.is_same("k3s/server/tls/server-ca.crt", "db/tls/ca.crt"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn serving_k3s_whose_token_file_was_deleted_keeps_running() {
+    let mut board = Board::new("");
+    board.k3s_runs().await;
+    board.runs = true;
+    fs::remove_file(board.path("k3s/server/token")).unwrap();
+
+    board.hand_over().await.unwrap();
+
+    assert!(!board.stopped.get());
+}
+
+#[tokio::test(start_paused = true)]
 async fn k3s_with_a_configured_datastore_is_not_touched() {
     let board = Board::new("");
     board.put("etc/config.yaml", "datastore-endpoint: https://127.0.0.1:2379\n");

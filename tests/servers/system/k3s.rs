@@ -204,7 +204,7 @@ pub const OWN: &str = "token: another-long-random-text\ndatastore-endpoint: http
 /// The unit file that K3s' installer writes.
 pub const INSTALLED: &str = "[Unit]\nAfter=network-online.target\n[Install]\nWantedBy=multi-user.target\n\
                          [Service]\nType=notify\nKillMode=process\nRestart=always\nRestartSec=5s\n\
-                         ExecStart=/usr/local/bin/k3s \\\n    server \\\n";
+                         TimeoutStartSec=0\nExecStart=/usr/local/bin/k3s \\\n    server \\\n";
 
 #[test]
 fn k3s_configuration_is_adopted_and_released_on_command() {
@@ -242,6 +242,7 @@ fn k3s_configuration_is_adopted_and_released_on_command() {
     assert_eq!(token(), before);
 }
 
+/// The installer's unit does not start the datastore, so K3s runs first and waits for its token.
 #[test]
 fn k3s_from_its_installer_uses_this_datastore() {
     let lab = boot(1);
@@ -250,11 +251,13 @@ fn k3s_from_its_installer_uses_this_datastore() {
     host.write("/etc/systemd/system/k3s.service", INSTALLED);
     host.run(&["systemctl", "daemon-reload"]);
     host.run(&["systemctl", "start", "--no-block", K3S]);
+    until("K3s has a process", || property(host, K3S, "MainPID") != "0");
     host.run(&["systemctl", "start", UNIT]);
     ready(host, K3S);
     let journal = journal(host, K3S);
     assert!(!journal.contains("datastore of its own"), "{journal}");
-    host.ctl(&["get", "--prefix", "--keys-only", "/bootstrap/"]);
+    let keys = host.ctl(&["get", "--prefix", "--keys-only", "/bootstrap/"]);
+    assert_eq!(keys.split_whitespace().count(), 1, "{keys}");
 }
 
 /// The operator stops K3s for the import. The datastore must start it again although it has been
