@@ -196,8 +196,7 @@ pub fn run_in(world: &CommandEnvironment, out: &mut dyn Write, err: &mut dyn Wri
 }
 
 fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), CommandFailure> {
-    // The parser has every key for every command. It is dropped here, so that the daemon does not
-    // keep it in memory.
+    // The parser is dropped here, so that the daemon does not keep it in memory.
     let parsed = parser(world.width).try_get_matches_from(with_two_dashes(&world.arguments));
     let parsed = parsed.and_then(|matches| Ok((Command::from_arg_matches(&matches)?, matches)));
     let (command, matches) = match parsed {

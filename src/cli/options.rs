@@ -38,7 +38,11 @@ pub(super) struct ConfigFlags<const SHOWN: bool = false>;
 
 impl<const SHOWN: bool> Args for ConfigFlags<SHOWN> {
     fn augment_args(command: clap::Command) -> clap::Command {
-        with_keys(command, SHOWN)
+        // All keys for all commands would be more than ten thousand flags, so clap adds the others
+        // only to the command that runs.
+        let keys = KEYS.iter().filter(|key| SHOWN || COMMON_KEYS.contains(&key.name));
+        let command = with_keys(command, keys, SHOWN);
+        if SHOWN { command } else { command.defer(with_other_keys) }
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -85,10 +89,23 @@ pub(super) struct TargetFlags {
     pub(super) key: Option<PathBuf>,
 }
 
-/// Adds every configuration key as a flag. Unless `shown` is set, the help lists only `--config`,
-/// and `-o` is left free for the output format.
-pub(super) fn with_keys(command: clap::Command, shown: bool) -> clap::Command {
-    KEYS.iter().fold(command, |command, key| {
+/// The keys that the help of most commands lists.
+const COMMON_KEYS: [&str; 2] = ["config", "db-dir"];
+
+/// Adds the hidden flags that [`ConfigFlags`] defers. A command has only one deferred function, so
+/// one that replaces this function must call it.
+pub(super) fn with_other_keys(command: clap::Command) -> clap::Command {
+    with_keys(command, KEYS.iter().filter(|key| !COMMON_KEYS.contains(&key.name)), false)
+}
+
+/// Adds configuration keys as flags. Unless `shown` is set, the help lists only `--config`, and
+/// `-o` is left free for the output format.
+fn with_keys(
+    command: clap::Command,
+    keys: impl Iterator<Item = &'static ConfigKey>,
+    shown: bool,
+) -> clap::Command {
+    keys.fold(command, |command, key| {
         let visible = !key.hidden && (shown || key.name == "config");
         let letter = key.short.filter(|letter| shown || *letter != 'o');
         command.arg(flag(key).short(letter).hide(!visible))

@@ -14,6 +14,7 @@ use super::failure::CommandFailure;
 use super::failure::failed;
 use super::options::{
     AFTER_HELP, ConfigFlags, OutputFormat, TARGET_HEADING, TableJsonOrYaml, TargetFlags,
+    with_other_keys,
 };
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
@@ -77,12 +78,31 @@ fn strict(command: clap::Command) -> clap::Command {
     })
 }
 
+/// Shows the flags that `k3s etcd-snapshot` has, with K3s' aliases.
+fn like_k3s(command: clap::Command) -> clap::Command {
+    // K3s also accepts these without the prefix, as in `--s3-bucket`.
+    let show = |command: clap::Command, name: &'static str| {
+        command
+            .mut_arg(name, |flag| flag.hide(false).visible_alias(name.trim_start_matches("etcd-")))
+    };
+    let s3 = KEYS.iter().map(|key| key.name).filter(|name| name.starts_with("etcd-s3"));
+    let command = s3
+        .fold(command, show)
+        .mut_arg("server", |flag| flag.short(None))
+        .mut_arg("token", |flag| flag.short(None))
+        .mut_arg(DIR, |flag| flag.hide(false).visible_alias("dir"));
+    match command.get_name() {
+        "save" => show(command, COMPRESS),
+        "prune" => show(command, RETENTION),
+        _ => command,
+    }
+}
+
 /// Create, list, delete, prune or verify backups, like `k3s etcd-snapshot`
 #[derive(Subcommand)]
 #[command(after_help = AFTER_HELP)]
 pub(super) enum EtcdSnapshotCommand {
     /// Create a backup on the server that this command connects to
-    #[command(mut_arg(COMPRESS, |flag| flag.hide(false).visible_alias("snapshot-compress")))]
     Save {
         #[command(flatten)]
         flags: SnapshotFlags,
@@ -108,7 +128,6 @@ pub(super) enum EtcdSnapshotCommand {
         backup: Vec<String>,
     },
     /// Delete all but the newest backups with a given prefix, on each server
-    #[command(mut_arg(RETENTION, |flag| flag.hide(false).visible_alias("snapshot-retention")))]
     Prune {
         #[command(flatten)]
         flags: SnapshotFlags,
@@ -154,15 +173,7 @@ impl SnapshotKeys {
 
 impl Args for SnapshotKeys {
     fn augment_args(command: clap::Command) -> clap::Command {
-        // K3s also accepts these without the prefix, as in `--s3-bucket`.
-        let s3 = KEYS.iter().filter(|key| key.name.starts_with("etcd-s3"));
-        s3.fold(strict(command), |command, key| {
-            let short = key.name.trim_start_matches("etcd-");
-            command.mut_arg(key.name, |flag| flag.hide(false).visible_alias(short))
-        })
-        .mut_arg("server", |flag| flag.short(None))
-        .mut_arg("token", |flag| flag.short(None))
-        .mut_arg(DIR, |flag| flag.hide(false).visible_alias("dir"))
+        command.defer(|command| like_k3s(strict(with_other_keys(command))))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
