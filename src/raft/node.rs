@@ -37,7 +37,7 @@ use super::storage::stored;
 use super::transport::{BoxStream, Refused, Transport};
 use super::types::{self, StoredMembership, TypeConfig};
 use super::{Member, Role, Status, StoreObserver};
-use k3s_server_base::env::Env;
+use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term};
@@ -211,7 +211,18 @@ fn counters(
 
 impl Node {
     /// Starts the node. Replays the log into the store before returning.
-    pub async fn start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
+    ///
+    /// The future is boxed so that openraft is compiled once, in this package. The body of an
+    /// `async fn` would be compiled again in every package and test that awaits it.
+    #[inline(never)]
+    pub fn start(
+        parts: NodeParts,
+        options: &NodeOptions,
+    ) -> BoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(Self::replay_and_start(parts, options))
+    }
+
+    async fn replay_and_start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
         let NodeParts { env, cluster, member, wal, store, mut followers, transport, led_to } =
             parts;
         let (id, silent_max) = (member.id, limits::leader_silent_max(options.election_max));
