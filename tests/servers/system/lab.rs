@@ -116,8 +116,7 @@ impl Lab {
     fn boot_as(count: usize, kind: Kind) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let tree = tree();
-        // A host costs about twice as much as a server process, and the test's own commands count too.
-        load::reserve(2 * count + 1);
+        load::reserve_hosts(count);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let dir = TempDir::with_prefix_in("lab-", root().join("target/system")).unwrap();
         let layer = dir.path().join("layer");
