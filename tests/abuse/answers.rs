@@ -301,51 +301,58 @@ async fn unread_responses_do_not_block_the_shutdown() {
 /// connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_stalled_connections_do_not_starve_a_reading_client() {
-    const CONNECTIONS: u32 = 60;
     alone();
-    for stall in ALL {
-        let mut host = with_big_values().await;
-        let idle_mib = host.rss_mib();
-        let mut wires = Vec::new();
-        for _ in 0..CONNECTIONS {
-            let mut wire = connect(host.endpoint(), stall).await;
-            send_repeatedly(&mut wire, 8, RANGE, &everything_big()).await;
-            wires.push(wire);
-        }
-
-        let mut slowest = Duration::ZERO;
-        let mut rss_mib_max = 0;
-        // The list uses its own connection, so that it cannot delay the small reads.
-        let channel = crate::support::client::channel(host.endpoint()).await.unwrap();
-        let listed = async move {
-            let mut kv =
-                pb::kv_client::KvClient::new(channel).max_decoding_message_size(usize::MAX);
-            while let Err(status) = kv.range(everything_big()).await {
-                assert_eq!(status.message(), "etcdserver: too many requests");
-            }
-        };
-        let mut listed = Box::pin(listed);
-        let start = Instant::now();
-        loop {
-            let small = pb::RangeRequest { key: "small".into(), ..Default::default() };
-            let (took, _) = get(&host, small).await;
-            slowest = slowest.max(took);
-            rss_mib_max = rss_mib_max.max(host.rss_mib());
-            tokio::select! {
-                biased;
-                () = &mut listed => break,
-                () = tokio::time::sleep(Duration::from_millis(5)) => {}
-            }
-            assert!(start.elapsed() < Duration::from_secs(30), "a list was never answered");
-        }
-        println!(
-            "60 connections, {stall:?}: list after {:?}, slowest get {slowest:?}, {idle_mib} MiB, then {rss_mib_max}",
-            start.elapsed()
-        );
-        assert!(slowest <= LATENCY_MAX, "{slowest:?}");
-        assert!(rss_mib_max <= RSS_MIB_MAX, "{idle_mib} MiB, then {rss_mib_max}");
-        drop(wires);
+    let mut hosts = Vec::new();
+    for _ in ALL {
+        hosts.push(with_big_values().await);
+    }
+    // Each case mostly waits for the timeouts of its own server, so they run at the same time.
+    let cases = hosts.iter().zip(ALL).map(|(host, stall)| reads_beside_stalled(host, stall));
+    futures_util::future::join_all(cases).await;
+    for mut host in hosts {
         host.assert_healthy().await;
         host.stops().await;
     }
+}
+
+async fn reads_beside_stalled(host: &Host, stall: Stall) {
+    const CONNECTIONS: u32 = 60;
+    let idle_mib = host.rss_mib();
+    let mut wires = Vec::new();
+    for _ in 0..CONNECTIONS {
+        let mut wire = connect(host.endpoint(), stall).await;
+        send_repeatedly(&mut wire, 8, RANGE, &everything_big()).await;
+        wires.push(wire);
+    }
+
+    let mut slowest = Duration::ZERO;
+    let mut rss_mib_max = 0;
+    // The list uses its own connection, so that it cannot delay the small reads.
+    let channel = crate::support::client::channel(host.endpoint()).await.unwrap();
+    let listed = async move {
+        let mut kv = pb::kv_client::KvClient::new(channel).max_decoding_message_size(usize::MAX);
+        while let Err(status) = kv.range(everything_big()).await {
+            assert_eq!(status.message(), "etcdserver: too many requests");
+        }
+    };
+    let mut listed = Box::pin(listed);
+    let start = Instant::now();
+    loop {
+        let small = pb::RangeRequest { key: "small".into(), ..Default::default() };
+        let (took, _) = get(host, small).await;
+        slowest = slowest.max(took);
+        rss_mib_max = rss_mib_max.max(host.rss_mib());
+        tokio::select! {
+            biased;
+            () = &mut listed => break,
+            () = tokio::time::sleep(Duration::from_millis(5)) => {}
+        }
+        assert!(start.elapsed() < Duration::from_secs(30), "a list was never answered");
+    }
+    println!(
+        "60 connections, {stall:?}: list after {:?}, slowest get {slowest:?}, {idle_mib} MiB, then {rss_mib_max}",
+        start.elapsed()
+    );
+    assert!(slowest <= LATENCY_MAX, "{slowest:?}");
+    assert!(rss_mib_max <= RSS_MIB_MAX, "{idle_mib} MiB, then {rss_mib_max}");
 }

@@ -64,17 +64,20 @@ impl Process {
 
     /// Waits until a condition holds, with the given timeout.
     pub fn wait_within(&mut self, most: Duration, what: &str, mut holds: impl FnMut() -> bool) {
-        let deadline = Instant::now() + most;
+        let began = Instant::now();
+        let mut poll_began = began;
         while !holds() {
             if let Some(status) = self.child.try_wait().expect("waiting for the child") {
                 panic!("ended with {status} before it {what}; it printed:\n{}", self.printed());
             }
             assert!(
-                Instant::now() < deadline,
+                began.elapsed() < most,
                 "timed out before it {what}; it printed:\n{}",
                 self.printed()
             );
-            thread::sleep(POLL);
+            // Tests react to log lines within a short time, so a long wait does not slow the polls.
+            thread::sleep(wait::poll_interval(most, Duration::ZERO, poll_began.elapsed()));
+            poll_began = Instant::now();
         }
     }
 

@@ -72,6 +72,7 @@ pub fn until_within<O: Outcome>(
 ) -> O::Value {
     let began = Instant::now();
     loop {
+        let poll_began = Instant::now();
         let outer = OBSERVED.replace(Some(String::new()));
         let result = poll().into_result();
         let seen = OBSERVED.replace(outer).unwrap_or_default();
@@ -82,8 +83,14 @@ pub fn until_within<O: Outcome>(
                 "timed out after {timeout:?} waiting for: {what}\nlast result: {last}{seen}"
             ),
         }
-        // A poll may start a process, which takes processor time from the servers.
-        let (shortest, longest) = (Duration::from_millis(20), Duration::from_millis(250));
-        thread::sleep((began.elapsed() / 8).clamp(shortest, longest.max(timeout / 1_000)));
+        thread::sleep(poll_interval(timeout, began.elapsed(), poll_began.elapsed()));
     }
+}
+
+/// Returns the interval before the next poll. It grows with the time that has passed, and with the
+/// duration of the last poll, because a poll that starts processes slows the servers down.
+pub fn poll_interval(timeout: Duration, waited: Duration, last_poll: Duration) -> Duration {
+    let (shortest, longest) = (Duration::from_millis(10), Duration::from_millis(250));
+    let backoff = (waited / 8).clamp(shortest, longest.max(timeout / 1_000));
+    backoff.max((5 * last_poll).min(Duration::from_millis(750)))
 }

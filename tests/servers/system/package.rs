@@ -37,7 +37,7 @@ pub fn build(host: &Host, version: &str) -> PathBuf {
     fs::write(tree.join("DEBIAN/control"), control).unwrap();
     let package = host.parts.disk.join(format!("{version}.deb"));
     let built = Command::new("dpkg-deb")
-        .args(["--root-owner-group", "-Zgzip", "-z1", "-b"])
+        .args(["--root-owner-group", "-Zzstd", "-z1", "-b"])
         .args([&tree, &package])
         .output()
         .unwrap();
