@@ -63,8 +63,8 @@ impl Host {
         &self.parts.name
     }
 
-    /// Starts the boot. Call this from the test's thread: the kernel kills the host when the
-    /// calling thread ends.
+    /// Starts the boot. Call this from the test's thread: the host shuts down when the calling
+    /// thread ends.
     pub fn switch_on(&mut self) {
         assert!(self.running.is_none(), "{} is on", self.name());
         let HostProperties { disk, lower, network, cgroup, .. } = &self.parts;
@@ -348,7 +348,8 @@ fn first_process(nspawn: u32) -> Option<u32> {
 
 /// Returns a command that runs in all namespaces of a host.
 fn inside(leader: u32, arguments: &[&str]) -> Command {
-    let mut command = Command::new("nsenter");
+    // With a name that needs a search in `PATH`, Rust would fork this whole process.
+    let mut command = Command::new("/usr/bin/nsenter");
     command.args(["-t", &leader.to_string(), "-m", "-u", "-i", "-n", "-p", "-C", "--"]);
     command.args(arguments).env_clear();
     command.envs([("PATH", PATH), ("HOME", "/root"), ("TERM", "dumb"), ("LC_ALL", "C.UTF-8")]);
