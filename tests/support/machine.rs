@@ -36,6 +36,9 @@ pub fn program() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_k3s-server"));
     // The developer's own `K3S_*` and journal variables must not affect the test.
     command.env_clear();
+    // Servers look up the names of their peers. No query may reach the developer's name server,
+    // which may be slow, or know a real board named `pi-1`.
+    command.env("RES_OPTIONS", "attempts:0");
     command
 }
 

@@ -52,6 +52,8 @@ fn waiting_start_feeds_the_watchdog() {
 #[test]
 fn hang_signal_kills_a_server_without_the_test_variable() {
     let mut server = Machine::configured("pi-1", "");
+    // A process inherits ignored signals, and the program that runs the tests may ignore this one.
+    server.shell = Some(r#"exec env --default-signal=USR2 "$0" "$@""#);
     let init = Init::start(&mut server, &[]);
     init.notified("READY=1");
     server.signal(Signal::SIGUSR2);
