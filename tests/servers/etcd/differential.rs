@@ -390,8 +390,9 @@ fn random_requests_get_the_same_replies_as_from_etcd() {
     };
     let random = Random::new(seed);
     let requests_max = if seconds.is_some() { usize::MAX } else { REQUESTS };
-    let seconds =
-        seconds.map_or(HANG_TIMEOUT.as_secs(), |text| text.parse().expect("DIFFERENTIAL_SECONDS"));
+    // A default run sends all its requests, however slow the machine is.
+    let requests_min = if seconds.is_some() { 100 } else { REQUESTS };
+    let seconds = seconds.map_or(3_600, |text| text.parse().expect("DIFFERENTIAL_SECONDS"));
     let etcd = Etcd::start(&release, &Options::default());
     let subject = Subject::start(&Options::default());
     let endpoints = [etcd.endpoint(), subject.endpoint()];
@@ -399,7 +400,7 @@ fn random_requests_get_the_same_replies_as_from_etcd() {
     let (sent, difference) =
         runtime().block_on(run(endpoints, random, requests_max, time, str::to_owned));
     println!("{sent} requests compared with etcd {}", release.version());
-    assert!(difference.is_some() || 100 < sent, "only {sent} requests in {seconds} s");
+    assert!(difference.is_some() || requests_min <= sent, "only {sent} requests in {seconds} s");
     if let Some(difference) = difference {
         panic!("DIFFERENTIAL_SEED={seed} differs after {sent} requests:\n{difference}");
     }
