@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v7.0.1
-      - run: .ci/in-debian make test
+      - run: .ci/in-debian .ci/run
 
   test-arm64:
     runs-on: ubuntu-24.04-arm
