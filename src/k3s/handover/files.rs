@@ -275,7 +275,9 @@ impl Handover<'_> {
     /// cluster's flags. It has created nothing yet, so a restart is safe.
     fn waits_for_token(&self, written: &str) -> bool {
         let exists = |name| server_file(&self.config.data_dir, name).exists();
-        !written.is_empty() && !exists("token") && !exists("tls/server-ca.crt") && (self.runs)()
+        // Only the drop-in of a handover that found no datastore lacks the CA's hash.
+        let is_provisional = !written.is_empty() && authority_before(written).is_none();
+        is_provisional && !exists("token") && !exists("tls/server-ca.crt") && (self.runs)()
     }
 
     /// Returns whether K3s is running without the cluster address in either its certificate or its

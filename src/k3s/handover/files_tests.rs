@@ -186,12 +186,13 @@ async fn k3s_that_started_before_the_datastore_is_restarted_with_the_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn serving_k3s_whose_token_file_was_deleted_keeps_running() {
+async fn serving_k3s_keeps_running_when_another_data_directory_is_configured() {
     let mut board = Board::new("");
     board.k3s_runs().await;
     board.runs = true;
-    fs::remove_file(board.path("k3s/server/token")).unwrap();
+    board.config = board.config.clone().with_data_dir(board.path("empty-disk"));
 
+    board.hand_over().await.unwrap();
     board.hand_over().await.unwrap();
 
     assert!(!board.stopped.get());
