@@ -153,16 +153,18 @@ fn status_page_escapes_error_text_and_causes_no_writes() {
     assert!(!page.contains("<script") && !page.contains(&server.token()), "{page}");
     assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
 
-    until("a hundred pages cost no write", || {
-        let written = || {
-            let metrics = server.get("/metrics");
-            let line = metrics.lines().find(|line| line.starts_with("k3s_server_written_bytes"));
-            line.map(str::to_owned)
-        };
+    let written = || {
+        let metrics = server.get("/metrics");
+        let line = metrics.lines().find(|line| line.starts_with("k3s_server_written_bytes"));
+        line.expect("the metric").to_owned()
+    };
+    let settled = until("the writes of the start have ended", || {
         let before = written();
-        (0..100).for_each(|_| drop(server.get("/")));
-        before.is_some() && before == written()
+        std::thread::sleep(std::time::Duration::from_secs(5));
+        (before == written()).then_some(before)
     });
+    (0..100).for_each(|_| drop(server.get("/")));
+    assert_eq!(written(), settled);
 
     assert_mentions(failed["remedy"].as_str().unwrap(), &["k3s-server etcd-snapshot save"]);
     let before = recent_events(&server);

@@ -1,5 +1,7 @@
 //! Power cuts on either side, after each run of restic and in the middle of an upload.
 
+use std::fs;
+
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
 use crate::support::machine::until;
 
@@ -31,7 +33,12 @@ fn a_backup_resumes_after_both_boards_lose_power_at_any_step() {
     }
 
     shell(&lab.volume(OWNER), "head -c 30M /dev/urandom >large; sync -f .");
-    let packs = |lab: &Lab| shell(&lab.card(RECEIVER), "ls store/pvc-1/data/*/* | wc -l");
+    // This poll starts no process, so it is frequent enough to see the upload in progress.
+    let packs = |lab: &Lab| -> usize {
+        let directories = fs::read_dir(lab.card(RECEIVER).join("store/pvc-1/data")).unwrap();
+        let files = directories.flatten().flat_map(|it| fs::read_dir(it.path()).unwrap());
+        files.flatten().filter(|it| !it.file_name().to_string_lossy().starts_with('.')).count()
+    };
     let (before, command) = (packs(&lab), lab.start(&["backup"]));
     let mut agent = lab.start_agent(OWNER);
     until("a pack arrives", || {
