@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use expect_test::expect_file;
+
 use crate::files::Board;
 use crate::support::require;
 
@@ -26,6 +28,16 @@ impl Board {
     fn status(&self) -> String {
         self.read("boot/firmware/k3s-server.status.txt")
     }
+
+    /// Returns the status without the indented output of `check`, which has its own tests.
+    fn status_without_problems(&self) -> String {
+        self.status().split_inclusive('\n').filter(|line| !line.starts_with(' ')).collect()
+    }
+}
+
+/// Returns the status file after a valid configuration. Its wording is in a golden file.
+pub fn adopted() -> String {
+    expect_file!["../golden/boot-status-adopted.txt"].data()
 }
 
 #[test]
@@ -34,8 +46,8 @@ fn valid_file_is_adopted_with_its_host_name() {
     board.write("cluster-init: true\nnode-name: pi-1   # the first\n");
     let output = board.start();
     assert_eq!(board.config(), "cluster-init: true\nnode-name: pi-1   # the first\n");
-    assert!(output.contains("was adopted") && output.contains("this host is pi-1"), "{output}");
-    assert_eq!(board.status(), "k3s-server.yaml was adopted.\n");
+    expect_file!["../golden/boot-status-adopted.txt"].assert_eq(&board.status());
+    assert!(output.contains(&board.status()) && output.contains("pi-1"), "{output}");
     assert_eq!(board.read("etc/hostname"), "pi-1\n");
     assert!(board.read("etc/hosts").contains("127.0.1.1 pi-1"));
     let mode = std::os::unix::fs::PermissionsExt::mode(
@@ -61,7 +73,7 @@ fn as_root_changed_file_is_adopted_on_a_board_that_has_data() {
     board.write(&format!("{first}node-name: pi-7\n"));
     let output = board.start();
 
-    assert!(output.contains("k3s-server.yaml was adopted"), "{output}");
+    assert!(output.contains(&adopted()), "{output}");
     assert!(board.config().contains("pi-7"));
 }
 
@@ -112,17 +124,16 @@ fn wrong_file_is_refused_with_its_lines_and_the_last_good_one_stays() {
         let output = board.start();
         let status = board.status();
         assert_eq!(board.config(), good, "{wrong:?}");
-        for text in [&output, &status] {
-            assert!(text.contains("NOT adopted") && text.contains(line), "{wrong:?}: {text}");
-            assert!(text.contains("last good configuration stays"), "{text}");
-        }
+        assert!(status.contains(line) && output.contains(&status), "{wrong:?}: {output}");
+        expect_file!["../golden/boot-status-refused.txt"]
+            .assert_eq(&board.status_without_problems());
         // The next boot reports the error again.
         assert!(board.start().contains(line), "{wrong:?}");
     }
     board.write("cluster-init: true\nnode-name: pi-2\n");
     board.start();
     assert!(board.config().contains("pi-2"));
-    assert_eq!(board.status(), "k3s-server.yaml was adopted.\n");
+    assert_eq!(board.status(), adopted());
     assert_eq!(board.read("etc/hostname"), "pi-2\n");
 }
 
@@ -132,10 +143,9 @@ fn wrong_file_on_a_new_board_starts_nothing() {
     board.write("cluster-innit: true\nserver: \"not a url\"\n");
     let output = board.start();
     assert!(!board.path("etc/k3s/config.yaml").exists());
-    assert!(
-        output.contains("k3s-server.yaml:2:") && output.contains("Nothing was started"),
-        "{output}"
-    );
+    assert!(output.contains("k3s-server.yaml:2:"), "{output}");
+    expect_file!["../golden/boot-status-refused-first.txt"]
+        .assert_eq(&board.status_without_problems());
 }
 
 #[test]
@@ -143,11 +153,7 @@ fn warnings_of_an_adopted_file_are_on_the_boot_partition() {
     let board = Board::new();
     board.write("cluster-init: true\nnode-name: pi-1\ndisabel: traefik\n");
     board.start();
-    let status = board.status();
-    assert!(status.starts_with("k3s-server.yaml was adopted.\n"), "{status}");
-    assert!(status.contains("k3s-server.yaml:3:1: warning: "), "{status}");
-    assert!(status.contains("`disabel`"), "{status}");
-    assert!(!status.contains("is valid"), "{status}");
+    expect_file!["../golden/boot-status-warning.txt"].assert_eq(&board.status());
 }
 
 #[test]
@@ -159,7 +165,7 @@ fn file_as_it_is_flashed_starts_nothing_and_asks_for_settings() {
     board.write(&format!("{head}{rest}"));
     board.start();
     assert!(!board.path("etc/k3s/config.yaml").exists());
-    assert!(board.status().contains("remove the #"), "{}", board.status());
+    expect_file!["../golden/boot-status-empty.txt"].assert_eq(&board.status());
     // The board still gets a host name, so that it can be found on the network.
     let name = board.read("etc/hostname");
     assert!(name.starts_with("k3s-") && name.trim().len() == "k3s-123456".len(), "{name:?}");
@@ -182,7 +188,7 @@ fn examples_in_the_flashed_file_are_right_once_their_marks_are_removed() {
         let board = Board::new();
         board.write(&settings);
         let output = board.start();
-        assert!(output.contains("was adopted"), "{settings}\n{output}");
+        assert!(output.contains(&adopted()), "{settings}\n{output}");
     }
 }
 
@@ -245,7 +251,7 @@ fn configuration_partition_of_raspberry_pis_own_image_tool_is_found() {
         .unwrap();
     board.start();
     assert!(board.config().contains("pi-9"));
-    assert!(board.read("bootfs/k3s-server.status.txt").contains("was adopted"));
+    assert!(board.read("bootfs/k3s-server.status.txt").contains(&adopted()));
 }
 
 #[test]
@@ -308,7 +314,7 @@ fn node_name_of_a_drop_in_counts_and_one_that_is_no_host_name_does_not() {
     board.start();
     assert_eq!(board.read("etc/hostname"), "pi-2\n");
     board.put("etc/k3s/config.yaml.d/name.yaml", "node-name: --file /x\n");
-    assert!(board.start().contains("`--file /x` is no host name"));
+    assert!(board.start().contains("`--file /x`"));
     assert_eq!(board.read("etc/hostname"), "pi-2\n");
 }
 
@@ -317,6 +323,6 @@ fn file_with_the_ending_that_notepad_adds_is_named_on_the_boot_partition() {
     let board = Board::new();
     board.put("boot/firmware/k3s-server.yaml.txt", "cluster-init: true\n");
     board.start();
-    assert!(board.status().contains("k3s-server.yaml.txt was NOT adopted: rename it"));
+    expect_file!["../golden/boot-status-misnamed.txt"].assert_eq(&board.status());
     assert_eq!(board.config(), "");
 }

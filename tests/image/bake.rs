@@ -63,7 +63,8 @@ fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_brea
     assert!(root("ls /var/lib/rancher/k3s/agent/images").contains("board.deb"));
 
     let (done, output) = bake(dir, "", "intruder");
-    assert!(!done && output.contains("the boot chain has changed"), "{output}");
+    let is_in_the_diff = |line: &str| line.starts_with("> ") && line.contains("modules");
+    assert!(!done && output.lines().any(is_in_the_diff), "{output}");
 
     let cmdline = |edit: &str| {
         format!(

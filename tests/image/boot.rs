@@ -173,7 +173,9 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     first.shows("Started k3s-server.service");
     second.shows("Started k3s-server.service");
     assert!(
-        first.until("root", "cat /boot/firmware/k3s-server.status.txt").contains("was adopted")
+        first
+            .until("root", "cat /boot/firmware/k3s-server.status.txt")
+            .contains(crate::adopt::adopted().trim())
     );
     let mut broken = failed_checks(&first);
     carries_a_packet_between_pods(&first);

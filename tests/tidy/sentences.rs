@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::text::{self, Kind};
 
 /// The suites that are checked, below `tests`.
-const SUITES: &[&str] = &["servers", "it", "peers"];
+const SUITES: &[&str] = &["servers", "it", "peers", "abuse", "image", "volumes", "device"];
 
 /// Functions and macros whose string arguments are compared with the product's output.
 const MATCHERS: &[&str] = &[
@@ -138,7 +138,9 @@ fn tests_do_not_match_the_products_sentences() {
     let fake = text::files(&crate::root().join("tests/fake-k3s"));
     let fake: String = fake.iter().map(|path| fs::read_to_string(path).unwrap()).collect();
     let fake: BTreeSet<String> = literals(&fake).flat_map(|(_, it)| phrases(it)).collect();
-    let product = &(&own - &foreign) - &fake;
+    let mut product = &(&own - &foreign) - &fake;
+    // These words are a released interface, which scripts may match.
+    product.remove("All is well");
     let mut errors = Vec::new();
     for path in suite_files() {
         for (line, phrase) in quotations(&fs::read_to_string(&path).unwrap(), &product) {

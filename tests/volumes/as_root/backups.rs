@@ -35,7 +35,11 @@ fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plai
     );
     lab.enable(&["--keep=2"]);
     until("status omits it", || !lab.cluster.any().run(&["status"]).contains(CLAIM));
-    until("the page shows the copy", || lab.cluster.any().get("/").contains("Copy on pi-1"));
+    until("the page shows the copy", || {
+        let page = lab.cluster.any().get("/");
+        let entry = page.rsplit_once(CLAIM).and_then(|(_, rest)| rest.split("</div>").next());
+        entry.is_some_and(|entry| entry.contains("pi-1"))
+    });
 
     // The second run of restic is the pass over the live directory.
     lab.pause_after(2);
