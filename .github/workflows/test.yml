@@ -15,6 +15,8 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v7.0.1
+      # The system tier runs only as many containers at a time as this limit allows.
+      - run: sudo sysctl fs.inotify.max_user_instances=1024
       - run: .ci/in-debian .ci/run
 
   test-arm64:
