@@ -49,10 +49,14 @@ pub fn stop(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
 pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     // K3s writes its token at every start, which triggers another handover. The operator may have
     // stopped the datastore in the meantime.
-    if unit == K3S && !is_store_up()? {
-        return Ok(());
-    }
+    let lacks_datastore = unit == K3S && !is_store_up()?;
     let is_due = also_starts_k3s(has_run(unit)?, runtime_dir.join(STOPPED_TOGETHER).exists());
+    if lacks_datastore {
+        // A restart of the datastore queues no new handover while this one runs. The error makes
+        // systemd repeat the handover, and a stop of the datastore cancels that repetition.
+        let reason = format!("K3s cannot start yet, because {DATASTORE} is not active");
+        return if is_due { Err(std::io::Error::other(reason)) } else { Ok(()) };
+    }
     if is_due && needs_start(unit)? {
         systemctl::run(&["--no-block", "start", unit])?;
     }

@@ -140,6 +140,32 @@ fn k3s_starts_after_a_failed_start_of_the_datastore() {
     ready(host, K3S);
 }
 
+/// The drop-ins make the first handover run while the datastore is stopping but still responds.
+#[test]
+fn k3s_starts_after_a_restart_of_the_datastore_during_the_handover() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    let step = |creates, awaits| {
+        format!("+/bin/sh -c 'touch {creates}; until [ -e {awaits} ]; do sleep 0.1; done'")
+    };
+    let before = step("/run/began", "/run/stopping");
+    host.write(
+        "/etc/systemd/system/k3s-server-handover.service.d/order.conf",
+        format!("[Service]\nExecStartPre={before}\nExecStopPost=+/bin/touch /run/ended\n"),
+    );
+    host.write(
+        &format!("/etc/systemd/system/{UNIT}.d/order.conf"),
+        format!("[Service]\nExecStop={}\n", step("/run/stopping", "/run/ended")),
+    );
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.shell(&format!("systemctl daemon-reload; systemctl start {UNIT}"));
+    until("the handover has begun", || host.command(&["test", "-e", "/run/began"]).0 == 0);
+
+    host.run(&["systemctl", "restart", UNIT]);
+
+    ready(host, K3S);
+}
+
 /// A K3s that kept starting would start the datastore again.
 #[test]
 fn starting_k3s_stops_with_the_datastore() {
