@@ -33,7 +33,8 @@ fn canary(name: &str) -> String {
     let mut bytes = [0; 12];
     host::env().entropy.fill(&mut bytes);
     let unique: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("canary-{unique}-{name}")
+    // The search also finds parts, so a long common prefix would make one secret match another.
+    format!("c{unique}-{name}")
 }
 
 /// The secrets of one test, and the number of places that were searched for them.
