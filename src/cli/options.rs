@@ -38,7 +38,7 @@ pub(super) struct ConfigFlags<const SHOWN: bool = false>;
 
 impl<const SHOWN: bool> Args for ConfigFlags<SHOWN> {
     fn augment_args(command: clap::Command) -> clap::Command {
-        // All keys for all commands would be more than ten thousand flags, so clap adds the others
+        // All keys for all commands would be thousands of flags, so clap adds the others
         // only to the command that runs.
         let keys = KEYS.iter().filter(|key| SHOWN || COMMON_KEYS.contains(&key.name));
         let command = with_keys(command, keys, SHOWN);
