@@ -103,4 +103,5 @@ fn units_of_the_board_are_understood_by_systemd() {
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     let ours: Vec<&str> = printed.lines().filter(|line| line.contains("k3s-server-")).collect();
     assert!(ours.is_empty(), "{ours:#?}");
+    assert!(output.status.success(), "{printed}");
 }

@@ -148,8 +148,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn file_access_is_known_only_to_root() {
+        let access = Account::named("root").unwrap().access(Path::new("/"));
+        assert_eq!(access, Uid::effective().is_root().then_some(Access::Reads));
+    }
+
+    #[test]
+    #[ignore = "needs root: make test-system"]
     fn root_can_check_the_file_access_of_another_account() {
-        let Some(nobody) = Account::named("nobody") else { return };
+        assert!(Uid::effective().is_root(), "this test needs root");
+        let nobody = Account::named("nobody").unwrap();
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "x").unwrap();
@@ -158,10 +166,6 @@ mod tests {
             fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
             nobody.access(&file)
         };
-        if !Uid::effective().is_root() {
-            assert_eq!(access(0o755, 0o644), None);
-            return;
-        }
         assert_eq!(access(0o755, 0o644), Some(Access::Reads));
         assert_eq!(access(0o755, 0o600), Some(Access::Closed));
         assert_eq!(access(0o700, 0o644), Some(Access::Hidden));

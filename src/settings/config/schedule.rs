@@ -324,10 +324,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs tzdata: make test-system"]
     fn an_hour_that_is_skipped_or_repeated_counts_once() {
-        if TimeZone::get("Europe/Berlin").is_err() {
-            return;
-        }
         let nightly = "CRON_TZ=Europe/Berlin 30 2 * * *";
         let spring = ["2026-03-28T01:30:00Z", "2026-03-29T01:30:00Z", "2026-03-30T00:30:00Z"];
         assert_eq!(next(nightly, "2026-03-27T12:00:00Z", 3), spring);

@@ -411,7 +411,7 @@ fn restore(release: &Release, file: &Path, dir: tempfile::TempDir, check: impl F
 fn client_without_a_certificate_is_refused() {
     with_each_client(|client| {
         let mut endpoint = client.endpoint.clone();
-        let Some(tls) = endpoint.tls.take() else { return };
+        let tls = endpoint.tls.take().expect("a server with TLS");
         let mut command = client.release.etcdctl(&endpoint);
         command.arg(format!("--endpoints={}", client.endpoint.url()));
         command.arg(format!("--cacert={}", tls.ca.display()));
