@@ -102,9 +102,8 @@ async fn open_streams_and_waiting_calls_end_when_the_server_begins_to_stop() {
     }
 }
 
-/// On an SD card, finishing a backup would delay the shutdown by minutes.
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_under_way_is_given_up_and_leaves_nothing() {
+async fn shutdown_during_a_backup_leaves_no_partial_file() {
     let mut host = Host::with_tls().await;
     // Random data is slow to compress.
     let mut value = vec![0; 1 << 20];

@@ -245,3 +245,36 @@ impl BackupProducer {
         Arc::new(move || source.stream(None))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_base::env::host;
+    use k3s_server_store::mvcc::{DrainOn, Store, StoreOptions};
+
+    use super::*;
+
+    /// On an SD card, finishing the backup would delay the shutdown by minutes.
+    #[tokio::test]
+    async fn backup_ends_when_the_server_stops() {
+        let directory = tempfile::tempdir().unwrap();
+        let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+        let store = Store::open(&host::env(), &directory.path().join("state"), &options).unwrap();
+        let (stop, stopping) = watch::channel(false);
+        let snapshot = StoreSnapshot {
+            view: store.read().unwrap(),
+            applied: LogId::default(),
+            members: Arc::default(),
+            origin: Vec::new(),
+            stopping,
+        };
+        let plan = snapshot.with_file(|file| file.plan()).unwrap();
+        let write = || snapshot.with_file(|file| file.write(&plan, &mut io::sink()).map(drop));
+        write().unwrap();
+
+        stop.send(true).unwrap();
+
+        assert_eq!(write().unwrap_err().to_string(), WriteError::Io(stopping_error()).to_string());
+        drop(snapshot);
+        store.close().await.unwrap();
+    }
+}
