@@ -9,7 +9,7 @@
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
@@ -28,6 +28,10 @@ use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables, Int
 
 /// The longest time by which the removal of finalizers delays the start of K3s.
 const FINALIZERS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time for which a step waits for a datastore that is restarting.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reason why a handover failed.
 #[derive(Debug, Error)]
@@ -186,7 +190,10 @@ impl HandoverSequence<'_> {
     ) -> io::Result<()> {
         let mut prepared = self.follow_address(effective, unit, runtime_dir, out);
         if unit == K3S {
-            prepared = prepared.and_then(|()| remove_stale_node_data(self.config, effective, out));
+            // A new address also restarts the datastore, which then refuses connections for a
+            // moment. K3s would exit if it started with the Node's previous address.
+            let remove = || remove_stale_node_data(self.config, effective, out);
+            prepared = prepared.and_then(|()| with_retries(remove));
         }
         units::start(unit, runtime_dir).and(prepared)?;
         self.resolved_server.map_or(Ok(()), mdns::confirm)
@@ -218,6 +225,18 @@ impl HandoverSequence<'_> {
             units::stop(unit, runtime_dir)?;
         }
         own_address::note(runtime_dir, current)
+    }
+}
+
+/// Repeats a step until it succeeds, and returns its last error after [`RETRY_TIMEOUT`].
+fn with_retries(mut step: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    let began = Instant::now();
+    loop {
+        let result = step();
+        if result.is_ok() || RETRY_TIMEOUT <= began.elapsed() {
+            return result;
+        }
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 

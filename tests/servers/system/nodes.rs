@@ -113,6 +113,30 @@ fn k3s_follows_its_board_to_a_new_address() {
     assert!(server.value("/registry/minions/pi-1").contains("10.88.0.21"));
 }
 
+/// The firewall rule stands for the datastore's own restart at the new address, and makes it
+/// coincide with the handover.
+#[test]
+fn k3s_follows_a_new_address_while_the_datastore_refuses_connections() {
+    const RULE: &str = "OUTPUT -p tcp --dport 2379 -j REJECT --reject-with tcp-reset";
+    let lab = cluster(1, 0, "");
+    let server = &lab.hosts[0];
+    register(server, "10.88.0.1");
+    server.write(
+        "/etc/systemd/system/k3s.service.d/order.conf",
+        format!(
+            "[Service]\nExecStopPost=iptables -A {RULE}\n\
+             ExecStopPost=systemd-run sh -c 'sleep 3; iptables -D {RULE} && touch /run/refused'\n"
+        ),
+    );
+    server.run(&["systemctl", "daemon-reload"]);
+
+    move_to(server, "10.88.0.11");
+
+    runs_at(server, K3S, "10.88.0.11");
+    assert_eq!(property(server, K3S, "NRestarts"), "0", "{}", journal(server, K3S));
+    until("the rule is removed", || server.command(&["test", "-e", "/run/refused"]).0 == 0);
+}
+
 #[test]
 fn node_follows_the_replacement_and_removal_of_its_member() {
     let lab = cluster(3, 0, "disable: [traefik]\ncluster-domain: k8s.local\n");
