@@ -37,7 +37,7 @@ const CONTAINERD: &str =
     "version = 3\n[plugins.'io.containerd.cri.v1.runtime']\nrestrict_oom_score_adj = true\n";
 
 /// The unit that K3s' own installer writes.
-pub const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType=notify\n\
+const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType=notify\n\
     KillMode=process\nDelegate=yes\nTasksMax=infinity\nTimeoutStartSec=0\nRestart=always\n\
     RestartSec=5s\nExecStart=/usr/local/bin/k3s ";
 
@@ -265,9 +265,10 @@ fn first_lines(at: usize, setup: &Setup) -> String {
 
 /// Writes a board's configuration from `lines` and the lab's own settings, and starts the board.
 pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
+    let text = format!("{lines}pause-image: {}\n{IN_A_CONTAINER}", apps::IMAGE);
     if is_stock {
         let command = if at == WORKER { "agent\n" } else { "server\n" };
-        host.write("/etc/rancher/k3s/config.yaml", with_lab_settings(lines));
+        host.write("/etc/rancher/k3s/config.yaml", text);
         host.write(
             &format!("/etc/systemd/system/{}.service", unit(at)),
             STOCK_UNIT.to_owned() + command,
@@ -275,18 +276,9 @@ pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
         host.shell(&format!("systemctl enable --now --no-block --quiet {} && sync", unit(at)));
         return;
     }
-    write_configuration(host, at, lines);
-    host.run(&["systemctl", "start", "--no-block", "k3s-server"]);
-}
-
-/// Writes k3s-server's configuration from `lines` and the lab's own settings.
-pub fn write_configuration(host: &Host, at: usize, lines: &str) {
     // A real board detects its SD card by itself.
     let of_server = format!("storage-medium: sd\nnotify-url: http://{PHONE}/\n");
-    host.write(CONFIG, with_lab_settings(lines) + if at == WORKER { "" } else { &of_server });
+    host.write(CONFIG, text + if at == WORKER { "" } else { &of_server });
     host.shell(&format!("chgrp k3s-server {CONFIG} && chmod 640 {CONFIG} && sync"));
-}
-
-fn with_lab_settings(lines: &str) -> String {
-    format!("{lines}pause-image: {}\n{IN_A_CONTAINER}", apps::IMAGE)
+    host.run(&["systemctl", "start", "--no-block", "k3s-server"]);
 }

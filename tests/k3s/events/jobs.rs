@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 
 use crate::api::items;
 use crate::apps::{self, DEPLOYMENTS, PODS};
-use crate::home::{self, BOARDS, SERVERS, WORKER, until};
+use crate::home::{self, SERVERS, WORKER, until};
 use crate::scene::Scene;
 use crate::system::host::Host;
 use crate::system::layout::root;
@@ -127,22 +127,16 @@ pub fn restore(scene: &mut Scene<'_>) {
     });
 }
 
-/// Boots a server from a new card, and returns the configuration that the cluster offers for it.
-pub fn replace_card(scene: &mut Scene<'_>, at: usize) -> String {
-    scene.cut_power(at);
-    // The board may be off for longer than Kubernetes' timeout.
-    scene.may_delete(&["web", "files", "db", "job", "bare"], at);
-    let file = scene.run(&["config", "new-board", BOARDS[at]]);
-    scene.new_card(at);
-    file
-}
-
 /// The power fails just after K3s has written its binaries and keys, which it does without an
 /// fsync.
 pub fn new_card(scene: &mut Scene<'_>) {
     const KEYS: &str = "agent/*.key $(find server/tls server/cred -type f)";
     let at = 1;
-    let file = replace_card(scene, at);
+    scene.cut_power(at);
+    // The board may be off for longer than Kubernetes' timeout.
+    scene.may_delete(&["web", "files", "db", "job", "bare"], at);
+    let file = scene.run(&["config", "new-board", "pi-2"]);
+    scene.new_card(at);
     home::configure(scene.host(at), at, false, &file);
     until("K3s runs", || scene.host(at).command(&["pgrep", "-x", "containerd"]).0 == 0);
     scene.conditions();

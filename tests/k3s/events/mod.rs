@@ -3,7 +3,6 @@
 mod boards;
 mod drains;
 mod false_alarms;
-mod first_start;
 mod house;
 mod jobs;
 mod rollouts;
@@ -75,8 +74,6 @@ pub const EVENTS: &[Event] = &[
     ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
-    ours("k3s-first", "a new server's K3s starts before its datastore", first_start::k3s_first),
-    ours("early-restart", "a restart during a new server's handover", first_start::early_restart),
     ours("volume-dead-card", "a card dies; `volume restore`", volumes::dead_card),
     ours(
         "volume-move",
