@@ -1,5 +1,5 @@
 //! Tests the whole log in one process, with a simulated clock and disk. Crash tests are in
-//! `tests/crash`.
+//! `src/store/tests/crash`.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use k3s_server::testkit::{self, FaultDisk, ManualClock};
-use k3s_server::types::{ClusterId, LogIndex, NodeId};
-use k3s_server::wal::{
+use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
+use k3s_server_base::types::{ClusterId, LogIndex, NodeId};
+use k3s_server_store::wal::{
     LogEntry, LogIdentity, LogRecord, Recovery, Urgency, Wal, WalOpenError, WalOptions,
 };
 

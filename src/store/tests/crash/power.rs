@@ -1,9 +1,9 @@
 //! Tests that cut the power at every disk operation, with the unsynced writes lost, kept or torn in
 //! many combinations.
 
-use k3s_server::testkit::disk::{Fate, Fault, Rest, SECTOR, changes, prefix, random};
-use k3s_server::testkit::{FaultDisk, Random};
-use k3s_server::wal::LogRecord;
+use k3s_server_base::testkit::disk::{Fate, Fault, Rest, SECTOR, changes, prefix, random};
+use k3s_server_base::testkit::{FaultDisk, Random};
+use k3s_server_store::wal::LogRecord;
 
 use crate::model::{Model, entry, id, vote};
 use crate::run::{Crashed, Run, block_on, check_usable, disk};
@@ -98,7 +98,7 @@ fn last_frame_cut_at_every_byte_is_dropped_whole() {
             let mut run = Run::open(&disk, 1).await.unwrap();
             run.follow(&script()[..steps]).await;
             disk.fail(Fault {
-                only: |op| op == k3s_server::testkit::disk::DiskOperation::Sync,
+                only: |op| op == k3s_server_base::testkit::disk::DiskOperation::Sync,
                 ..Fault::power_loss(1)
             });
             run.follow(&script()[steps..=steps]).await;
@@ -126,7 +126,7 @@ fn large_frame_survives_only_with_all_its_sectors() {
         let mut run = Run::open(&disk, 1).await.unwrap();
         run.follow(&script()[..2]).await;
         disk.fail(Fault {
-            only: |op| op == k3s_server::testkit::disk::DiskOperation::Sync,
+            only: |op| op == k3s_server_base::testkit::disk::DiskOperation::Sync,
             ..Fault::power_loss(1)
         });
         run.follow(&[vec![entry(1, 2, noise)]]).await;
@@ -198,5 +198,5 @@ fn power_cut_during_recovery_loses_nothing_acknowledged() {
         }
     }
     assert!(300 < second_cuts, "only {second_cuts} second cuts");
-    assert!(changes(k3s_server::testkit::disk::DiskOperation::Write));
+    assert!(changes(k3s_server_base::testkit::disk::DiskOperation::Write));
 }

@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use k3s_server::testkit::FaultDisk;
-use k3s_server::types::{ClusterId, LogIndex, NodeId, SegmentNo};
-use k3s_server::wal::format::Defect;
-use k3s_server::wal::{LogIdentity, LogRecord, Wal, WalOpenError, inspect};
+use k3s_server_base::testkit::FaultDisk;
+use k3s_server_base::types::{ClusterId, LogIndex, NodeId, SegmentNo};
+use k3s_server_store::wal::format::Defect;
+use k3s_server_store::wal::{LogIdentity, LogRecord, Wal, WalOpenError, inspect};
 
 use crate::model::{Model, entry};
 use crate::power::script;
@@ -138,15 +138,15 @@ fn missing_slot_is_detected() {
     let (newest, needed) = report.segments.split_last().unwrap();
     for segment in needed {
         let damaged = disk.fork();
-        k3s_server::env::Disk::remove(&damaged, &segment.path).unwrap();
+        k3s_server_base::env::Disk::remove(&damaged, &segment.path).unwrap();
         let error = block_on(Run::open(&damaged, 2)).err().unwrap().to_string();
         assert!(error.contains(&format!("segment {} is missing", segment.number)), "{error}");
     }
     // A copy of a slot under another name must not count as a second segment.
     let copy = disk.content(&newest.path).unwrap();
-    let env: &dyn k3s_server::env::Disk = &disk;
+    let env: &dyn k3s_server_base::env::Disk = &disk;
     let file =
-        env.open(&Path::new(DIR).join("slot-77.wal"), k3s_server::env::Open::Create).unwrap();
+        env.open(&Path::new(DIR).join("slot-77.wal"), k3s_server_base::env::Open::Create).unwrap();
     file.write_at(&copy, 0).unwrap();
     let error = block_on(Run::open(&disk, 2)).err().unwrap().to_string();
     assert!(error.contains("is in two slots"), "{error}");
@@ -156,8 +156,8 @@ fn missing_slot_is_detected() {
 fn truncated_file_is_detected() {
     let (disk, _) = closed(6);
     let path = Path::new(DIR).join("slot-00.wal");
-    let env: &dyn k3s_server::env::Disk = &disk;
-    env.open(&path, k3s_server::env::Open::Write).unwrap().set_len(5 * 4096).unwrap();
+    let env: &dyn k3s_server_base::env::Disk = &disk;
+    env.open(&path, k3s_server_base::env::Open::Write).unwrap().set_len(5 * 4096).unwrap();
     let error = block_on(Run::open(&disk, 2)).err().unwrap().to_string();
     assert!(error.contains("file is 20480 bytes, expected 65536"), "{error}");
 }
@@ -165,7 +165,8 @@ fn truncated_file_is_detected() {
 #[test]
 fn log_of_another_node_or_cluster_is_refused() {
     let (disk, _) = closed(3);
-    let env = k3s_server::testkit::env(&disk, &k3s_server::testkit::ManualClock::new(), 2);
+    let env =
+        k3s_server_base::testkit::env(&disk, &k3s_server_base::testkit::ManualClock::new(), 2);
     for other in [
         LogIdentity { node: NodeId::new(1), ..IDENTITY },
         LogIdentity { cluster: ClusterId::new(1), ..IDENTITY },
@@ -277,9 +278,9 @@ fn inspection_shows_what_the_log_holds_and_changes_nothing() {
             let entries: Vec<_> = dump.map(Result::unwrap).collect();
             assert!(entries.iter().eq(run.model().entries.values()));
         }
-        let writes = disk.operations(k3s_server::testkit::disk::changes);
+        let writes = disk.operations(k3s_server_base::testkit::disk::changes);
         inspect::verify(&disk, Path::new(DIR)).unwrap();
-        assert_eq!(disk.operations(k3s_server::testkit::disk::changes), writes);
+        assert_eq!(disk.operations(k3s_server_base::testkit::disk::changes), writes);
         run.close().await;
         assert!(inspect::verify(&disk, Path::new(DIR)).unwrap().clean);
     });

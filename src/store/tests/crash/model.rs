@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use k3s_server::testkit::Random;
-use k3s_server::types::{LogId, LogIndex, NodeId, Term, Vote};
-use k3s_server::wal::{HardState, LogEntry, LogRecord};
+use k3s_server_base::testkit::Random;
+use k3s_server_base::types::{LogId, LogIndex, NodeId, Term, Vote};
+use k3s_server_store::wal::{HardState, LogEntry, LogRecord};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Model {

@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::task::{Context, Waker};
 
-use k3s_server::mvcc::backend::{Backend, BackendOptions};
+use k3s_server_store::mvcc::backend::{Backend, BackendOptions};
 use redb::StorageBackend;
 
 use crate::PATH;
-use k3s_server::testkit::{FaultDisk, Random};
+use k3s_server_base::testkit::{FaultDisk, Random};
 
 use crate::card;
 

@@ -21,12 +21,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use k3s_server::env::{Disk, DiskFile, Env, Open};
-use k3s_server::mvcc::backend::{
+use k3s_server_base::env::{Disk, DiskFile, Env, Open};
+use k3s_server_base::testkit::disk::{self, DiskOperation, Fate};
+use k3s_server_base::testkit::{FaultDisk, Random, WatchedDisk};
+use k3s_server_store::mvcc::backend::{
     self, Backend, BackendFailure, BackendOptions, DamagedBlock, Epoch, StateOpenError,
 };
-use k3s_server::testkit::disk::{self, DiskOperation, Fate};
-use k3s_server::testkit::{FaultDisk, Random, WatchedDisk};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };

@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use k3s_server::env::Env;
-use k3s_server::testkit::disk::{Fate, Fault, random};
-use k3s_server::testkit::{self, FaultDisk, ManualClock, Random};
-use k3s_server::types::{LogId, Term, Vote};
-use k3s_server::wal::{
+use k3s_server_base::env::Env;
+use k3s_server_base::testkit::disk::{Fate, Fault, random};
+use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
+use k3s_server_base::types::{LogId, Term, Vote};
+use k3s_server_store::wal::{
     Beginning, LogRecord, Old, Salvage, WalOpenError, inspect, salvage, start_over,
 };
 
@@ -53,7 +53,7 @@ fn read(disk: &FaultDisk, covered: LogId) -> Salvage {
 }
 
 /// Returns the model's entries after `index`.
-fn after(model: &Model, index: u64) -> Vec<k3s_server::wal::LogEntry> {
+fn after(model: &Model, index: u64) -> Vec<k3s_server_store::wal::LogEntry> {
     model.entries.range(index + 1..).map(|(_, entry)| entry.clone()).collect()
 }
 
@@ -191,7 +191,8 @@ fn log_without_its_end_is_not_reported_as_complete() {
     let covered = covered(&model, 20);
     for path in slots(&disk) {
         let cut = disk.fork();
-        let file = k3s_server::env::Disk::open(&cut, &path, k3s_server::env::Open::Write).unwrap();
+        let file = k3s_server_base::env::Disk::open(&cut, &path, k3s_server_base::env::Open::Write)
+            .unwrap();
         file.set_len(3 * 4096).unwrap();
         let found = read(&cut, covered);
         let whole = found.lost.is_none();
@@ -199,7 +200,7 @@ fn log_without_its_end_is_not_reported_as_complete() {
     }
     let newest = inspect::verify(&disk, Path::new(DIR)).unwrap().segments.pop().unwrap();
     let lost = disk.fork();
-    k3s_server::env::Disk::remove(&lost, &newest.path).unwrap();
+    k3s_server_base::env::Disk::remove(&lost, &newest.path).unwrap();
     lost.flip(&Path::new(DIR).join("slot-00.wal"), 5 * 4096 + 200, 1);
     let state = id(5, 44);
     assert!(
@@ -340,7 +341,7 @@ fn many_entries_are_kept_in_one_larger_slot() {
         .map(|index| {
             let mut payload = vec![0; 9_000];
             noise.fill(&mut payload);
-            k3s_server::wal::LogEntry { id: id(4, index), payload: payload.into() }
+            k3s_server_store::wal::LogEntry { id: id(4, index), payload: payload.into() }
         })
         .collect();
     let beginning = Beginning { after: Some(id(4, 10)), vote: None, entries: entries.clone() };

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use k3s_server::env::{BoxFuture, Clock, Env};
-use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fault, polls, random};
-use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
+use k3s_server_base::env::{BoxFuture, Clock, Env};
+use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fault, polls, random};
+use k3s_server_base::testkit::{FaultDisk, Random, SeededEntropy};
 use tokio::sync::watch;
 
 use crate::PATH;

@@ -1,9 +1,9 @@
 //! Tests in which each disk operation fails in turn, once or permanently. The process then stops
 //! and restarts, with or without a power cut.
 
-use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, SECTOR, random};
-use k3s_server::testkit::{FaultDisk, Random};
-use k3s_server::wal::LogRecord;
+use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, SECTOR, random};
+use k3s_server_base::testkit::{FaultDisk, Random};
+use k3s_server_store::wal::LogRecord;
 
 use crate::model::{Model, entry};
 use crate::power::script;
@@ -11,7 +11,7 @@ use crate::run::{Crashed, Run, block_on, check_usable, disk, read};
 
 /// Runs the script with an injected fault. Returns `None` if the script ends before the fault
 /// occurs.
-fn run_with(fault: Fault) -> Option<(k3s_server::testkit::FaultDisk, Crashed)> {
+fn run_with(fault: Fault) -> Option<(k3s_server_base::testkit::FaultDisk, Crashed)> {
     let disk = disk();
     disk.fail(fault);
     let crashed = block_on(async {

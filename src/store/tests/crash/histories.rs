@@ -1,8 +1,8 @@
 //! Long random histories of appends, faults and crashes, which are compared with the model after
 //! every restart.
 
-use k3s_server::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, changes, random};
-use k3s_server::testkit::{FaultDisk, Random};
+use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, changes, random};
+use k3s_server_base::testkit::{FaultDisk, Random};
 
 use crate::run::{Crashed, PAYLOAD_MAX, Run, block_on, disk};
 
@@ -31,7 +31,7 @@ async fn end(disk: &FaultDisk, run: Run, random: &mut Random) -> Crashed {
     match random.below(4) {
         0 => disk.restart(),
         1 => disk.power_cut(|_| Fate::LOST),
-        _ => disk.power_cut(k3s_server::testkit::disk::random(Random::new(random.next_u64()))),
+        _ => disk.power_cut(k3s_server_base::testkit::disk::random(Random::new(random.next_u64()))),
     }
     crashed
 }
