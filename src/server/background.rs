@@ -10,7 +10,7 @@ use super::host::status_text;
 use super::live::LiveNode;
 use super::start::before_raft::CheckedNode;
 use super::tasks::Tasks;
-use super::upkeep::{certificates, contacts, failures, liveness, lost_peers, space};
+use super::upkeep::{certificates, contacts, failures, lost_peers, space};
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
@@ -199,7 +199,8 @@ impl TaskInputs<'_> {
             split_brain::log_changes(self.node(), Arc::clone(peer_records)),
         );
         tasks.spawn_idle("publish conditions", condition_view.clone().follow(boards.clone()));
-        tasks.spawn_idle("test the watchdog", liveness::hang_on_signal(self.node()));
+        #[cfg(feature = "testkit")]
+        tasks.spawn_idle("test the watchdog", super::upkeep::liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") {
             tasks.spawn_idle(
                 "check cluster-init after bootstrap",

@@ -13,13 +13,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
-
 use crate::server::context::ProcessContext;
 use crate::server::host::dbus::DbusState;
 use k3s_server_base::systemd::{LoopHeartbeat, Watchdog};
 use k3s_server_cluster::client;
-use k3s_server_raft::Node;
 
 /// The interval between progress checks.
 const TICK: Duration = Duration::from_secs(1);
@@ -91,11 +88,15 @@ fn moved(io: &str) -> Option<u64> {
 }
 
 /// The environment variable with which the watchdog test makes SIGUSR2 hang the Raft loop.
+#[cfg(feature = "testkit")]
 const TEST_HANG: &str = "K3S_SERVER_TEST_HANG";
 
 /// Hangs the Raft loop on SIGUSR2, for testing the watchdog. Does nothing unless [`TEST_HANG`] is
 /// set.
-pub(crate) async fn hang_on_signal(node: Node) {
+#[cfg(feature = "testkit")]
+pub(crate) async fn hang_on_signal(node: k3s_server_raft::Node) {
+    use tokio::signal::unix::{SignalKind, signal};
+
     if std::env::var_os(TEST_HANG).is_none_or(|value| value != "raft") {
         return;
     }
