@@ -6,6 +6,7 @@
 #[cfg(not(target_os = "linux"))]
 compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual machine");
 
+pub mod crypto;
 pub mod layout;
 pub mod limits;
 pub mod mutants;

@@ -42,7 +42,7 @@ mutants! {
     PurgeBeyondCheckpoint = "purge-beyond-checkpoint",
     /// After a restart, entries that the state has are applied again.
     AppliedTwice = "applied-twice",
-    /// A restarted leader continues to lead in the same term.
+    /// A restarted leader starts an election at once, even if it has lost entries.
     LeaderRestored = "leader-restored",
     /// A vote is granted to a candidate whose log is shorter.
     VoteForShorterLog = "vote-for-shorter-log",

@@ -167,9 +167,8 @@ fn raft_config(
         heartbeat_interval: millis(options.heartbeat),
         election_timeout_min: millis(options.election_min),
         election_timeout_max: election_max,
-        // A leader that restarts must be elected again. With openraft's default, it resumes the
-        // same term and reuses the log ids of entries that it lost before its own fsync. Two
-        // members would then permanently hold different commands under one log id.
+        // With openraft's default, a former leader starts an election at once after a restart, even
+        // if `enable_elect` is off. That would bypass `vote_guard`, and the pre-vote.
         enable_leader_restore: Some(is_planted(Mutant::LeaderRestored)),
         // A node that returns from a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
@@ -549,6 +548,7 @@ impl Node {
     }
 
     /// Blocks openraft's main loop and its thread forever, in order to test the watchdog.
+    #[cfg(feature = "testkit")]
     pub async fn hang(&self) {
         let hung = self.shared.raft.with_raft_state(|_| {
             loop {

@@ -32,6 +32,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Contact>;
     type Payload = Payload;
     type Entry = openraft::Entry<CommittedLeaderIdOf<Self>, Payload>;
     type AsyncRuntime = super::runtime::Runtime;
@@ -52,7 +54,7 @@ pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Contact>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Payload = openraft::EntryPayload<Encoded, u64, Contact>;
+pub(crate) type Payload = openraft::EntryPayload<Encoded, Membership>;
 
 /// openraft's result for a proposed command.
 pub(crate) type Written = openraft::raft::ClientWriteResult<TypeConfig>;

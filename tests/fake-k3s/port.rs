@@ -15,6 +15,10 @@ use crate::Result;
 pub fn listen() -> Result<impl Future<Output = ()>> {
     let made = rcgen::generate_simple_self_signed(["k3s".to_owned()])?;
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    #[allow(
+        deprecated,
+        reason = "the server uses ring too, which has no post-quantum key exchange"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

@@ -167,7 +167,7 @@ fn callee(ends: &StreamPair) -> CertificateDer<'static> {
 fn foreign_client(authority: &Path, pair: Option<&ClientPaths>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(k3s_server::crypto::provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -289,7 +289,7 @@ async fn old_tls_and_http1_are_for_clients_only() {
         let pair = pki.paths(role);
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(&authority).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(k3s_server::crypto::provider());
         let old = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS12])
             .unwrap()

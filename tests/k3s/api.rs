@@ -48,7 +48,7 @@ impl Api {
         };
         let key = PrivateKey::from_pem(file("client-admin.key").as_bytes()).unwrap();
         let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .unversioned_rustls_crypto_provider(Arc::new(k3s_server::crypto::provider()))
             .root_certs(RootCerts::new_with_certs(&certificates(file("server-ca.crt"))))
             .client_cert(Some(ClientCert::new_with_certs(
                 &certificates(file("client-admin.crt")),

@@ -230,7 +230,7 @@ fn config(paths: Option<&ClientPaths>, protocols: Vec<Vec<u8>>) -> Arc<ClientCon
     if let Some(paths) = paths {
         let chain = vec![CertificateDer::from_pem_file(&paths.certificate).unwrap()];
         let key = PrivateKeyDer::from_pem_file(&paths.key).unwrap();
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = k3s_server::crypto::provider();
         let certified = CertifiedKey::from_der(chain, key, &provider).unwrap();
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
     }

@@ -53,7 +53,7 @@ pub fn tls_with(files: &TlsFiles, shown: ClientIdentity) -> ClientConfig {
 fn try_tls_with(files: &TlsFiles, shown: ClientIdentity) -> Result<ClientConfig, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&files.ca)?)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(k3s_server::crypto::provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);

@@ -33,8 +33,13 @@ impl Api {
         let authority = Certificate::from_pem(&read("server-ca.crt")?)?;
         let certificate = Certificate::from_pem(&read("client-admin.crt")?)?;
         let key = PrivateKey::from_pem(&read("client-admin.key")?)?;
+        #[allow(
+            deprecated,
+            reason = "the server uses ring too, which has no post-quantum key exchange"
+        )]
+        let provider = rustls::crypto::ring::default_provider();
         let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .unversioned_rustls_crypto_provider(Arc::new(provider))
             .root_certs(RootCerts::new_with_certs(&[authority]))
             .client_cert(Some(ClientCert::new_with_certs(&[certificate], key)));
         let config = Agent::config_builder()

@@ -145,7 +145,7 @@ impl ResolvesClientCert for LiveCertificate {
 
 /// Returns ring's crypto provider, with the cipher suites that are fastest on this CPU first.
 pub(super) fn provider() -> CryptoProvider {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = k3s_server_base::crypto::provider();
     prefer_fast(&mut provider.cipher_suites, has_aes_instructions());
     provider
 }
@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     fn names(has_aes: bool) -> Vec<CipherSuite> {
-        let mut suites = rustls::crypto::ring::default_provider().cipher_suites;
+        let mut suites = k3s_server_base::crypto::provider().cipher_suites;
         prefer_fast(&mut suites, has_aes);
         suites.iter().map(SupportedCipherSuite::suite).collect()
     }

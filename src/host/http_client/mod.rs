@@ -40,7 +40,7 @@ pub fn settings(url: &str) -> ConfigBuilder<AgentScope> {
 
 /// Builds a blocking client.
 pub fn client(settings: ConfigBuilder<AgentScope>, trust: TrustedCertificates) -> Agent {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(k3s_server_base::crypto::provider());
     let authorities = match trust {
         TrustedCertificates::Board => rustls_native_certs::load_native_certs().certs,
         TrustedCertificates::Only(authorities) => authorities,

@@ -99,9 +99,7 @@ impl ServerCertVerifier for Verifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        rustls::crypto::ring::default_provider()
-            .signature_verification_algorithms
-            .supported_schemes()
+        k3s_server_base::crypto::provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -190,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_certificate_that_is_itself_trusted_needs_the_right_name_and_date() {
-        let (trusted, provider) = (self_signed(), rustls::crypto::ring::default_provider());
+        let (trusted, provider) = (self_signed(), k3s_server_base::crypto::provider());
         let verifier = Verifier::new(vec![trusted.clone()], Arc::new(provider));
         let accepts = |certificate: &CertificateDer<'_>, name: &'static str, year: u64| {
             let midyear = Duration::from_secs(((year - 1970) * 365 + 200) * 86_400);

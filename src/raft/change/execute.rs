@@ -60,6 +60,11 @@ fn outcome<T>(result: Changed<T>) -> Result<(), ChangeError> {
                 | ChangeMembershipError::UnsupportedMembershipTransition(_)
                 | ChangeMembershipError::UncommittedLeaderLog(_)
                 | ChangeMembershipError::NodeMetadataChanged(_) => ChangeError::Busy,
+                error @ (ChangeMembershipError::UnprovenReadWriteIntersection(_)
+                | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+                | ChangeMembershipError::UserDefined(_)) => {
+                    unreachable!("a membership with majority quorums was rejected: {error}")
+                }
             },
         }),
     }

@@ -294,7 +294,7 @@ impl Node {
         let wants = Vote { term: next(lost.term), node: own.id, committed: false };
         let mut pre_vote =
             RaftVoteRequest::new(types::raft_vote(wants), own.last.map(types::raft_log_id));
-        pre_vote.leadership_transfer = true;
+        pre_vote.leadership_transfer_from = Some(types::raft_vote(lost));
         let request = wire::encode_vote(&pre_vote);
         let others = members.iter().filter(|one| one.id != own.id && one.id != lost.node);
         let mut responses: FuturesUnordered<_> = others

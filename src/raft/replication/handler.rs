@@ -20,7 +20,9 @@ use openraft::errors::{Fatal, RaftError};
 
 use super::pipeline;
 use super::snapshot;
-use super::wire::{self, Append, AppendReply, Appended, RaftVoteRequest, RaftVoteResponse};
+use super::wire::{
+    self, Append, AppendReply, Appended, RaftVoteRequest, RaftVoteResponse, ReceivedVote,
+};
 use crate::Node;
 use crate::requests::relayed;
 use crate::storage::promise::Promise;
@@ -129,9 +131,15 @@ impl Node {
     }
 
     async fn handle_vote(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
-        let request = read_vote(from, request)?;
+        let ReceivedVote { mut request, is_transfer } = read_vote(from, request)?;
         let requested = request.vote;
         self.allows(&request)?;
+        if is_transfer {
+            // A transfer overrides the lease of whichever leader this node follows. That is safe,
+            // because no read relies on a lease (`requests::read`).
+            let followed = self.raft().with_raft_state(|state| *state.vote_ref()).await;
+            request.leadership_transfer_from = Some(followed.map_err(|fatal| stopped(&fatal))?);
+        }
         let reply = self.raft().vote(request).await.map_err(failed)?;
         // A candidate counts the response by the vote that it contains, regardless of
         // `vote_granted`.
@@ -146,9 +154,9 @@ impl Node {
     }
 
     async fn handle_pre_vote(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
-        let request = read_vote(from, request)?;
+        let ReceivedVote { request, is_transfer } = read_vote(from, request)?;
         self.allows(&request)?;
-        if request.leadership_transfer {
+        if is_transfer {
             return self.handle_failover_pre_vote(&request).await;
         }
         let reply: RaftVoteResponse = self.raft().pre_vote(request).await.map_err(failed)?;
@@ -256,8 +264,8 @@ fn read_append(from: NodeId, message: Bytes) -> Result<Append, Refused> {
     Ok(request)
 }
 
-fn read_vote(from: NodeId, message: Bytes) -> Result<RaftVoteRequest, Refused> {
-    let mut request = wire::decode_vote(message)?;
+fn read_vote(from: NodeId, message: Bytes) -> Result<ReceivedVote, Refused> {
+    let ReceivedVote { mut request, is_transfer } = wire::decode_vote(message)?;
     if is_planted(Mutant::VoteForShorterLog) {
         request.last_log_id = Some(types::raft_log_id(k3s_server_base::types::LogId {
             term: k3s_server_base::types::Term::new(u64::MAX),
@@ -265,5 +273,5 @@ fn read_vote(from: NodeId, message: Bytes) -> Result<RaftVoteRequest, Refused> {
         }));
     }
     wire::caller(from, &request.vote)?;
-    Ok(request)
+    Ok(ReceivedVote { request, is_transfer })
 }

@@ -12,6 +12,8 @@
 //!   breaks.
 //! - The stream ends if a peer with pending requests sends nothing for [`IDLE_TIMEOUT`]. A peer
 //!   whose card is slow sends keepalives.
+//! - After the last request, the stream also ends if the peer does not close it within that time.
+//!   openraft keeps the task of a stopped replication until its stream has ended.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -45,8 +47,10 @@ struct InFlight {
     sizes: VecDeque<usize>,
     bytes: usize,
     /// The start of the idle timeout: the time of the peer's last message, or of the first pending
-    /// request. It is `None` while no request is pending.
+    /// request. It is `None` while no request is pending and more requests may follow.
     idle_since: Option<Instant>,
+    /// Whether the requests have ended, so that the peer must close the stream.
+    has_ended: bool,
 }
 
 impl InFlight {
@@ -70,12 +74,17 @@ impl InFlight {
 
     /// Restarts the idle timeout after a message from the peer.
     fn working(&mut self, now: Instant) {
-        self.idle_since = (!self.sizes.is_empty()).then_some(now);
+        self.idle_since = (self.has_ended || !self.sizes.is_empty()).then_some(now);
+    }
+
+    fn ended(&mut self, now: Instant) {
+        self.has_ended = true;
+        self.idle_since.get_or_insert(now);
     }
 }
 
 /// Opens an append stream, and returns its responses. Dropping the result always drops `input`,
-/// regardless of the transport, because openraft waits for that before it opens the next stream.
+/// regardless of the transport.
 pub(crate) async fn open(
     transport: &dyn Transport,
     to: &Member,
@@ -136,6 +145,7 @@ impl Outgoing {
             return;
         }
         self.source = None;
+        self.in_flight.ended(Instant::now());
     }
 }
 
@@ -227,5 +237,15 @@ mod tests {
         assert_eq!(in_flight.idle_since, Some(later(5)));
         in_flight.responded(later(6));
         assert_eq!(in_flight.idle_since, None);
+    }
+
+    #[test]
+    fn idle_time_counts_after_the_last_request_even_if_none_is_pending() {
+        let (start, mut in_flight) = (Instant::now(), InFlight::default());
+        in_flight.ended(start);
+        assert_eq!(in_flight.idle_since, Some(start));
+        let later = start + Duration::from_secs(1);
+        in_flight.working(later);
+        assert_eq!(in_flight.idle_since, Some(later));
     }
 }

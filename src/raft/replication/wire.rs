@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use prost::Message;
 use thiserror::Error;
@@ -30,7 +30,7 @@ use k3s_server_base::proto::node::append_reply::Result as AppendResult;
 use k3s_server_base::types::{LogId, NodeId, Term, Vote};
 
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
-pub(crate) type Appended = StreamAppendResult<TypeConfig>;
+pub(crate) type Appended = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type RaftVoteRequest = VoteRequest<TypeConfig>;
 pub(crate) type RaftVoteResponse = VoteResponse<TypeConfig>;
 pub(crate) type Transfer = TransferLeaderRequest<TypeConfig>;
@@ -161,10 +161,11 @@ pub(crate) fn encode_append_reply(reply: &AppendReply) -> Bytes {
         AppendReply::Done(Ok(upto)) => {
             AppendResult::Appended(wire::Appended { upto: log_id(upto.as_ref()) })
         }
-        AppendReply::Done(Err(StreamAppendError::Conflict(id))) => {
-            AppendResult::Conflict(types::wire_log_id(types::log_id(id)))
+        // The message has no field for the hint, so the leader finds the common entry by bisection.
+        AppendReply::Done(Err(AppendError::Conflict { log_id, hint: _ })) => {
+            AppendResult::Conflict(types::wire_log_id(types::log_id(log_id)))
         }
-        AppendReply::Done(Err(StreamAppendError::HigherVote(vote))) => {
+        AppendReply::Done(Err(AppendError::HigherVote(vote))) => {
             AppendResult::HigherVote(vote_to_wire(types::vote(vote)))
         }
     };
@@ -178,12 +179,12 @@ pub(crate) fn decode_append_reply(message: Bytes) -> Result<AppendReply, Malform
             AppendReply::Done(Ok(read_log_id(appended.upto.as_ref())))
         }
         Some(AppendResult::Conflict(id)) => {
-            let id = types::raft_log_id(types::log_id_from_wire(&id));
-            AppendReply::Done(Err(StreamAppendError::Conflict(id)))
+            let log_id = types::raft_log_id(types::log_id_from_wire(&id));
+            AppendReply::Done(Err(AppendError::Conflict { log_id, hint: None }))
         }
         Some(AppendResult::HigherVote(vote)) => {
             let vote = types::raft_vote(vote_from_wire(vote));
-            AppendReply::Done(Err(StreamAppendError::HigherVote(vote)))
+            AppendReply::Done(Err(AppendError::HigherVote(vote)))
         }
         None => return malformed("an append reply of an unknown kind"),
     })
@@ -193,11 +194,20 @@ pub(crate) fn encode_vote(request: &RaftVoteRequest) -> Bytes {
     bytes(&wire::VoteRequest {
         vote: vote(&request.vote),
         last: log_id(request.last_log_id.as_ref()),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     })
 }
 
-pub(crate) fn decode_vote(message: Bytes) -> Result<RaftVoteRequest, Malformed> {
+/// A decoded request for a vote or a pre-vote.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReceivedVote {
+    /// The request as an ordinary election, which a leader's lease can reject.
+    pub(crate) request: RaftVoteRequest,
+    /// Whether the election is a leadership transfer. The message does not name the old leader.
+    pub(crate) is_transfer: bool,
+}
+
+pub(crate) fn decode_vote(message: Bytes) -> Result<ReceivedVote, Malformed> {
     let request = wire::VoteRequest::decode(message)?;
     let vote = read_vote(request.vote)?;
     if vote.committed {
@@ -205,9 +215,10 @@ pub(crate) fn decode_vote(message: Bytes) -> Result<RaftVoteRequest, Malformed> 
             "the vote request contains the committed vote {vote} of a leader"
         ));
     }
-    let mut decoded = RaftVoteRequest::new(vote, read_log_id(request.last.as_ref()));
-    decoded.leadership_transfer = request.leadership_transfer;
-    Ok(decoded)
+    Ok(ReceivedVote {
+        request: RaftVoteRequest::new(vote, read_log_id(request.last.as_ref())),
+        is_transfer: request.leadership_transfer,
+    })
 }
 
 pub(crate) fn encode_vote_reply(reply: &RaftVoteResponse) -> Bytes {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use openraft::raft::{StreamAppendError, TransferLeaderError};
+use openraft::raft::{AppendError, TransferLeaderError};
 use prost::Message;
 
 use crate::replication::wire::{
@@ -101,8 +101,8 @@ fn responses_arrive_as_they_were_sent() {
         AppendReply::Working,
         AppendReply::Done(Ok(None)),
         AppendReply::Done(Ok(Some(id(3, 9)))),
-        AppendReply::Done(Err(StreamAppendError::Conflict(id(2, 6)))),
-        AppendReply::Done(Err(StreamAppendError::HigherVote(RaftVote::new(4, 0x22)))),
+        AppendReply::Done(Err(AppendError::Conflict { log_id: id(2, 6), hint: None })),
+        AppendReply::Done(Err(AppendError::HigherVote(RaftVote::new(4, 0x22)))),
     ] {
         assert_eq!(wire::decode_append_reply(wire::encode_append_reply(&reply)), Ok(reply));
     }
@@ -126,10 +126,12 @@ fn responses_arrive_as_they_were_sent() {
 
 #[test]
 fn votes_and_transfers_arrive_as_they_were_sent() {
-    for leadership_transfer in [false, true] {
-        let mut request = RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
-        request.leadership_transfer = leadership_transfer;
-        assert_eq!(wire::decode_vote(wire::encode_vote(&request)), Ok(request));
+    for is_transfer in [false, true] {
+        let request = RaftVoteRequest::new(RaftVote::new(4, 0x22), Some(id(3, 9)));
+        let mut sent = request.clone();
+        sent.leadership_transfer_from = is_transfer.then(|| leader(3));
+        let received = wire::ReceivedVote { request, is_transfer };
+        assert_eq!(wire::decode_vote(wire::encode_vote(&sent)), Ok(received));
     }
     let request = wire::Transfer::new(leader(3), 0x22, None);
     assert_eq!(wire::decode_transfer(wire::encode_transfer(&request)), Ok(request));

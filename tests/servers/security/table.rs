@@ -149,12 +149,12 @@ async fn no_rpc_is_served_without_a_supported_tls_version() {
 fn old_tls(files: &TlsFiles, shown: ClientIdentity) -> Arc<ClientConfig> {
     let mut config = client::tls_with(files, None);
     if let Some((chain, key)) = shown {
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = k3s_server::crypto::provider();
         let certified = rustls::sign::CertifiedKey::from_der(chain, key, &provider).unwrap();
         config.client_auth_cert_resolver =
             Arc::new(rustls::sign::SingleCertAndKey::from(certified));
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(k3s_server::crypto::provider());
     let mut old = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS12])
         .unwrap()
