@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-robustness test-arm64 deb repository release image test-image fmt lint bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-robustness test-arm64 deb repository release image test-image fmt lint audit bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -98,6 +98,10 @@ lint:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo test --quiet --package tidy
+
+# Checks the dependencies for advisories, yanked releases and licences. Needs cargo-deny and the internet.
+audit:
+	cargo deny --locked check
 
 bench:
 	cargo bench

@@ -29,6 +29,10 @@ jobs:
     needs: check
     uses: ./.github/workflows/test.yml
 
+  audit:
+    needs: check
+    uses: ./.github/workflows/audit.yml
+
   test-k3s:
     needs: check
     strategy:
@@ -55,7 +59,7 @@ jobs:
           overwrite: true
 
   release:
-    needs: [test, test-k3s, build-arm64]
+    needs: [test, audit, test-k3s, build-arm64]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
