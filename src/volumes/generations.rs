@@ -1,4 +1,4 @@
-//! Maps restic's snapshots to generations, and decides which snapshots are kept.
+//! Maps restic's snapshots to generations.
 //!
 //! A generation consists of two snapshots. The *base* is a pass over the live directory. The
 //! *changes* hold the files that changed during that pass, as they were at one instant, and the
@@ -14,6 +14,10 @@ pub const BASE_TAG: &str = "k3s-server-base";
 
 /// The tag of a snapshot of changes.
 const CHANGES_TAG: &str = "k3s-server-changes";
+
+/// Replaces [`CHANGES_TAG`] in an unverified generation, so that an agent which does not know the
+/// mark never takes that generation for a consistent one.
+const UNVERIFIED_TAG: &str = "k3s-server-unverified";
 
 /// One element of the output of `restic snapshots --json`.
 #[derive(Clone, Debug, Deserialize)]
@@ -37,11 +41,17 @@ pub struct StoredGeneration {
 }
 
 impl ResticSnapshot {
+    /// Returns whether an agent made this snapshot, and not the operator.
+    pub fn is_ours(&self) -> bool {
+        self.has(BASE_TAG) || self.has(CHANGES_TAG) || self.has(UNVERIFIED_TAG)
+    }
+
     fn has(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own == tag)
     }
 
-    fn value(&self, name: &str) -> Option<&str> {
+    /// Returns the value of the tag `name=value`.
+    pub fn value(&self, name: &str) -> Option<&str> {
         self.tags.iter().find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
     }
 
@@ -51,6 +61,7 @@ impl ResticSnapshot {
             id: self.value("base").filter(|id| is_short_id(id))?.to_owned(),
             time: self.value("time")?.parse().ok()?,
             bytes: self.value("bytes")?.parse().ok()?,
+            is_unverified: self.has(UNVERIFIED_TAG),
         };
         let unverified = match self.value("unverified").map(|range| range.split_once("..")) {
             Some(range) => Some((range?.0.parse().ok()?, range?.1.parse().ok()?)),
@@ -67,9 +78,9 @@ fn is_short_id(id: &str) -> bool {
 impl StoredGeneration {
     /// Returns the tags that commit this generation.
     pub fn tags(&self) -> Vec<String> {
-        let Generation { number, id, time, bytes } = &self.generation;
+        let Generation { number, id, time, bytes, is_unverified } = &self.generation;
         let mut tags = vec![
-            CHANGES_TAG.to_owned(),
+            if *is_unverified { UNVERIFIED_TAG } else { CHANGES_TAG }.to_owned(),
             format!("generation={number}"),
             format!("base={id}"),
             format!("time={time}"),
@@ -82,21 +93,9 @@ impl StoredGeneration {
 
 /// Returns the generations of which both snapshots exist, oldest first.
 pub fn complete(snapshots: &[ResticSnapshot]) -> Vec<StoredGeneration> {
-    let changes = snapshots.iter().filter(|snapshot| snapshot.has(CHANGES_TAG));
+    let changes = snapshots.iter().filter(|it| it.has(CHANGES_TAG) || it.has(UNVERIFIED_TAG));
     let mut stored: Vec<_> = changes.filter_map(ResticSnapshot::generation).collect();
     stored.retain(|one| snapshots.iter().any(|base| base.id.starts_with(&one.generation.id)));
     stored.sort_by_key(|one| one.generation.number);
     stored
-}
-
-/// Returns the ids of the snapshots to forget: all of ours, except those of the newest `keep`
-/// generations and the base `spared`. Snapshots that the operator added are never forgotten.
-pub fn obsolete(snapshots: &[ResticSnapshot], keep: u16, spared: Option<&str>) -> Vec<String> {
-    let stored = complete(snapshots);
-    let kept = stored.iter().rev().take(usize::from(keep.max(1)));
-    let kept: Vec<&str> =
-        kept.flat_map(|one| [&*one.generation.id, &one.changes]).chain(spared).collect();
-    let ours = snapshots.iter().filter(|one| one.has(BASE_TAG) || one.has(CHANGES_TAG));
-    let unused = ours.filter(|snapshot| !kept.iter().any(|id| snapshot.id.starts_with(id)));
-    unused.map(|snapshot| snapshot.id.clone()).collect()
 }

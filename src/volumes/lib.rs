@@ -28,6 +28,7 @@ pub mod records;
 pub mod generations;
 pub mod instant;
 pub mod protocol;
+pub mod retention;
 
 pub mod state;
 

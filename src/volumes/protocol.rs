@@ -40,6 +40,27 @@ pub struct BackupTask {
     pub force: bool,
     /// The number of earlier successes, which selects the part of the repository to check.
     pub successes: u32,
+    /// Whether the owner chose `keep`. Otherwise daily and weekly generations are kept as well.
+    #[serde(default)]
+    pub is_keep_explicit: bool,
+    /// How the volume is read.
+    #[serde(default)]
+    pub options: CopyOptions,
+    /// The backups of the other volumes of the same pods, which are copied at the same instant.
+    #[serde(default)]
+    pub companions: Vec<VolumeJob>,
+}
+
+/// What a claim's annotations and pods mean for reading its volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopyOptions {
+    /// The UIDs of the pods that use the claim on the volume's node.
+    pub pod_uids: Vec<String>,
+    /// Whether those pods must never be paused.
+    pub is_pause_forbidden: bool,
+    /// The patterns of the paths that are left out, relative to the volume's directory.
+    pub excludes: Vec<String>,
 }
 
 /// The work that a job asks for.

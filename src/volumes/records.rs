@@ -35,6 +35,8 @@ pub struct BackupPolicy {
     pub interval_seconds: u32,
     /// The number of generations that each repository keeps.
     pub keep: u16,
+    /// Whether the owner chose `keep`. Otherwise daily and weekly generations are kept as well.
+    pub is_keep_explicit: bool,
     /// A disk or S3, in addition to another server.
     pub second_target: Option<BackupTarget>,
     /// The password of all repositories. It is independent of the token, which can be rotated.
@@ -82,8 +84,8 @@ impl fmt::Display for BackupTarget {
     }
 }
 
-/// One consistent copy of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// One copy of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
     /// The position among all generations of the volume. Ordering never depends on a clock.
     pub number: u64,
@@ -93,6 +95,9 @@ pub struct Generation {
     pub time: i64,
     /// The total size of the files.
     pub bytes: u64,
+    /// Whether the files may be from different instants. Such a copy is restored only on request.
+    #[serde(default)]
+    pub is_unverified: bool,
 }
 
 /// The state of a volume's repository on one target.

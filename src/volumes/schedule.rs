@@ -90,6 +90,9 @@ fn job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Option<Volume
             keep: policy.keep,
             force,
             successes,
+            is_keep_explicit: policy.is_keep_explicit,
+            options: volume.options.clone(),
+            companions: Vec::new(),
         })
     };
     let (request, is_owner) = (record.pending(state.now), volume.node == node);

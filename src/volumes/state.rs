@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::protocol::store_address;
+use crate::protocol::{CopyOptions, store_address};
 use crate::records::{BackupPolicy, BackupTarget, RECORD_PREFIX, VolumeRecord};
 use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
@@ -52,6 +52,10 @@ pub struct Volume {
     pub created_at: i64,
     /// The reason why it is not backed up, if it is not.
     pub exclusion: Option<&'static str>,
+    /// How it is read.
+    pub options: CopyOptions,
+    /// The names of the other volumes that its pods use on the same node.
+    pub companions: Vec<String>,
     /// The stored object, which a move changes.
     pub object: KeyValue,
 }
@@ -259,7 +263,7 @@ fn volume(
     let created_at = Created::read(&stored.value)?.metadata.creation.seconds;
     let claim = if claim.is_empty() { name.clone() } else { claim };
     let (path, object) = (path.into(), stored.clone());
-    Some(Volume { name, claim, node, path, created_at, exclusion, object })
+    Some(Volume { name, claim, node, path, created_at, exclusion, object, ..Volume::default() })
 }
 
 fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {

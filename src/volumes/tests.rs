@@ -51,7 +51,7 @@ fn server(name: &str) -> BackupTarget {
 }
 
 fn generation(number: u64, time: i64) -> Generation {
-    Generation { number, id: format!("{number:08x}"), time, bytes: 1 }
+    Generation { number, id: format!("{number:08x}"), time, bytes: 1, ..Generation::default() }
 }
 
 fn record(state: &mut VolumeClusterState) -> &mut VolumeRecord {
@@ -299,6 +299,6 @@ fn retention_counts_only_complete_generations_and_spares_foreign_snapshots() {
     let complete = generations::complete(&all);
     assert_eq!(complete.iter().map(|it| it.generation.number).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(complete[0].unverified, Some((-1, 2)));
-    let obsolete = generations::obsolete(&all, 2, Some("00000005"));
+    let obsolete = crate::retention::obsolete(&all, 2, Some("00000005"));
     assert_eq!(obsolete, ["00000001ff", "c1", "00000004ff", "c6"]);
 }

@@ -5,6 +5,8 @@
 
 mod backup;
 mod client;
+mod copy;
+mod fetch;
 mod lineage;
 mod restic;
 mod restore;
