@@ -299,6 +299,9 @@ fn retention_counts_only_complete_generations_and_spares_foreign_snapshots() {
     let complete = generations::complete(&all);
     assert_eq!(complete.iter().map(|it| it.generation.number).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(complete[0].unverified, Some((-1, 2)));
-    let obsolete = crate::retention::obsolete(&all, 2, Some("00000005"));
-    assert_eq!(obsolete, ["00000001ff", "c1", "00000004ff", "c6"]);
+    let obsolete = crate::retention::obsolete(
+        &all,
+        crate::retention::Retention { keep: 2, has_calendar: false },
+    );
+    assert_eq!(obsolete, ["00000001ff", "c1", "00000004ff", "00000005ff", "c6"]);
 }

@@ -2,13 +2,12 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
 
 use super::client::JobLink;
 use super::copy::{self, VolumeCopy};
 use super::lineage::Lineage;
 use super::restic::SandboxAccess;
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
 use crate::instant;
 use crate::protocol::BackupTask;
@@ -42,7 +41,8 @@ pub(super) fn run(
     *found = Some(listed(&copy));
     let Generation { number, bytes, .. } = added?;
     cleaned?;
-    Ok(format!("generation {number} ({}) is on {}", size(bytes), task.target))
+    let summary = format!("generation {number} ({}) is on {}", size(bytes), task.target);
+    Ok([vec![summary], copy.notes].concat().join("; "))
 }
 
 fn listed(copy: &VolumeCopy<'_>) -> Vec<Generation> {
@@ -93,12 +93,4 @@ fn check(copy: &VolumeCopy<'_>) -> Result<()> {
         let is_damage = failure.message.contains("repository contains errors");
         if is_damage { VolumeFailureKind::Damaged.because(failure.message) } else { failure }
     })
-}
-
-/// Removes one of the agent's own directories, if it exists.
-pub(super) fn remove_tree(staging: &Path) -> Result<()> {
-    match fs::remove_dir_all(staging) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.cannot(format!("remove {}", staging.display())),
-    }
 }

@@ -1,23 +1,28 @@
 //! Copies the files of volumes into their repositories, as they were at one instant.
 
-use std::fs;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::backup::remove_tree;
 use super::client::JobLink;
+use super::fetch::RESERVE_PERCENT;
+use super::lineage;
 use super::restic::{Restic, SandboxAccess};
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, BASE_TAG, ResticSnapshot};
 use crate::instant::{
-    self, BaseReuse, CapturedChanges, MEMORY_BUDGET, REMOVED, ReaderLocks, TreeScan, VOLUME,
+    self, BaseReuse, Capture, Excludes, FreeSpace, Pods, StagedChanges, TreeScan, VOLUME,
 };
 use crate::protocol::{BackupTask, SessionRequest};
-use crate::retention;
+use crate::retention::{self, Retention};
 use k3s_server_appliance::conditions::formatting::size;
 
-/// The passes of one attempt. A later pass reads only what changed, so less changes meanwhile.
+/// The passes of one attempt. A pass is repeated if what changed meanwhile cannot be staged. The
+/// next one reads only that, so less changes.
 const PASSES: u32 = 3;
+
+/// The seconds after which every file is read again, whatever its stamp says.
+const FULL_READ_EVERY: i64 = 14 * 86_400;
 
 /// The host name of all snapshots. A constant keeps them in one group when a volume moves.
 const HOST: &str = "--host=k3s-server";
@@ -33,9 +38,33 @@ struct BackupMessage {
 }
 
 /// A base snapshot that the next pass can take unchanged files from.
+#[derive(Clone)]
 struct Parent {
     id: String,
     unverified: Option<(i64, i64)>,
+    /// The identity of the mount in which its stamps were taken.
+    mount: String,
+    /// The time at which every file was last read.
+    read: i64,
+}
+
+impl Parent {
+    /// Returns the base of the newest generation, unless an agent without these tags has made it.
+    fn newest(snapshots: &[ResticSnapshot]) -> Option<Self> {
+        let newest = generations::complete(snapshots).pop()?;
+        let changes = snapshots.iter().find(|snapshot| snapshot.id == newest.changes)?;
+        Some(Self {
+            id: newest.generation.id,
+            unverified: newest.unverified,
+            mount: changes.value("mount")?.to_owned(),
+            read: changes.value("read")?.parse().ok()?,
+        })
+    }
+
+    /// Returns whether a file with the same stamp as in this base can be assumed to be the same.
+    fn is_trusted(&self, mount: &str, now: i64) -> bool {
+        self.mount == mount && (0..FULL_READ_EVERY).contains(&now.saturating_sub(self.read))
+    }
 }
 
 /// One volume with its open repository.
@@ -47,6 +76,8 @@ pub(super) struct VolumeCopy<'a> {
     pub(super) snapshots: Vec<ResticSnapshot>,
     /// Whether an empty directory is refused.
     pub(super) had_data: bool,
+    /// What the operator should know about the copy.
+    pub(super) notes: Vec<String>,
     parent: Option<Parent>,
 }
 
@@ -68,102 +99,170 @@ pub(super) fn run(
     volumes: &mut [VolumeCopy<'_>],
     describe: &mut dyn FnMut(usize, &Copied) -> Result<Vec<String>>,
 ) -> Vec<Result<()>> {
-    let copy = |(index, volume): (usize, &mut VolumeCopy<'_>)| {
-        let (changes, base) = volume.find_instant()?;
-        let (id, bytes, unverified_ctimes) = (base.id, changes.bytes, base.unverified);
-        let tags = describe(index, &Copied { id, bytes, is_unverified: false, unverified_ctimes })?;
-        volume.link.step("storing the files that changed meanwhile")?;
-        volume.commit(changes, &tags)
+    let mut results = vec![Ok(()); volumes.len()];
+    for pass in 1..=PASSES {
+        let (mut bases, mut captures) = (Vec::new(), Vec::new());
+        for (index, volume) in volumes.iter_mut().enumerate() {
+            match results[index].clone().and_then(|()| volume.read_base(pass)) {
+                Ok((base, capture)) => {
+                    bases.push((index, base));
+                    captures.push(capture);
+                }
+                Err(failure) => results[index] = Err(failure),
+            }
+        }
+        let Some(outcome) = stage(volumes, &mut captures, pass).transpose() else { continue };
+        for ((index, base), capture) in bases.into_iter().zip(captures) {
+            results[index] = outcome.clone().and_then(|Staged { is_unverified, note }| {
+                volumes[index].notes.extend(note);
+                volumes[index].commit(capture, base, is_unverified, &mut |it| describe(index, it))
+            });
+        }
+        break;
+    }
+    results
+}
+
+/// The outcome of staging the changes of a pass.
+#[derive(Clone)]
+struct Staged {
+    is_unverified: bool,
+    note: Option<String>,
+}
+
+/// Stages the changes of all volumes. Returns `None` if the pass has to be repeated.
+fn stage(
+    volumes: &[VolumeCopy<'_>],
+    captures: &mut [Capture],
+    pass: u32,
+) -> Result<Option<Staged>> {
+    let Some(first) = volumes.first() else { return Ok(None) };
+    let options = || volumes.iter().map(|volume| &volume.task.options);
+    let pods = Pods {
+        uids: options().flat_map(|it| it.pod_uids.clone()).collect(),
+        is_pause_forbidden: options().any(|it| it.is_pause_forbidden),
+        scratch: first.link.scratch,
     };
-    volumes.iter_mut().enumerate().map(copy).collect()
+    let is_inconsistent = |it: &VolumeFailure| it.kind == VolumeFailureKind::Inconsistent;
+    let cause = match instant::find_instant(captures, &pods) {
+        Ok(pauses) => {
+            let times: Vec<_> = pauses.iter().map(|it| format!("{} ms", it.as_millis())).collect();
+            let note = (!times.is_empty())
+                .then(|| format!("the app was paused for {}", times.join(" and ")));
+            return Ok(Some(Staged { is_unverified: false, note }));
+        }
+        Err(failure) if is_inconsistent(&failure) => failure,
+        Err(failure) => return Err(failure),
+    };
+    for capture in captures {
+        match capture.check_names().and_then(|()| capture.read_unverified()) {
+            Err(failure) if is_inconsistent(&failure) && pass < PASSES => {
+                tracing::info!("{}: pass {pass} is repeated: {failure}", first.link.job.claim);
+                return Ok(None);
+            }
+            Err(failure) if is_inconsistent(&failure) => capture.keep_only_base()?,
+            read => read?,
+        }
+    }
+    Ok(Some(Staged { is_unverified: true, note: Some(cause.message) }))
 }
 
 impl<'a> VolumeCopy<'a> {
     /// Opens the repository of a job for writing.
     pub(super) fn open(link: &'a JobLink<'a>, task: &'a BackupTask) -> Result<Self> {
+        instant::remove_abandoned_stages(&lineage::state_directory(link.job))?;
         let (volume, target) = (link.job.volume.clone(), task.target.clone());
         let restic = Restic::open(link, &SessionRequest { volume, target, writes: true })?;
         let snapshots = restic.snapshots()?;
-        let newest = generations::complete(&snapshots).pop();
-        let parent = newest.map(|it| Parent { id: it.generation.id, unverified: it.unverified });
-        Ok(Self { link, task, restic, snapshots, had_data: false, parent })
+        let parent = Parent::newest(&snapshots);
+        Ok(Self { link, task, restic, snapshots, had_data: false, notes: Vec::new(), parent })
     }
 
-    /// Makes passes until one of them ends with an instant.
-    fn find_instant(&mut self) -> Result<(CapturedChanges, Parent)> {
-        let (path, had_data) = (&self.link.job.path, self.had_data);
-        let refuse_empty = |bytes| match had_data && bytes == 0 {
-            true => {
-                Err(VolumeFailureKind::Diverged.because(format!("{} is empty", path.display())))
-            }
-            false => Ok(()),
-        };
-        let mut pass = 1;
-        loop {
-            let mut scan = TreeScan::take(path)?;
-            refuse_empty(scan.bytes())?;
-            let locks = ReaderLocks::take(&scan);
-            if locks.is_some() {
-                scan = TreeScan::take(path)?;
-            }
-            scan.settle()?;
-            let id = self.read_base(&scan, pass)?;
-            let compared = self.restic.list(&id, &mut |node| scan.compare(&node));
-            let base = Parent { id, unverified: scan.unverified };
-            let is_compared = compared.is_ok();
-            match compared.and_then(|()| instant::capture(scan, MEMORY_BUDGET)) {
-                Ok(changes) => return refuse_empty(changes.bytes).map(|()| (changes, base)),
-                Err(failure) => {
-                    if is_compared {
-                        self.parent = Some(base);
-                    }
-                    if failure.kind != VolumeFailureKind::Inconsistent || pass == PASSES {
-                        return Err(failure);
-                    }
-                    tracing::info!("{}: pass {pass} is repeated: {failure}", self.link.job.claim);
-                }
-            }
-            pass += 1;
+    fn stage_directory(&self) -> PathBuf {
+        instant::stage_directory(&lineage::state_directory(self.link.job), &self.link.job.volume)
+    }
+
+    fn refuse_empty(&self, bytes: u64) -> Result<()> {
+        if self.had_data && bytes == 0 {
+            let message = format!("{} is empty", self.link.job.path.display());
+            return Err(VolumeFailureKind::Diverged.because(message));
         }
+        Ok(())
     }
 
-    /// Stores the live directory as a base snapshot, and returns its short id.
-    fn read_base(&mut self, scan: &TreeScan, pass: u32) -> Result<String> {
-        let options = match self.parent.as_ref().map(|it| (&it.id, scan.reuse(it.unverified))) {
-            Some((id, BaseReuse::Except(patterns))) => {
-                let excludes = patterns.iter().map(|pattern| format!("--exclude={pattern}"));
-                excludes.chain([format!("--parent={id}")]).collect()
+    /// Stores the live directory as a base snapshot, and compares that with the directory.
+    fn read_base(&mut self, pass: u32) -> Result<(Parent, Capture)> {
+        let (link, job, stage) = (self.link, self.link.job, self.stage_directory());
+        let (mount, excludes) =
+            (instant::mount_identity(&job.path)?, Excludes::new(&self.task.options.excludes));
+        let mut patterns: Vec<_> = excludes.for_restic().collect();
+        let mut scan = TreeScan::take(&job.path, excludes)?;
+        self.refuse_empty(scan.bytes())?;
+        scan.settle()?;
+        patterns.extend(scan.staged_anyway(&stage));
+        let parent = self.parent.as_ref().filter(|it| it.is_trusted(&mount, job.time));
+        let (reuse, read) = match parent.map(|it| (it, scan.reuse(it.unverified))) {
+            // The last pass leaves no file out, because it may have to serve without any changes.
+            Some((parent, BaseReuse::Except(suspects))) if suspects.is_empty() || pass < PASSES => {
+                patterns.extend(suspects);
+                (format!("--parent={}", parent.id), parent.read)
             }
-            Some((_, BaseReuse::Nothing)) | None => vec!["--force".to_owned()],
+            Some(_) | None => ("--force".to_owned(), job.time),
         };
-        let (link, top) = (self.link, format!("/{VOLUME}"));
-        let access = SandboxAccess::Read(&link.job.path, &top);
-        let options = [options, vec![top.clone()]].concat();
+        let top = format!("/{VOLUME}");
+        let options = patterns.iter().map(|pattern| format!("--exclude={pattern}"));
+        let options: Vec<_> = options.chain([reuse, top.clone()]).collect();
+        let access = SandboxAccess::Read(&job.path, &top);
         let summary = self.snapshot(access, &[BASE_TAG.to_owned()], &options, &mut |message| {
             let (done, total) = (size(message.bytes_done), size(message.total_bytes));
             link.step(format!("pass {pass}: {done} of {total}")).map(drop)
         })?;
-        Ok(summary.snapshot_id.chars().take(8).collect())
+        let id: String = summary.snapshot_id.chars().take(8).collect();
+        self.restic.list(&id, &mut |node| scan.compare(&node))?;
+        let base = Parent { id, unverified: scan.unverified, mount, read };
+        self.parent = Some(base.clone());
+        Ok((base, Capture::new(scan, &stage)?))
     }
 
     /// Stores the changes with the tags that make them a generation.
-    fn commit(&mut self, changes: CapturedChanges, tags: &[String]) -> Result<()> {
-        let staging = self.link.scratch.join("changes");
-        let action = format!("write {}", staging.display());
-        remove_tree(&staging)?;
-        let written = fs::create_dir(&staging).and_then(|()| changes.write(&staging));
-        let stored = written.cannot(action).and_then(|files| {
-            let options = ["--force".to_owned(), format!("/{REMOVED}"), format!("/{VOLUME}")];
-            let access = SandboxAccess::ReadEntries(&staging, &[REMOVED, VOLUME]);
-            let summary = self.snapshot(access, tags, &options, &mut |_| Ok(()))?;
-            if summary.total_files_processed == files {
-                return Ok(());
-            }
+    fn commit(
+        &mut self,
+        capture: Capture,
+        base: Parent,
+        is_unverified: bool,
+        describe: &mut dyn FnMut(&Copied) -> Result<Vec<String>>,
+    ) -> Result<()> {
+        let changes = capture.write()?;
+        let StagedChanges { directory, names, files, inventory, .. } = &changes;
+        self.refuse_empty(inventory.bytes)?;
+        let (id, bytes, unverified_ctimes) = (base.id, inventory.bytes, base.unverified);
+        let mut tags = describe(&Copied { id, bytes, is_unverified, unverified_ctimes })?;
+        tags.extend([
+            format!("mount={}", base.mount),
+            format!("read={}", base.read),
+            format!("space={}", inventory.space),
+            format!("inodes={}", inventory.inodes),
+            format!("sparse={}", inventory.sparse.len()),
+        ]);
+        self.link.step("storing the files that changed meanwhile")?;
+        let options = names.iter().map(|name| format!("/{name}"));
+        let options: Vec<_> = options.chain(["--force".to_owned()]).collect();
+        let access = SandboxAccess::ReadEntries(directory, names);
+        let summary = self.snapshot(access, &tags, &options, &mut |_| Ok(()))?;
+        if summary.total_files_processed != *files {
             self.snapshots.pop();
             self.restic.run(SandboxAccess::Nothing, &["forget", &summary.snapshot_id])?;
-            Err(VolumeFailure::other("restic did not store all of the changed files"))
-        });
-        remove_tree(&staging).and(stored)
+            return Err(VolumeFailure::other("restic did not store all of the changed files"));
+        }
+        self.notes.extend(inventory.losses(self.restic.minor_version()));
+        let capacity = FreeSpace::of(&self.link.job.path).map_or(u64::MAX, |it| it.capacity);
+        if capacity / 100 * (100 - RESERVE_PERCENT) < inventory.space {
+            let note =
+                format!("a restore leaves {RESERVE_PERCENT} % free, and needs a larger disk");
+            self.notes.push(note);
+        }
+        tracing::info!("{}: staging wrote {}", self.link.job.claim, size(changes.written()));
+        changes.finish()
     }
 
     fn snapshot(
@@ -193,11 +292,8 @@ impl<'a> VolumeCopy<'a> {
 
     /// Forgets obsolete snapshots and frees their space.
     pub(super) fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
-        // The last base of an inconsistent attempt saves the next attempt most of its upload.
-        let spared =
-            self.parent.as_ref().filter(|_| failure == Some(VolumeFailureKind::Inconsistent));
-        let obsolete =
-            retention::obsolete(&self.snapshots, self.task.keep, spared.map(|it| &*it.id));
+        let (keep, has_calendar) = (self.task.keep, !self.task.is_keep_explicit);
+        let obsolete = retention::obsolete(&self.snapshots, Retention { keep, has_calendar });
         if obsolete.is_empty() && failure != Some(VolumeFailureKind::Full) {
             return Ok(());
         }
@@ -214,5 +310,26 @@ impl<'a> VolumeCopy<'a> {
             }
             pruned => pruned,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stamps_are_trusted_only_in_the_same_mount_and_for_two_weeks() {
+        let snapshot = |id: &str, tags: &str| ResticSnapshot {
+            id: id.to_owned(),
+            tags: tags.split(',').map(str::to_owned).collect(),
+        };
+        let released = "k3s-server-changes,generation=1,base=0000000a,time=9,bytes=1";
+        let parent =
+            |tags: &str| Parent::newest(&[snapshot("0000000a", BASE_TAG), snapshot("c", tags)]);
+        assert!(parent(released).is_none());
+        let parent = parent(&format!("{released},mount=m,read=100")).unwrap();
+        assert!(parent.is_trusted("m", 100) && parent.is_trusted("m", 99 + FULL_READ_EVERY));
+        assert!(!parent.is_trusted("other", 100));
+        assert!(!parent.is_trusted("m", 99) && !parent.is_trusted("m", 100 + FULL_READ_EVERY));
     }
 }

@@ -1,19 +1,27 @@
 //! Writes the files of a generation into a new directory.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 
-use super::backup::remove_tree;
 use super::client::JobLink;
-use super::restic::{self, Restic, SandboxAccess};
+use super::restic::Restic;
+use super::sandbox;
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::generations::StoredGeneration;
-use crate::instant::{self, REMOVED, VOLUME};
+use crate::instant::{self, FreeSpace, REMOVED, SPARSE, SparseFile, VOLUME};
 use crate::records::Generation;
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The share of a file system that a restore leaves free. The kubelet evicts pods at 5 to 10 %.
-const RESERVE_PERCENT: u64 = 10;
+pub(super) const RESERVE_PERCENT: u64 = 10;
+
+/// What a restore takes of a file system.
+#[derive(Clone, Copy, Default)]
+struct Needs {
+    bytes: u64,
+    inodes: u64,
+}
 
 /// Restores both snapshots of a generation into a new directory.
 pub(super) fn fetch(
@@ -23,28 +31,43 @@ pub(super) fn fetch(
     staging: &Path,
 ) -> Result<()> {
     let Generation { number, id: base, bytes, .. } = &stored.generation;
-    remove_tree(staging)?;
+    instant::remove_tree(staging)?;
     fs::create_dir(staging).cannot(format!("create {}", staging.display()))?;
     instant::check_file_system(staging)?;
-    // The sandbox cannot create devices, and restic would count each one as an error.
-    let (mut excludes, mut needed) = (Vec::new(), 0_u64);
-    restic.list(base, &mut |node| {
-        let pattern = node.is_special().then(|| instant::exclude_pattern(&node.path));
-        excludes.extend(pattern.map(|pattern| format!("--exclude={pattern}")));
-        needed = needed.saturating_add(node.size);
-        Ok(())
-    })?;
-    check_space(staging, needed.max(*bytes))?;
+    // A volume that is a file system of its own may fill it, as it could before.
+    let reserve = if staging.starts_with(&link.job.path) { 0 } else { RESERVE_PERCENT };
+    let snapshots = restic.snapshots()?;
+    let changes = snapshots.iter().find(|snapshot| snapshot.id == stored.changes);
+    let tag = |name| changes?.value(name)?.parse::<u64>().ok();
+    let (listed, devices) = inspect_base(restic, base, staging)?;
+    let needs = match tag("space").zip(tag("inodes")) {
+        Some((bytes, inodes)) => Needs { bytes, inodes },
+        // The listing does not show holes, so only the attempt can tell whether the files fit.
+        None if restic.restores_holes() => Needs { bytes: 0, ..listed },
+        None => listed,
+    };
+    check_space(staging, needs, reserve)?;
 
     link.step(format!("restoring generation {number} ({})", size(*bytes)))?;
-    let restore = |snapshot, excludes: &[String]| {
-        let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot];
-        arguments.extend(excludes.iter().map(String::as_str));
-        restic.run(SandboxAccess::Write(staging), &arguments)
+    let mut sparse: Vec<SparseFile> = Vec::new();
+    if tag("sparse").is_some_and(|count| 0 < count) {
+        let list = restic.dump(&stored.changes, &format!("/{SPARSE}"))?;
+        sparse = serde_json::from_slice(&list).cannot("read the list of sparse files")?;
+    }
+    let paths = sparse.iter().flat_map(|file| &file.paths);
+    let skipped: Vec<_> = paths.map(|path| instant::exclude_pattern(path)).collect();
+    // The estimate may be too low, and other apps write too.
+    let watch = || match FreeSpace::of(staging).cannot("read the free space")? {
+        free if 0 < free.bytes_above(reserve / 2) || reserve == 0 => Ok(()),
+        _ => Err(VolumeFailure::other("the restore was stopped before it filled the card")),
     };
-    restore(base, &excludes)?;
-    restic::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;
-    restore(&stored.changes, &[])?;
+    restic.restore(base, staging, &[devices, skipped.clone()].concat(), &watch)?;
+    sandbox::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;
+    for file in &sparse {
+        let snapshot = if file.is_changed { &stored.changes } else { base };
+        restic.restore_sparse(snapshot, staging, file, &watch)?;
+    }
+    restic.restore(&stored.changes, staging, &skipped, &watch)?;
     if !fs::symlink_metadata(staging.join(VOLUME)).is_ok_and(|top| top.is_dir()) {
         return Err(VolumeFailure::other(format!(
             "generation {number} does not contain a directory"
@@ -53,17 +76,33 @@ pub(super) fn fetch(
     sync(staging)
 }
 
-fn check_space(directory: &Path, needed: u64) -> Result<()> {
-    let found = rustix::fs::statvfs(directory).cannot("read the free space")?;
-    let reserve = found.f_blocks * found.f_frsize / 100 * RESERVE_PERCENT;
-    let usable = (found.f_bavail * found.f_frsize).saturating_sub(reserve);
-    if needed <= usable {
-        return Ok(());
-    }
+/// Returns what a base needs if it has no holes, and the patterns of its devices. The sandbox cannot
+/// create those, and restic would count each one as an error.
+fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<(Needs, Vec<String>)> {
+    let block = FreeSpace::of(staging).cannot("read the free space")?.block;
+    let (mut needs, mut devices, mut large) = (Needs::default(), Vec::new(), BTreeSet::new());
+    restic.list(base, &mut |node| {
+        devices.extend(node.is_special().then(|| instant::exclude_pattern(&node.path)));
+        if node.size <= block || large.insert(node.link_key()) {
+            let blocks = node.size.div_ceil(block).saturating_mul(block);
+            needs = Needs { bytes: needs.bytes.saturating_add(blocks), inodes: needs.inodes + 1 };
+        }
+        Ok(())
+    })?;
+    Ok((needs, devices))
+}
+
+fn check_space(directory: &Path, needs: Needs, reserve: u64) -> Result<()> {
+    let free = FreeSpace::of(directory).cannot("read the free space")?;
+    let (needed, usable) = match (free.bytes_above(reserve), free.inodes_above(reserve)) {
+        (bytes, _) if bytes < needs.bytes => (size(needs.bytes), size(bytes)),
+        (_, inodes) if inodes < needs.inodes => {
+            (format!("{} inodes", needs.inodes), inodes.to_string())
+        }
+        _ => return Ok(()),
+    };
     Err(VolumeFailure::other(format!(
-        "the restore needs {}, but only {} can be used without filling the card",
-        size(needed),
-        size(usable)
+        "the restore needs {needed}, but only {usable} can be used without filling the card"
     )))
 }
 

@@ -10,6 +10,7 @@ mod fetch;
 mod lineage;
 mod restic;
 mod restore;
+mod sandbox;
 
 use std::fs::{self, File};
 use std::path::{Component, Path};

@@ -1,21 +1,18 @@
-//! Runs restic against a store, in a sandbox made by bubblewrap.
-//!
-//! The sandbox has a read-only root with the system's programs, no `/dev`, no `/proc`, and only the
-//! directories that a command needs. So an app's symlinks cannot lead a backup to other files, and
-//! a snapshot's symlinks cannot lead a restore out of its new directory. The sandbox lacks
-//! `CAP_MKNOD`, and ends with the agent.
+//! Runs restic against a store, in a sandbox.
 
-use std::env;
-use std::io::{self, BufRead as _, BufReader, Read, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::mpsc;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
+use std::time::Duration;
 
 use super::client::JobLink;
+pub(super) use super::sandbox::SandboxAccess;
+use super::sandbox::{self, find_program};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::ResticSnapshot;
-use crate::instant::ListedNode;
+use crate::instant::{ListedNode, RESTORED_ATTRIBUTES, SparseFile};
 use crate::protocol::SessionRequest;
 
 /// The number of failed requests after which restic is stopped. By itself, restic 0.17 and later
@@ -34,18 +31,20 @@ const TUNING: [(&str, &str); 5] = [
     ("RESTIC_PROGRESS_FPS", "0.3"),
 ];
 
-/// The files that a sandbox can access.
-#[derive(Clone, Copy)]
-pub(super) enum SandboxAccess<'a> {
-    /// No data.
-    Nothing,
-    /// This directory, read-only, at this path.
-    Read(&'a Path, &'a str),
-    /// These entries of this directory, read-only, at the top.
-    ReadEntries(&'a Path, &'a [&'a str]),
-    /// This directory at `/target`, with the capabilities to restore owners and modes.
-    Write(&'a Path),
-}
+/// restic's path in the sandbox, and the options of every command.
+const RESTIC: [&str; 4] =
+    ["/restic", "--cacert=/ca.crt", "--no-cache", "--option=rest.connections=2"];
+
+/// Writes one file with its holes. The arguments are the owner, the mode, the time, the number of
+/// paths, these paths, and the command that prints the content.
+const WRITE_SPARSE: &str = r#"set -eo pipefail
+"${@:5+$4}" | dd of=/target/partial bs=4096 iflag=fullblock conv=sparse status=none
+chown -- "$1" /target/partial; chmod -- "$2" /target/partial; touch -d "$3" /target/partial
+for path in "${@:5:$4}"; do mkdir -p "/target${path%/*}"; ln -fT /target/partial "/target$path"; done
+rm /target/partial"#;
+
+/// The longest time between two checks of a running restore.
+const WATCH_EVERY: Duration = Duration::from_millis(100);
 
 /// restic with a session on one repository.
 pub(super) struct Restic {
@@ -58,54 +57,6 @@ pub(super) struct Restic {
 enum Line {
     Output(String),
     Error(String),
-}
-
-fn find_program(name: &str, package: &str) -> Result<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let found = env::split_paths(&path).map(|it| it.join(name)).find(|it| it.is_file());
-    found.ok_or_else(|| {
-        VolumeFailure::other(format!(
-            "{name} is not installed on this board: `apt install {package}`"
-        ))
-    })
-}
-
-fn sandbox(access: SandboxAccess<'_>) -> Result<Command> {
-    let mut command = Command::new(find_program("bwrap", "bubblewrap")?);
-    command.env_clear().env("PATH", "/usr/bin:/bin").stdin(Stdio::null());
-    command.args(["--die-with-parent", "--new-session", "--unshare-pid", "--unshare-ipc"]);
-    command.args(["--cap-drop", "ALL", "--cap-add", "CAP_DAC_OVERRIDE", "--tmpfs", "/tmp"]);
-    for system in ["/usr", "/bin", "/lib", "/lib64"] {
-        command.args(["--ro-bind-try", system, system]);
-    }
-    match access {
-        SandboxAccess::Nothing => {}
-        SandboxAccess::Read(directory, at) => drop(command.arg("--ro-bind").arg(directory).arg(at)),
-        SandboxAccess::ReadEntries(directory, names) => {
-            for name in names {
-                command.arg("--ro-bind").arg(directory.join(name)).arg(format!("/{name}"));
-            }
-        }
-        SandboxAccess::Write(directory) => {
-            command.arg("--bind").arg(directory).arg("/target");
-            for capability in ["CAP_CHOWN", "CAP_FOWNER", "CAP_FSETID", "CAP_SETFCAP"] {
-                command.args(["--cap-add", capability]);
-            }
-        }
-    }
-    Ok(command)
-}
-
-/// Removes the paths in a NUL-separated list, relative to a directory and confined to it.
-pub(super) fn remove_listed(directory: &Path, list: &[u8]) -> Result<()> {
-    let mut command = sandbox(SandboxAccess::Write(directory))?;
-    command.args(["--remount-ro", "/", "--chdir", "/target", "xargs", "-0r", "rm", "-rf", "--"]);
-    let action = "remove the outdated files of the base snapshot";
-    let mut child = command.stdin(Stdio::piped()).spawn().cannot(action)?;
-    let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(list));
-    let status = child.wait().cannot(action)?;
-    written.cannot(action)?;
-    status.success().then_some(()).ok_or(status).cannot(action)
 }
 
 fn forward(stream: Option<impl Read>, to: &mpsc::SyncSender<Line>, wrap: fn(String) -> Line) {
@@ -139,15 +90,67 @@ impl Restic {
         Ok(restic)
     }
 
-    fn command(&self, access: SandboxAccess<'_>, arguments: &[&str]) -> Result<Command> {
-        let mut command = sandbox(access)?;
+    /// Returns the 18 of restic 0.18.1, or the largest number for a later or unknown version.
+    pub(super) fn minor_version(&self) -> u32 {
+        let output = Command::new(&self.program).arg("version").output();
+        let text = output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+        let minor = |text: String| text.strip_prefix("restic 0.")?.split('.').next()?.parse().ok();
+        text.ok().and_then(minor).unwrap_or(u32::MAX)
+    }
+
+    /// Returns whether `restic restore` can leave the large holes of a file unwritten.
+    pub(super) fn restores_holes(&self) -> bool {
+        15 <= self.minor_version()
+    }
+
+    /// Returns a command that runs restic, or passes restic's command line to `wrapper`.
+    fn command(
+        &self,
+        access: SandboxAccess<'_>,
+        wrapper: &[&str],
+        arguments: &[&str],
+    ) -> Result<Command> {
+        let files = [(&*self.program, RESTIC[0]), (&*self.authority, "/ca.crt")];
+        let mut command = sandbox::command(access, &files)?;
         command.envs(TUNING).envs(self.variables.clone());
-        command.arg("--ro-bind").arg(&self.program).arg("/restic");
-        command.arg("--ro-bind").arg(&self.authority).arg("/ca.crt");
-        command.args(["--remount-ro", "/", "--chdir", "/", "/restic", "--cacert=/ca.crt"]);
-        command.args(["--no-cache", "--option=rest.connections=2"]).args(arguments);
+        command.args(wrapper).args(RESTIC).args(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
+    }
+
+    /// Runs a command and passes its lines to `each`, which can stop it by failing. `each` gets
+    /// `None` at intervals while there is no line. Returns the status and the last error messages.
+    fn supervise(
+        &self,
+        mut command: Command,
+        each: &mut dyn FnMut(Option<&Line>) -> Result<()>,
+    ) -> Result<(ExitStatus, String)> {
+        let mut child = command.spawn().cannot("start restic")?;
+        let (output, errors) = (child.stdout.take(), child.stderr.take());
+        let (mut messages, mut retries) = (Vec::new(), 0);
+        let consumed = thread::scope(|scope| {
+            let (sender, lines) = mpsc::sync_channel(64);
+            let second = sender.clone();
+            scope.spawn(move || forward(output, &sender, Line::Output));
+            scope.spawn(move || forward(errors, &second, Line::Error));
+            let mut lines = std::iter::from_fn(move || match lines.recv_timeout(WATCH_EVERY) {
+                Err(RecvTimeoutError::Disconnected) => None,
+                received => Some(received.ok()),
+            });
+            let consumed = lines.try_for_each(|line| {
+                each(line.as_ref())?;
+                let Some(Line::Error(text)) = line else { return Ok(()) };
+                let text = text.replace(&self.token, "***");
+                retries += usize::from(text.contains("retrying after"));
+                let failure = fatal_message(&text, retries);
+                messages.drain(..messages.len().saturating_sub(2));
+                messages.extend(Some(text).filter(|text| !text.trim().is_empty()));
+                failure.map_or(Ok(()), Err)
+            });
+            consumed.inspect_err(|_| drop(child.kill()))
+        });
+        let status = child.wait().cannot("wait for restic")?;
+        consumed.map(|()| (status, messages.join("; ")))
     }
 
     /// Runs a command and passes each line of its output to `each`, which can stop it by failing.
@@ -158,36 +161,63 @@ impl Restic {
         each: &mut dyn FnMut(&str) -> Result<()>,
     ) -> Result<()> {
         let name = arguments.first().copied().unwrap_or_default();
-        let mut child = self.command(access, arguments)?.spawn().cannot("start restic")?;
-        let (output, errors) = (child.stdout.take(), child.stderr.take());
-        let (mut messages, mut retries) = (Vec::new(), 0);
-        let consumed = thread::scope(|scope| {
-            let (sender, lines) = mpsc::sync_channel(64);
-            let second = sender.clone();
-            scope.spawn(move || forward(output, &sender, Line::Output));
-            scope.spawn(move || forward(errors, &second, Line::Error));
-            let consumed = lines.into_iter().try_for_each(|line| match line {
-                Line::Output(text) => each(&text),
-                Line::Error(text) => {
-                    let text = text.replace(&self.token, "***");
-                    retries += usize::from(text.contains("retrying after"));
-                    let failure = fatal_message(&text, retries);
-                    messages.drain(..messages.len().saturating_sub(2));
-                    messages.extend(Some(text).filter(|text| !text.trim().is_empty()));
-                    failure.map_or(Ok(()), Err)
-                }
-            });
-            consumed.inspect_err(|_| drop(child.kill()))
-        });
-        let status = child.wait().cannot("wait for restic")?;
-        consumed?;
-        if status.success() || (name == "backup" && status.code() == Some(INCOMPLETE_SNAPSHOT)) {
+        let command = self.command(access, &[], arguments)?;
+        let ended = self.supervise(command, &mut |line| match line {
+            Some(Line::Output(text)) => each(text),
+            Some(Line::Error(_)) | None => Ok(()),
+        })?;
+        if name == "backup" && ended.0.code() == Some(INCOMPLETE_SNAPSHOT) {
             return Ok(());
         }
-        Err(VolumeFailure::other(format!(
-            "restic {name} failed ({status}): {}",
-            messages.join("; ")
-        )))
+        check_status(name, ended)
+    }
+
+    /// Restores a snapshot into a directory, without the paths that match `excludes`. `watch` is
+    /// called at short intervals, and can stop the restore by failing.
+    pub(super) fn restore(
+        &self,
+        snapshot: &str,
+        target: &Path,
+        excludes: &[String],
+        watch: &dyn Fn() -> Result<()>,
+    ) -> Result<()> {
+        let mut options: Vec<_> = excludes.iter().map(|it| format!("--exclude={it}")).collect();
+        options.extend(self.restores_holes().then(|| "--sparse".to_owned()));
+        if 18 <= self.minor_version() {
+            options.extend(RESTORED_ATTRIBUTES.map(|name| format!("--include-xattr={name}")));
+        }
+        let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot];
+        arguments.extend(options.iter().map(String::as_str));
+        let command = self.command(SandboxAccess::Write(target), &[], &arguments)?;
+        // restic 0.17 cannot skip an attribute, and counts each one that it may not set as an error.
+        let (mut refused, mut has_only_those) = (0, false);
+        let ended = self.supervise(command, &mut |line| {
+            if let Some(Line::Error(text)) = line {
+                refused += usize::from(is_refused_attribute(text));
+                has_only_those |= *text == format!("Fatal: There were {refused} errors");
+            }
+            watch()
+        })?;
+        if has_only_those { Ok(()) } else { check_status("restore", ended) }
+    }
+
+    /// Restores one file of a snapshot with all its holes and hard links.
+    pub(super) fn restore_sparse(
+        &self,
+        snapshot: &str,
+        target: &Path,
+        file: &SparseFile,
+        watch: &dyn Fn() -> Result<()>,
+    ) -> Result<()> {
+        let SparseFile { paths, owner: (user, group), mode, modified, .. } = file;
+        let first = paths.first().ok_or("a file has no path").cannot("restore a sparse file")?;
+        let values = [format!("+{user}:+{group}"), format!("{mode:o}"), modified.clone()];
+        let values = [&values[..], &[paths.len().to_string()], paths].concat();
+        let mut wrapper = vec!["bash", "-c", WRITE_SPARSE, "bash"];
+        wrapper.extend(values.iter().map(String::as_str));
+        let dump = ["dump", "--no-lock", "--", snapshot, first];
+        let command = self.command(SandboxAccess::Write(target), &wrapper, &dump)?;
+        check_status("dump", self.supervise(command, &mut |_| watch())?)
     }
 
     /// Runs a command whose output is not needed.
@@ -225,7 +255,7 @@ impl Restic {
     /// Returns the content of a file in a snapshot.
     pub(super) fn dump(&self, snapshot: &str, path: &str) -> Result<Vec<u8>> {
         let mut command =
-            self.command(SandboxAccess::Nothing, &["dump", "--no-lock", snapshot, path])?;
+            self.command(SandboxAccess::Nothing, &[], &["dump", "--no-lock", snapshot, path])?;
         let output = command.output().cannot("start restic")?;
         let message = String::from_utf8_lossy(&output.stderr).replace(&self.token, "***");
         output
@@ -235,6 +265,20 @@ impl Restic {
             .ok_or(message)
             .cannot(format!("read {path}"))
     }
+}
+
+fn check_status(name: &str, (status, messages): (ExitStatus, String)) -> Result<()> {
+    let failure = || VolumeFailure::other(format!("restic {name} failed ({status}): {messages}"));
+    status.success().then_some(()).ok_or_else(failure)
+}
+
+/// Returns whether a line reports that the sandbox may not set a `security.` attribute.
+fn is_refused_attribute(text: &str) -> bool {
+    text.starts_with("ignoring error for ")
+        && text.contains(": xattr.LSet ")
+        && text.rsplit_once(" security.").is_some_and(|(_, rest)| {
+            !rest.starts_with("capability") && rest.ends_with(": operation not permitted")
+        })
 }
 
 /// Returns the failure for a line of restic's error output after which waiting is pointless.

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use rustix::fs::{CWD, RenameFlags};
 
-use super::backup::remove_tree;
 use super::client::JobLink;
 use super::fetch::{fetch, sync};
 use super::lineage::{self, Lineage};
 use super::restic::Restic;
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
+use crate::instant::remove_tree;
 use crate::instant::{self, VOLUME};
 use crate::protocol::{SessionRequest, VolumeJob};
 use crate::records::{Generation, RestoreOrder};

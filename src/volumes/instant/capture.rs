@@ -1,358 +1,374 @@
-//! Reads the entries that changed during a pass, until they and all others are of one instant.
+//! Follows the entries of one volume that differ from its base, and writes them as a tree.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata, Permissions};
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
 
-use super::scan::{EntryKind, Stamp, TreeScan, VolumeRoot, unless_gone};
-use super::{REMOVED, VOLUME};
-use crate::failure::{Context as _, Result, VolumeFailureKind};
-use k3s_server_appliance::conditions::formatting::size;
-
-/// The longest search for an instant in one pass.
-const TIME_LIMIT: Duration = Duration::from_secs(20);
-
-/// The memory that an entry needs in addition to its content: one page in the staging tmpfs.
-const ENTRY_BYTES: u64 = 4096;
+use super::file_system::FreeSpace;
+use super::inventory::{Inventory, Peculiarities, is_restored};
+use super::scan::{EntryKind, Stamp, Stamps, TreeScan, VolumeRoot, unless_gone};
+use super::stage::{KEPT_SECONDS, Reading, Stage, copy_path};
+use super::{REMOVED, SPARSE, VOLUME};
+use crate::failure::{Context as _, Result};
 
 /// The kernel's limit for an extended attribute, and for the list of their names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-#[derive(Debug, PartialEq, Eq)]
-enum Content {
-    File(Vec<u8>),
-    Directory(Vec<OsString>),
-    Symlink(PathBuf),
-    /// A FIFO, a socket or a device.
-    None,
-}
-
-/// An entry as it was read.
+/// A hot entry as it was read. The stage has the content of a file.
 #[derive(Debug)]
-struct Captured {
+struct Entry {
     metadata: Metadata,
     attributes: Vec<(Vec<u8>, Vec<u8>)>,
-    content: Content,
+    target: Option<PathBuf>,
+    /// Whether the stamp had settled before the entry was read, so that it shows any later change.
+    is_settled: bool,
+    /// Whether the last call of [`Capture::read`] has read it.
+    is_fresh: bool,
 }
 
-/// The differences between the base and one instant.
-#[derive(Debug)]
-pub struct CapturedChanges {
-    /// The changed entries and all their ancestors.
-    entries: BTreeMap<PathBuf, Captured>,
-    /// The paths to remove from the base before the entries are restored over it.
-    removed: Vec<PathBuf>,
-    /// The total size of the volume's files at the instant.
-    pub bytes: u64,
-}
-
-/// A model of the tree in which every entry is either cold or hot.
-struct Capture {
-    root: VolumeRoot,
-    budget: u64,
+/// A model of a volume in which every entry is either cold or hot.
+pub struct Capture {
+    pub(super) root: VolumeRoot,
+    stage: Stage,
+    /// The result of the last scan, and whether its stamps have settled.
+    tree: Stamps,
+    is_settled: bool,
     /// The entries that the base has, and that have not been seen to change.
-    cold: BTreeMap<PathBuf, Stamp>,
-    /// All other entries; `None` for those that have to be read (again).
-    hot: BTreeMap<PathBuf, Option<Captured>>,
+    cold: Stamps,
+    /// The other entries of the tree, as far as they have been read.
+    hot: BTreeMap<PathBuf, Entry>,
     /// The nodes of the base that are not cold.
     outdated: Vec<(PathBuf, EntryKind)>,
+    /// Whether `outdated` names all of them.
+    names: Result<()>,
+    /// The peculiarities of the entries that were cold at first.
+    peculiar: BTreeMap<PathBuf, Peculiarities>,
 }
 
-/// Finds an instant for a scan that has been compared with its base. At most `budget` bytes are
-/// held in memory.
-pub fn capture(scan: TreeScan, budget: u64) -> Result<CapturedChanges> {
-    let TreeScan { root, unmatched, matched: cold, outdated, .. } = scan;
-    let hot = unmatched.into_keys().map(|path| (path, None)).collect();
-    let mut capture = Capture { root, budget, cold, hot, outdated };
-    let deadline = Instant::now() + TIME_LIMIT;
-    // The changes always contain the top directory, so they must have its owner and mode.
-    capture.heat(Path::new(""));
-    // An entry that was created in the clock tick of its directory's stamp is only in the base.
-    for (path, _) in capture.outdated.clone() {
-        if let Some(parent) = path.parent().filter(|parent| capture.cold.contains_key(*parent)) {
-            capture.heat(parent);
-        }
+/// The tree that restic stores as the snapshot of changes. Dropping it removes it.
+pub struct StagedChanges {
+    capture: Capture,
+    /// The directory that contains the tree.
+    pub directory: PathBuf,
+    /// The names in that directory.
+    pub names: Vec<&'static str>,
+    /// The number of regular files in the tree.
+    pub files: u64,
+    /// The summary of the whole generation.
+    pub inventory: Inventory,
+}
+
+fn attribute_names(path: &Path) -> Vec<Vec<u8>> {
+    if rustix::fs::llistxattr(path, &mut [0_u8; 0][..]).unwrap_or_default() == 0 {
+        return Vec::new();
     }
-    capture.check_cold()?;
-    loop {
-        capture.read_hot()?;
-        // The instant lies here, if both checks find no change.
-        let changed = match capture.check_hot()? {
-            Some(path) => Some(path),
-            None => capture.check_cold()?,
-        };
-        match changed {
-            None => return Ok(capture.finish()),
-            Some(path) if deadline < Instant::now() => {
-                return Err(VolumeFailureKind::Inconsistent.because(format!(
-                    "the files never stopped changing long enough to read them; the last was ./{}",
-                    path.display()
-                )));
+    let mut names = vec![0; ATTRIBUTE_BYTES_MAX];
+    let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or_default();
+    let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    names.map(<[u8]>::to_vec).collect()
+}
+
+impl Entry {
+    fn read(path: &Path, metadata: Metadata) -> io::Result<Self> {
+        let target = metadata.is_symlink().then(|| fs::read_link(path)).transpose()?;
+        let attributes = attribute_names(path).into_iter().filter_map(|name| {
+            let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
+            let length = rustix::fs::lgetxattr(path, &name[..], &mut value[..]).ok()?;
+            Some((name, value[..length].to_vec()))
+        });
+        let attributes = attributes.collect();
+        Ok(Self { metadata, attributes, target, is_settled: false, is_fresh: true })
+    }
+
+    fn stamp(&self) -> Stamp {
+        Stamp::of(&self.metadata)
+    }
+
+    fn peculiarities(&self, path: &Path) -> Option<Peculiarities> {
+        let names = self.attributes.iter().map(|(name, _)| &name[..]);
+        Peculiarities::of(path, &self.metadata, names, self.target.as_deref())
+    }
+
+    /// Gives a staged entry the metadata of this one.
+    fn apply(&self, path: &Path) -> io::Result<()> {
+        let Self { metadata, attributes, .. } = self;
+        // A kept copy has the attributes of the last backup, and a new one may have inherited an ACL.
+        for name in attribute_names(path).iter().filter(|name| is_restored(name)) {
+            rustix::fs::lremovexattr(path, &name[..])?;
+        }
+        lchown(path, Some(metadata.uid()), Some(metadata.gid()))?;
+        if !metadata.is_symlink() {
+            fs::set_permissions(path, Permissions::from_mode(metadata.mode()))?;
+        }
+        for (name, value) in attributes {
+            match rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()) {
+                Err(Errno::OPNOTSUPP | Errno::PERM | Errno::ACCESS) if !is_restored(name) => {}
+                set => set?,
             }
-            Some(_) => {}
         }
+        let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
+        let times = Timestamps { last_access: time, last_modification: time };
+        Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
-}
-
-/// Returns the paths of a map that are at or below a path.
-fn below<T>(map: &BTreeMap<PathBuf, T>, top: &Path) -> Vec<PathBuf> {
-    let from = map.range(top.to_owned()..).map(|(path, _)| path);
-    from.take_while(|path| path.starts_with(top)).cloned().collect()
 }
 
 impl Capture {
-    /// Makes an entry hot and unread, together with its ancestors, whose metadata a restore of the
-    /// changes sets again.
-    fn heat(&mut self, path: &Path) {
-        self.hot.insert(path.to_owned(), None);
-        for ancestor in path.ancestors() {
-            if let Some((path, stamp)) = self.cold.remove_entry(ancestor) {
-                self.outdated.push((path.clone(), stamp.kind));
-                self.hot.insert(path, None);
-            }
-        }
+    /// Starts from a settled scan that has been compared with its base.
+    pub fn new(mut scan: TreeScan, stage: &Path) -> Result<Self> {
+        let names = scan.resolve_names();
+        let TreeScan { root, unmatched: mut tree, matched: cold, outdated, .. } = scan;
+        tree.extend(cold.clone());
+        let inspect = |path: &PathBuf| {
+            let entry = Entry::read(&root.path.join(path), root.metadata(path).ok()??).ok()?;
+            Some((path.clone(), entry.peculiarities(path)?))
+        };
+        let peculiar = cold.keys().filter_map(inspect).collect();
+        let stage = Stage::open(stage).cannot(format!("create {}", stage.display()))?;
+        let hot = BTreeMap::new();
+        let mut capture =
+            Self { root, stage, tree, is_settled: true, cold, hot, outdated, names, peculiar };
+        capture.update_cold();
+        Ok(capture)
     }
 
-    /// Removes an entry and everything below it from the model.
-    fn forget(&mut self, top: &Path) {
-        for path in below(&self.cold, top) {
-            self.outdated.extend(self.cold.remove_entry(&path).map(|(path, it)| (path, it.kind)));
-        }
-        for path in below(&self.hot, top) {
-            self.hot.remove(&path);
-        }
+    /// Fails if the base has an entry that a restore could not remove.
+    pub fn check_names(&self) -> Result<()> {
+        self.names.clone()
     }
 
-    /// Makes the model's children of a path equal to these names. Returns the new ones.
-    fn set_children(&mut self, parent: &Path, names: &[OsString]) -> Vec<PathBuf> {
-        let known = [below(&self.cold, parent), below(&self.hot, parent)].concat();
-        for child in known.iter().filter(|path| path.parent() == Some(parent)) {
-            let name = child.file_name().unwrap_or_default();
-            if names.binary_search_by(|listed| listed.as_os_str().cmp(name)).is_err() {
-                self.forget(child);
-            }
-        }
-        let mut new: Vec<_> = names.iter().map(|name| parent.join(name)).collect();
-        new.retain(|path| !self.cold.contains_key(path) && !self.hot.contains_key(path));
-        self.hot.extend(new.iter().map(|path| (path.clone(), None)));
-        new
+    /// Makes hot what has changed, the other hard links of hot files, and every directory whose
+    /// times a restore changes after it has restored the base.
+    fn update_cold(&mut self) {
+        let Self { tree, cold, outdated, peculiar, .. } = self;
+        let changed = tree.iter().filter(|(path, stamp)| cold.get(*path) != Some(stamp));
+        let files = changed.filter(|(_, stamp)| stamp.kind == EntryKind::File);
+        let ids: BTreeSet<_> = files.map(|(_, stamp)| stamp.id).collect();
+        let is_hot = |path: &PathBuf, stamp: &mut Stamp| {
+            tree.get(path) != Some(stamp) || ids.contains(&stamp.id)
+        };
+        outdated.extend(cold.extract_if(.., is_hot).map(|(path, stamp)| (path, stamp.kind)));
+
+        let touched = tree.keys().filter(|path| !cold.contains_key(*path));
+        let touched = touched.chain(outdated.iter().map(|(path, _)| path));
+        let sparse = peculiar.iter().filter(|(_, it)| it.sparse.is_some()).map(|(path, _)| path);
+        let parents = touched.chain(sparse).flat_map(|path| path.ancestors().skip(1));
+        let parents: BTreeSet<_> = parents.chain([Path::new("")]).collect();
+        let heated = parents.into_iter().filter_map(|parent| cold.remove_entry(parent));
+        let heated: Vec<_> = heated.map(|(path, stamp)| (path, stamp.kind)).collect();
+        outdated.extend(heated);
     }
 
-    /// Reads every hot entry that is unread or has changed. The entry that changed last is read
-    /// last and checked first, so that it has to stay unchanged for the shortest time.
-    fn read_hot(&mut self) -> Result<()> {
-        let unread = self.hot.iter().filter(|(_, captured)| captured.is_none());
-        for path in unread.map(|(path, _)| path.clone()).collect::<Vec<_>>() {
-            self.heat(&path);
-        }
-        let mut stamps = Vec::new();
-        for path in self.hot.keys() {
-            let metadata = self.root.metadata(path).cannot(self.root.reading(path))?;
-            stamps.push((metadata.as_ref().map(Stamp::of), path.clone()));
-        }
-        let bytes = |stamp: &Option<Stamp>| stamp.map_or(0, |it| it.size + ENTRY_BYTES);
-        let total: u64 = stamps.iter().map(|(stamp, _)| bytes(stamp)).sum();
-        if let Some((_, largest)) = stamps.iter().max_by_key(|(stamp, _)| bytes(stamp))
-            && self.budget < total
-        {
-            return Err(VolumeFailureKind::Inconsistent.because(format!(
-                "files of {} changed during the copy, and at most {} can be captured at once; the \
-                 largest is ./{}",
-                size(total),
-                size(self.budget),
-                largest.display()
-            )));
-        }
-        stamps.sort_by_key(|(stamp, _)| std::cmp::Reverse(stamp.map(|stamp| stamp.ctime)));
-        let mut queue: Vec<PathBuf> = stamps.into_iter().map(|(_, path)| path).collect();
-        let mut spare = self.budget - total;
-        while let Some(path) = queue.pop() {
-            for new in self.read(&path)? {
-                // A new entry that exceeds the budget stays unread, and fails the next round.
-                let metadata = self.root.metadata(&new).cannot(self.root.reading(&new))?;
-                if let Some(left) = spare.checked_sub(bytes(&metadata.as_ref().map(Stamp::of))) {
-                    spare = left;
-                    queue.push(new);
-                }
-            }
-        }
+    /// Scans the volume again.
+    pub(super) fn scan(&mut self, how: Reading) -> Result<()> {
+        (self.tree, self.is_settled) = (self.root.scan(how)?, false);
+        self.update_cold();
+        self.hot.retain(|path, entry| {
+            self.tree.get(path).is_some_and(|stamp| stamp.kind == entry.stamp().kind)
+        });
         Ok(())
     }
 
-    /// Reads one hot entry unless its stamp is unchanged. Returns the new entries of a directory.
-    fn read(&mut self, path: &Path) -> Result<Vec<PathBuf>> {
-        let action = self.root.reading(path);
-        let metadata = self.root.metadata(path).cannot(&action)?;
-        let Some(slot) = self.hot.get_mut(path) else { return Ok(Vec::new()) };
-        let Some(metadata) = metadata else {
-            let gone =
-                || VolumeFailureKind::Missing.because("the directory was removed during the copy");
-            self.forget(path);
-            self.heat(path.parent().ok_or_else(gone)?);
-            return Ok(Vec::new());
-        };
-        if slot.as_ref().is_some_and(|old| Stamp::of(&old.metadata) == Stamp::of(&metadata)) {
-            return Ok(Vec::new());
-        }
-        let old =
-            slot.take().map(|old| old.content).filter(|it| matches!(it, Content::Directory(_)));
-        let captured = unless_gone(read_entry(&self.root, path, metadata, self.budget));
-        let Some(captured) = captured.cannot(&action)? else { return Ok(Vec::new()) };
-        let names =
-            if let Content::Directory(names) = &captured.content { &names[..] } else { &[] };
-        let has_same_names = old.as_ref() == Some(&captured.content);
-        let new = if has_same_names { Vec::new() } else { self.set_children(path, names) };
-        self.hot.insert(path.to_owned(), Some(captured));
-        Ok(new)
+    fn hot_stamps(&self) -> impl Iterator<Item = (&PathBuf, &Stamp)> + Clone {
+        self.tree.iter().filter(|(path, _)| !self.cold.contains_key(*path))
     }
 
-    /// Reads the hot entries a second time, and returns the first that differs. The content is
-    /// compared because a stamp hides stores into a mapping, and writes within one clock tick.
-    fn check_hot(&mut self) -> Result<Option<PathBuf>> {
-        let mut entries = Vec::new();
-        for (path, captured) in &self.hot {
-            let Some(captured) = captured else { return Ok(Some(path.clone())) };
-            entries.push((path, captured));
+    /// Returns the hot entries whose stamps do not prove that they are as they were read, with the
+    /// one that changed last at the end. With `with_fresh`, those that were just read count too.
+    fn unproven(&self, with_fresh: bool) -> Vec<PathBuf> {
+        let is_proven = |path: &Path, stamp: &Stamp| {
+            let entry = self.hot.get(path).filter(|entry| !(with_fresh && entry.is_fresh));
+            entry.is_some_and(|entry| entry.is_settled && entry.stamp() == *stamp)
+        };
+        let mut all: Vec<_> = self.hot_stamps().filter(|it| !is_proven(it.0, it.1)).collect();
+        all.sort_by_key(|(_, stamp)| stamp.ctime);
+        all.into_iter().map(|(path, _)| path.clone()).collect()
+    }
+
+    /// Returns an entry that the last scan has found changed since it was read.
+    pub(super) fn changed(&self) -> Option<PathBuf> {
+        self.unproven(false).pop()
+    }
+
+    /// Lets the stamps of the last scan settle.
+    pub(super) fn settle(&mut self) -> Result<()> {
+        self.root.settle(self.hot_stamps())?;
+        self.is_settled = true;
+        Ok(())
+    }
+
+    /// Reads the entries that have changed. Returns the time that this took apart from writing.
+    pub(super) fn read(&mut self, how: Reading) -> Result<Duration> {
+        let (began, writing) = (Instant::now(), self.stage.writing);
+        // A pause does not rely on the stamps of the files that have just changed, because one of
+        // their asynchronous writes may have been delayed where no counter shows it.
+        let paths = self.unproven(matches!(how, Reading::Frozen(_)));
+        self.hot.values_mut().for_each(|entry| entry.is_fresh = false);
+        for path in paths {
+            self.read_entry(&path, how)?;
         }
-        entries.sort_by_key(|(_, captured)| std::cmp::Reverse(Stamp::of(&captured.metadata).ctime));
-        for (path, captured) in entries {
-            let is_same = unless_gone(is_unchanged(&self.root, path, captured));
-            if is_same.cannot(self.root.reading(path))? != Some(true) {
-                let path = path.clone();
-                self.hot.insert(path.clone(), None);
+        if how == Reading::Live {
+            self.stage.prepare_pause().map_err(|it| self.root.failure(Path::new(""), &it))?;
+        }
+        Ok(began.elapsed().saturating_sub(self.stage.writing - writing))
+    }
+
+    /// Reads one entry, and returns whether it is as it was read the last time.
+    fn read_entry(&mut self, path: &Path, how: Reading) -> Result<bool> {
+        let (before, scanned) = (self.hot.remove(path), self.tree[path]);
+        let failure = |error| self.root.failure(path, &error);
+        how.check_deadline().map_err(failure)?;
+        let (file, metadata) = if scanned.kind == EntryKind::File {
+            let file = unless_gone(self.root.open(path)).map_err(failure)?;
+            let metadata = file.as_ref().map(fs::File::metadata).transpose().map_err(failure)?;
+            (file, metadata)
+        } else {
+            (None, self.root.metadata(path).map_err(failure)?)
+        };
+        let Some(metadata) = metadata.filter(|it| Stamp::of(it).kind == scanned.kind) else {
+            return Ok(false);
+        };
+        let entry = unless_gone(Entry::read(&self.root.path.join(path), metadata));
+        let Some(mut entry) = entry.map_err(failure)? else { return Ok(false) };
+        let differs = match file {
+            Some(file) => self.stage.read(&file, &entry.metadata, how).map_err(failure)?,
+            None => false,
+        };
+        entry.is_settled = self.is_settled && entry.stamp() == scanned;
+        let is_same =
+            |it: Entry| (it.stamp(), &it.attributes) == (entry.stamp(), &entry.attributes);
+        let is_same = !differs && before.is_some_and(is_same);
+        self.hot.insert(path.to_owned(), entry);
+        Ok(is_same)
+    }
+
+    /// Reads the unproven entries a second time, and returns the first that differs. The content is
+    /// compared because an unsettled stamp hides stores into a mapping, and writes within one tick.
+    pub(super) fn read_again(&mut self) -> Result<Option<PathBuf>> {
+        for path in self.unproven(false).into_iter().rev() {
+            if !self.read_entry(&path, Reading::Compared)? {
                 return Ok(Some(path));
             }
         }
         Ok(None)
     }
 
-    /// Makes the cold entries hot whose stamps have changed, and returns one of them.
-    fn check_cold(&mut self) -> Result<Option<PathBuf>> {
-        let mut changed = Vec::new();
-        for (path, stamp) in &self.cold {
-            let metadata = self.root.metadata(path).cannot(self.root.reading(path))?;
-            if metadata.as_ref().map(Stamp::of) != Some(*stamp) {
-                changed.push(path.clone());
-            }
-        }
-        changed.iter().for_each(|path| self.heat(path));
-        Ok(changed.pop())
+    /// Returns an entry that has changed since the last scan, or could not be read. After
+    /// [`Self::read_again`], the files that it has compared may change.
+    pub(super) fn confirm(&self, how: Reading) -> Result<Option<PathBuf>> {
+        let now = self.root.scan(how)?;
+        let is_compared = |path: &Path| {
+            let entry = self.hot.get(path).filter(|_| how == Reading::Compared);
+            entry.is_some_and(|entry| !entry.is_settled && entry.metadata.is_file())
+        };
+        let changed = now.iter().filter(|(path, stamp)| self.tree.get(*path) != Some(stamp));
+        let changed = changed.map(|(path, _)| path).filter(|path| !is_compared(path));
+        let removed = self.tree.keys().filter(|path| !now.contains_key(*path));
+        let unread = self.hot_stamps().map(|it| it.0).filter(|it| !self.hot.contains_key(*it));
+        Ok(changed.chain(removed).chain(unread).next().cloned())
     }
 
-    fn finish(self) -> CapturedChanges {
-        let entries = self.hot.into_iter().filter_map(|(path, captured)| Some((path, captured?)));
-        let entries: BTreeMap<_, _> = entries.collect();
-        let is_directory = |path: &Path| entries.get(path).is_some_and(|it| it.metadata.is_dir());
-        // A directory that is still one stays, because it may contain cold entries.
-        let removed = self.outdated.into_iter();
-        let removed = removed.filter(|(path, kind)| *kind != EntryKind::Dir || !is_directory(path));
-        let mut removed: Vec<_> = removed.map(|(path, _)| path).collect();
-        removed.sort();
-        let hot = entries.values().map(|captured| Stamp::of(&captured.metadata));
-        let bytes = hot.chain(self.cold.into_values()).map(|stamp| stamp.size).sum();
-        CapturedChanges { entries, removed, bytes }
+    /// Writes what is still in memory, after a check that the whole tree has space on the card.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        let entries = self.hot.values().filter(|entry| !entry.metadata.is_file()).count() as u64;
+        let flushed = self.stage.flush(Reading::Live);
+        let checked = flushed.and_then(|()| self.stage.check_space(entries * 4096, entries));
+        checked.map_err(|error| self.root.failure(Path::new(""), &error))
     }
-}
 
-fn read_entry(
-    root: &VolumeRoot,
-    path: &Path,
-    metadata: Metadata,
-    budget: u64,
-) -> io::Result<Captured> {
-    let (stamp, full_path) = (Stamp::of(&metadata), root.path.join(path));
-    let content = match stamp.kind {
-        EntryKind::File => {
-            let length = stamp.size.min(budget);
-            let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or_default());
-            root.open(path)?.take(length).read_to_end(&mut bytes)?;
-            Content::File(bytes)
-        }
-        EntryKind::Dir => Content::Directory(root.names(path)?),
-        EntryKind::Symlink => Content::Symlink(fs::read_link(&full_path)?),
-        EntryKind::Fifo | EntryKind::Special => Content::None,
-    };
-    let mut names = vec![0; ATTRIBUTE_BYTES_MAX];
-    let length = rustix::fs::llistxattr(&full_path, &mut names[..]).unwrap_or_default();
-    let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
-    let attributes = names.filter_map(|name| {
-        let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
-        let length = rustix::fs::lgetxattr(&full_path, name, &mut value[..]).ok()?;
-        Some((name.to_vec(), value[..length].to_vec()))
-    });
-    Ok(Captured { attributes: attributes.collect(), metadata, content })
-}
-
-fn is_unchanged(root: &VolumeRoot, path: &Path, captured: &Captured) -> io::Result<bool> {
-    if root.metadata(path)?.as_ref().map(Stamp::of) != Some(Stamp::of(&captured.metadata)) {
-        return Ok(false);
+    /// Reads the changed entries once more, for a generation that is not of one instant. Fails if
+    /// the card has no space for them.
+    pub fn read_unverified(&mut self) -> Result<()> {
+        self.scan(Reading::Live)?;
+        self.read(Reading::Live)?;
+        self.flush()
     }
-    Ok(match &captured.content {
-        Content::File(bytes) => {
-            let (mut file, mut buffer) = (root.open(path)?, vec![0; bytes.len().min(128 << 10)]);
-            for expected in bytes.chunks(buffer.len().max(1)) {
-                let found = &mut buffer[..expected.len()];
-                match file.read_exact(found) {
-                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
-                    Ok(()) if found != expected => return Ok(false),
-                    read => read?,
-                }
-            }
-            bytes.len() as u64 == captured.metadata.len()
-        }
-        Content::Directory(names) => root.names(path)? == *names,
-        Content::Symlink(_) | Content::None => true,
-    })
-}
 
-impl CapturedChanges {
-    /// Writes the tree that restic stores as the snapshot of changes into an empty directory.
-    /// Returns the number of regular files in it.
-    pub fn write(self, staging: &Path) -> io::Result<u64> {
-        let files = 1 + self.entries.values().filter(|entry| entry.metadata.is_file()).count();
+    /// Drops all changes, so that the generation consists of the base as restic has read it.
+    pub fn keep_only_base(&mut self) -> Result<()> {
+        self.stage.clear()?;
+        self.hot.clear();
+        self.outdated.clear();
+        // The base may have another version of a sparse file than its description, or none.
+        self.peculiar.values_mut().for_each(|it| it.sparse = None);
+        self.read_entry(Path::new(""), Reading::Live).map(drop)
+    }
+
+    /// Writes the tree that restic stores as the snapshot of changes.
+    pub fn write(mut self) -> Result<StagedChanges> {
+        let directory = self.stage.directory().join("tree");
+        let action = format!("write {}", directory.display());
+        let mut peculiar = std::mem::take(&mut self.peculiar);
+        peculiar.retain(|path, _| self.cold.contains_key(path));
+        for (path, entry) in &self.hot {
+            peculiar.extend(entry.peculiarities(path).map(|it| (path.clone(), it)));
+            self.tree.insert(path.clone(), entry.stamp());
+        }
+        let block = FreeSpace::of(&self.root.path).cannot(&action)?.block;
+        let inventory = Inventory::of(&self.tree, peculiar, &|it| self.hot.contains_key(it), block);
+        self.write_tree(&directory).cannot(&action)?;
+        let mut names = vec![REMOVED];
+        if !inventory.sparse.is_empty() {
+            let list = serde_json::to_vec(&inventory.sparse).cannot(&action)?;
+            fs::write(directory.join(SPARSE), list).cannot(&action)?;
+            names.push(SPARSE);
+        }
+        let files = names.len() + self.hot.values().filter(|it| it.metadata.is_file()).count();
+        names.push(VOLUME);
+        // restic needs the memory next, and only the busy files matter from here on.
+        let is_busy = Stamp::changed_within(KEPT_SECONDS);
+        self.tree.retain(|_, stamp| is_busy(stamp));
+        (self.cold, self.hot) = Default::default();
+        Ok(StagedChanges { capture: self, directory, names, files: files as u64, inventory })
+    }
+
+    fn write_tree(&self, directory: &Path) -> io::Result<()> {
+        let top = directory.join(VOLUME);
+        fs::create_dir_all(&top)?;
         let mut removed = Vec::new();
-        for path in &self.removed {
-            removed.extend(Path::new(VOLUME).join(path).as_os_str().as_bytes());
-            removed.push(0);
+        for (path, kind) in &self.outdated {
+            // A directory that is still one stays, because it may contain cold entries.
+            let now = self.tree.get(path).map(|stamp| stamp.kind);
+            if (*kind, now) != (EntryKind::Dir, Some(EntryKind::Dir)) {
+                removed.extend(Path::new(VOLUME).join(path).as_os_str().as_bytes());
+                removed.push(0);
+            }
         }
-        fs::write(staging.join(REMOVED), removed)?;
-        let top = staging.join(VOLUME);
-        fs::create_dir(&top)?;
+        fs::write(directory.join(REMOVED), removed)?;
         // In reverse order a directory gets its times after its entries were created.
-        for (path, Captured { metadata, attributes, content }) in self.entries.into_iter().rev() {
-            let path = top.join(path);
-            fs::create_dir_all(path.parent().unwrap_or(staging))?;
-            match content {
-                Content::File(bytes) => fs::write(&path, bytes)?,
-                Content::Directory(_) => fs::create_dir_all(&path)?,
-                Content::Symlink(target) => symlink(target, &path)?,
-                Content::None if Stamp::of(&metadata).kind == EntryKind::Fifo => {
-                    nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRUSR)?;
+        for (path, entry) in self.hot.iter().rev() {
+            let (path, stamp) = (top.join(path), entry.stamp());
+            fs::create_dir_all(path.parent().unwrap_or(directory))?;
+            match (stamp.kind, &entry.target) {
+                (EntryKind::File, _) => {
+                    fs::hard_link(copy_path(self.stage.directory(), stamp.id), &path)?;
                 }
-                Content::None => continue,
+                (EntryKind::Dir, _) => fs::create_dir_all(&path)?,
+                (EntryKind::Symlink, Some(target)) => symlink(target, &path)?,
+                (EntryKind::Fifo, _) => nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRUSR)?,
+                (EntryKind::Symlink | EntryKind::Special, _) => continue,
             }
-            lchown(&path, Some(metadata.uid()), Some(metadata.gid()))?;
-            if !metadata.is_symlink() {
-                fs::set_permissions(&path, Permissions::from_mode(metadata.mode()))?;
-            }
-            for (name, value) in attributes {
-                match rustix::fs::lsetxattr(&path, name, &value, XattrFlags::empty()) {
-                    // tmpfs has no `user.` attributes before Linux 6.6.
-                    Err(rustix::io::Errno::OPNOTSUPP) => {}
-                    set => set?,
-                }
-            }
-            let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
-            let times = Timestamps { last_access: time, last_modification: time };
-            rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            entry.apply(&path)?;
         }
-        Ok(files as u64)
+        Ok(())
+    }
+}
+
+impl StagedChanges {
+    /// Returns the bytes of file content that staging has written to the card.
+    pub fn written(&self) -> u64 {
+        self.capture.stage.written
+    }
+
+    /// Removes the tree, but keeps the copies of large and busy files for the next backup.
+    pub fn finish(self) -> Result<()> {
+        let Capture { stage, root, tree, .. } = self.capture;
+        stage.keep(&root.path, tree.into_values().map(|stamp| stamp.id))
     }
 }

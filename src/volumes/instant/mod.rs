@@ -1,43 +1,44 @@
-//! Turns a backup of a live directory into the state of one instant, without pausing the app.
+//! Turns a backup of live directories into their state at one instant.
 //!
-//! # Method
-//!
-//! 1. [`TreeScan::take`] records the stamp (type, inode, size, ctime) of every entry, and then
-//!    makes sure that any later change gets another ctime.
+//! 1. [`TreeScan::take`] records the stamp (type, inode, size, ctime) of every entry, and
+//!    [`TreeScan::settle`] makes sure that any later change gets another ctime.
 //! 2. restic reads the directory into the *base* snapshot.
 //! 3. [`TreeScan::compare`] checks restic's listing of the base against the scan. An entry with the
 //!    same stamp in both is *cold*; all others are *hot*.
-//! 4. [`capture`] reads the hot entries into memory, and then reads them all a second time. If none
-//!    has changed, they all had this content at the instant between the two readings.
-//! 5. It then checks the stamps of the cold entries. If none has changed since step 1, the base has
-//!    their content at that instant too. One that has changed becomes hot, and step 4 is repeated.
+//! 4. A [`Capture`] copies the hot entries to a staging directory on the card. A cold entry whose
+//!    stamp changes becomes hot.
+//! 5. [`find_instant`] repeats step 4 until a scan finds no change. If the files keep changing, it
+//!    freezes the app's pods for one more round, or looks for two equal readings if it may not.
 //!
-//! The result is what the app would find after all its processes were killed at that instant, which
-//! includes everything that a power cut would have left.
-//!
-//! # Assumptions
-//!
-//! - The file system updates the ctime before it changes a file. [`check_file_system`] accepts only
-//!   those that do so for memory mappings as well.
-//! - A hot file does not change through a mapping and change back between the two readings.
-//! - No `O_DIRECT` write stays in flight from before the scan until restic reads its file.
+//! The result is what the app would find after all its processes were killed at that instant.
+//! docs/internals/volume-copies.md has the reasoning and the assumptions.
 
 mod capture;
+mod excludes;
+mod file_system;
+mod inventory;
+mod pause;
 mod scan;
-mod sqlite;
+mod search;
+mod stage;
 
-pub use capture::{CapturedChanges, capture};
-pub use scan::{BaseReuse, ListedNode, TreeScan, check_file_system, exclude_pattern};
-pub use sqlite::ReaderLocks;
-
-/// The most bytes of changed files that are held in memory.
-pub const MEMORY_BUDGET: u64 = 64 << 20;
+pub use capture::{Capture, StagedChanges};
+pub use excludes::{Excludes, exclude_pattern};
+pub use file_system::{FreeSpace, check_file_system, mount_identity, remove_tree};
+pub use inventory::{Inventory, RESTORED_ATTRIBUTES, SparseFile};
+pub use pause::Pods;
+pub use scan::{BaseReuse, ListedNode, TreeScan};
+pub use search::find_instant;
+pub use stage::{remove_abandoned_stages, stage_directory};
 
 /// The name of the volume's directory in both snapshots of a generation.
 pub const VOLUME: &str = "volume";
 
 /// The file in the snapshot of changes that lists the paths to remove, each ended by a NUL byte.
 pub const REMOVED: &str = "removed";
+
+/// The file in the snapshot of changes that has the [`SparseFile`]s as JSON, if there are any.
+pub const SPARSE: &str = "sparse";
 
 #[cfg(test)]
 mod tests;

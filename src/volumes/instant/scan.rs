@@ -14,7 +14,10 @@ use jiff::Timestamp;
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, SeekFrom};
 use serde::Deserialize;
 
-use super::{MEMORY_BUDGET, VOLUME};
+use super::VOLUME;
+use super::excludes::{Excludes, exclude_pattern};
+use super::file_system::wait_for_writes;
+use super::stage::{FileId, Reading, copy_path};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
@@ -22,17 +25,23 @@ use k3s_server_base::env::host;
 const NANOS: i64 = 1_000_000_000;
 
 /// Longer than a tick of the kernel's coarse clock, from which ctimes come before Linux 6.13.
-const TICK: Duration = Duration::from_millis(30);
+pub(super) const TICK: Duration = Duration::from_millis(30);
 
 /// A write that began this many seconds before the scan is assumed to have ended.
 const WRITE_SECONDS_MAX: i64 = 3_600;
 
+/// The longest wait for a moment without writes on a busy device. An asynchronous write from before
+/// the scan is assumed to have ended by then.
+const IN_FLIGHT_MAX: Duration = Duration::from_secs(10);
+
 /// The most files that are excluded from a pass by name.
 const EXCLUDED_MAX: usize = 200;
 
-/// The magic numbers of ext4, XFS, Btrfs, F2FS, ZFS and overlayfs.
-const FILE_SYSTEMS: [u32; 6] =
-    [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x2fc1_2fc1, 0x794c_7630];
+/// The most bytes that are staged in order to spare a pass from reading everything.
+const SUSPECT_BYTES_MAX: u64 = 64 << 20;
+
+/// A file that changed within so many seconds is expected to change during the pass.
+const BUSY_SECONDS: i64 = 600;
 
 /// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -51,7 +60,7 @@ pub(super) enum EntryKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stamp {
     pub(super) kind: EntryKind,
-    pub(super) inode: u64,
+    pub(super) id: FileId,
     /// The size of a regular file, and 0 for all other types.
     pub(super) size: u64,
     /// In nanoseconds since 1970.
@@ -69,16 +78,26 @@ impl Stamp {
         };
         let size = if kind == EntryKind::File { metadata.len() } else { 0 };
         let ctime = metadata.ctime().saturating_mul(NANOS).saturating_add(metadata.ctime_nsec());
-        Self { kind, inode: metadata.ino(), size, ctime }
+        Self { kind, id: (metadata.dev(), metadata.ino()), size, ctime }
+    }
+
+    /// Returns a test for the files with content that have changed within so many seconds.
+    pub(super) fn changed_within(seconds: i64) -> impl Fn(&Self) -> bool {
+        let since = (unix(host::env().clock.wall()) - seconds).saturating_mul(NANOS);
+        move |stamp| 0 < stamp.size && since < stamp.ctime
     }
 }
+
+/// The entries of a tree.
+pub(super) type Stamps = BTreeMap<PathBuf, Stamp>;
 
 /// A volume's directory. Paths are relative to it, and the empty path is the directory itself.
 #[derive(Debug)]
 pub(super) struct VolumeRoot {
     pub(super) path: PathBuf,
     directory: File,
-    device: u64,
+    pub(super) device: u64,
+    excludes: Excludes,
 }
 
 /// Returns `None` for the errors that mean that the app has removed or replaced an entry.
@@ -108,33 +127,67 @@ impl VolumeRoot {
         Ok(rustix::fs::openat2(&self.directory, path, flags, Mode::empty(), resolve)?.into())
     }
 
-    /// Returns the names in a directory, sorted.
-    pub(super) fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
+    /// Returns the names in a directory.
+    fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
         let mut names = Vec::new();
         for entry in Dir::new(self.open(path)?)? {
             names.push(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned());
         }
         names.retain(|name| name != "." && name != "..");
-        names.sort();
         Ok(names)
     }
 
-    pub(super) fn reading(&self, path: &Path) -> String {
-        format!("read {}", self.path.join(path).display())
+    /// Converts an error. Running out of time or space means only that there is no instant.
+    pub(super) fn failure(&self, path: &Path, error: &io::Error) -> VolumeFailure {
+        if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::StorageFull) {
+            return VolumeFailureKind::Inconsistent.because(error.to_string());
+        }
+        VolumeFailure::other(format!("cannot copy {}: {error}", self.path.join(path).display()))
     }
-}
 
-/// Fails unless the path is on a local file system whose ctimes show every change.
-pub fn check_file_system(path: &Path) -> Result<()> {
-    let found = rustix::fs::statfs(path).cannot(format!("inspect {}", path.display()))?;
-    let magic = i128::from(found.f_type) & 0xffff_ffff;
-    if FILE_SYSTEMS.iter().any(|known| i128::from(*known) == magic) {
-        return Ok(());
+    /// Returns the stamps of all entries that are not excluded.
+    pub(super) fn scan(&self, how: Reading) -> Result<Stamps> {
+        let (mut found, mut queue) = (Vec::new(), vec![PathBuf::new()]);
+        while let Some(path) = queue.pop() {
+            let failure = |error| self.failure(&path, &error);
+            how.check_deadline().map_err(failure)?;
+            let Some(metadata) = self.metadata(&path).map_err(failure)? else { continue };
+            if metadata.is_dir() {
+                let names = unless_gone(self.names(&path)).map_err(failure)?;
+                let children = names.into_iter().flatten().map(|name| path.join(name));
+                queue.extend(children.filter(|child| !self.excludes.matches(child)));
+            }
+            found.push((path, Stamp::of(&metadata)));
+        }
+        let opened = self.directory.metadata().map_err(|it| self.failure(Path::new(""), &it))?;
+        if found.first().is_none_or(|(_, top)| top.id != Stamp::of(&opened).id) {
+            let message = format!("{} was removed during the copy", self.path.display());
+            return Err(VolumeFailureKind::Missing.because(message));
+        }
+        Ok(found.into_iter().collect())
     }
-    Err(VolumeFailure::other(format!(
-        "{} is on a file system of type {magic:#x}; expected ext4, XFS, Btrfs, F2FS or ZFS",
-        path.display()
-    )))
+
+    /// Waits until every change that these stamps show is visible to a reader, and every later
+    /// change gets another ctime.
+    pub(super) fn settle<'a>(
+        &self,
+        stamps: impl Iterator<Item = (&'a PathBuf, &'a Stamp)> + Clone,
+    ) -> Result<()> {
+        let has_whole_seconds = stamps.clone().all(|(_, stamp)| stamp.ctime % NANOS == 0);
+        thread::sleep(TICK + Duration::from_secs(has_whole_seconds.into()));
+        // write(2) sets the ctime first, and can then stall on the card. It holds the inode's lock
+        // meanwhile, which SEEK_DATA also takes.
+        let is_recent = Stamp::changed_within(WRITE_SECONDS_MAX);
+        for (path, _) in stamps.filter(|(_, stamp)| is_recent(stamp)) {
+            if let Ok(file) = self.open(path) {
+                rustix::fs::seek(file, SeekFrom::Data(0)).unwrap_or_default();
+            }
+        }
+        // A store into a mapped page changes the ctime only if the page was clean.
+        rustix::fs::syncfs(&self.directory).cannot("sync the volume's file system")?;
+        wait_for_writes(self.device, IN_FLIGHT_MAX);
+        Ok(())
+    }
 }
 
 /// One line of the output of `restic ls --json`.
@@ -157,6 +210,11 @@ impl ListedNode {
     pub fn is_special(&self) -> bool {
         self.kind == EntryKind::Special
     }
+
+    /// Returns a value that is the same for all hard links of a file, and rarely for other nodes.
+    pub fn link_key(&self) -> (u64, Option<u64>, String) {
+        (self.size, self.inode, self.ctime.clone())
+    }
 }
 
 /// The way in which a pass may use the previous base, so that restic skips unchanged files.
@@ -173,39 +231,34 @@ pub enum BaseReuse {
 pub struct TreeScan {
     pub(super) root: VolumeRoot,
     /// The entries that have not been found in the base with the same stamp.
-    pub(super) unmatched: BTreeMap<PathBuf, Stamp>,
+    pub(super) unmatched: Stamps,
     /// The entries that have.
-    pub(super) matched: BTreeMap<PathBuf, Stamp>,
+    pub(super) matched: Stamps,
     /// The other nodes of the base, with their types.
     pub(super) outdated: Vec<(PathBuf, EntryKind)>,
     /// The range of the ctimes of the files among these nodes.
     pub unverified: Option<(i64, i64)>,
-    /// The paths that restic prints with replacement characters, with their printed form.
-    lossy: Vec<(String, PathBuf)>,
+    /// The paths that restic prints with replacement characters, by their printed form.
+    lossy: BTreeMap<PathBuf, Vec<PathBuf>>,
+    /// The types of the outdated nodes that restic has printed in that way.
+    lossy_outdated: BTreeMap<PathBuf, Vec<EntryKind>>,
 }
 
 impl TreeScan {
     /// Records the stamps of a tree.
-    pub fn take(path: &Path) -> Result<Self> {
+    pub fn take(path: &Path, excludes: Excludes) -> Result<Self> {
         let directory = File::open(path).cannot(format!("open {}", path.display()))?;
         let device = directory.metadata().cannot(format!("inspect {}", path.display()))?.dev();
-        let root = VolumeRoot { path: path.to_owned(), directory, device };
-        let (mut unmatched, mut queue) = (BTreeMap::new(), vec![PathBuf::new()]);
-        while let Some(path) = queue.pop() {
-            let Some(metadata) = root.metadata(&path).cannot(root.reading(&path))? else {
-                continue;
-            };
-            if metadata.is_dir() {
-                let names = unless_gone(root.names(&path)).cannot(root.reading(&path))?;
-                queue.extend(names.into_iter().flatten().map(|name| path.join(name)));
+        let root = VolumeRoot { path: path.to_owned(), directory, device, excludes };
+        let (unmatched, mut lossy) = (root.scan(Reading::Live)?, BTreeMap::<_, Vec<_>>::new());
+        for path in unmatched.keys() {
+            let text = as_restic_prints(path);
+            if text.contains(char::REPLACEMENT_CHARACTER) {
+                lossy.entry(PathBuf::from(text)).or_default().push(path.clone());
             }
-            unmatched.insert(path, Stamp::of(&metadata));
         }
-        let lossy = unmatched.keys().map(|path| (as_restic_prints(path), path));
-        let lossy = lossy.filter(|(text, _)| text.contains(char::REPLACEMENT_CHARACTER));
-        let lossy = lossy.map(|(text, path)| (text, path.clone())).collect();
-        let (matched, outdated) = Default::default();
-        Ok(Self { root, unmatched, matched, outdated, unverified: None, lossy })
+        let (matched, outdated, lossy_outdated) = Default::default();
+        Ok(Self { root, unmatched, matched, outdated, unverified: None, lossy, lossy_outdated })
     }
 
     /// Returns the total size of the regular files.
@@ -213,31 +266,17 @@ impl TreeScan {
         self.unmatched.values().map(|stamp| stamp.size).sum()
     }
 
-    /// Waits until every change that the stamps do not show yet is visible to a reader, and every
-    /// later change gets another ctime.
+    /// Waits until every change that the stamps show is visible to a reader, and every later change
+    /// gets another ctime.
     pub fn settle(&self) -> Result<()> {
-        let has_whole_seconds = self.unmatched.values().all(|stamp| stamp.ctime % NANOS == 0);
-        thread::sleep(TICK + Duration::from_secs(has_whole_seconds.into()));
-        // write(2) sets the ctime first, and can then stall on the card. It holds the inode's lock
-        // meanwhile, which SEEK_DATA also takes.
-        let recent = (unix(host::env().clock.wall()) - WRITE_SECONDS_MAX).saturating_mul(NANOS);
-        for (path, stamp) in &self.unmatched {
-            if 0 < stamp.size
-                && recent < stamp.ctime
-                && let Ok(file) = self.root.open(path)
-            {
-                rustix::fs::seek(file, SeekFrom::Data(0)).unwrap_or_default();
-            }
-        }
-        // A store into a mapped page changes the ctime only if the page was clean.
-        rustix::fs::syncfs(&self.root.directory).cannot("sync the volume's file system")
+        self.root.settle(self.unmatched.iter())
     }
 
     /// Decides how a pass may use a previous base that has unverified files with these ctimes.
     ///
     /// restic read those files while they changed, and would reuse the torn content for as long as
-    /// their stamps stay the same. If they are left out of this pass, they are captured as changes
-    /// now, and read again next time.
+    /// their stamps stay the same. If they are left out of this pass, they are staged now, and read
+    /// again next time.
     pub fn reuse(&self, unverified: Option<(i64, i64)>) -> BaseReuse {
         let is_suspect = |stamp: &Stamp| {
             let is_in_range = |(first, last)| (first..=last).contains(&stamp.ctime);
@@ -245,13 +284,21 @@ impl TreeScan {
         };
         let suspects = || self.unmatched.iter().filter(|(_, stamp)| is_suspect(stamp));
         let bytes: u64 = suspects().map(|(_, stamp)| stamp.size).sum();
-        let pattern = |path: &Path| Some(exclude_pattern(&format!("/{VOLUME}/{}", path.to_str()?)));
         match suspects().map(|(path, _)| pattern(path)).collect::<Option<Vec<_>>>() {
-            Some(all) if all.len() <= EXCLUDED_MAX && bytes <= MEMORY_BUDGET / 2 => {
+            Some(all) if all.len() <= EXCLUDED_MAX && bytes <= SUSPECT_BYTES_MAX => {
                 BaseReuse::Except(all)
             }
             Some(_) | None => BaseReuse::Nothing,
         }
+    }
+
+    /// Returns the patterns of the busy files that have a kept copy in a staging directory. A pass
+    /// leaves them out, because it would upload a version that is never restored.
+    pub fn staged_anyway(&self, stage: &Path) -> Vec<String> {
+        let is_busy = Stamp::changed_within(BUSY_SECONDS);
+        let busy = self.unmatched.iter().filter(|(_, stamp)| is_busy(stamp));
+        let kept = busy.filter(|(_, stamp)| copy_path(stage, stamp.id).exists());
+        kept.filter_map(|(path, _)| pattern(path)).take(EXCLUDED_MAX).collect()
     }
 
     /// Compares one node of the base with the scan.
@@ -268,32 +315,47 @@ impl TreeScan {
         let is_same = |path: &&Path| {
             self.unmatched.get(*path).is_some_and(|stamp| {
                 (stamp.kind, stamp.size, stamp.ctime) == (node.kind, node.size, ctime)
-                    && node.inode.is_none_or(|inode| inode == stamp.inode)
+                    && node.inode.is_none_or(|inode| inode == stamp.id.1)
             })
         };
-        let aliases = self.lossy.iter().filter(|(text, _)| Path::new(text) == path);
-        let same = aliases.map(|(_, real)| real.as_path()).chain([path]).find(is_same);
-        if let Some(same) = same.map(Path::to_owned) {
+        let aliases = self.lossy.get(path).into_iter().flatten().map(PathBuf::as_path);
+        if let Some(same) = aliases.chain([path]).find(is_same).map(Path::to_owned) {
             self.matched.extend(self.unmatched.remove_entry(&same));
-        } else if node.path.contains(char::REPLACEMENT_CHARACTER) {
-            // The real name is unknown, so it could not be listed for removal.
-            let message = format!("{} changed, and its name is not valid UTF-8", path.display());
-            return Err(VolumeFailureKind::Inconsistent.because(message));
+            return Ok(());
+        }
+        if node.path.contains(char::REPLACEMENT_CHARACTER) {
+            self.lossy_outdated.entry(path.to_owned()).or_default().push(node.kind);
         } else {
             self.outdated.push((path.to_owned(), node.kind));
-            if node.kind == EntryKind::File {
-                let (first, last) = self.unverified.unwrap_or((ctime, ctime));
-                self.unverified = Some((first.min(ctime), last.max(ctime)));
+        }
+        if node.kind == EntryKind::File {
+            let (first, last) = self.unverified.unwrap_or((ctime, ctime));
+            self.unverified = Some((first.min(ctime), last.max(ctime)));
+        }
+        Ok(())
+    }
+
+    /// Finds the real names of the outdated nodes whose names are not UTF-8. Fails for a name that
+    /// the scan has not seen, because it could not be listed for removal.
+    pub(super) fn resolve_names(&mut self) -> Result<()> {
+        for (printed, kinds) in std::mem::take(&mut self.lossy_outdated) {
+            let aliases = self.lossy.get(&printed).into_iter().flatten();
+            let real: Vec<_> = aliases.filter(|it| self.unmatched.contains_key(*it)).collect();
+            let is_ambiguous =
+                kinds.contains(&EntryKind::Dir) && kinds.iter().any(|it| *it != kinds[0]);
+            if real.len() < kinds.len() || is_ambiguous {
+                let message = format!("./{} is new, and its name is not UTF-8", printed.display());
+                return Err(VolumeFailureKind::Inconsistent.because(message));
             }
+            self.outdated.extend(real.into_iter().map(|path| (path.clone(), kinds[0])));
         }
         Ok(())
     }
 }
 
-/// Returns the pattern for restic's `--exclude` that matches exactly this absolute path.
-pub fn exclude_pattern(path: &str) -> String {
-    let escaped = |c| ["\\[]*?".contains(c).then_some('\\'), Some(c)];
-    path.chars().flat_map(escaped).flatten().collect()
+/// Returns the pattern for restic's `--exclude` that matches one entry.
+fn pattern(path: &Path) -> Option<String> {
+    Some(exclude_pattern(&format!("/{VOLUME}/{}", path.to_str()?)))
 }
 
 /// Returns a path as Go's JSON encoder prints it: one replacement character per invalid byte.

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use rusqlite::Connection;
 use tempfile::TempDir;
 
+use super::stage::{Reading, Stage, copy_path};
 use super::*;
 use crate::failure::{Result, VolumeFailureKind};
 
@@ -53,7 +53,7 @@ impl Pass {
     }
 
     fn scan(&self) -> TreeScan {
-        let scan = TreeScan::take(&self.live).unwrap();
+        let scan = TreeScan::take(&self.live, Excludes::new(&[])).unwrap();
         thread::sleep(Duration::from_millis(30));
         scan
     }
@@ -92,14 +92,26 @@ impl Pass {
         }
     }
 
-    /// Captures the changes, and applies them to the base as a restore does.
-    fn finish(&self, mut scan: TreeScan, budget: u64) -> Result<BTreeMap<PathBuf, String>> {
+    fn capture(&self, mut scan: TreeScan) -> Result<Capture> {
         self.listing.iter().try_for_each(|node| scan.compare(node))?;
-        let staging = tempfile::tempdir_in(self.dir.path()).unwrap();
-        capture(scan, budget)?.write(staging.path()).unwrap();
+        Capture::new(scan, &self.dir.path().join("pv.staging"))
+    }
+
+    /// Captures the changes of an app that has no pod, and applies them to the base.
+    fn finish(&self, scan: TreeScan) -> Result<BTreeMap<PathBuf, String>> {
+        let mut captures = [self.capture(scan)?];
+        let pods = Pods { uids: [].into(), is_pause_forbidden: false, scratch: self.dir.path() };
+        assert!(find_instant(&mut captures, &pods)?.is_empty());
+        let [capture] = captures;
+        self.restore(capture)
+    }
+
+    /// Applies the changes to the base as a restore does.
+    fn restore(&self, capture: Capture) -> Result<BTreeMap<PathBuf, String>> {
+        let changes = capture.write()?;
         let script = "xargs -0r rm -rf -- <\"$0/removed\" && cp -a \"$0/volume\" .";
         let (mut command, copy) = (Command::new("sh"), self.dir.path().join("copy"));
-        command.args(["-ec", script]).arg(staging.path()).current_dir(&copy);
+        command.args(["-ec", script]).arg(&changes.directory).current_dir(&copy);
         assert!(command.status().unwrap().success());
         Ok(contents(&copy.join("volume")))
     }
@@ -128,7 +140,7 @@ fn every_kind_of_change_around_the_pass_ends_in_the_final_tree() {
         pass.shell(before);
         pass.read_base();
         pass.shell(after);
-        assert_eq!(pass.finish(scan, 1 << 20).unwrap(), contents(&pass.live), "{before}; {after}");
+        assert_eq!(pass.finish(scan).unwrap(), contents(&pass.live), "{before}; {after}");
     }
 }
 
@@ -138,32 +150,104 @@ fn a_file_that_the_scan_missed_within_one_clock_tick_is_kept() {
     let mut scan = pass.scan();
     scan.unmatched.remove(Path::new("d/late"));
     pass.read_base();
-    assert_eq!(pass.finish(scan, 1 << 20).unwrap(), contents(&pass.live));
+    assert_eq!(pass.finish(scan).unwrap(), contents(&pass.live));
 }
 
 #[test]
-fn changes_beyond_the_budget_are_no_instant() {
-    let mut pass = Pass::new(&["large"]);
+fn patterns_start_at_the_volume_and_stars_stay_within_a_name() {
+    let patterns = ["/cache/", "*.log", "./media/**/thumb?", "tmp/**", "[a]"].map(str::to_owned);
+    let excludes = Excludes::new(&patterns);
+    let matched = "cache a.log .log media/thumb1 media/a/b/thumbs tmp/x [a] .k3s-server-old";
+    for path in matched.split(' ') {
+        assert!(excludes.matches(Path::new(path)), "{path}");
+    }
+    for path in "a/cache caches d/a.log a.logs media/thumb tmp a d/.k3s-server".split(' ') {
+        assert!(!excludes.matches(Path::new(path)), "{path}");
+    }
+    let for_restic = ["cache", "*.log", "media/**/thumb?", "tmp/*", r"\[a\]", ".k3s-server*"];
+    assert!(excludes.for_restic().eq(for_restic.map(|it| format!("/volume/{it}"))));
+}
+
+/// Each step changes the file in some way. A new stage takes over the copy as a later backup does.
+#[test]
+fn a_staged_copy_follows_its_file_and_takes_only_the_pages_that_differ() {
+    let pass = Pass::new(&["file"]);
+    let (path, directory) = (pass.live.join("file"), pass.dir.path().join("pv.staging"));
+    let put =
+        |page: u32| format!("printf x | dd of=file bs=4096 seek={page} conv=notrunc status=none");
+    let steps = [
+        ("head -c 300000 /dev/urandom >file".to_owned(), 300_000),
+        (":".to_owned(), 0),
+        (
+            "printf twelve-bytes | dd of=file bs=1 seek=70000 conv=notrunc status=none".to_owned(),
+            4096,
+        ),
+        ("truncate -s 100000 file".to_owned(), 0),
+        ("truncate -s 9M file".to_owned(), 0),
+        (put(1000), 4096),
+        ("fallocate -p -o 0 -l 2M file".to_owned(), 0),
+        (format!("truncate -s 0 file; {}", put(20)), 1),
+    ];
+    for is_reopened in [false, true] {
+        let mut stage = Stage::open(&directory).unwrap();
+        for (script, expected) in &steps {
+            pass.shell(script);
+            if is_reopened {
+                std::mem::forget(std::mem::replace(&mut stage, Stage::open(&directory).unwrap()));
+            }
+            let (file, before) = (File::open(&path).unwrap(), stage.written);
+            let found = file.metadata().unwrap();
+            stage.read(&file, &found, Reading::Compared).unwrap();
+            stage.flush(Reading::Live).unwrap();
+            let copy = copy_path(&directory, (found.dev(), found.ino()));
+            assert!(fs::read(&copy).unwrap() == fs::read(&path).unwrap(), "{script}");
+            assert_eq!(stage.written - before, *expected, "{script}");
+            assert!(fs::metadata(copy).unwrap().blocks() < 1000, "{script}");
+        }
+    }
+    assert!(!directory.exists());
+}
+
+#[test]
+fn a_stage_without_large_files_or_of_another_mount_or_a_deleted_volume_is_removed() {
+    let mut pass = Pass::new(&["small", "large"]);
+    let (state, stage) = (pass.dir.path().to_owned(), pass.dir.path().join("pv.staging"));
     let scan = pass.scan();
     pass.read_base();
-    fs::write(pass.live.join("large"), "x".repeat(100_000)).unwrap();
-    let failure = pass.finish(scan, 50_000).unwrap_err();
-    assert_eq!(failure.kind, VolumeFailureKind::Inconsistent);
-    assert!(failure.message.contains("./large"), "{failure}");
+    pass.shell("echo >>small");
+    let mut capture = pass.capture(scan).unwrap();
+    capture.read_unverified().unwrap();
+    capture.write().unwrap().finish().unwrap();
+    assert!(!stage.exists());
+
+    let mount = mount_identity(&state).unwrap();
+    let live = pass.live.display();
+    let markers = [format!("{mount}{live}"), format!("{mount}{live}-gone"), format!("other{live}")];
+    for (index, marker) in markers.iter().map(Some).chain([None]).enumerate() {
+        fs::create_dir_all(stage.join("files")).unwrap();
+        marker.inspect(|text| fs::write(stage.join("kept"), text).unwrap());
+        remove_abandoned_stages(&state).unwrap();
+        assert_eq!((stage.exists(), pass.live.exists()), (index == 0, true), "{marker:?}");
+    }
 }
 
 #[test]
-fn a_name_that_is_not_utf8_is_matched_while_unchanged_and_fails_the_pass_otherwise() {
+fn a_name_that_is_not_utf8_may_change_but_fails_the_pass_if_the_scan_missed_it() {
     let mut pass = Pass::new(&["a"]);
     let file = pass.live.join(OsStr::from_bytes(b"caf\xe9"));
     fs::write(&file, "1").unwrap();
     let scan = pass.scan();
     pass.read_base();
-    assert_eq!(pass.finish(scan, 1 << 20).unwrap(), contents(&pass.live));
+    assert_eq!(pass.finish(scan).unwrap(), contents(&pass.live));
     let scan = pass.scan();
     fs::write(&file, "22").unwrap();
     pass.read_base();
-    assert_eq!(pass.finish(scan, 1 << 20).unwrap_err().kind, VolumeFailureKind::Inconsistent);
+    fs::remove_file(&file).unwrap();
+    assert_eq!(pass.finish(scan).unwrap(), contents(&pass.live));
+    let scan = pass.scan();
+    fs::write(&file, "333").unwrap();
+    pass.read_base();
+    assert_eq!(pass.finish(scan).unwrap_err().kind, VolumeFailureKind::Inconsistent);
 }
 
 #[test]
@@ -177,7 +261,7 @@ fn a_file_that_changed_while_it_was_read_is_not_reused_from_that_base() {
     assert_eq!(pass.scan().reuse(scan.unverified), BaseReuse::Except(patterns));
     pass.shell("echo again >'torn[1]'");
     assert_eq!(pass.scan().reuse(scan.unverified), BaseReuse::Except(Vec::new()));
-    File::create(pass.live.join("cold")).unwrap().set_len(MEMORY_BUDGET).unwrap();
+    File::create(pass.live.join("cold")).unwrap().set_len(64 << 20).unwrap();
     assert_eq!(pass.scan().reuse(Some((0, i64::MAX))), BaseReuse::Nothing);
 }
 
@@ -200,13 +284,13 @@ fn copies_beside_a_running_writer_are_of_one_instant() {
     };
     step(1);
     let copies = thread::scope(|scope| {
-        scope.spawn(|| (2..20_000).take_while(|_| !stop.load(Ordering::Relaxed)).for_each(step));
+        scope.spawn(|| (2..200_000).take_while(|_| !stop.load(Ordering::Relaxed)).for_each(step));
         let copy = |_| {
             let scan = pass.scan();
             pass.read_base();
-            pass.finish(scan, 1 << 20)
+            pass.finish(scan)
         };
-        let copies: Vec<_> = (0..40).map(copy).collect();
+        let copies: Vec<_> = (0..20).map(copy).collect();
         stop.store(true, Ordering::Relaxed);
         copies
     });
@@ -240,35 +324,133 @@ fn a_store_through_a_mapping_after_the_pass_is_captured() {
         output.read_line(&mut String::new()).unwrap();
     };
     store(1);
-    let scan = TreeScan::take(&pass.live).unwrap();
+    let scan = TreeScan::take(&pass.live, Excludes::new(&[])).unwrap();
     scan.settle().unwrap();
     pass.read_base();
     store(2);
-    assert_eq!(pass.finish(scan, 1 << 20).unwrap()[Path::new("mapped")], "2");
+    assert_eq!(pass.finish(scan).unwrap()[Path::new("mapped")], "2");
     drop(input);
     app.wait().unwrap();
 }
 
-/// The app is a connection of this process. Its locks conflict with those of an open file
-/// description as another process' would, as long as no descriptor of its files is closed here.
+/// A process in a pod's cgroup. It writes a counter to some files in turn, without ever resting.
+struct App {
+    process: std::process::Child,
+    cgroup: PathBuf,
+    uid: String,
+}
+
+impl App {
+    /// Starts one app in each hierarchy that has a freezer, one after the other.
+    fn in_each_hierarchy(files: &[PathBuf]) -> impl Iterator<Item = Self> {
+        let root = Path::new("/sys/fs/cgroup");
+        let all = [root.to_owned(), root.join("freezer"), root.join("unified")];
+        let all: Vec<_> = all.into_iter().filter(|it| it.join("cgroup.procs").exists()).collect();
+        assert!(!all.is_empty());
+        all.into_iter().enumerate().map(move |(index, hierarchy)| {
+            let thread = format!("{:?}", thread::current().id());
+            let uid = format!("{}-{}", std::process::id(), thread.replace(['(', ')'], ""));
+            let name = match index % 2 {
+                0 => format!("kubepods-burstable-pod{}.slice", uid.replace('-', "_")),
+                _ => format!("pod{uid}"),
+            };
+            let cgroup = hierarchy.join(format!("kubepods-test-{uid}")).join(name);
+            fs::create_dir_all(cgroup.join("container")).unwrap();
+            let script = "echo $$ >\"$0\"; n=100000000; \
+                          while n=$((n + 1)); do for f; do printf $n 1<>\"$f\"; done; done";
+            let mut command = Command::new("setpriv");
+            command.args(["--pdeathsig=KILL", "sh", "-ec", script]);
+            let process = command.arg(cgroup.join("container/cgroup.procs")).args(files);
+            let app = Self { process: process.spawn().unwrap(), cgroup, uid };
+            app.wait_until_it_writes(files.last().unwrap());
+            app
+        })
+    }
+
+    fn wait_until_it_writes(&self, file: &Path) {
+        let before = fs::read(file).unwrap();
+        let has_written = |_| {
+            thread::sleep(Duration::from_millis(10));
+            fs::read(file).unwrap() != before
+        };
+        assert!((0..6000).any(has_written), "{}", self.cgroup.display());
+    }
+
+    fn pods<'a>(&self, scratch: &'a Path) -> Pods<'a> {
+        Pods { uids: [self.uid.clone()].into(), is_pause_forbidden: false, scratch }
+    }
+}
+
+impl Drop for App {
+    fn drop(&mut self) {
+        drop(fs::write(self.cgroup.join("freezer.state"), "THAWED"));
+        drop(self.process.kill().and_then(|()| self.process.wait()));
+        self.cgroup.join("container").ancestors().take(3).for_each(|it| drop(fs::remove_dir(it)));
+    }
+}
+
 #[test]
-fn the_reader_lock_defers_checkpoints_and_yields_to_a_blocking_one() {
-    let pass = Pass::new(&["other"]);
-    let path = pass.live.join("app.db");
-    let app = Connection::open(&path).unwrap();
-    app.busy_timeout(Duration::from_secs(600)).unwrap();
-    app.execute_batch(
-        "pragma journal_mode=wal; pragma synchronous=off; create table t(a);
-         insert into t values (zeroblob(9000000)); pragma wal_checkpoint(truncate);",
-    )
-    .unwrap();
-    let locks = ReaderLocks::take(&pass.scan());
-    assert!(locks.is_some());
-    let size = || fs::metadata(&path).unwrap().len();
-    let before = size();
-    app.execute_batch("insert into t values (zeroblob(6000000)); pragma wal_checkpoint;").unwrap();
-    assert_eq!(size(), before);
-    let is_busy = app.query_row("pragma wal_checkpoint(truncate)", [], |row| row.get::<_, bool>(0));
-    assert!(!is_busy.unwrap());
-    assert!(before < size());
+#[ignore = "needs root: make test-system"]
+fn two_volumes_of_an_app_that_never_rests_are_paused_and_copied_at_one_instant() {
+    let mut passes = [Pass::new(&["counter", "cold"]), Pass::new(&["counter"])];
+    let files = passes.each_ref().map(|pass| pass.live.join("counter"));
+    for app in App::in_each_hierarchy(&files) {
+        // On a busy machine the app may get no processor for a whole round, and needs no pause.
+        let was_paused = |_| {
+            let mut captures = passes.each_mut().map(|pass| {
+                let scan = pass.scan();
+                pass.read_base();
+                pass.capture(scan).unwrap()
+            });
+            let pauses = find_instant(&mut captures, &app.pods(passes[0].dir.path())).unwrap();
+            let copies = passes.iter().zip(captures).map(|(pass, it)| pass.restore(it).unwrap());
+            let counters: Vec<u64> =
+                copies.map(|copy| copy[Path::new("counter")].parse().unwrap()).collect();
+            assert!([0, 1].map(|it| counters[1] + it).contains(&counters[0]), "{counters:?}");
+            !pauses.is_empty()
+        };
+        assert!((0..20).any(was_paused));
+        app.wait_until_it_writes(&files[0]);
+        let forbidden = Pods { is_pause_forbidden: true, ..app.pods(passes[0].dir.path()) };
+        assert!(forbidden.freeze().is_err());
+    }
+}
+
+/// Returns the process that runs the guard script of this directory.
+fn guard(scratch: &Path) -> nix::unistd::Pid {
+    let script = scratch.join("guard.sh");
+    let is_guard = |process: &fs::DirEntry| {
+        let command = fs::read(process.path().join("cmdline")).unwrap_or_default();
+        command.split(|byte| *byte == 0).nth(1) == Some(script.as_os_str().as_bytes())
+    };
+    let found = fs::read_dir("/proc").unwrap().flatten().find(is_guard).unwrap();
+    nix::unistd::Pid::from_raw(found.file_name().to_str().unwrap().parse().unwrap())
+}
+
+#[test]
+#[ignore = "needs root: make test-system"]
+fn an_app_is_thawed_if_the_agent_stalls_or_the_guard_is_killed_or_both() {
+    let pass = Pass::new(&["counter"]);
+    let (files, scratch) = ([pass.live.join("counter")], pass.dir.path());
+    let kill_guard = || nix::sys::signal::kill(guard(scratch), nix::sys::signal::SIGKILL).unwrap();
+    for app in App::in_each_hierarchy(&files) {
+        let freeze = || app.pods(scratch).freeze().unwrap();
+        let frozen = freeze();
+        app.wait_until_it_writes(&files[0]);
+        assert!(!frozen.holds());
+        drop(frozen);
+
+        let frozen = freeze();
+        kill_guard();
+        drop(frozen);
+        app.wait_until_it_writes(&files[0]);
+
+        let frozen = freeze();
+        kill_guard();
+        let unit = include_str!("../../../systemd/k3s-server-volume-agent.service");
+        let line = unit.lines().find_map(|line| line.strip_prefix("ExecStopPost=")).unwrap();
+        pass.shell(&line.replace("/run/k3s-server-volume-agent", &scratch.display().to_string()));
+        app.wait_until_it_writes(&files[0]);
+        drop(frozen);
+    }
 }

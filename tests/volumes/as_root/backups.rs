@@ -1,6 +1,6 @@
 //! Scheduled and requested backups, their targets, and the ways in which they fail.
 
-use std::fs::{self, File};
+use std::fs;
 
 use base64::Engine as _;
 use k3s_server::http_client::{self, TrustedCertificates};
@@ -89,26 +89,6 @@ fn a_missing_empty_or_recreated_directory_never_replaces_the_copies() {
     assert_eq!(shell(&storage, "cat pvc-1/data"), "fresh\n");
     lab.succeeds(&["backup", CLAIM, "--force"]);
     assert_eq!(lab.generations(), [2]);
-}
-
-#[test]
-fn a_large_file_that_changes_in_every_pass_keeps_the_last_good_copy() {
-    let mut lab = Lab::new(2, "");
-    lab.enable(&["--keep=1"]);
-    let large = File::create(lab.volume(OWNER).join("large")).unwrap();
-    large.set_len(65 << 20).unwrap();
-    let mut command = lab.start(&["backup"]);
-    let mut agent = lab.start_agent(OWNER);
-    until("the attempt ends", || {
-        large.set_len(large.metadata().unwrap().len() + 1).unwrap();
-        if agent.has_ended() && lab.dir(OWNER).join("run/volume-jobs").exists() {
-            agent = lab.start_agent(OWNER);
-        }
-        command.has_ended()
-    });
-    assert!(!command.ended().success() && command.printed().contains("./large"));
-    lab.condition("volume-backup-inconsistent");
-    assert_eq!(lab.generations(), [1]);
 }
 
 #[test]

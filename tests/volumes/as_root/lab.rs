@@ -30,8 +30,10 @@ pub const POD_KEY: &str = "/registry/pods/default/app";
 pub const OWNER: usize = 1;
 pub const RECEIVER: usize = 0;
 
-/// Runs bubblewrap, and afterwards waits if this was the run that the test wants to stop after.
+/// Runs bubblewrap, and afterwards waits if this was the run that the test wants to stop after. The
+/// agent's probe of the sandbox does not count.
 const SANDBOX_SHIM: &str = r#"#!/bin/sh
+case "$*" in *" -- chown "*) exec /usr/bin/bwrap "$@" ;; esac
 /usr/bin/bwrap "$@"; status=$?
 cd "${0%/*}" || exit 1
 echo >>runs
