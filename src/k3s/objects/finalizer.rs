@@ -4,6 +4,7 @@ use prost::Message as _;
 use serde_json::Value as Json;
 
 use super::ObjectChange;
+use super::compression::decompressed;
 use super::schema::AnyObject;
 use super::wire::{self, METADATA};
 
@@ -13,12 +14,12 @@ const FINALIZERS: u32 = 14;
 /// one. Returns `None` if the object does not have the finalizer, or is encrypted.
 pub fn removed(value: &[u8], finalizer: &str) -> Option<ObjectChange> {
     if wire::object(value).is_none() {
-        return removed_from_json(value, finalizer);
+        return removed_from_json(&decompressed(value)?, finalizer);
     }
     let freed = wire::edited(value, |object| {
         object.each(METADATA, |it| it.remove(FINALIZERS, |name| name == finalizer.as_bytes()));
     })?;
-    let left = AnyObject::decode(wire::object(&freed)?).ok()?.metadata;
+    let left = AnyObject::decode(&*wire::object(&freed)?).ok()?.metadata;
     let is_deleted = left.finalizers.is_empty() && left.deletion_timestamp.is_some();
     Some(if is_deleted { ObjectChange::Delete } else { ObjectChange::Write(freed) })
 }

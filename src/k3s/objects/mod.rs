@@ -2,10 +2,11 @@
 //!
 //! # Structure
 //!
-//! Kubernetes stores an object as four magic bytes and a protobuf envelope around the object. Its
-//! field numbers never change. [`schema`] declares the fields that are read. [`node`], [`pod`],
-//! [`lease`] and [`secret`] interpret them, and make changes with `wire`. This file looks up
-//! objects, in the local store or through a client connection.
+//! Kubernetes stores an object as four magic bytes and a protobuf envelope around the object, and
+//! may compress that (`compression`). Its field numbers never change. [`schema`] declares the
+//! fields that are read. [`node`], [`pod`], [`volume`], [`lease`] and [`secret`] interpret them, and
+//! make changes with `wire`. This file looks up objects, in the local store or through a client
+//! connection.
 //!
 //! # Invariants
 //!
@@ -13,6 +14,7 @@
 //! - An object is written only if it has not changed since it was read.
 //! - An object that cannot be decoded, such as an encrypted one, is never changed.
 
+mod compression;
 pub mod finalizer;
 pub mod lease;
 pub mod node;
@@ -57,7 +59,7 @@ pub trait Object: prost::Message + Default {
 
     /// Decodes a stored value.
     fn read(value: &[u8]) -> Option<Self> {
-        Self::decode(wire::object(value)?).ok()
+        Self::decode(&*wire::object(value)?).ok()
     }
 
     /// Reads an object from the local store.

@@ -1,7 +1,11 @@
 //! Edits protobuf messages field by field, because a derived message type would drop unknown
 //! fields.
 
+use std::borrow::Cow;
+
 use prost::encoding::{self, DecodeContext, WireType};
+
+use super::compression::decompressed;
 
 /// The first bytes of a stored object.
 const MAGIC: &[u8] = b"k8s\0";
@@ -34,7 +38,14 @@ fn content(mut field: &[u8]) -> &[u8] {
 }
 
 /// Returns the object inside a stored value, or `None` if the value is JSON or encrypted.
-pub(super) fn object(value: &[u8]) -> Option<&[u8]> {
+pub(super) fn object(value: &[u8]) -> Option<Cow<'_, [u8]>> {
+    match decompressed(value)? {
+        Cow::Borrowed(value) => raw(value).map(Cow::from),
+        Cow::Owned(value) => raw(&value).map(|object| object.to_vec().into()),
+    }
+}
+
+fn raw(value: &[u8]) -> Option<&[u8]> {
     let mut rest = value.strip_prefix(MAGIC)?;
     std::iter::from_fn(|| next(&mut rest)).find(|field| field.0 == RAW).map(|field| field.2)
 }
@@ -42,6 +53,7 @@ pub(super) fn object(value: &[u8]) -> Option<&[u8]> {
 /// Returns the stored value with its object edited, or `None` if it cannot be decoded or does not
 /// change.
 pub(super) fn edited(value: &[u8], edit: impl Fn(&mut EncodedFields)) -> Option<Vec<u8>> {
+    let value = &*decompressed(value)?;
     let mut envelope = EncodedFields::split(value.strip_prefix(MAGIC)?)?;
     envelope.each(RAW, edit);
     Some([MAGIC, &envelope.joined()].concat()).filter(|new| new != value)
