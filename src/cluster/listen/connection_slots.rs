@@ -9,9 +9,11 @@
 //!
 //! - An established connection is never evicted, however many handshakes are open. The exception is
 //!   a port whose handshake authenticates no caller ([`ConnectionLimits::evictable_after`]): there
-//!   the network with the most connections loses its oldest one.
+//!   the network with the most connections loses its oldest one that has not authenticated.
 //! - When too many handshakes are open, the oldest is aborted in favour of the newest. A fast
 //!   client therefore gets in even during a connection flood.
+//! - The same holds within the share of one address. A pod reaches other hosts from its board's
+//!   address, so its idle connections would otherwise lock that board out.
 //! - Memory is bounded by the caps.
 
 use std::collections::{BTreeMap, HashMap};
@@ -36,8 +38,9 @@ pub struct ConnectionLimits {
     /// The maximum number of unfinished handshakes from one address other than loopback, so that
     /// idle connections cannot lock others out.
     pub handshakes_per_address: usize,
-    /// The age at which a connection may be evicted for a new one when all slots are taken. Set
-    /// this for ports with unauthenticated callers. An IPv6 /64 network then counts as one address.
+    /// The age at which a connection may be evicted for a new one when all slots, or all of its
+    /// address, are taken. Set this for ports with unauthenticated callers. An IPv6 /64 network
+    /// then counts as one address.
     pub evictable_after: Option<Duration>,
 }
 
@@ -85,6 +88,10 @@ impl ConnectionLimits {
     }
 }
 
+/// The age from which a handshake may be aborted for a newer one from the same address. Without
+/// it, a caller that reopens each aborted connection would abort all others within milliseconds.
+const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
+
 /// The number of handshakes that one address may fail before it is throttled to one per
 /// [`FAILURE_DECAY_INTERVAL`]. Each handshake costs this node a signature. Successful ones are not
 /// counted.
@@ -105,16 +112,18 @@ pub struct ConnectionSlots {
 #[derive(Debug)]
 struct Counts {
     established: usize,
-    by_address: HashMap<IpAddr, AddressCounts>,
-    /// The unfinished handshakes, oldest first, each with the sender that aborts it.
-    handshakes: BTreeMap<u64, oneshot::Sender<()>>,
+    /// The established connections of each address. An entry is removed with its last connection,
+    /// so the caps bound the map.
+    by_address: HashMap<IpAddr, usize>,
+    /// The unfinished handshakes, oldest first.
+    handshakes: BTreeMap<u64, EvictableConnection>,
     next_handshake: u64,
     /// The established connections that may be evicted, oldest first.
     evictable: BTreeMap<u64, EvictableConnection>,
     failures: Failures,
 }
 
-/// An established but unauthenticated connection, which may be evicted.
+/// An unauthenticated connection, with the sender that evicts it.
 #[derive(Debug)]
 struct EvictableConnection {
     address: IpAddr,
@@ -122,12 +131,13 @@ struct EvictableConnection {
     end: oneshot::Sender<()>,
 }
 
-/// The counts of one address. The entry is removed with its last connection, so the caps bound the
-/// map.
-#[derive(Clone, Copy, Debug, Default)]
-struct AddressCounts {
-    established: usize,
-    handshakes: usize,
+/// The progress of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Handshake,
+    /// Established, and in [`Counts::evictable`] unless it was evicted.
+    Evictable,
+    Permanent,
 }
 
 /// A permit for one connection, which is released on drop.
@@ -138,8 +148,7 @@ pub struct ConnectionSlot {
     address: IpAddr,
     /// The sequence number, in order of arrival.
     number: u64,
-    /// Whether the handshake is still in progress.
-    in_handshake: bool,
+    stage: Stage,
     evicted: Option<oneshot::Receiver<()>>,
 }
 
@@ -162,32 +171,32 @@ impl ConnectionSlots {
         // An IPv4 caller on an IPv6 socket is the same caller.
         let address = self.caps.counted(address.to_canonical());
         let mut counts = self.lock();
-        let address_counts = counts.by_address.get(&address).copied().unwrap_or_default();
-        if self.caps.total_for(address) <= counts.established && !counts.can_evict(self.caps, now) {
-            return None;
+        counts.capacity(self.caps, address, now)?;
+        let mut aborted = None;
+        if !address.is_loopback() {
+            let own = || counts.handshakes.iter().filter(|(_, one)| one.address == address);
+            if self.caps.handshakes_per_address <= own().count() {
+                aborted = Some(*own().find(|(_, one)| one.has_lasted(HANDSHAKE_GRACE, now))?.0);
+            }
+            if !counts.failures.may_try(address, now) {
+                return None;
+            }
         }
-        if !address.is_loopback()
-            && (self.caps.per_address <= address_counts.established
-                || self.caps.handshakes_per_address <= address_counts.handshakes
-                || !counts.failures.may_try(address, now))
-        {
-            return None;
+        if self.caps.handshakes <= counts.handshakes.len() {
+            aborted = aborted.or(counts.handshakes.keys().next().copied());
         }
-        if self.caps.handshakes <= counts.handshakes.len()
-            && let Some((_, oldest)) = counts.handshakes.pop_first()
-        {
+        if let Some(oldest) = aborted.and_then(|number| counts.handshakes.remove(&number)) {
             // The send only fails if that handshake has already ended.
-            oldest.send(()).ok();
+            oldest.end.send(()).ok();
         }
-        let (sender, evicted) = oneshot::channel();
+        let (end, evicted) = oneshot::channel();
         let number = counts.next_handshake;
         counts.next_handshake += 1;
-        counts.handshakes.insert(number, sender);
-        counts.by_address.entry(address).or_default().handshakes += 1;
+        counts.handshakes.insert(number, EvictableConnection { address, since: now, end });
         drop(counts);
         let slots = self.clone();
         let evicted = Some(evicted);
-        Some(ConnectionSlot { slots, address, number, in_handshake: true, evicted })
+        Some(ConnectionSlot { slots, address, number, stage: Stage::Handshake, evicted })
     }
 
     /// Returns the number of open connections, including unfinished handshakes.
@@ -221,50 +230,44 @@ impl ConnectionSlot {
     /// left.
     #[must_use]
     pub fn established(&mut self, now: Instant) -> bool {
-        if !self.in_handshake {
+        if self.stage != Stage::Handshake {
             return true;
         }
-        let caps = self.slots.caps;
+        let (caps, address) = (self.slots.caps, self.address);
         let mut counts = self.slots.lock();
-        let counts = &mut *counts;
-        counts.failures.succeeded(self.address);
-        let own = counts.by_address.get(&self.address).copied().unwrap_or_default();
-        if caps.per_address <= own.established && !self.address.is_loopback() {
-            return false;
+        counts.failures.succeeded(address);
+        match counts.capacity(caps, address, now) {
+            Some(Capacity::Free) => {}
+            Some(Capacity::AfterEvicting(number)) => counts.evict(number),
+            None => return false,
         }
-        if caps.total_for(self.address) <= counts.established && !counts.evict_one(caps, now) {
-            return false;
-        }
-        self.in_handshake = false;
+        self.stage = Stage::Permanent;
         counts.handshakes.remove(&self.number);
         counts.established += 1;
-        let address_counts = counts.by_address.entry(self.address).or_default();
-        address_counts.handshakes = address_counts.handshakes.saturating_sub(1);
-        address_counts.established += 1;
+        *counts.by_address.entry(address).or_default() += 1;
         if caps.evictable_after.is_some() {
             let (end, evicted) = oneshot::channel();
-            self.evicted = Some(evicted);
-            counts.evictable.insert(
-                self.number,
-                EvictableConnection { address: self.address, since: now, end },
-            );
+            (self.stage, self.evicted) = (Stage::Evictable, Some(evicted));
+            counts.evictable.insert(self.number, EvictableConnection { address, since: now, end });
         }
         true
+    }
+
+    /// Exempts an established connection from eviction, because its caller has authenticated.
+    pub fn authenticated(&mut self) {
+        if self.slots.lock().evictable.remove(&self.number).is_some() {
+            self.stage = Stage::Permanent;
+        }
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut counts = self.slots.lock();
-        let counts = &mut *counts;
-        if self.in_handshake {
-            counts.handshakes.remove(&self.number);
-            counts.left(self.address, |address_counts| &mut address_counts.handshakes);
-        } else if self.slots.caps.evictable_after.is_none()
-            || counts.evictable.remove(&self.number).is_some()
-        {
-            counts.established -= 1;
-            counts.left(self.address, |address_counts| &mut address_counts.established);
+        match self.stage {
+            Stage::Handshake => drop(counts.handshakes.remove(&self.number)),
+            Stage::Evictable if counts.evictable.remove(&self.number).is_none() => {}
+            Stage::Evictable | Stage::Permanent => counts.release(self.address),
         }
     }
 }
@@ -281,46 +284,53 @@ impl ConnectionLimits {
     }
 }
 
+/// The way in which a new connection can get a slot.
+enum Capacity {
+    Free,
+    /// The connection with this number has to be evicted first.
+    AfterEvicting(u64),
+}
+
+impl EvictableConnection {
+    fn has_lasted(&self, age: Duration, now: Instant) -> bool {
+        age <= now.saturating_duration_since(self.since)
+    }
+}
+
 impl Counts {
-    /// Decrements an address's count of connections or handshakes.
-    fn left(&mut self, address: IpAddr, which: fn(&mut AddressCounts) -> &mut usize) {
-        let Some(address_counts) = self.by_address.get_mut(&address) else { return };
-        let count = which(address_counts);
-        *count = count.saturating_sub(1);
-        if address_counts.established + address_counts.handshakes == 0 {
+    /// Frees the slot of an established connection.
+    fn release(&mut self, address: IpAddr) {
+        self.established -= 1;
+        let Some(count) = self.by_address.get_mut(&address) else { return };
+        *count -= 1;
+        if *count == 0 {
             self.by_address.remove(&address);
         }
     }
 
-    /// Selects the connection to evict. Among those that are old enough, it is the oldest of the
-    /// network with the most connections.
-    fn eviction_candidate(&self, caps: ConnectionLimits, now: Instant) -> Option<u64> {
-        let old = caps.evictable_after?;
-        let is_old_enough =
-            |evictable: &EvictableConnection| old <= now.saturating_duration_since(evictable.since);
-        let holds = |address: &IpAddr| self.by_address.get(address).map_or(0, |of| of.established);
-        let oldest = self.evictable.iter().filter(|(_, one)| is_old_enough(one));
-        oldest
-            .max_by_key(|(number, one)| (holds(&one.address), std::cmp::Reverse(**number)))
-            .map(|(number, _)| *number)
+    /// Returns how an address can get another established connection, if it can.
+    ///
+    /// An address that has used its share can only replace one of its own. Otherwise, among those
+    /// that are old enough, the oldest of the network with the most connections is evicted.
+    fn capacity(&self, caps: ConnectionLimits, address: IpAddr, now: Instant) -> Option<Capacity> {
+        let holds = |address: IpAddr| self.by_address.get(&address).copied().unwrap_or(0);
+        let has_used_share = caps.per_address <= holds(address) && !address.is_loopback();
+        if !has_used_share && self.established < caps.total_for(address) {
+            return Some(Capacity::Free);
+        }
+        let age = caps.evictable_after?;
+        let old = self.evictable.iter().filter(|(_, one)| one.has_lasted(age, now));
+        old.filter(|(_, one)| !has_used_share || one.address == address)
+            .max_by_key(|(number, one)| (holds(one.address), std::cmp::Reverse(**number)))
+            .map(|(number, _)| Capacity::AfterEvicting(*number))
     }
 
-    fn can_evict(&self, caps: ConnectionLimits, now: Instant) -> bool {
-        self.eviction_candidate(caps, now).is_some()
-    }
-
-    /// Evicts a connection and frees its slot at once. Returns false if none can be evicted.
-    fn evict_one(&mut self, caps: ConnectionLimits, now: Instant) -> bool {
-        let Some(gone) =
-            self.eviction_candidate(caps, now).and_then(|gone| self.evictable.remove(&gone))
-        else {
-            return false;
-        };
-        self.established -= 1;
-        self.left(gone.address, |address_counts| &mut address_counts.established);
+    /// Evicts a connection, and frees its slot at once.
+    fn evict(&mut self, number: u64) {
+        let Some(gone) = self.evictable.remove(&number) else { return };
+        self.release(gone.address);
         // The send only fails if that connection has already ended.
         gone.end.send(()).ok();
-        true
     }
 }
 
@@ -520,10 +530,6 @@ mod tests {
         let soon = start + Duration::from_secs(4);
         assert!(held(&slots, "10.0.0.4", soon).is_none(), "recent connections are not evicted");
         let late = start + Duration::from_secs(5);
-        assert!(
-            held(&slots, "10.0.0.2", late).is_none(),
-            "further connections from that network are refused"
-        );
         let mut new = held(&slots, "10.0.0.4", late).unwrap();
         assert!(is_evicted(&mut many[0]).await);
         assert!(!is_evicted(&mut many[1]).await && !is_evicted(&mut new).await);
@@ -531,6 +537,37 @@ mod tests {
         drop((one, many, third, new));
         assert_eq!(slots.open(), 0);
         assert!(slots.lock().by_address.is_empty() && slots.lock().evictable.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_handshakes_of_a_pod_do_not_lock_out_its_board() {
+        let (slots, start) = (ConnectionSlots::new(CAPS), Instant::now());
+        let (board, later) = (address("10.0.0.1"), start + HANDSHAKE_GRACE);
+        let mut other = slots.enter(address("10.0.0.2"), start).unwrap();
+        let mut idle = [(); 2].map(|()| slots.enter(board, start).unwrap());
+        let mut own = slots.enter(board, later).unwrap();
+        assert!(is_evicted(&mut idle[0]).await && !is_evicted(&mut other).await);
+        // The pod reopens each connection that it loses.
+        let _reopened = slots.enter(board, later).unwrap();
+        assert!(is_evicted(&mut idle[1]).await && slots.enter(board, later).is_none());
+        assert!(!is_evicted(&mut own).await && own.established(later));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_at_its_limit_replaces_its_oldest_unauthenticated_connection() {
+        let caps = ConnectionLimits { evictable_after: Some(Duration::from_secs(5)), ..CAPS };
+        let (slots, start) = (ConnectionSlots::new(caps), Instant::now());
+        let mut other = held(&slots, "10.0.0.2", start).unwrap();
+        let mut own = [(); 3].map(|()| held(&slots, "10.0.0.1", start).unwrap());
+        own[0].authenticated();
+        assert!(held(&slots, "10.0.0.1", start).is_none(), "recent connections are not evicted");
+        let new = held(&slots, "10.0.0.1", start + Duration::from_secs(5)).unwrap();
+        assert!(is_evicted(&mut own[1]).await);
+        assert!(!is_evicted(&mut own[0]).await && !is_evicted(&mut other).await);
+        own[1].authenticated();
+        assert_eq!(slots.open(), 4);
+        drop((other, own, new));
+        assert!(slots.open() == 0 && slots.lock().by_address.is_empty());
     }
 
     #[test]
