@@ -21,7 +21,7 @@ use k3s_server_volumes::operator::{self, PolicyChange, RestoreOptions, VolumeCom
 use k3s_server_volumes::records::BackupTarget;
 use k3s_server_volumes::restore_plan::GenerationChoice;
 use k3s_server_volumes::state::VolumeClusterState;
-use k3s_server_volumes::{board, overview, store};
+use k3s_server_volumes::{board, overview, password, store};
 
 const ENABLE: &str = "run `k3s-server volume enable`";
 
@@ -71,10 +71,13 @@ pub(super) enum VolumeSubcommand {
         /// The claim, or the name of its PersistentVolume
         claim: String,
     },
-    /// Print the password of the restic repositories
+    /// Print the password of the restic repositories, or change it
     Password {
         #[command(flatten)]
         target: TargetFlags,
+        /// Replace the password of all repositories by a new random one, and print that
+        #[arg(long)]
+        change: bool,
     },
     /// Serve repositories and jobs (run by k3s-server-volume-store.service)
     #[command(hide = true)]
@@ -187,10 +190,8 @@ pub(super) fn run(
             let when = "within a minute, while volume backups are on";
             Ok(writeln!(call.out, "The copies of {} are deleted {when}.", one_line(&name))?)
         }
-        VolumeSubcommand::Password { target } => {
-            let state = block_on(VolumeClusterState::read(&call.connection(&target)?, true))??;
-            let policy = state.policy().map_err(|failure| failed(failure).fix(ENABLE))?;
-            Ok(writeln!(call.out, "{}", policy.password)?)
+        VolumeSubcommand::Password { target, change } => {
+            block_on(print_password(&call.connection(&target)?, change, call.out))?
         }
         VolumeSubcommand::Store { settings, directory } => {
             let _logs = start_logging()?;
@@ -207,6 +208,25 @@ async fn state_with_policy(datastore: &ClientTarget) -> Result<VolumeClusterStat
     let state = VolumeClusterState::read(datastore, false).await?;
     state.policy().map_err(|failure| failed(failure).fix(ENABLE))?;
     Ok(state)
+}
+
+async fn print_password(
+    datastore: &ClientTarget,
+    change: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let state = VolumeClusterState::read(datastore, !change).await?;
+    state.policy().map_err(|failure| failed(failure).fix(ENABLE))?;
+    if !change {
+        return Ok(writeln!(out, "{}", password::current(&state, datastore)?)?);
+    }
+    writeln!(out, "{}", password::change(datastore).await?)?;
+    writeln!(out, "This is the new password. Keep it outside of the cluster.")?;
+    out.flush()?;
+    let print = &mut |line: &str| drop(writeln!(out, "{}", one_line(line)));
+    let fix = "keep the previous password too, until `k3s-server status` no longer shows \
+               `volume-password`; each server finishes the change by itself when it can";
+    password::follow_change(datastore, print).await.map_err(|failure| failed(failure).fix(fix))
 }
 
 fn describe_policy(state: &VolumeClusterState) -> String {

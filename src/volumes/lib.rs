@@ -25,15 +25,21 @@ pub mod failure;
 
 pub mod records;
 
+pub mod annotations;
 pub mod generations;
 pub mod instant;
+pub mod pod_groups;
 pub mod protocol;
 pub mod retention;
+pub mod secrets;
 
 pub mod state;
 
+pub mod coverage;
+pub mod password;
 pub mod restore_plan;
 pub mod schedule;
+pub mod sealing;
 
 pub mod overview;
 
@@ -43,5 +49,7 @@ pub mod store;
 
 pub mod monitor;
 
+#[cfg(test)]
+mod state_tests;
 #[cfg(test)]
 mod tests;

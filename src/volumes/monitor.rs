@@ -2,7 +2,7 @@
 //! agent through files in `/run`.
 //!
 //! On a cluster that never turned backups on, the task reads one key, on a tick that it shares with
-//! the other background tasks. It writes and publishes nothing.
+//! the other background tasks. It writes nothing, and publishes only its `StoreFacts`.
 
 use std::fs;
 use std::path::Path;
@@ -11,9 +11,10 @@ use std::time::Duration;
 use crate::failure::{Context as _, Result};
 use crate::protocol::store_address;
 use crate::records::BackupPolicy;
+use crate::sealing::Sealer;
 use crate::state::{PREFIXES, VolumeClusterState};
 use crate::store::StoreSettings;
-use crate::{overview, schedule};
+use crate::{overview, schedule, secrets};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
 use k3s_server_appliance::boards::{ReportRegistry, record};
 use k3s_server_appliance::conditions::VolumeReport;
@@ -36,7 +37,10 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the task for as long as the node runs.
 pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
+    let mut sealer = Sealer::default();
     loop {
+        // This comes first, because a server that reports jobs and no facts counts as an old one.
+        sealer.round(&node, &boards, &config).await.unwrap_or_else(task_health::failed);
         let is_used = blocking(|| update(&node, &boards, &config)).unwrap_or_else(|failure| {
             task_health::failed(failure);
             false
@@ -78,7 +82,9 @@ fn update(node: &Node, boards: &ReportRegistry, config: &Config) -> Result<bool>
     let Some(own) = reports.iter().find(|report| report.is_own) else { return Ok(true) };
     let (name, datastore) = (&own.member.name, ClientTarget::of(config));
     // Copies expire only while the store runs, so turning backups off also keeps all copies.
-    let is_needed = policy.is_enabled || !jobs.boards.is_empty();
+    let mut changes = state.pending_password_changes().into_iter();
+    let changes_password = changes.any(|change| state.is_served_by(&change.target, name));
+    let is_needed = policy.is_enabled || !jobs.boards.is_empty() || changes_password;
     let settings = is_needed.then(|| StoreSettings {
         name: name.clone(),
         addresses: own.member.peer_urls.iter().filter_map(|url| store_address(url)).collect(),
@@ -93,7 +99,7 @@ fn update(node: &Node, boards: &ReportRegistry, config: &Config) -> Result<bool>
         let servers = [own].into_iter().chain(others).flat_map(|it| it.member.peer_urls.clone());
         let request = AgentRequest {
             board: name.clone(),
-            key: policy.key_of_server(name),
+            key: secrets::key_of_server(&policy, &datastore, name)?,
             authority: AuthorityHash::of(&authority).to_string(),
             servers: servers.collect(),
         };

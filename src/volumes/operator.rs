@@ -1,7 +1,6 @@
 //! Implements the operator's commands. Each one changes a record, and the boards do the work, so a
 //! command that is interrupted leaves nothing half done.
 
-use std::fs;
 use std::time::Duration;
 
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
@@ -15,10 +14,6 @@ use k3s_server_appliance::boards::record::{self, RevisedRecord};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::Password;
-
-/// The file in which this server's store keeps the password of the repositories.
-const PASSWORD_PATH: &str = "/var/lib/k3s-server-volumes/PASSWORD";
 
 const DEFAULT_INTERVAL_SECONDS: u32 = 6 * 3_600;
 const DEFAULT_KEEP: u16 = 8;
@@ -83,18 +78,14 @@ pub async fn enable(datastore: &ClientTarget, change: PolicyChange) -> Result<Ba
     {
         return Err(VolumeFailure::other(format!("no server is named {server:?}")));
     }
+    let password = crate::password::establish(datastore).await?;
     let policy = change_policy(datastore, |policy| {
-        let mut policy = policy.unwrap_or_else(|| {
-            // Repositories may exist from before the datastore was restored to an earlier state.
-            let earlier = fs::read_to_string(PASSWORD_PATH).unwrap_or_default();
-            let earlier = earlier.lines().next().map(str::to_owned);
-            BackupPolicy {
-                interval_seconds: DEFAULT_INTERVAL_SECONDS,
-                keep: DEFAULT_KEEP,
-                password: earlier.unwrap_or_else(|| Password::random(&env).text()),
-                server_secret: Password::random(&env).text(),
-                ..BackupPolicy::default()
-            }
+        let mut policy = policy.unwrap_or_else(|| BackupPolicy {
+            interval_seconds: DEFAULT_INTERVAL_SECONDS,
+            keep: DEFAULT_KEEP,
+            password,
+            server_secret: crate::secrets::random(),
+            ..BackupPolicy::default()
         });
         if !std::mem::replace(&mut policy.is_enabled, true) {
             policy.enabled_at = unix(env.clock.wall());

@@ -40,7 +40,8 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
     let deleted = deleted.map(|(name, (record, _))| overview(state, name, record, Some("deleted")));
     let mut volumes: Vec<_> = existing.chain(deleted.filter(|it| it.has_copy)).collect();
     volumes.sort_by_key(|volume| (volume.node.is_empty(), volume.claim.clone()));
-    VolumeReport { volumes, conditions: conditions(state) }
+    let conditions = [conditions(state), crate::coverage::conditions(state)].concat();
+    VolumeReport { volumes, conditions }
 }
 
 fn overview(

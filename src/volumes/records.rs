@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 
-use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Result, VolumeFailure};
@@ -39,22 +38,15 @@ pub struct BackupPolicy {
     pub is_keep_explicit: bool,
     /// A disk or S3, in addition to another server.
     pub second_target: Option<BackupTarget>,
-    /// The password of all repositories. It is independent of the token, which can be rotated.
+    /// The password of the repositories, for older releases. It is empty once it is stored
+    /// encrypted; see `secrets`.
     pub password: String,
-    /// The secret from which the keys of servers are derived. Workers never receive it.
+    /// The secret from which the keys of servers are derived while `password` is set.
     pub server_secret: String,
 }
 
 impl ClusterRecord for BackupPolicy {
     const NAME: &'static str = "volume-backups";
-}
-
-impl BackupPolicy {
-    /// Returns the key with which the agent on the named server authenticates.
-    pub fn key_of_server(&self, name: &str) -> String {
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, self.server_secret.as_bytes());
-        hex::encode(hmac::sign(&secret, name.as_bytes()))
-    }
 }
 
 /// A place that holds one repository per volume.

@@ -122,6 +122,7 @@ pub fn check(
             "no running board with k3s-server is the node {node}"
         )));
     }
+    state.moved(volume, node)?;
     let (old, pods) = (&volume.node, usage.pods_on(&volume.node));
     let is_down = usage.is_node_marked_down && !is_up(old);
     if old == node || is_down || pods.is_empty() {
@@ -139,12 +140,12 @@ pub fn check(
 /// The API server refuses to change a volume's node affinity. Deleting and recreating the object
 /// would leave the claim lost in between, so the stored object is edited instead.
 pub fn completion(
+    state: &VolumeClusterState,
     volume: &Volume,
     usage: &ClaimUsage,
     order: &RestoreOrder,
-    now: i64,
 ) -> Vec<(KeyValue, ObjectChange)> {
-    let moved = objects::volume::moved(&volume.object.value, &volume.node, &order.node);
+    let moved = state.moved(volume, &order.node).ok().flatten();
     let moved = moved.map(|value| (volume.object.clone(), ObjectChange::Write(value)));
     let pods = usage.pods.iter().filter_map(|(pod, stored)| {
         let is_left_behind = pod.spec.node_name != order.node;
@@ -156,7 +157,7 @@ pub fn completion(
             // No kubelet would confirm a graceful deletion, and a StatefulSet waits for that.
             ObjectChange::Delete
         } else if is_left_behind || is_replaced {
-            ObjectChange::Write(objects::pod::deleted(&stored.value, now)?)
+            ObjectChange::Write(objects::pod::deleted(&stored.value, state.now)?)
         } else {
             return None;
         };

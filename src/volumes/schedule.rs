@@ -39,6 +39,7 @@ pub fn targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget>
         let newest = repository.and_then(|it| it.generations.last()).map(|it| it.number);
         (
             RECEIVER_TIMEOUT < board.silent_for,
+            board.is_store_volatile(),
             full.map(|repository| repository.attempted_at),
             Reverse(newest),
             !board.is_up,

@@ -1,15 +1,18 @@
 //! Reads the volumes, records and boards that the decisions of this package depend on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::annotations::{BackupAnnotations, InvalidAnnotation};
 use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::pod_groups::{self, ClaimUser};
 use crate::protocol::{CopyOptions, store_address};
 use crate::records::{BackupPolicy, BackupTarget, RECORD_PREFIX, VolumeRecord};
+use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
 use k3s_server_appliance::boards::{self, ReportedBoard, silence};
@@ -21,30 +24,45 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::response_op::Response;
 use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::versions::FORMAT_HOLD_KEY;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
-use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim};
-use k3s_server_k3s::objects::{self, Object, ObjectChange};
+use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim, Pod};
+use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
 
-/// The annotation on a claim that excludes its volume, with the value `false`.
-pub const ANNOTATION: &str = "k3s-server.io/backup";
-
-const PROVISIONED_BY: (&str, &str) = ("pv.kubernetes.io/provisioned-by", "rancher.io/local-path");
+/// The prefix of k3s-server's own records.
+pub const OWN_PREFIX: &str = "/k3s-server/";
 
 /// The prefixes of all keys that [`VolumeClusterState::new`] reads.
-pub const PREFIXES: [&str; 3] =
-    ["/k3s-server/", PersistentVolume::PREFIX, PersistentVolumeClaim::PREFIX];
+pub const PREFIXES: [&str; 4] =
+    [OWN_PREFIX, NodeObject::PREFIX, PersistentVolume::PREFIX, PersistentVolumeClaim::PREFIX];
+
+/// The node of a volume that is not tied to one. No Node can have this name.
+pub const NO_NODE: &str = "(any)";
+
+/// The time after which a job that has not reported its end is no longer waited for, in seconds.
+const JOB_DURATION_MAX: u64 = 24 * 3_600;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// A PersistentVolume that is a directory on one node.
+/// The reason why a volume that is in use gets no copy although its owner has not excluded it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Omission {
+    /// It was made by hand or by another provisioner, and its owner has not included it.
+    NotProvisioned,
+    /// Its affinity does not select one node.
+    NoNode,
+    /// It has no file system.
+    BlockDevice,
+}
+
+/// A PersistentVolume that is a directory on a board.
 #[derive(Clone, Debug, Default)]
 pub struct Volume {
     /// The name of the PersistentVolume.
     pub name: String,
     /// The claim as `NAMESPACE/NAME`.
     pub claim: String,
-    /// The node that its affinity names.
+    /// The name of the Node that its affinity selects, or [`NO_NODE`].
     pub node: String,
     /// The directory.
     pub path: PathBuf,
@@ -52,7 +70,15 @@ pub struct Volume {
     pub created_at: i64,
     /// The reason why it is not backed up, if it is not.
     pub exclusion: Option<&'static str>,
-    /// How it is read.
+    /// The reason for a missing backup that the owner has to decide on.
+    pub omission: Option<Omission>,
+    /// Whether its claim was deleted. A new claim of that name has another volume.
+    pub is_released: bool,
+    /// The arguments for `kubectl annotate` that name its claim, or itself if it has none.
+    pub annotated_object: String,
+    /// The annotations of the volume and its claim that are wrong.
+    pub invalid_annotations: Vec<InvalidAnnotation>,
+    /// How it is read. [`VolumeClusterState::read_pods`] completes this and `companions`.
     pub options: CopyOptions,
     /// The names of the other volumes that its pods use on the same node.
     pub companions: Vec<String>,
@@ -77,6 +103,31 @@ pub struct VolumeHost {
     pub store: Option<SocketAddr>,
     /// Whether its store can reach S3.
     pub has_s3: bool,
+    /// What a server of this release reports about its store.
+    pub facts: Option<StoreFacts>,
+    /// Whether it is a server that has reported on the backups, in any release.
+    pub has_seen_policy: bool,
+}
+
+impl VolumeHost {
+    /// Returns whether a reboot erases the repositories on its card.
+    pub fn is_store_volatile(&self) -> bool {
+        self.facts.as_ref().is_some_and(|facts| facts.is_volatile)
+    }
+
+    /// Returns whether it is known to run a release that needs the secrets in the policy.
+    pub const fn has_plain_secrets_only(&self) -> bool {
+        self.has_seen_policy && self.facts.is_none()
+    }
+}
+
+/// The facts about a PersistentVolumeClaim.
+#[derive(Clone, Debug, Default)]
+pub struct ClaimFacts {
+    /// The UID of the pod whose ephemeral volume this is.
+    pub owning_pod: Option<String>,
+    /// Whether its annotation forbids pausing its pods, wherever its volume is.
+    pub is_pause_forbidden: bool,
 }
 
 /// The state of the cluster at one revision.
@@ -84,6 +135,18 @@ pub struct VolumeHost {
 pub struct VolumeClusterState {
     /// The policy; `None` if backups were never turned on.
     pub policy: Option<BackupPolicy>,
+    /// The encrypted passwords.
+    pub sealed: Option<SealedKeyring>,
+    /// The revision of `policy`.
+    pub policy_revision: i64,
+    /// The revision of `sealed`.
+    pub sealed_revision: i64,
+    /// Whether an upgrade has not succeeded yet, so that every server may still be downgraded.
+    pub is_format_held: bool,
+    /// The Nodes that can be decoded.
+    pub nodes: Vec<NodeObject>,
+    /// The claims by `NAMESPACE/NAME`.
+    pub claims: BTreeMap<String, ClaimFacts>,
     /// The volumes by name.
     pub volumes: BTreeMap<String, Volume>,
     /// The records by the name of their volume, each with its revision.
@@ -96,54 +159,141 @@ pub struct VolumeClusterState {
     pub now: i64,
 }
 
-/// The fields of any object's metadata that [`objects::schema`] does not read.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Created {
-    #[prost(message, required, tag = "1")]
-    metadata: CreatedMetadata,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct CreatedMetadata {
-    #[prost(message, required, tag = "8")]
-    creation: objects::schema::Time,
-}
-
-impl Object for Created {
-    const PREFIX: &'static str = PersistentVolume::PREFIX;
-}
-
-impl Object for AnnotatedClaim {
-    const PREFIX: &'static str = PersistentVolumeClaim::PREFIX;
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct AnnotatedClaim {
-    #[prost(message, required, tag = "1")]
-    metadata: objects::schema::ObjectMeta,
-}
-
 impl VolumeClusterState {
     /// Builds the state from the keys below [`PREFIXES`] and from the servers' reports.
     pub fn new(keys: &[KeyValue], reports: &[ReportedBoard], now: i64) -> Result<Self> {
         let keys: BTreeMap<&[u8], &KeyValue> = keys.iter().map(|one| (&*one.key, one)).collect();
         let workers = cluster_record(&keys)?.unwrap_or_default();
-        let policy = cluster_record(&keys)?;
-        let mut state = Self { policy, workers, boards: boards(reports), now, ..Self::default() };
+        let mut state = Self {
+            policy: cluster_record(&keys)?,
+            policy_revision: revision::<BackupPolicy>(&keys),
+            sealed: cluster_record(&keys)?,
+            sealed_revision: revision::<SealedKeyring>(&keys),
+            is_format_held: keys.contains_key(FORMAT_HOLD_KEY.as_bytes()),
+            workers,
+            boards: boards(reports),
+            now,
+            ..Self::default()
+        };
+        // In the order of the keys, the volumes come after everything that they depend on.
         for stored in keys.values() {
             let key = String::from_utf8_lossy(&stored.key);
             if let Some(name) = key.strip_prefix(RECORD_PREFIX) {
                 let record = serde_json::from_slice(&stored.value).cannot(format!("read {key}"))?;
                 state.records.insert(name.to_owned(), (record, stored.mod_revision));
+            } else if key.starts_with(NodeObject::PREFIX) {
+                state.nodes.extend(NodeObject::read(&stored.value));
+            } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
+                let claim = PersistentVolumeClaim::read(&stored.value).unwrap_or_default();
+                state.claims.insert(name.to_owned(), ClaimFacts::of(claim));
             } else if key.starts_with(PersistentVolume::PREFIX) {
                 // An unreadable volume must not be mistaken for a deleted one.
                 let object = PersistentVolume::read(&stored.value).ok_or("it is not protobuf");
                 let object = object.cannot(format!("read {key}"))?;
-                let volume = volume(stored, &object, &keys);
+                let volume = state.volume(stored, &object, &keys);
                 state.volumes.extend(volume.map(|volume| (volume.name.clone(), volume)));
             }
         }
         Ok(state)
+    }
+
+    fn volume(
+        &self,
+        stored: &KeyValue,
+        object: &PersistentVolume,
+        keys: &BTreeMap<&[u8], &KeyValue>,
+    ) -> Option<Volume> {
+        let (name, path) = (object.metadata.name.clone(), object.path()?.into());
+        let claim = object.spec.claim.as_ref().map(|it| format!("{}/{}", it.namespace, it.name));
+        let bound = claim.as_deref().filter(|_| !object.is_released());
+        let (mut annotations, mut annotated_object) =
+            (BackupAnnotations::default(), format!("pv {name}"));
+        annotations.apply(&annotated_object, &object.metadata.annotations);
+        if let Some(claim) = bound {
+            annotated_object = format!("-n {}", claim.replacen('/', " pvc ", 1));
+            let found = keys.get(&*PersistentVolumeClaim::key(claim));
+            let found = found.and_then(|it| PersistentVolumeClaim::read(&it.value));
+            annotations.apply(&annotated_object, &found.unwrap_or_default().metadata.annotations);
+        }
+        let BackupAnnotations { is_included, is_pause_forbidden, excludes, invalid } = annotations;
+        let is_ephemeral = bound.and_then(|it| self.claims.get(it)?.owning_pod.as_ref()).is_some();
+        let (node, is_wanted) =
+            (object.node(&self.nodes), is_included.unwrap_or(object.is_local_path()));
+        let (exclusion, omission) = if is_included == Some(false) {
+            (Some("excluded by its annotation"), None)
+        } else if is_ephemeral && is_included.is_none() {
+            (Some("ephemeral"), None)
+        } else if object.is_released() && object.spec.reclaim_policy == "Delete" {
+            (Some("being deleted"), None)
+        } else if object.spec.mode == "Block" {
+            (Some("a block device"), Some(Omission::BlockDevice))
+        } else if node.is_none() {
+            // An exclusion would let the existing copies expire.
+            let keeps_copies = is_wanted && self.records.contains_key(&name);
+            ((!keeps_copies).then_some("not tied to one node"), Some(Omission::NoNode))
+        } else if is_wanted {
+            (None, None)
+        } else {
+            (Some("not a local-path volume"), Some(Omission::NotProvisioned))
+        };
+        Some(Volume {
+            omission: omission.filter(|_| bound.is_some()),
+            claim: claim.unwrap_or_else(|| name.clone()),
+            name,
+            node: node.unwrap_or_else(|| NO_NODE.to_owned()),
+            path,
+            created_at: object.metadata.creation_timestamp.as_ref().map_or(0, |it| it.seconds),
+            exclusion,
+            is_released: object.is_released(),
+            annotated_object,
+            invalid_annotations: invalid,
+            options: CopyOptions { is_pause_forbidden, excludes, ..CopyOptions::default() },
+            companions: Vec::new(),
+            object: stored.clone(),
+        })
+    }
+
+    /// Reads the pods from a quorum, and calls [`Self::add_pods`]. Only a job that is handed out
+    /// needs them. A pod that cannot be decoded is not paused.
+    pub async fn read_pods(&mut self, datastore: &ClientTarget) -> Result<()> {
+        let mut users = Vec::new();
+        let mut add = |stored: &KeyValue| {
+            let owner_of = |claim: &str| self.claims.get(claim)?.owning_pod.as_deref();
+            users.extend(Pod::read(&stored.value).map(|pod| ClaimUser::of(&pod, owner_of)));
+        };
+        objects::each(datastore, Pod::PREFIX, false, &mut add).await.cannot("list the pods")?;
+        self.add_pods(&users);
+        Ok(())
+    }
+
+    /// Sets each volume's pods and companions, and forbids the pause if any claim of those pods does.
+    pub fn add_pods(&mut self, users: &[ClaimUser]) {
+        let bound = || self.volumes.values().filter(|volume| !volume.is_released);
+        let by_claim: BTreeMap<_, _> = bound().map(|it| (it.claim.clone(), it.clone())).collect();
+        for volume in self.volumes.values_mut().filter(|volume| !volume.is_released) {
+            let copied = |claim: &str| {
+                by_claim.get(claim).filter(|it| it.exclusion.is_none() && it.node == volume.node)
+            };
+            let pods =
+                pod_groups::writers(users, &volume.claim, &volume.node, |it| copied(it).is_some());
+            let forbids = |claim: &String| {
+                self.claims.get(claim).is_some_and(|it| it.is_pause_forbidden)
+                    || by_claim.get(claim).is_some_and(|it| it.options.is_pause_forbidden)
+            };
+            let written = pods.iter().flat_map(|pod| &pod.written).filter_map(|it| copied(it));
+            let others = written.map(|it| it.name.clone()).filter(|name| *name != volume.name);
+            volume.companions = others.collect::<BTreeSet<_>>().into_iter().collect();
+            volume.options.is_pause_forbidden |= pods.iter().flat_map(|it| &it.claims).any(forbids);
+            volume.options.pod_uids = pods.iter().map(|pod| pod.uid.clone()).collect();
+        }
+    }
+
+    /// Returns the stored volume as it is after a move to a node; `None` if nothing changes.
+    pub fn moved(&self, volume: &Volume, node: &str) -> Result<Option<Vec<u8>>> {
+        if volume.node == node {
+            return Ok(None);
+        }
+        objects::volume::moved(&volume.object.value, node, &self.nodes).cannot("move the volume")
     }
 
     /// Reads the state through a server. With `is_local`, the read needs no quorum and may be
@@ -176,6 +326,69 @@ impl VolumeClusterState {
         self.policy
             .as_ref()
             .ok_or_else(|| VolumeFailure::other("volume backups were never turned on"))
+    }
+
+    /// Returns the passwords of the repositories.
+    pub fn keyring(&self, key: &ClusterKey) -> Result<Keyring> {
+        let opened = self.sealed.as_ref().and_then(|record| key.open(record));
+        let keyring =
+            Keyring::new(self.policy()?.password.clone()).merged(&opened.unwrap_or_default());
+        let cause = match self.sealed {
+            Some(_) => "the password of the volume backups was encrypted by another cluster",
+            None => "the datastore has no password for the volume backups",
+        };
+        Some(keyring).filter(|it| !it.current.is_empty()).ok_or_else(|| VolumeFailure::other(cause))
+    }
+
+    /// Returns whether every server reads an encrypted keyring, and none is about to be downgraded.
+    pub fn allows_encryption(&self) -> bool {
+        !self.is_format_held && self.boards.iter().all(|it| !it.is_server || it.facts.is_some())
+    }
+
+    /// Returns whether an agent may be working with a key or a password that it got earlier.
+    pub fn has_running_job(&self) -> bool {
+        self.records.iter().any(|(name, (record, _))| {
+            let board = self.volumes.get(name).and_then(|volume| self.board_of(&volume.node));
+            let mut started = record.repositories.iter().filter(|it| it.is_running);
+            record.pending(self.now).is_some_and(|request| 0 < request.starts)
+                || (board.is_some_and(|board| board.is_up)
+                    && started.any(|it| self.now.abs_diff(it.attempted_at) < JOB_DURATION_MAX))
+        })
+    }
+
+    /// Returns the targets of the cluster that a change of the password has not reached.
+    pub fn pending_password_changes(&self) -> Vec<PendingChange> {
+        let pending = self.sealed.iter().flat_map(|record| &record.pending);
+        pending.filter(|change| self.has_target(&change.target)).cloned().collect()
+    }
+
+    /// Returns the pending targets at the start of a change of the password.
+    pub fn change_on_all_targets(&self) -> Vec<PendingChange> {
+        let servers = self.boards.iter().filter(|board| board.is_server);
+        let second = self.policy.as_ref().and_then(|policy| policy.second_target.clone());
+        let targets = servers.map(|board| BackupTarget::Server(board.name.clone())).chain(second);
+        targets.map(|target| PendingChange { target, failure: None }).collect()
+    }
+
+    /// Returns whether the store of the named server is the one that serves a target.
+    pub fn is_served_by(&self, target: &BackupTarget, server: &str) -> bool {
+        let own = self.boards.iter().find(|board| board.name == server).and_then(|it| it.store);
+        own.is_some() && self.store_of(target).ok() == own
+    }
+
+    /// Returns the transaction that replaces the keyring, and the policy if one is given, unless
+    /// either has changed since it was read.
+    pub fn replacing_secrets(
+        &self,
+        record: &SealedKeyring,
+        policy: Option<&BackupPolicy>,
+    ) -> TxnRequest {
+        let mut transaction = writing(record, self.sealed_revision);
+        let TxnRequest { compare, success, .. } =
+            writing(policy.unwrap_or(&BackupPolicy::default()), self.policy_revision);
+        transaction.compare.extend(compare);
+        transaction.success.extend(success.into_iter().filter(|_| policy.is_some()));
+        transaction
     }
 
     /// Returns a volume's record; an empty one if it has none.
@@ -237,33 +450,34 @@ pub async fn commit(datastore: &ClientTarget, transaction: TxnRequest) -> Result
     Ok(response.cannot("write to the datastore")?.into_inner().succeeded)
 }
 
+impl ClaimFacts {
+    fn of(claim: PersistentVolumeClaim) -> Self {
+        let mut annotations = BackupAnnotations::default();
+        annotations.apply("", &claim.metadata.annotations);
+        let mut owners = claim.metadata.owners.into_iter();
+        let owning_pod = owners.find(|it| it.is_controller && it.kind == "Pod").map(|it| it.uid);
+        Self { owning_pod, is_pause_forbidden: annotations.is_pause_forbidden }
+    }
+}
+
+fn key_of<R: ClusterRecord>() -> String {
+    format!("{OWN_PREFIX}{}", R::NAME)
+}
+
 fn cluster_record<R: ClusterRecord>(keys: &BTreeMap<&[u8], &KeyValue>) -> Result<Option<R>> {
-    let key = format!("/k3s-server/{}", R::NAME);
+    let key = key_of::<R>();
     let read = keys.get(key.as_bytes()).map(|stored| serde_json::from_slice(&stored.value));
     read.transpose().cannot(format!("read {key}"))
 }
 
-fn volume(
-    stored: &KeyValue,
-    object: &PersistentVolume,
-    keys: &BTreeMap<&[u8], &KeyValue>,
-) -> Option<Volume> {
-    let LocalVolume { node, claim, name, path, .. } = volumes::volume(&stored.value)?;
-    let claim_object = keys.get(&*PersistentVolumeClaim::key(&claim));
-    let claim_object = claim_object.and_then(|claim| AnnotatedClaim::read(&claim.value));
-    let annotation = claim_object.as_ref().and_then(|it| it.metadata.annotations.get(ANNOTATION));
-    let (key, provisioner) = PROVISIONED_BY;
-    let exclusion = if object.metadata.annotations.get(key).is_none_or(|it| it != provisioner) {
-        Some("not a local-path volume")
-    } else if annotation.is_some_and(|value| value.eq_ignore_ascii_case("false")) {
-        Some("excluded by its annotation")
-    } else {
-        None
-    };
-    let created_at = Created::read(&stored.value)?.metadata.creation.seconds;
-    let claim = if claim.is_empty() { name.clone() } else { claim };
-    let (path, object) = (path.into(), stored.clone());
-    Some(Volume { name, claim, node, path, created_at, exclusion, object, ..Volume::default() })
+fn revision<R: ClusterRecord>(keys: &BTreeMap<&[u8], &KeyValue>) -> i64 {
+    keys.get(key_of::<R>().as_bytes()).map_or(0, |stored| stored.mod_revision)
+}
+
+fn writing<R: ClusterRecord>(record: &R, mod_revision: i64) -> TxnRequest {
+    let stored = KeyValue { key: key_of::<R>().into(), mod_revision, ..KeyValue::default() };
+    let value = serde_json::to_vec(record).unwrap_or_default();
+    objects::unless_changed(&stored, ObjectChange::Write(value))
 }
 
 fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {
@@ -283,6 +497,8 @@ fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {
             is_up: report.has_reported && report.silent_for < silence::UNREACHABLE,
             silent_for: report.silent_for,
             store: address.filter(|_| jobs.is_some() || !report.has_reported),
+            facts: report.section(),
+            has_seen_policy: jobs.is_some(),
             has_s3: jobs.is_some_and(|jobs| jobs.has_s3),
         }
     });

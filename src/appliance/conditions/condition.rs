@@ -73,6 +73,8 @@ kinds! {
     LinkBroken = "link-broken",
     /// An SD card is full or nearly full.
     CardFull = "card-full",
+    /// Another file system that the logs, K3s or a volume need is full or nearly full.
+    DiskFull = "disk-full",
     /// A card's fsyncs are slow, or one is stuck.
     CardSlow = "card-slow",
     /// The scrub found corrupt data on a card, or the card reports that it is worn out.
@@ -101,6 +103,14 @@ kinds! {
     VolumeBackupInconsistent = "volume-backup-inconsistent",
     /// A volume has no copy, or its newest copy is older than the schedule allows.
     VolumeBackupOverdue = "volume-backup-overdue",
+    /// A volume on a board is neither backed up nor excluded.
+    VolumeNotCopied = "volume-not-copied",
+    /// An annotation for volume backups has an invalid name or value.
+    VolumeAnnotationInvalid = "volume-annotation-invalid",
+    /// Copies of volumes are stored in memory.
+    VolumeCopiesVolatile = "volume-copies-volatile",
+    /// The password of the volume backups is unencrypted, unreadable, or not changed everywhere.
+    VolumePassword = "volume-password",
     /// K3s' certificates on a node expire soon or have expired.
     CertificateEnding = "certificate-ending",
     /// A rollout has stopped because a step failed.

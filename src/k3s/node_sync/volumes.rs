@@ -4,9 +4,12 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::objects::{self, Object as _, schema};
+use crate::objects::schema::{NodeObject, PersistentVolume};
+use crate::objects::{self, Object as _};
 use crate::token::store::TokenStoreError;
+use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// A PersistentVolume that is a directory of one node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -30,12 +33,24 @@ impl fmt::Display for LocalVolume {
     }
 }
 
-/// As the server behind the connection has them, in the order of their nodes. Needs no quorum.
+/// Returns the volumes that a server knows, in the order of their nodes. Needs no quorum.
 pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, TokenStoreError> {
-    let mut all = Vec::new();
-    let prefix = schema::PersistentVolume::PREFIX;
-    objects::each(connection, prefix, true, &mut |one| all.extend(volume(&one.value))).await?;
+    let (mut nodes, mut all) = (Vec::new(), Vec::new());
+    let mut add_node = |one: &KeyValue| nodes.extend(NodeObject::read(&one.value));
+    objects::each(connection, NodeObject::PREFIX, true, &mut add_node).await?;
+    let mut add = |one: &KeyValue| all.extend(volume(&one.value, &nodes));
+    objects::each(connection, PersistentVolume::PREFIX, true, &mut add).await?;
     all.sort();
+    Ok(all)
+}
+
+/// Returns the volumes in the local store, by name.
+pub fn stored(view: &ReadTxn) -> Result<Vec<LocalVolume>, StoreError> {
+    let (mut nodes, mut all) = (Vec::new(), Vec::new());
+    let mut add_node = |one: KeyValue| nodes.extend(NodeObject::read(&one.value));
+    objects::each_stored(view, NodeObject::PREFIX, 0, &mut add_node)?;
+    let mut add = |one: KeyValue| all.extend(volume(&one.value, &nodes));
+    objects::each_stored(view, PersistentVolume::PREFIX, 0, &mut add)?;
     Ok(all)
 }
 
@@ -49,15 +64,12 @@ pub fn by_node(volumes: &[LocalVolume]) -> Vec<(String, String)> {
 }
 
 /// Reads a stored PersistentVolume. Returns `None` unless it is a directory of one node.
-pub fn volume(value: &[u8]) -> Option<LocalVolume> {
-    let schema::PersistentVolume { metadata, mut spec } = schema::PersistentVolume::read(value)?;
-    let path = spec.source.local.or(spec.source.host_path)?.name;
-    let term = spec.affinity.required?.terms.into_iter().next()?;
-    let mut rules = term.labels.into_iter().chain(term.fields);
-    let bound =
-        rules.find(|rule| ["kubernetes.io/hostname", "metadata.name"].contains(&&*rule.key));
+fn volume(value: &[u8], nodes: &[NodeObject]) -> Option<LocalVolume> {
+    let object = PersistentVolume::read(value)?;
+    let (path, node) = (object.path()?.to_owned(), object.node(nodes)?);
+    let PersistentVolume { metadata, mut spec, .. } = object;
     Some(LocalVolume {
-        node: bound?.values.into_iter().next()?,
+        node,
         claim: spec.claim.map(|it| format!("{}/{}", it.namespace, it.name)).unwrap_or_default(),
         name: metadata.name,
         size: spec.capacity.remove("storage")?.name,
@@ -72,8 +84,8 @@ mod tests {
 
     #[test]
     fn directories_that_are_bound_to_a_node_are_listed_and_other_volumes_are_not() {
-        let local = volume(VOLUME).unwrap();
-        assert_eq!((&*local.path, volume(SHARED_VOLUME)), ("/srv", None));
+        let local = volume(VOLUME, &[]).unwrap();
+        assert_eq!((&*local.path, volume(SHARED_VOLUME, &[])), ("/srv", None));
         let unclaimed = LocalVolume { claim: String::new(), ..local.clone() };
         let line = "default/files-pi-2 (1Gi), files-pi-2 (1Gi)";
         assert_eq!(by_node(&[local, unclaimed]), [("pi-2".to_owned(), line.to_owned())]);

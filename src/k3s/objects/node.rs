@@ -59,7 +59,7 @@ impl NodeObject {
             && pod.affinity.node.required.as_ref().is_none_or(|wanted| self.matches(wanted))
     }
 
-    fn matches(&self, selector: &NodeSelector) -> bool {
+    pub(super) fn matches(&self, selector: &NodeSelector) -> bool {
         let holds = |rule: &NodeSelectorRequirement, value: Option<&String>| {
             let is_listed = value.is_some_and(|value| rule.values.contains(value));
             match rule.operator.as_str() {

@@ -19,6 +19,8 @@ pub struct ObjectMeta {
     pub uid: String,
     #[prost(int64, tag = "7")]
     pub generation: i64,
+    #[prost(message, optional, tag = "8")]
+    pub creation_timestamp: Option<Time>,
     #[prost(message, optional, tag = "9")]
     pub deletion_timestamp: Option<Time>,
     #[prost(btree_map = "string, string", tag = "11")]
@@ -391,6 +393,8 @@ pub struct PodTemplateSpec {
 /// `PersistentVolumeClaim`
 #[derive(Clone, PartialEq, Message)]
 pub struct PersistentVolumeClaim {
+    #[prost(message, required, tag = "1")]
+    pub metadata: ObjectMeta,
     #[prost(message, required, tag = "2")]
     pub spec: ClaimSpec,
 }
@@ -412,6 +416,15 @@ pub struct PersistentVolume {
     pub metadata: ObjectMeta,
     #[prost(message, required, tag = "2")]
     pub spec: VolumeSpec,
+    #[prost(message, required, tag = "3")]
+    pub status: VolumeStatus,
+}
+
+/// `PersistentVolumeStatus`
+#[derive(Clone, PartialEq, Message)]
+pub struct VolumeStatus {
+    #[prost(string, tag = "1")]
+    pub phase: String,
 }
 
 impl Object for PersistentVolume {
@@ -428,6 +441,10 @@ pub struct VolumeSpec {
     pub access_modes: Vec<String>,
     #[prost(message, optional, tag = "4")]
     pub claim: Option<ObjectReference>,
+    #[prost(string, tag = "5")]
+    pub reclaim_policy: String,
+    #[prost(string, tag = "8")]
+    pub mode: String,
     #[prost(message, required, tag = "9")]
     pub affinity: NodeAffinity,
 }

@@ -1,6 +1,7 @@
-//! Changes the node of a local PersistentVolume.
+//! Finds the directory and the node of a PersistentVolume, and changes that node.
 
-use super::schema::{NodeSelectorRequirement, Pair};
+use super::Object as _;
+use super::schema::{NodeObject, NodeSelectorRequirement, Pair, PersistentVolume};
 use super::wire::{self, EncodedFields, METADATA, SPEC};
 
 const ANNOTATIONS: u32 = 12;
@@ -16,20 +17,74 @@ const MATCH_EXPRESSIONS: u32 = 1;
 const MATCH_FIELDS: u32 = 2;
 const VALUES: u32 = 3;
 
-/// The annotation in which local-path-provisioner repeats the node.
+/// The annotation in which local-path-provisioner records the name of the Node.
 const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 
-/// Returns the stored volume with its affinity changed from one node to another, or `None` if
-/// nothing changes.
-pub fn moved(volume: &[u8], from: &str, to: &str) -> Option<Vec<u8>> {
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+const NAME_FIELD: &str = "metadata.name";
+
+impl PersistentVolume {
+    /// Returns the path of a `local` or `hostPath` volume.
+    pub fn path(&self) -> Option<&str> {
+        let source = &self.spec.source;
+        source.local.as_ref().or(source.host_path.as_ref()).map(|path| &*path.name)
+    }
+
+    /// Returns whether local-path-provisioner made the volume. The owner can choose the
+    /// provisioner's name, and its older releases do not record the Node.
+    pub fn is_local_path(&self) -> bool {
+        let annotations = &self.metadata.annotations;
+        annotations.contains_key(SELECTED_NODE)
+            || annotations.get(PROVISIONED_BY).is_some_and(|name| name.contains("local-path"))
+    }
+
+    /// Returns whether the volume's claim was deleted.
+    pub fn is_released(&self) -> bool {
+        matches!(&*self.status.phase, "Released" | "Failed")
+    }
+
+    /// Returns the name of the Node that has the volume's directory, unless that is ambiguous.
+    ///
+    /// The affinity decides, because the scheduler follows it. It selects by any label, whose value
+    /// need not be a Node's name. If no Node matches, that Node was deleted or has lost its label.
+    pub fn node(&self, nodes: &[NodeObject]) -> Option<String> {
+        let affinity = self.spec.affinity.required.as_ref();
+        let matching = nodes.iter().filter(|node| affinity.is_none_or(|it| node.matches(it)));
+        let matching: Vec<_> = matching.map(|node| &node.metadata.name).collect();
+        let selected = self.metadata.annotations.get(SELECTED_NODE).filter(|it| !it.is_empty());
+        let named = || {
+            let terms = affinity?.terms.iter();
+            let rules = terms.flat_map(|term| term.labels.iter().chain(&term.fields));
+            let mut names = rules
+                .filter(|rule| rule.operator == "In")
+                .filter(|rule| [HOSTNAME_LABEL, NAME_FIELD].contains(&&*rule.key))
+                .flat_map(|rule| &rule.values);
+            names.next().filter(|first| names.all(|other| other == *first))
+        };
+        let node = match matching[..] {
+            [] => selected.or_else(named),
+            [only] if affinity.is_some() => Some(only),
+            [only] => selected.or(Some(only)),
+            _ => selected.or_else(named).filter(|it| affinity.is_none() || matching.contains(it)),
+        };
+        node.cloned()
+    }
+}
+
+/// Returns the stored volume with its affinity changed to the labels of the Node `to`, or `None` if
+/// nothing changes. Fails with the reason if no such affinity would select that Node.
+pub fn moved(volume: &[u8], to: &str, nodes: &[NodeObject]) -> Result<Option<Vec<u8>>, String> {
+    let mut node = nodes.iter().find(|node| node.metadata.name == to).cloned().unwrap_or_default();
+    to.clone_into(&mut node.metadata.name);
+    node.metadata.labels.entry(HOSTNAME_LABEL.to_owned()).or_insert_with(|| to.to_owned());
     let requirement = |requirement: &mut EncodedFields| {
-        if requirement
-            .read::<NodeSelectorRequirement>()
-            .values
-            .first()
-            .is_some_and(|node| node == from)
+        let NodeSelectorRequirement { key, operator, .. } = requirement.read();
+        let label = node.metadata.labels.get(&key).map(String::as_str);
+        if let Some(value) = label.or((key == NAME_FIELD).then_some(to))
+            && operator == "In"
         {
-            requirement.set(VALUES, to);
+            requirement.set(VALUES, value);
         }
     };
     let term = |term: &mut EncodedFields| {
@@ -47,5 +102,17 @@ pub fn moved(volume: &[u8], from: &str, to: &str) -> Option<Vec<u8>> {
         volume.each(METADATA, |metadata| metadata.each(ANNOTATIONS, annotation));
         volume.each(SPEC, |spec| spec.each(NODE_AFFINITY, affinity));
     });
-    edited.filter(|_| from != to)
+    let Some(result) = PersistentVolume::read(edited.as_deref().unwrap_or(volume)) else {
+        return Ok(None);
+    };
+    match result.spec.affinity.required {
+        Some(affinity) if node.matches(&affinity) => Ok(edited),
+        Some(affinity) => {
+            let rules = affinity.terms.into_iter().flat_map(|term| term.labels);
+            let keys: Vec<_> = rules.map(|rule| rule.key).collect();
+            let keys = keys.join(", ");
+            Err(format!("its node affinity needs the label {keys} on the Node {to}"))
+        }
+        None => Err("it has no node affinity, so every node uses the same path".to_owned()),
+    }
 }

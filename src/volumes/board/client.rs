@@ -1,15 +1,21 @@
 //! Calls the stores on behalf of one board.
+//!
+//! The cluster's CA and a store's address do not identify a store: K3s signs a certificate for any
+//! address with the same CA, for every node that requests one. Only the certificates of servers have
+//! an identity URI. So a store's certificate is verified first, and is then the only one that this
+//! client and restic trust.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, ClientConnection};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::Agent;
@@ -19,6 +25,8 @@ use crate::protocol::{
     JobResult, RepositorySession, RequestProgress, SessionRequest, VolumeJob, store_address,
 };
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
+use k3s_server_base::env::host;
+use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_host::http_client::{self, TrustedCertificates};
 
@@ -31,10 +39,11 @@ const ROUND_PAUSE: Duration = Duration::from_secs(2);
 
 /// An authenticated client of the cluster's stores.
 pub(super) struct StoreClient {
-    agent: Agent,
+    /// The configuration that verifies a certificate against the cluster's CA.
+    tls: Arc<ClientConfig>,
     stores: Vec<SocketAddr>,
     authorization: String,
-    /// The file with the cluster's CA certificate, for restic.
+    /// The file with the verified certificates of the stores that have a session, for restic.
     pub(super) authority: PathBuf,
 }
 
@@ -74,13 +83,38 @@ impl StoreClient {
             is_ours.then_some((store, pem)).ok_or_else(foreign)
         })?;
         stores.sort_by_key(|store| *store != first);
-        let authority = scratch.join("ca.crt");
-        fs::write(&authority, &pem).cannot(format!("write {}", authority.display()))?;
-        let agent = agent(TrustedCertificates::Only(
-            CertificateDer::pem_slice_iter(&pem).flatten().collect(),
-        ));
+        let authority = scratch.join("stores.crt");
+        fs::write(&authority, "").cannot(format!("write {}", authority.display()))?;
+        let tls = pki::call_with_authority(&pem, CertificateClock::new(host::env().clock));
         let authorization = format!("Basic {}", BASE64.encode(format!("{board}:{key}")));
-        Ok(Self { agent, stores, authorization, authority })
+        Ok(Self { tls: tls.cannot("use the CA certificate")?, stores, authorization, authority })
+    }
+
+    /// Returns the certificate of a store. The outer result is that of the connection, and the
+    /// inner one says whether the cluster has issued the certificate to a server.
+    fn certificate(&self, store: SocketAddr) -> Result<Result<CertificateDer<'static>>> {
+        let action = format!("verify the volume store at {store}");
+        let mut socket = TcpStream::connect_timeout(&store, CONNECT_TIMEOUT).cannot(&action)?;
+        socket.set_read_timeout(Some(CALL_TIMEOUT)).cannot(&action)?;
+        let mut tls =
+            ClientConnection::new(Arc::clone(&self.tls), store.ip().into()).cannot(&action)?;
+        while tls.is_handshaking() {
+            tls.complete_io(&mut socket).cannot(&action)?;
+        }
+        let certificate = tls.peer_certificates().and_then(<[_]>::first);
+        let certificate = certificate.ok_or("it has no certificate").cannot(&action)?;
+        let identity = CertificateIdentity::of(certificate)
+            .and_then(|found| found.expect(found.cluster, CertificateRole::Server, None));
+        Ok(identity.map(|_| certificate.clone().into_owned()).cannot(action))
+    }
+
+    /// Lets restic trust a store. Go accepts a server's certificate that is itself in the pool.
+    fn trust(&self, store: SocketAddr) -> Result<()> {
+        let encoded = BASE64.encode(any_store(&[store], |store| self.certificate(store))??);
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{encoded}\n-----END CERTIFICATE-----\n");
+        let known = fs::read_to_string(&self.authority).unwrap_or_default().replace(&pem, "");
+        fs::write(&self.authority, known + &pem)
+            .cannot(format!("write {}", self.authority.display()))
     }
 
     /// Sends one request. The outer result is the transport's, and the inner one the store's.
@@ -90,7 +124,8 @@ impl StoreClient {
         path: &str,
         body: &impl Serialize,
     ) -> Result<Result<T>> {
-        let request = self.agent.post(format!("https://{store}/{path}"));
+        let agent = agent(TrustedCertificates::Only(vec![self.certificate(store)??]));
+        let request = agent.post(format!("https://{store}/{path}"));
         let body = serde_json::to_vec(body).cannot("encode a request")?;
         let action = format!("call the volume store at {store}");
         let response = request.header("authorization", &self.authorization).send(&body[..]);
@@ -129,6 +164,7 @@ impl JobLink<'_> {
     pub(super) fn open(&self, request: &SessionRequest) -> Result<(SocketAddr, RepositorySession)> {
         let unreachable = || VolumeFailure::other(format!("{} is unreachable", request.target));
         let store = self.job.store.ok_or_else(unreachable)?;
+        self.client.trust(store)?;
         Ok((store, any_store(&[store], |store| self.client.call(store, "session", request))??))
     }
 

@@ -8,15 +8,16 @@ mod client;
 mod copy;
 mod fetch;
 mod lineage;
+mod location;
 mod restic;
 mod restore;
 mod sandbox;
 
-use std::fs::{self, File};
-use std::path::{Component, Path};
+use std::fs::File;
+use std::path::Path;
 
 use self::client::{JobLink, StoreClient};
-use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::failure::{Context as _, Result};
 use crate::protocol::{JobResult, VolumeJob, VolumeTask};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::announce;
@@ -32,7 +33,7 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
     while let Some(job) = client.next_job()? {
         let link = JobLink { client: &client, job: &job, scratch };
         let (mut generations, mut is_skipped) = (None, false);
-        let outcome = check_path(&job.path).and_then(|()| match &job.task {
+        let outcome = location::check(&job.path).and_then(|()| match &job.task {
             VolumeTask::Backup(task) => backup::run(&link, task, &mut generations),
             VolumeTask::Restore(order) if order.only_if_missing && restore::is_present(&job)? => {
                 is_skipped = true;
@@ -47,17 +48,6 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
         client.report(&JobResult { job, generations, is_skipped, outcome })?;
     }
     Ok(())
-}
-
-/// Accepts only a path that can be a volume: absolute, normalized, below a storage directory, and
-/// not a symlink.
-fn check_path(path: &Path) -> Result<()> {
-    let names = path.components().filter(|part| matches!(part, Component::Normal(_))).count();
-    let is_normal = path.is_absolute() && 2 <= names && names + 1 == path.components().count();
-    if is_normal && fs::symlink_metadata(path).map_or(true, |found| found.is_dir()) {
-        return Ok(());
-    }
-    Err(VolumeFailure::other(format!("{} is not a directory below a storage path", path.display())))
 }
 
 fn log(job: &VolumeJob, outcome: &Result<String>) {

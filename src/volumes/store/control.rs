@@ -8,14 +8,13 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use http::StatusCode;
 use serde::de::DeserializeOwned;
-use sha2::{Digest as _, Sha256};
-use tokio::sync::Mutex;
 
 use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
 use crate::failure::{Result, VolumeFailure};
 use crate::protocol::{JobResult, RepositorySession, RequestProgress, SessionRequest, VolumeTask};
 use crate::restore_plan::{self, ClaimUsage};
 use crate::schedule;
+use crate::secrets::{self, digest};
 use crate::state::{self, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
@@ -25,9 +24,6 @@ use k3s_server_k3s::objects;
 
 const BODY_BYTES_MAX: usize = 256 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Limits the reads that callers cause before they are authenticated to one at a time.
-static UNAUTHENTICATED: Mutex<()> = Mutex::const_new(());
 
 /// A request of an authenticated board.
 struct Call<'a> {
@@ -43,12 +39,12 @@ pub(super) async fn respond(
     path: &str,
     body: Body,
 ) -> HandlerResult {
-    // The local state is enough to refuse a caller, who must not cause work for the quorum.
-    let permit = UNAUTHENTICATED.lock().await;
-    authenticate(&VolumeClusterState::read(&service.datastore, true).await?, board, key)?;
-    drop(permit);
-    let state = VolumeClusterState::read(&service.datastore, false).await?;
-    let call = Call { service, node: authenticate(&state, board, key)?, state };
+    let mut state = VolumeClusterState::read(&service.datastore, false).await?;
+    let node = authenticate(service, &state, board, key)?;
+    if path == "/next-job" {
+        state.read_pods(&service.datastore).await?;
+    }
+    let call = Call { service, node, state };
     match path {
         "/next-job" => call.next_job().await,
         "/progress" => call.progress(parse(body).await?).await,
@@ -61,14 +57,16 @@ pub(super) async fn respond(
 /// Returns the node of a board whose key is correct. Digests are compared, so the time of the
 /// comparison reveals nothing about the key.
 fn authenticate(
+    service: &StoreService,
     state: &VolumeClusterState,
     name: &str,
     key: &str,
 ) -> std::result::Result<String, Rejection> {
-    let digest = |key: &str| hex::encode(Sha256::digest(key));
     let board = state.boards.iter().find(|board| board.name == name);
     let expected = match board.zip(state.policy.as_ref()) {
-        Some((board, policy)) if board.is_server => Some(digest(&policy.key_of_server(name))),
+        Some((board, policy)) if board.is_server => {
+            Some(digest(&secrets::key_of_server(policy, &service.datastore, name)?))
+        }
         Some(_) => state.workers.keys.get(name).cloned(),
         None => None,
     };
@@ -132,7 +130,7 @@ impl Call<'_> {
             if result.outcome.is_ok() && !result.is_skipped && order.node == self.node {
                 let usage = ClaimUsage::read(&self.service.datastore, volume).await?;
                 match restore_plan::check(state, volume, &usage, &order.node) {
-                    Ok(()) => changes = restore_plan::completion(volume, &usage, order, state.now),
+                    Ok(()) => changes = restore_plan::completion(state, volume, &usage, order),
                     Err(failure) => result.outcome = Err(failure),
                 }
             }
@@ -164,7 +162,7 @@ impl Call<'_> {
         let probed = storage.clone();
         let is_initialized = blocking(move || probed.is_initialized()).await.map_err(unusable)?;
         let token = Password::random(&host::env());
-        let password = self.state.policy()?.password.clone();
+        let password = service.password_of(&self.state, &storage).await.map_err(unusable)?;
         let session = RepositorySession { token: token.text(), password, is_initialized };
         service.end_session(&request.volume, &request.target);
         service.sessions().push(OpenSession { token, node, request, storage });

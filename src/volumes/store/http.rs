@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use base64::Engine as _;
@@ -18,15 +18,25 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::service::{HandlerResult, Rejection, StoreService, json};
 use super::{control, rest};
-use crate::failure::{Context as _, Result};
+use crate::failure::{Context as _, Result, VolumeFailure};
+use k3s_server_cluster::listen::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
 
-const CONNECTIONS_MAX: usize = 64;
+/// The limits of the port. An agent and its restic need three connections at a time.
+const LIMITS: ConnectionLimits = ConnectionLimits {
+    total: 64,
+    for_loopback: 0,
+    per_address: 24,
+    handshakes: 64,
+    handshakes_per_address: 16,
+    evictable_after: Some(Duration::from_secs(2)),
+};
+
+const REPOSITORY: &str = "/repository/";
 
 /// The time for a handshake, and for the headers of a connection's next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,19 +46,21 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_hours(12);
 
 /// Serves one listener with the certificates in the daemon's directory `tls`.
 pub(super) async fn serve(listener: TcpListener, tls: PathBuf, service: Arc<StoreService>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+    let slots = ConnectionSlots::new(LIMITS);
+    loop {
         let Ok((stream, peer)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        let connection = connection(stream, tls.clone(), Arc::clone(&service));
+        let Some(slot) = slots.enter(peer.ip(), Instant::now()) else { continue };
+        let connection = connection(stream, slot, tls.clone(), Arc::clone(&service));
         tokio::spawn(async move {
             if let Ok(Err(failure)) = timeout(CONNECTION_TIMEOUT, connection).await {
                 tracing::debug!("the connection from {peer} ended: {failure}");
             }
-            drop(slot);
         });
+        // Without this yield, a burst would evict handshakes that have not been polled yet.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -64,22 +76,31 @@ fn acceptor(tls: &Path) -> Result<TlsAcceptor> {
     Ok(Arc::new(config.cannot(action)?).into())
 }
 
-async fn connection(stream: TcpStream, tls: PathBuf, service: Arc<StoreService>) -> Result<()> {
+async fn connection(
+    stream: TcpStream,
+    mut slot: ConnectionSlot,
+    tls: PathBuf,
+    service: Arc<StoreService>,
+) -> Result<()> {
+    let evicted = || VolumeFailure::other("too many connections are open");
     stream.set_nodelay(true).cannot("configure the socket")?;
-    let handshake = timeout(IDLE_TIMEOUT, acceptor(&tls)?.accept(stream)).await;
-    let stream = handshake.cannot("complete TLS")?.cannot("complete TLS")?;
-    let respond = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let service = Arc::clone(&service);
-        // A task of its own finishes a write, and keeps its lock, even if the client disconnects.
-        let reply = tokio::spawn(async move { route(&service, request.map(Body::new)).await });
-        async move {
-            let crashed = |_| Err(Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "a bug"));
-            Ok::<_, Infallible>(reply.await.unwrap_or_else(crashed).unwrap_or_else(rejected))
-        }
+    let stream = tokio::select! {
+        handshake = timeout(IDLE_TIMEOUT, acceptor(&tls)?.accept(stream)) => handshake,
+        () = slot.evicted() => return Err(evicted()),
+    };
+    let stream = stream.cannot("complete TLS")?.cannot("complete TLS")?;
+    slot.established(Instant::now()).then_some(()).ok_or_else(evicted)?;
+    let (eviction, slot) = (slot.evicted(), Mutex::new(slot));
+    let respond = service_fn(|request: Request<hyper::body::Incoming>| async {
+        let reply = admit(&service, &slot, request.map(Body::new)).await;
+        Ok::<_, Infallible>(reply.unwrap_or_else(rejected))
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
-    builder.serve_connection(TokioIo::new(stream), respond).await.cannot("serve HTTP")
+    tokio::select! {
+        served = builder.serve_connection(TokioIo::new(stream), respond) => served.cannot("serve HTTP"),
+        () = eviction => Err(evicted()),
+    }
 }
 
 fn rejected(Rejection(status, failure): Rejection) -> Response<Body> {
@@ -91,7 +112,12 @@ fn rejected(Rejection(status, failure): Rejection) -> Response<Body> {
     response
 }
 
-async fn route(service: &StoreService, request: Request<Body>) -> HandlerResult {
+/// Authenticates a request. Until then, its work ends with its connection, which may be evicted.
+async fn admit(
+    service: &Arc<StoreService>,
+    slot: &Mutex<ConnectionSlot>,
+    request: Request<Body>,
+) -> HandlerResult {
     let path = request.uri().path().to_owned();
     if path == "/authority" {
         let pem = fs::read(&service.datastore.files.authority).cannot("read the CA certificate")?;
@@ -99,10 +125,22 @@ async fn route(service: &StoreService, request: Request<Body>) -> HandlerResult 
     }
     let missing = || Rejection::new(StatusCode::UNAUTHORIZED, "the request has no credentials");
     let (user, password) = credentials(&request).ok_or_else(missing)?;
-    match path.strip_prefix("/repository/") {
-        Some(file) => rest::respond(service, &password, file, request).await,
-        None => control::respond(service, (&user, &password), &path, request.into_body()).await,
+    match path.starts_with(REPOSITORY) {
+        true => drop(rest::session(service, &password)?),
+        false => service.check_key(&user, &password).await?,
     }
+    slot.lock().unwrap_or_else(PoisonError::into_inner).authenticated();
+    let service = Arc::clone(service);
+    // A task of its own finishes a write, and keeps its lock, even if the client disconnects.
+    let reply = tokio::spawn(async move {
+        match path.strip_prefix(REPOSITORY) {
+            Some(file) => rest::respond(&service, &password, file, request).await,
+            None => {
+                control::respond(&service, (&user, &password), &path, request.into_body()).await
+            }
+        }
+    });
+    reply.await.unwrap_or_else(|_| Err(Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "a bug")))
 }
 
 fn credentials(request: &Request<Body>) -> Option<(String, String)> {

@@ -2,10 +2,13 @@
 //!
 //! It is separate from the daemon so that a backup shares neither its memory nor its processor and
 //! I/O priority, and cannot stop it. `control` serves the agents, `rest` serves restic, `storage`
-//! reads and writes the files, and `upkeep` deletes expired copies.
+//! reads and writes the files, `passwords` and `keys` change the repositories' password, and
+//! `upkeep` deletes expired copies.
 
 mod control;
 mod http;
+mod keys;
+mod passwords;
 mod rest;
 mod service;
 mod storage;
@@ -66,6 +69,7 @@ pub fn run(settings_file: &Path, directory: &Path) -> Result<()> {
             tokio::spawn(http::serve(listener, tls.clone(), Arc::clone(&service)));
             tracing::info!("the volume store listens on {address}");
         }
+        tokio::spawn(passwords::run(Arc::clone(&service)));
         tokio::spawn(upkeep::run(service));
         while fs::read(settings_file).is_ok_and(|current| current == bytes) {
             tokio::time::sleep(Timings::of_process().pause(SETTINGS_INTERVAL)).await;

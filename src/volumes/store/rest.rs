@@ -23,7 +23,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bounds the memory of uploads, which are verified before they are written.
 static UPLOADS: Semaphore = Semaphore::const_new(2);
 
-fn session(service: &StoreService, token: &str) -> Result<OpenSession, Rejection> {
+/// Returns the session that a token belongs to.
+pub(super) fn session(service: &StoreService, token: &str) -> Result<OpenSession, Rejection> {
     let digest = Sha256::digest(token);
     let sessions = service.sessions();
     let open = sessions.iter().find(|open| Sha256::digest(open.token.text()) == digest).cloned();

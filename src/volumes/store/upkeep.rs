@@ -3,26 +3,21 @@
 //! A repository without a record is never deleted: the record may only be missing because the
 //! datastore was restored to an earlier state.
 
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::service::{StoreService, blocking};
 use super::storage::RepositoryFileKind;
-use crate::failure::{Context as _, Result};
+use crate::failure::Result;
 use crate::records::{BackupTarget, Repository, VolumeRecord};
 use crate::schedule;
 use crate::state::{self, VolumeClusterState};
 use k3s_server_base::announce;
-use k3s_server_base::env::{host, small_file};
+use k3s_server_base::env::host;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 
 const INTERVAL: Duration = Duration::from_secs(60);
-
-/// The file beside the repositories that holds their password. The datastore on the same card has
-/// it too, but restic cannot read it from there. No volume can have this name.
-const PASSWORD_FILE: &str = "PASSWORD";
 
 /// Runs for as long as the store does.
 pub(super) async fn run(service: Arc<StoreService>) {
@@ -39,7 +34,7 @@ pub(super) async fn run(service: Arc<StoreService>) {
 
 async fn round(service: &StoreService) -> Result<()> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
-    keep_password(service, &state.policy()?.password).await?;
+    state.policy()?;
     let is_clock_right = host::env().clock.is_synchronized() == Some(true);
     let mut result = Ok(());
     for (name, (record, _)) in &state.records {
@@ -95,19 +90,4 @@ async fn update(
         state::commit(&service.datastore, state.replacing(name, record.as_ref())).await?;
     }
     Ok(())
-}
-
-/// Adds the password to its file. Earlier ones stay below it, for repositories that still use them.
-async fn keep_password(service: &StoreService, password: &str) -> Result<()> {
-    let path = service.directory.join(PASSWORD_FILE);
-    let stored = fs::read_to_string(&path).unwrap_or_default();
-    if stored.lines().next() == Some(password) {
-        return Ok(());
-    }
-    let text = match stored.is_empty() {
-        true => format!("{password}\n"),
-        false => format!("{password}\n{stored}"),
-    };
-    let written = small_file::replace(&host::env(), &path, text.as_bytes()).await;
-    written.cannot(format!("write {}", path.display()))
 }

@@ -1,0 +1,108 @@
+//! Checks that a job's path can be the directory of a volume, before root reads or replaces it.
+//!
+//! Storage paths cannot be listed: each storage class and each node may have its own, and so may a
+//! hand-made volume. The directories of the system are refused instead.
+
+use std::fs;
+use std::path::{Component, Path};
+
+use crate::failure::{Result, VolumeFailure};
+
+/// The directories that hold the system, its keys, or the copies. None is inside a volume.
+const PROTECTED: [&str; 20] = [
+    "/bin",
+    "/boot",
+    "/dev",
+    "/etc",
+    "/lib",
+    "/proc",
+    "/root/.ssh",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/usr/bin",
+    "/usr/lib",
+    "/usr/local/bin",
+    "/usr/local/sbin",
+    "/usr/sbin",
+    "/var/lib/dpkg",
+    "/var/lib/k3s-server",
+    "/var/lib/k3s-server-volumes",
+    "/var/lib/rancher/k3s/agent",
+    "/var/lib/rancher/k3s/server",
+];
+
+/// The directories that hold those of other users or disks. A volume may only be below one.
+const PARENTS: [&str; 5] = ["/home", "/media", "/mnt", "/opt", "/tmp"];
+
+/// Fails unless the path is absolute, normalized, outside of the system, and a directory or absent.
+pub(super) fn check(path: &Path) -> Result<()> {
+    let shown = path.display();
+    let is_normal = path.is_absolute() && path.components().all(|it| it != Component::ParentDir);
+    // A link in a parent, such as a storage path that leads to another disk, is followed.
+    let resolved = path
+        .ancestors()
+        .skip(1)
+        .find_map(|parent| Some(parent.canonicalize().ok()?.join(path.strip_prefix(parent).ok()?)));
+    if !is_normal || is_protected(path) || resolved.is_some_and(|it| is_protected(&it)) {
+        return Err(VolumeFailure::other(format!(
+            "{shown} is not a directory below a storage path; give the volume a directory of its \
+             own, or exclude it with the annotation k3s-server.io/backup=false"
+        )));
+    }
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_symlink() => {
+            let target = path.canonicalize().or_else(|_| path.read_link()).unwrap_or_default();
+            let quoted = |it: &Path| format!("'{}'", it.to_string_lossy().replace('\'', r"'\''"));
+            let (path, target) = (quoted(path), quoted(&target));
+            Err(VolumeFailure::other(format!(
+                "its directory is a symbolic link; replace that by a bind mount with `V={path}; \
+                 sudo rm \"$V\" && sudo mkdir \"$V\" && sudo mount --bind {target} \"$V\"`, and \
+                 add the mount to /etc/fstab"
+            )))
+        }
+        Ok(found) if !found.is_dir() => {
+            Err(VolumeFailure::other(format!("{shown} is not a directory")))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn is_protected(path: &Path) -> bool {
+    PROTECTED.map(Path::new).iter().any(|it| path.starts_with(it) || it.starts_with(path))
+        || PARENTS.iter().any(|parent| path == Path::new(parent))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn directories_of_the_system_are_refused_also_behind_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        symlink("/etc", dir.path().join("storage")).unwrap();
+        let behind_link = dir.path().join("storage/pvc-1");
+        for path in
+            ["/", "/etc/ssh", "/var/lib", "/var/lib/k3s-server/tls", "/home", "/a/../etc", "a"]
+                .map(Path::new)
+                .into_iter()
+                .chain([&*behind_link])
+        {
+            assert!(check(path).is_err(), "{}", path.display());
+        }
+        for path in ["/var/lib/rancher/k3s/storage/pvc-0", "/usr/local/storage/pvc-0", "/photos-0"]
+        {
+            assert_eq!(check(Path::new(path)), Ok(()), "{path}");
+        }
+    }
+
+    #[test]
+    fn volume_that_is_a_link_is_refused_with_a_command_that_names_its_target() {
+        let dir = tempfile::tempdir().unwrap();
+        symlink("/mnt/absent/it's", dir.path().join("pvc-1")).unwrap();
+        let failure = check(&dir.path().join("pvc-1")).unwrap_err();
+        assert!(failure.message.contains(r"mount --bind '/mnt/absent/it'\''s'"), "{failure}");
+    }
+}

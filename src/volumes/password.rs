@@ -1,0 +1,126 @@
+//! Implements the operator's commands on the password of the repositories.
+//!
+//! A change is one write to the datastore, which keeps the previous passwords. The stores then
+//! convert their repositories (`store::passwords`), so an interrupted command loses nothing.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::records::BackupTarget;
+use crate::secrets::{self, ClusterKey, Keyring, PASSWORD_FILE, PendingChange, STORE_DIRECTORY};
+use crate::state::{self, VolumeClusterState};
+use k3s_server_cluster::client::ClientTarget;
+
+const POLL: Duration = Duration::from_millis(500);
+
+/// The number of polls for which a server that has just started may lack its report.
+const REPORT_POLLS: u32 = 10;
+
+/// The number of polls for which a change waits for the stores.
+const CHANGE_POLLS: u32 = 1_200;
+
+/// Returns the current password.
+pub fn current(state: &VolumeClusterState, datastore: &ClientTarget) -> Result<String> {
+    match &*state.policy()?.password {
+        "" => Ok(state.keyring(&ClusterKey::beside(datastore)?)?.current),
+        plain => Ok(plain.to_owned()),
+    }
+}
+
+/// Makes sure that the cluster has a password before backups are turned on. Returns the text for a
+/// new policy's field `password`, which is empty if the password is stored encrypted.
+pub async fn establish(datastore: &ClientTarget) -> Result<String> {
+    let mut polls = 0..REPORT_POLLS;
+    loop {
+        let state = VolumeClusterState::read(datastore, false).await?;
+        if state.sealed.is_some() || state.policy.as_ref().is_some_and(|it| !it.password.is_empty())
+        {
+            return Ok(String::new());
+        }
+        if state.policy.is_none() && !state.allows_encryption() && polls.next().is_some() {
+            tokio::time::sleep(POLL).await;
+            continue;
+        }
+        // Repositories may exist from before the datastore was restored to an earlier state.
+        let earlier = fs::read_to_string(Path::new(STORE_DIRECTORY).join(PASSWORD_FILE));
+        let earlier = earlier.unwrap_or_default().lines().find(|it| !it.is_empty()).map(Into::into);
+        let password = earlier.unwrap_or_else(secrets::random);
+        let key = ClusterKey::beside(datastore);
+        if state.policy.is_none() && (key.is_err() || !state.allows_encryption()) {
+            return Ok(password);
+        }
+        let record = key?.seal(&Keyring::new(password), Vec::new());
+        state::commit(datastore, state.replacing_secrets(&record, None)).await?;
+    }
+}
+
+/// Adds the password of repositories that were made elsewhere. They are not changed.
+pub async fn adopt(datastore: &ClientTarget, password: &str) -> Result<()> {
+    let key = ClusterKey::beside(datastore)?;
+    loop {
+        let state = VolumeClusterState::read(datastore, false).await?;
+        state.policy()?;
+        let mut keyring = state.keyring(&key).unwrap_or_else(|_| Keyring::new(password.to_owned()));
+        keyring.adopt(password);
+        let record = key.seal(&keyring, state.pending_password_changes());
+        if state::commit(datastore, state.replacing_secrets(&record, None)).await? {
+            return Ok(());
+        }
+    }
+}
+
+/// Replaces the password by a random one, and returns that.
+pub async fn change(datastore: &ClientTarget) -> Result<String> {
+    let key = ClusterKey::beside(datastore)?;
+    loop {
+        let state = VolumeClusterState::read(datastore, false).await?;
+        if !state.policy()?.password.is_empty() {
+            return Err(VolumeFailure::other(
+                "the new password would be stored unencrypted; repeat the command when every \
+                 server runs this release, the upgrade has finished, and no volume is being copied",
+            ));
+        }
+        let keyring = state.keyring(&key).unwrap_or_default().changed(secrets::random());
+        let record = key.seal(&keyring, state.change_on_all_targets());
+        if state::commit(datastore, state.replacing_secrets(&record, None)).await? {
+            return Ok(keyring.current);
+        }
+    }
+}
+
+/// Waits until the stores have converted their repositories, and prints the progress. Fails with
+/// the targets that still need the previous password.
+pub async fn follow_change(datastore: &ClientTarget, print: &mut dyn FnMut(&str)) -> Result<()> {
+    let (mut printed, mut polls) = (Vec::<BackupTarget>::new(), 0..CHANGE_POLLS);
+    let mut has_named_job = false;
+    loop {
+        let state = VolumeClusterState::read(datastore, false).await;
+        let state = state.cannot("follow the change, which the servers continue")?;
+        let pending = state.pending_password_changes();
+        for PendingChange { target, .. } in state.change_on_all_targets() {
+            if pending.iter().all(|it| it.target != target) && !printed.contains(&target) {
+                print(&format!("the copies on {target} have the new password"));
+                printed.push(target);
+            }
+        }
+        let obstacle = |it: &PendingChange| {
+            state.store_of(&it.target).err().map(|failure| failure.message).or(it.failure.clone())
+        };
+        if pending.is_empty() {
+            return Ok(());
+        } else if pending.iter().all(|it| obstacle(it).is_some()) || polls.next().is_none() {
+            let line = |it: &PendingChange| {
+                let cause = obstacle(it).unwrap_or_else(|| "its server has not finished".into());
+                format!("the copies on {} still need the previous password: {cause}", it.target)
+            };
+            return Err(VolumeFailure::other(
+                pending.iter().map(line).collect::<Vec<_>>().join("\n"),
+            ));
+        } else if state.has_running_job() && !std::mem::replace(&mut has_named_job, true) {
+            print("waiting for a backup or a restore that still uses the previous password");
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,277 @@
+//! The passwords of the repositories, their encrypted record, and the keys of the servers' agents.
+//!
+//! Backups of the datastore contain every record, and may share a bucket with the repositories.
+//! The passwords are therefore encrypted twice, and either copy is enough:
+//!
+//! - with a key derived from the CA's key, which every server has and no token rotation changes;
+//! - with the token, for a backup that is restored into a cluster with another CA.
+//!
+//! The keys of the servers' agents are derived from the CA's key too, so no record holds them.
+//!
+//! Servers of older releases read both secrets from the policy. While such a server is a member,
+//! the policy has a password, and its `server_secret` applies; see `sealing`.
+
+use std::fs;
+
+use ring::{aead, hkdf, hmac};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::failure::{Context as _, Result};
+use crate::records::{BackupPolicy, BackupTarget};
+use k3s_server_appliance::boards::ReportSection;
+use k3s_server_appliance::boards::record::ClusterRecord;
+use k3s_server_base::env::{Env, host};
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::token::{Password, sealed};
+
+/// The directory of the repositories on a server's card.
+pub const STORE_DIRECTORY: &str = "/var/lib/k3s-server-volumes";
+
+/// The file in a store's directory that lists the passwords for restic, the current one first.
+pub const PASSWORD_FILE: &str = "PASSWORD";
+
+/// The labels that separate the uses of the CA's key, and of the token.
+const ENCRYPTION: &[u8] = b"k3s-server volume keyring";
+const AGENT_KEY: &[u8] = b"k3s-server volume agent";
+const TOKEN_ID: &[u8] = b"k3s-server volume token";
+
+const SALT_BYTES: usize = 32;
+
+/// All passwords that may open a repository of this cluster. It has no `Debug` on purpose.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Keyring {
+    /// The password of new repositories, which `volume password` prints.
+    pub current: String,
+    /// The passwords of repositories that were made elsewhere. They keep working.
+    pub adopted: Vec<String>,
+    /// The passwords that the owner has replaced. They are removed from every repository.
+    pub retired: Vec<String>,
+}
+
+impl Keyring {
+    /// Returns a keyring with one password.
+    pub fn new(current: String) -> Self {
+        Self { current, ..Self::default() }
+    }
+
+    /// Returns all passwords, the current one first.
+    pub fn all(&self) -> impl Iterator<Item = &String> {
+        [&self.current].into_iter().chain(&self.adopted).chain(&self.retired)
+    }
+
+    /// Adds a password that is not known yet.
+    pub fn adopt(&mut self, password: &str) {
+        if !password.is_empty() && self.all().all(|known| known != password) {
+            self.adopted.push(password.to_owned());
+        }
+    }
+
+    /// Returns the keyring in which a new password has replaced all others.
+    #[must_use]
+    pub fn changed(&self, current: String) -> Self {
+        let retired = self.all().filter(|it| !it.is_empty()).cloned().collect();
+        Self { current, adopted: Vec::new(), retired }
+    }
+
+    /// Returns this keyring with the passwords of another. If the other has retired the current
+    /// one, it is the newer of the two, as after a restore of the datastore, and takes precedence.
+    #[must_use]
+    pub fn merged(&self, other: &Self) -> Self {
+        let is_newer = other.retired.contains(&self.current) || self.current.is_empty();
+        let (mut merged, older) =
+            if is_newer { (other.clone(), self) } else { (self.clone(), other) };
+        older.all().for_each(|password| merged.adopt(password));
+        merged
+    }
+}
+
+/// A target whose repositories may still have the previous password.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingChange {
+    /// The place of the repositories.
+    pub target: BackupTarget,
+    /// The cause for which the last attempt failed.
+    pub failure: Option<String>,
+}
+
+/// The record of the encrypted [`Keyring`]. It is apart from the policy, because an older release
+/// drops the fields that it does not know when it changes that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SealedKeyring {
+    /// In hexadecimal: a salt, and the JSON encrypted with ChaCha20-Poly1305 and the CA's key.
+    pub for_servers: String,
+    /// In hexadecimal: the JSON as [`sealed::seal`] encrypts it. The leader adds it.
+    pub for_token: String,
+    /// The token that `for_token` needs; see [`ClusterKey::id_of`].
+    pub token_id: String,
+    /// The targets that a change of the password has not reached.
+    pub pending: Vec<PendingChange>,
+}
+
+impl ClusterRecord for SealedKeyring {
+    const NAME: &'static str = "volume-secrets";
+}
+
+impl SealedKeyring {
+    /// Adds the copy that a token decrypts, which takes about a second.
+    pub fn add_token(&mut self, env: &Env, key: &ClusterKey, token: &Password, keyring: &Keyring) {
+        let json = serde_json::to_vec(keyring).unwrap_or_default();
+        self.for_token = hex::encode(sealed::seal(env, token, ENCRYPTION, &json));
+        self.token_id = key.id_of(token);
+    }
+
+    /// Decrypts the keyring with a token, which takes about a second.
+    pub fn open_with_token(&self, token: &Password) -> Option<Keyring> {
+        let json = sealed::open(token, ENCRYPTION, &hex::decode(&self.for_token).ok()?).ok()?;
+        serde_json::from_slice(&json).ok()
+    }
+}
+
+/// What a server reports about its store. Older releases do not report this section, and cannot
+/// read a [`SealedKeyring`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreFacts {
+    /// Whether [`STORE_DIRECTORY`] is in memory.
+    pub is_volatile: bool,
+    /// Whether neither the CA's key nor a token decrypts the keyring. Only the leader tries.
+    pub is_password_unreadable: bool,
+}
+
+impl ReportSection for StoreFacts {
+    const NAME: &'static str = "volume-store";
+}
+
+/// The private key of the cluster's CA, as the source of other keys.
+pub struct ClusterKey(Vec<u8>);
+
+impl ClusterKey {
+    /// Reads the key from beside the CA certificate of a connection. Only servers have it.
+    pub fn beside(datastore: &ClientTarget) -> Result<Self> {
+        let path = datastore.files.authority.with_extension("key");
+        let action = format!("read {} (run the command as root on a server)", path.display());
+        fs::read(&path).map(Self).cannot(action)
+    }
+
+    /// Returns a key for tests.
+    #[cfg(test)]
+    pub fn of(text: &str) -> Self {
+        Self(text.into())
+    }
+
+    fn sign(&self, label: &[u8], text: &str) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        hex::encode(hmac::sign(&key, &[label, b"\0", text.as_bytes()].concat()))
+    }
+
+    /// Returns an identifier of a token, from which only a server could guess it.
+    pub fn id_of(&self, token: &Password) -> String {
+        self.sign(TOKEN_ID, &token.text())
+    }
+
+    /// Derives a cipher. Each salt encrypts one message, so the nonce can be constant.
+    fn cipher(&self, salt: &[u8]) -> (aead::LessSafeKey, aead::Nonce) {
+        let root = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&self.0);
+        let Ok(key) = root.expand(&[ENCRYPTION], &aead::CHACHA20_POLY1305) else {
+            unreachable!("32 bytes are within HKDF's output limit of 8,160");
+        };
+        let nonce = aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN]);
+        (aead::LessSafeKey::new(key.into()), nonce)
+    }
+
+    /// Returns a record with this keyring and these pending targets.
+    pub fn seal(&self, keyring: &Keyring, pending: Vec<PendingChange>) -> SealedKeyring {
+        let (mut salt, mut bytes) =
+            ([0; SALT_BYTES], serde_json::to_vec(keyring).unwrap_or_default());
+        host::env().entropy.fill(&mut salt);
+        let (cipher, nonce) = self.cipher(&salt);
+        let done = cipher.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut bytes);
+        assert!(done.is_ok(), "a keyring is within the cipher's size limit");
+        let for_servers = hex::encode([&salt[..], &bytes].concat());
+        SealedKeyring { for_servers, pending, ..SealedKeyring::default() }
+    }
+
+    /// Decrypts a record. Returns `None` unless a server of this cluster has encrypted it.
+    pub fn open(&self, record: &SealedKeyring) -> Option<Keyring> {
+        let mut bytes = hex::decode(&record.for_servers).ok()?;
+        let (salt, sealed) = bytes.split_first_chunk_mut::<SALT_BYTES>()?;
+        let (cipher, nonce) = self.cipher(salt);
+        serde_json::from_slice(cipher.open_in_place(nonce, aead::Aad::empty(), sealed).ok()?).ok()
+    }
+}
+
+/// Returns a new password or secret of 256 bits.
+pub fn random() -> String {
+    Password::random(&host::env()).text()
+}
+
+/// Returns the digest of a board's key. Comparing digests reveals nothing through its duration.
+pub fn digest(key: &str) -> String {
+    hex::encode(Sha256::digest(key))
+}
+
+/// Returns the key with which the agent on the named server authenticates.
+pub fn key_of_server(
+    policy: &BackupPolicy,
+    datastore: &ClientTarget,
+    name: &str,
+) -> Result<String> {
+    if policy.password.is_empty() {
+        return Ok(ClusterKey::beside(datastore)?.sign(AGENT_KEY, name));
+    }
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, policy.server_secret.as_bytes());
+    Ok(hex::encode(hmac::sign(&secret, name.as_bytes())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_cluster::token::Token;
+
+    fn lists(keyring: &Keyring) -> [String; 3] {
+        [keyring.current.clone(), keyring.adopted.join(" "), keyring.retired.join(" ")]
+    }
+
+    #[test]
+    fn only_the_ca_key_or_the_token_decrypts_the_record() {
+        let token = |text| Token::parse(text).unwrap().password;
+        let (key, keyring) = (ClusterKey::of("ca"), Keyring::new("written-down".into()));
+        let mut record = key.seal(&keyring, Vec::new());
+        record.add_token(&host::env(), &key, &token("a-long-random-text"), &keyring);
+        let stored = serde_json::to_string(&record).unwrap();
+        assert!(!stored.contains("written-down") && !stored.contains(&hex::encode("written-down")));
+        assert!(key.open(&record) == Some(keyring.clone()));
+        assert!(record.open_with_token(&token("a-long-random-text")) == Some(keyring));
+        assert!(ClusterKey::of("other").open(&record).is_none());
+        assert!(record.open_with_token(&token("another-long-text")).is_none());
+        record.for_servers.truncate(record.for_servers.len() - 2);
+        assert!(key.open(&record).is_none());
+    }
+
+    #[test]
+    fn stored_record_stays_readable() {
+        let text = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1fa81340\
+            1eead43f679bbb9df5c28b2608b4570d4158a3073a7be65430ea7347c171daa52b1eaf\
+            38bd3f61eaab2836c15e04b265d6cfcacef59a4d1dc5e29470";
+        let record = serde_json::from_value(serde_json::json!({ "for_servers": text })).unwrap();
+        let keyring = ClusterKey::of("ca").open(&record).unwrap();
+        assert_eq!(lists(&keyring), ["c", "a", "r"]);
+    }
+
+    #[test]
+    fn merging_forgets_no_password_and_never_undoes_a_change() {
+        let first = Keyring::new("1".into());
+        let second = first.changed("2".into());
+        assert_eq!(lists(&first.merged(&second)), ["2", "", "1"]);
+        assert_eq!(lists(&second.merged(&first)), ["2", "", "1"]);
+        assert_eq!(lists(&Keyring::default().merged(&second)), ["2", "", "1"]);
+        assert_eq!(lists(&first.merged(&Keyring::default())), ["1", "", ""]);
+        assert_eq!(lists(&first.changed("3".into()).merged(&second)), ["3", "2", "1"]);
+        let foreign = Keyring::new("x".into()).merged(&second);
+        assert_eq!(lists(&foreign), ["x", "2 1", ""]);
+        assert_eq!(lists(&foreign.changed("y".into())), ["y", "", "x 2 1"]);
+    }
+}

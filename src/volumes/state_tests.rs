@@ -1,0 +1,263 @@
+//! Tests which volumes are found in Kubernetes' objects, and what is reported about them.
+
+use prost::Message;
+
+use crate::annotations::{BACKUP, EXCLUDE, PAUSE};
+use crate::coverage;
+use crate::pod_groups::ClaimUser;
+use crate::records::{BackupPolicy, BackupTarget, VolumeRecord};
+use crate::schedule;
+use crate::sealing::{Conversion, conversion};
+use crate::secrets::StoreFacts;
+use crate::state::{NO_NODE, VolumeClusterState, VolumeHost};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object;
+use k3s_server_k3s::objects::schema::*;
+
+const HOSTNAME: &str = "kubernetes.io/hostname";
+const SLOT: &str = "home.example/slot";
+const SELECTED: &str = "local.path.provisioner/selected-node";
+const BY: &str = "pv.kubernetes.io/provisioned-by";
+
+type Pairs<'a> = &'a [(&'a str, &'a str)];
+
+fn metadata(name: &str, annotations: Pairs<'_>) -> ObjectMeta {
+    let annotations = annotations.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+    ObjectMeta { name: name.into(), namespace: "home".into(), annotations, ..Default::default() }
+}
+
+fn stored<T: Object>(path: &str, object: &T) -> KeyValue {
+    let mut value = b"k8s\0".to_vec();
+    prost::encoding::bytes::encode(2, &Message::encode_to_vec(object), &mut value);
+    KeyValue { key: T::key(path), value: value.into(), ..KeyValue::default() }
+}
+
+/// Returns a `local` volume whose claim has the same name.
+fn volume(name: &str, annotations: Pairs<'_>, affinity: Pairs<'_>) -> PersistentVolume {
+    let mut volume =
+        PersistentVolume { metadata: metadata(name, annotations), ..Default::default() };
+    volume.spec.source.local = Some(NamedField { name: format!("/srv/{name}") });
+    volume.spec.claim = Some(ObjectReference { namespace: "home".into(), name: name.into() });
+    let term = |&(key, value): &(&str, &str)| {
+        let (key, operator, values) = (key.into(), "In".into(), vec![value.into()]);
+        NodeSelectorTerm {
+            labels: vec![NodeSelectorRequirement { key, operator, values }],
+            fields: vec![],
+        }
+    };
+    let terms: Vec<_> = affinity.iter().map(term).collect();
+    volume.spec.affinity.required = (!terms.is_empty()).then_some(NodeSelector { terms });
+    volume
+}
+
+fn provisioned(name: &str) -> KeyValue {
+    stored(name, &volume(name, &[(SELECTED, "pi-1")], &[(HOSTNAME, "pi-1")]))
+}
+
+fn claim(name: &str, annotations: Pairs<'_>) -> KeyValue {
+    let claim =
+        PersistentVolumeClaim { metadata: metadata(name, annotations), ..Default::default() };
+    stored(&format!("home/{name}"), &claim)
+}
+
+/// Returns a cluster with backups on, three servers, and these objects.
+fn cluster(objects: &[KeyValue]) -> VolumeClusterState {
+    let labels: [Pairs<'_>; 3] = [
+        &[(HOSTNAME, "pi-1"), (SLOT, "one")],
+        &[(HOSTNAME, "garden"), (SLOT, "two")],
+        &[(HOSTNAME, "pi-3")],
+    ];
+    let (mut keys, mut boards) = (objects.to_vec(), Vec::new());
+    for (number, labels) in (1..).zip(labels) {
+        let (name, mut node) = (format!("pi-{number}"), NodeObject::default());
+        (node.metadata.name, node.metadata.labels) =
+            (name.clone(), metadata("", labels).annotations);
+        keys.push(stored(&name, &node));
+        boards.push(VolumeHost {
+            node: name.clone(),
+            name,
+            is_server: true,
+            is_up: true,
+            store: Some(([127, 0, 0, number], 2382).into()),
+            facts: Some(StoreFacts::default()),
+            has_seen_policy: true,
+            ..VolumeHost::default()
+        });
+    }
+    let policy = Some(BackupPolicy { is_enabled: true, ..BackupPolicy::default() });
+    VolumeClusterState { policy, boards, ..VolumeClusterState::new(&keys, &[], 0).unwrap() }
+}
+
+fn conditions(state: &VolumeClusterState) -> Vec<String> {
+    coverage::conditions(state).into_iter().map(|condition| condition.id).collect()
+}
+
+#[test]
+fn volumes_of_the_provisioner_are_copied_from_their_node_under_any_name_and_label() {
+    let helm = (BY, "cluster.local/local-path-provisioner");
+    let cases: [(Pairs<'_>, Pairs<'_>, &str); 8] = [
+        (&[helm], &[(HOSTNAME, "pi-1")], "pi-1"),
+        (&[(BY, "example.com/ssd"), (SELECTED, "pi-1")], &[(HOSTNAME, "pi-1")], "pi-1"),
+        (&[helm], &[(HOSTNAME, "garden")], "pi-2"),
+        (&[(SELECTED, "pi-2")], &[(SLOT, "two")], "pi-2"),
+        // The owner has moved the label together with the disk.
+        (&[(SELECTED, "pi-2")], &[(SLOT, "one")], "pi-1"),
+        // The Node was deleted.
+        (&[(SELECTED, "pi-9")], &[(HOSTNAME, "shed")], "pi-9"),
+        (&[helm], &[(HOSTNAME, "pi-9")], "pi-9"),
+        // `sharedFileSystemPath`
+        (&[(SELECTED, "pi-3")], &[], "pi-3"),
+    ];
+    for (annotations, affinity, node) in cases {
+        let state = cluster(&[stored("a", &volume("a", annotations, affinity))]);
+        let found = &state.volumes["a"];
+        assert_eq!((&*found.node, found.exclusion), (node, None), "{annotations:?} {affinity:?}");
+        assert_eq!(conditions(&state), [""; 0]);
+    }
+}
+
+#[test]
+fn volume_without_a_copy_is_a_condition_until_it_is_included_or_excluded() {
+    let hand_made = volume("a", &[], &[(HOSTNAME, "pi-1")]);
+    let anywhere = volume("a", &[], &[(HOSTNAME, "pi-1"), (HOSTNAME, "pi-3")]);
+    let mut device = hand_made.clone();
+    device.spec.mode = "Block".into();
+    for (volume, node, can_be_included) in
+        [(hand_made, "pi-1", true), (anywhere, NO_NODE, false), (device, "pi-1", false)]
+    {
+        for (value, is_copied) in
+            [(None, false), (Some("true"), can_be_included), (Some("false"), false)]
+        {
+            let annotations: Vec<_> = value.map(|value| (BACKUP, value)).into_iter().collect();
+            let mut state = cluster(&[stored("a", &volume), claim("a", &annotations)]);
+            let found = &state.volumes["a"];
+            assert_eq!((&*found.node, found.exclusion.is_none()), (node, is_copied), "{value:?}");
+            let is_reported = !is_copied && value != Some("false");
+            assert_eq!(conditions(&state), ["volume-not-copied"][..is_reported.into()]);
+            state.policy.as_mut().unwrap().is_enabled = false;
+            assert_eq!(conditions(&state), [""; 0]);
+        }
+    }
+}
+
+#[test]
+fn ephemeral_volume_is_skipped_and_a_released_one_ignores_the_new_claim_of_its_name() {
+    let mut owned = PersistentVolumeClaim::default();
+    let owner = OwnerReference { kind: "Pod".into(), is_controller: true, ..Default::default() };
+    owned.metadata.owners.push(owner);
+    let mut released = volume("b", &[(SELECTED, "pi-1")], &[(HOSTNAME, "pi-1")]);
+    (released.status.phase, released.spec.reclaim_policy) = ("Released".into(), "Retain".into());
+    let new_claim = claim("b", &[(BACKUP, "false")]);
+    let state =
+        cluster(&[provisioned("a"), stored("home/a", &owned), stored("b", &released), new_claim]);
+    assert_eq!(["a", "b"].map(|it| state.volumes[it].exclusion), [Some("ephemeral"), None]);
+    assert_eq!(conditions(&state), [""; 0]);
+}
+
+#[test]
+fn invalid_annotation_is_a_condition_and_the_volume_is_still_copied() {
+    let state = cluster(&[provisioned("a"), claim("a", &[(BACKUP, "no"), (EXCLUDE, "cache")])]);
+    let (volume, found) = (&state.volumes["a"], coverage::conditions(&state));
+    assert_eq!((volume.exclusion, &volume.options.excludes[..]), (None, &["cache".to_owned()][..]));
+    assert_eq!(conditions(&state), ["volume-annotation-invalid"]);
+    assert!(found[0].remedy.contains("kubectl annotate -n home pvc a k3s-server.io/backup-`"));
+}
+
+#[test]
+fn move_uses_the_labels_of_the_destination_and_is_refused_without_them() {
+    let moved = |affinity, to| {
+        let state = cluster(&[stored("a", &volume("a", &[(SELECTED, "pi-1")], affinity))]);
+        let value = state.moved(&state.volumes["a"], to).ok()??;
+        let volume = PersistentVolume::read(&value).unwrap();
+        assert_eq!(volume.metadata.annotations[SELECTED], to);
+        Some(volume.spec.affinity.required?.terms[0].labels[0].values.join(" "))
+    };
+    assert_eq!(moved(&[(HOSTNAME, "pi-1")], "pi-2").unwrap(), "garden");
+    assert_eq!(moved(&[(SLOT, "one")], "pi-2").unwrap(), "two");
+    assert_eq!(moved(&[(SLOT, "one")], "pi-3"), None);
+    assert_eq!(moved(&[], "pi-2"), None, "the old node would rename the shared directory");
+}
+
+#[test]
+fn pods_that_write_to_connected_claims_form_one_group() {
+    let pod = |uid: &str, node: &str, claims: &[(&str, bool)]| {
+        let mut pod = Pod { metadata: metadata(uid, &[]), ..Pod::default() };
+        (pod.metadata.uid, pod.spec.node_name) = (uid.into(), node.into());
+        for &(name, read_only) in claims {
+            let claim = Some(NamedVolume { name: name.into(), read_only: false });
+            let source = PodVolumeSource { claim, ..Default::default() };
+            pod.spec.volumes.push(PodVolume { name: name.into(), source });
+            let mounts = vec![NamedVolume { name: name.into(), read_only }];
+            pod.spec.containers.push(Container { mounts });
+        }
+        pod
+    };
+    let mut ended = pod("job", "pi-1", &[("data", false), ("films", false)]);
+    ended.status.phase = "Succeeded".into();
+    let pods = [
+        pod("db", "pi-1", &[("data", false), ("log", false), ("cache", false)]),
+        pod("archiver", "pi-1", &[("log", false), ("archive", false)]),
+        pod("browser", "pi-1", &[("data", true), ("films", true)]),
+        pod("player", "pi-1", &[("films", false), ("cache", false), ("nfs", true)]),
+        pod("pending", "", &[("data", false)]),
+        ended,
+    ];
+    let mut objects = ["data", "log", "archive", "cache", "films"].map(provisioned).to_vec();
+    objects.extend([claim("cache", &[(BACKUP, "false")]), claim("nfs", &[(PAUSE, "false")])]);
+    let mut state = cluster(&objects);
+    state.add_pods(&pods.map(|pod| ClaimUser::of(&pod, |_| None)));
+    let group = |name: &str| {
+        let (options, companions) = (&state.volumes[name].options, &state.volumes[name].companions);
+        (options.pod_uids.join(" "), companions.join(" "), options.is_pause_forbidden)
+    };
+    assert_eq!(group("data"), ("db archiver".into(), "archive log".into(), false));
+    assert_eq!(group("archive"), ("db archiver".into(), "data log".into(), false));
+    assert_eq!(group("films"), ("player".into(), String::new(), true));
+}
+
+#[test]
+fn store_in_memory_receives_copies_only_as_a_last_resort_and_is_then_a_condition() {
+    let mut state = cluster(&[provisioned("a")]);
+    let receiver =
+        |state: &VolumeClusterState| schedule::targets(state, &state.volumes["a"]).remove(0);
+    let in_memory = Some(StoreFacts { is_volatile: true, ..StoreFacts::default() });
+    for (volatile, other) in [(1, "pi-3"), (2, "pi-2")] {
+        let mut state = state.clone();
+        state.boards[volatile].facts = in_memory.clone();
+        assert_eq!(
+            (receiver(&state), conditions(&state)),
+            (BackupTarget::Server(other.into()), vec![])
+        );
+    }
+    state.boards.truncate(2);
+    state.boards[1].facts = in_memory;
+    let mut record = VolumeRecord::default();
+    record.repository_mut(&receiver(&state));
+    state.records.insert("a".into(), (record, 1));
+    assert_eq!(conditions(&state), ["volume-copies-volatile"]);
+}
+
+#[test]
+fn password_is_encrypted_only_while_every_server_can_read_it() {
+    type Change = fn(&mut VolumeClusterState);
+    let running: Change = |state| {
+        let target = BackupTarget::Server("pi-2".into());
+        state.records.entry("a".into()).or_default().0.repository_mut(&target).is_running = true;
+    };
+    let unknown: Change =
+        |state| (state.boards[2].facts, state.boards[2].has_seen_policy) = (None, false);
+    let cases: [(&str, Change, _, _); 5] = [
+        ("all are new", |_| (), Some(Conversion::Encrypt), None),
+        ("one is old", |state| state.boards[2].facts = None, None, Some(Conversion::Decrypt)),
+        ("one has not reported", unknown, None, None),
+        ("the upgrade may be undone", |state| state.is_format_held = true, None, None),
+        ("an agent runs", running, None, None),
+    ];
+    for (case, change, if_plain, if_encrypted) in cases {
+        let mut state = cluster(&[provisioned("a")]);
+        change(&mut state);
+        assert_eq!(conversion(&state), if_encrypted, "{case}");
+        state.policy.as_mut().unwrap().password = "plain".into();
+        assert_eq!(conversion(&state), if_plain, "{case}");
+    }
+}
