@@ -16,13 +16,16 @@ use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use super::disk_checks;
 use super::missing_servers::{self, GivenUp};
 use super::sections::MissingServers;
 use crate::boards::ReportRegistry;
 use crate::boards::{api_address, record};
 use crate::cluster_address;
+use crate::rollout::RolloutView;
 use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_data::data_dir::scrub::ScrubProgress;
+use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
@@ -60,6 +63,8 @@ pub(super) struct SlowFacts {
     /// The cluster address, if this server holds it and its K3s accepts connections only on another
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
+    /// The local volumes. They are read only while a board is short of space.
+    pub(super) volumes: Vec<LocalVolume>,
 }
 
 /// A channel that passes the I/O check results to the main condition task, which must never block
@@ -85,10 +90,13 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
     }
 }
 
-fn stored(IoCheckInputs { node, .. }: &IoCheckInputs) -> Result<SlowFacts, StoreError> {
+fn stored(IoCheckInputs { node, boards, .. }: &IoCheckInputs) -> Result<SlowFacts, StoreError> {
     let view = node.store().read()?;
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
+    if disk_checks::needs_volumes(&RolloutView::of(&boards.all()).boards) {
+        facts.volumes = volumes::stored(&view)?;
+    }
     if let Some(reset) = apply::resets(&view)?.pop() {
         // If the record cannot be read, servers that the operator gave up on are reported as
         // missing again.

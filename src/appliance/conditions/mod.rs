@@ -21,6 +21,7 @@
 mod cluster_checks;
 mod cluster_feature_checks;
 mod condition;
+mod disk_checks;
 pub mod formatting;
 mod history;
 mod io_checks;

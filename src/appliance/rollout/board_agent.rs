@@ -9,6 +9,7 @@ use super::certificates;
 use super::job::{BoardState, JobOrder, JobTask, RootState};
 use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
+use crate::boards::disk_space::SpaceWatch;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
@@ -47,6 +48,7 @@ pub struct BoardAgent {
     inventory: Option<BoardInventory>,
     /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
+    space: Option<SpaceWatch>,
 }
 
 impl BoardAgent {
@@ -61,13 +63,15 @@ impl BoardAgent {
             renews_alone,
             inventory,
             missing,
+            space: None,
         }
     }
 
     /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
         let (mailbox, renews) = (FileMailbox::of_daemon(), config.boolean("renew-certificates"));
-        Self { inventory: BoardInventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
+        let (inventory, space) = (BoardInventory::of_daemon(), SpaceWatch::of_daemon(config));
+        Self { inventory, space, ..Self::new(env, Arc::new(mailbox), renews) }
     }
 
     /// Returns the node's current state. Asks the root unit to refresh its facts daily and whenever
@@ -98,6 +102,7 @@ impl BoardAgent {
             lacks_root,
             missing,
             conflicts,
+            low_file_systems: self.space.as_mut().map(|it| it.low(now)).unwrap_or_default(),
             k3s,
             facts,
             job,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
 use crate::boards::K3sState;
+use crate::boards::disk_space::LowFileSystem;
 
 /// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,6 +145,9 @@ pub struct BoardState {
     /// The settings in K3s' own configuration that contradict k3s-server's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
+    /// The file systems that are nearly full.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub low_file_systems: Vec<LowFileSystem>,
     pub k3s: K3sState,
     /// The facts from the root unit.
     pub facts: RootFacts,
