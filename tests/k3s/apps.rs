@@ -183,7 +183,8 @@ fn with_volume(api: &Api, board: &str) -> Json {
     });
     api.apply("/api/v1/persistentvolumes", &object("v1", "PersistentVolume", &name, &volume));
     let claim = json!({ "accessModes": ["ReadWriteOnce"], "storageClassName": name, "resources": { "requests": size } });
-    let claim = object("v1", "PersistentVolumeClaim", &name, &claim);
+    let mut claim = object("v1", "PersistentVolumeClaim", &name, &claim);
+    claim["metadata"]["annotations"] = json!({ "k3s-server.io/backup": "false" });
     api.apply(CLAIMS, &claim);
     let mut files = template("files", board);
     files["spec"]["volumes"] =

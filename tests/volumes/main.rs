@@ -14,7 +14,10 @@ mod s3;
 
 mod as_root {
     mod backups;
+    mod discovery;
     mod lab;
+    mod port;
     mod power;
     mod restores;
+    mod secrets;
 }

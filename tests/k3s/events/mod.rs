@@ -6,6 +6,7 @@ mod false_alarms;
 mod house;
 mod jobs;
 mod rollouts;
+mod volume_annotations;
 mod volumes;
 
 use crate::scene::Scene;
@@ -79,6 +80,11 @@ pub const EVENTS: &[Event] = &[
         "volume-move",
         "the worker dies; `volume restore --to`; it returns",
         volumes::move_and_return,
+    ),
+    ours(
+        "volume-annotations",
+        "a hand-made volume is included; `volume password --change`",
+        volume_annotations::include_and_change_password,
     ),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
 ];

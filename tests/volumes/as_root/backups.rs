@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use base64::Engine as _;
-use k3s_server::http_client::{self, TrustedCertificates};
 use k3s_server::k3s::objects::schema::{AnyObject, PersistentVolume};
 use k3s_server::k3s::objects::{Object as _, stored};
+use k3s_server::volumes::secrets;
 use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, envelope, fingerprint, shell};
+use super::port::post;
 use crate::s3::Storage;
 use crate::support::machine::until;
 
@@ -126,19 +126,12 @@ fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
 fn a_board_can_use_only_the_repositories_of_its_own_volumes_and_only_their_files() {
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
-    let settings = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
-    let (client, policy) =
-        (http_client::client(settings, TrustedCertificates::Any), lab.state().policy.unwrap());
-    let post = |credentials: &str, path: &str, body: &str| {
-        let basic = base64::engine::general_purpose::STANDARD.encode(credentials);
-        let request = client.post(format!("https://{}/{path}", lab.cluster.machines[0].at(2382)));
-        let mut response =
-            request.header("authorization", format!("Basic {basic}")).send(body).unwrap();
-        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
-    };
+    let policy = lab.state().policy.unwrap();
+    let post = |credentials: &str, path: &str, body: &str| post(&lab, credentials, path, body);
     let open = |board: &str, key_of: &str, volume: &str, writes: bool| {
         let request = json!({ "volume": volume, "target": { "server": "pi-1" }, "writes": writes });
-        post(&format!("{board}:{}", policy.key_of_server(key_of)), "session", &request.to_string())
+        let key = secrets::key_of_server(&policy, &lab.datastore(), key_of).unwrap();
+        post(&format!("{board}:{key}"), "session", &request.to_string())
     };
     assert_eq!(open("pi-2", "pi-1", VOLUME, true).0, 401);
     assert_eq!(open("pi-1", "pi-1", VOLUME, true).0, 403);
