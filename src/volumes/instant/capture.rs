@@ -45,7 +45,7 @@ pub struct Capture {
     /// The other entries of the tree, as far as they have been read.
     hot: BTreeMap<PathBuf, Entry>,
     /// The nodes of the base that are not cold.
-    outdated: Vec<(PathBuf, EntryKind)>,
+    outdated: Vec<PathBuf>,
     /// Whether `outdated` names all of them.
     names: Result<()>,
     /// The peculiarities of the entries that were cold at first.
@@ -66,7 +66,7 @@ pub struct StagedChanges {
 }
 
 fn attribute_names(path: &Path) -> Vec<Vec<u8>> {
-    if rustix::fs::llistxattr(path, &mut [0_u8; 0][..]).unwrap_or_default() == 0 {
+    if rustix::fs::llistxattr_query(path).unwrap_or_default() == 0 {
         return Vec::new();
     }
     let mut names = vec![0; ATTRIBUTE_BYTES_MAX];
@@ -153,15 +153,15 @@ impl Capture {
         let is_hot = |path: &PathBuf, stamp: &mut Stamp| {
             tree.get(path) != Some(stamp) || ids.contains(&stamp.id)
         };
-        outdated.extend(cold.extract_if(.., is_hot).map(|(path, stamp)| (path, stamp.kind)));
+        outdated.extend(cold.extract_if(.., is_hot).map(|(path, _)| path));
 
         let touched = tree.keys().filter(|path| !cold.contains_key(*path));
-        let touched = touched.chain(outdated.iter().map(|(path, _)| path));
+        let touched = touched.chain(outdated.iter());
         let sparse = peculiar.iter().filter(|(_, it)| it.sparse.is_some()).map(|(path, _)| path);
         let parents = touched.chain(sparse).flat_map(|path| path.ancestors().skip(1));
         let parents: BTreeSet<_> = parents.chain([Path::new("")]).collect();
         let heated = parents.into_iter().filter_map(|parent| cold.remove_entry(parent));
-        let heated: Vec<_> = heated.map(|(path, stamp)| (path, stamp.kind)).collect();
+        let heated: Vec<_> = heated.map(|(path, _)| path).collect();
         outdated.extend(heated);
     }
 
@@ -332,10 +332,10 @@ impl Capture {
         let top = directory.join(VOLUME);
         fs::create_dir_all(&top)?;
         let mut removed = Vec::new();
-        for (path, kind) in &self.outdated {
-            // A directory that is still one stays, because it may contain cold entries.
-            let now = self.tree.get(path).map(|stamp| stamp.kind);
-            if (*kind, now) != (EntryKind::Dir, Some(EntryKind::Dir)) {
+        for path in &self.outdated {
+            // A directory stays if it contains cold entries.
+            let next = self.cold.range(path.clone()..).next();
+            if next.is_none_or(|(cold, _)| !cold.starts_with(path)) && path != Path::new("") {
                 removed.extend(Path::new(VOLUME).join(path).as_os_str().as_bytes());
                 removed.push(0);
             }

@@ -234,14 +234,14 @@ pub struct TreeScan {
     pub(super) unmatched: Stamps,
     /// The entries that have.
     pub(super) matched: Stamps,
-    /// The other nodes of the base, with their types.
-    pub(super) outdated: Vec<(PathBuf, EntryKind)>,
+    /// The other nodes of the base.
+    pub(super) outdated: Vec<PathBuf>,
     /// The range of the ctimes of the files among these nodes.
     pub unverified: Option<(i64, i64)>,
     /// The paths that restic prints with replacement characters, by their printed form.
     lossy: BTreeMap<PathBuf, Vec<PathBuf>>,
-    /// The types of the outdated nodes that restic has printed in that way.
-    lossy_outdated: BTreeMap<PathBuf, Vec<EntryKind>>,
+    /// The numbers of the outdated nodes that restic has printed in that way.
+    lossy_outdated: BTreeMap<PathBuf, usize>,
 }
 
 impl TreeScan {
@@ -324,9 +324,9 @@ impl TreeScan {
             return Ok(());
         }
         if node.path.contains(char::REPLACEMENT_CHARACTER) {
-            self.lossy_outdated.entry(path.to_owned()).or_default().push(node.kind);
+            *self.lossy_outdated.entry(path.to_owned()).or_default() += 1;
         } else {
-            self.outdated.push((path.to_owned(), node.kind));
+            self.outdated.push(path.to_owned());
         }
         if node.kind == EntryKind::File {
             let (first, last) = self.unverified.unwrap_or((ctime, ctime));
@@ -338,16 +338,14 @@ impl TreeScan {
     /// Finds the real names of the outdated nodes whose names are not UTF-8. Fails for a name that
     /// the scan has not seen, because it could not be listed for removal.
     pub(super) fn resolve_names(&mut self) -> Result<()> {
-        for (printed, kinds) in std::mem::take(&mut self.lossy_outdated) {
+        for (printed, count) in std::mem::take(&mut self.lossy_outdated) {
             let aliases = self.lossy.get(&printed).into_iter().flatten();
             let real: Vec<_> = aliases.filter(|it| self.unmatched.contains_key(*it)).collect();
-            let is_ambiguous =
-                kinds.contains(&EntryKind::Dir) && kinds.iter().any(|it| *it != kinds[0]);
-            if real.len() < kinds.len() || is_ambiguous {
+            if real.len() < count {
                 let message = format!("./{} is new, and its name is not UTF-8", printed.display());
                 return Err(VolumeFailureKind::Inconsistent.because(message));
             }
-            self.outdated.extend(real.into_iter().map(|path| (path.clone(), kinds[0])));
+            self.outdated.extend(real.into_iter().cloned());
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
+use super::file_system::wait_for_writes;
 use super::stage::{Reading, Stage, copy_path};
 use super::*;
 use crate::failure::{Result, VolumeFailureKind};
@@ -453,4 +454,27 @@ fn an_app_is_thawed_if_the_agent_stalls_or_the_guard_is_killed_or_both() {
         app.wait_until_it_writes(&files[0]);
         drop(frozen);
     }
+}
+
+/// A write to a loop device stays in flight while the file system of its backing file is frozen.
+#[test]
+#[ignore = "needs root: make test-system"]
+fn a_write_in_flight_is_awaited() {
+    let script = r#"truncate -s 8M outer.img; mkfs.ext4 -q outer.img; mkdir outer; mount -o loop outer.img outer
+        truncate -s 1M outer/inner.img; device=$(losetup --find --show outer/inner.img)
+        trap 'fsfreeze -u outer; wait; losetup -d $device' EXIT; fsfreeze -f outer
+        dd if=/dev/zero of=$device bs=4096 count=1 oflag=direct status=none &
+        while grep -q ' 0$' /sys/block/${device#/dev/}/inflight; do sleep 0.01; done
+        echo $device; cat"#;
+    let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new("unshare"));
+    command.args(["--mount", "sh", "-ec", script]).current_dir(&dir);
+    let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let path = BufReader::new(shell.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+    let (device, input) = (fs::metadata(path).unwrap().rdev(), shell.stdin.take());
+    let waiting = thread::spawn(move || wait_for_writes(device, Duration::from_secs(600)));
+    thread::sleep(Duration::from_millis(200));
+    let has_waited = !waiting.is_finished();
+    drop(input);
+    waiting.join().unwrap();
+    assert!(shell.wait().unwrap().success() && has_waited);
 }
