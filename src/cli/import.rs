@@ -8,7 +8,7 @@ use clap::Args;
 use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags, DirectoryArgument};
-use k3s_server_data::import::protocol::ImportRefusal;
+use k3s_server_data::conversion::description::ImportRefusal;
 use k3s_server_data::import::{self, ImportCommandError, ImportRequest};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, differences};

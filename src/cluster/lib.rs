@@ -10,6 +10,7 @@ pub mod client;
 pub mod listen;
 
 pub mod peers;
+pub mod split_brain;
 pub mod status;
 pub mod token;
 

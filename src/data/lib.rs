@@ -5,6 +5,7 @@
 pub mod data_dir;
 pub mod etcd_file;
 
+pub mod conversion;
 pub mod recovery;
 
 pub mod import;

@@ -177,12 +177,14 @@ impl TaskInputs<'_> {
     fn start_reporting_tasks(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, condition_view, .. } = self.context;
         let (boards, peer_records) = (&self.live.boards, &self.checked.peer_records);
+        let scrubbing = Arc::clone(scrubbing);
         let watched = IoCheckInputs {
             node: self.node(),
             boards: boards.clone(),
             config: self.config.clone(),
             path: self.checked.dir.path.clone(),
-            scrub: Arc::clone(scrubbing),
+            damaged_locations: Arc::new(move || scrubbing.damaged()),
+            last_resync: k3s_server_data::recovery::quarantined::last_resync,
             peer_records: Arc::clone(peer_records),
             io_results: conditions::IoCheckResults::default(),
         };

@@ -13,9 +13,9 @@ use k3s_server_cluster::join::{AdoptError, JoinError, PlanError, flags, remedy_o
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_cluster::pki::{NamesError, PkiError};
 use k3s_server_cluster::token::{EstablishTokenError, ExistingClusterToken, ObtainError};
+use k3s_server_data::conversion::ConversionError;
+use k3s_server_data::conversion::description::ImportRefusal;
 use k3s_server_data::data_dir::DataDirError;
-use k3s_server_data::import::ImportError;
-use k3s_server_data::import::protocol::ImportRefusal;
 use k3s_server_data::recovery::instance_end::RecoveryError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 use k3s_server_data::restore::RestoreError;
@@ -75,7 +75,7 @@ pub enum RunError {
     Adopt(#[from] AdoptError),
     /// An import could not be finished.
     #[error(transparent)]
-    Import(#[from] ImportError),
+    Import(#[from] ConversionError),
     /// This host has K3s data that was not imported, so no cluster is bootstrapped.
     #[error("{}", .0.why)]
     NotImported(ImportRefusal),

@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use k3s_server::conversion::convert::{self, TargetNode};
+use k3s_server::conversion::source::{ConversionSource, SourceReadError};
 use k3s_server::env::{Clock as _, Disk, Env};
 use k3s_server::etcd_file::database::DatabaseFacts;
 use k3s_server::identity::{Identity, MembershipPhase};
-use k3s_server::import::convert::{self, TargetNode};
-use k3s_server::import::source::{ImportSource, SourceReadError};
 use k3s_server::mvcc::{DrainOn, KeyChange, Store, WrittenValue};
 use k3s_server::proto::mvccpb::event::EventType;
 use k3s_server::proto::node::{HelloRequest, Order, Reset};
 use k3s_server::raft::{self, Member, reset};
 use k3s_server::restore::replaced_history::ReplacedHistory;
-use k3s_server::start_check::sides;
+use k3s_server::split_brain::sides;
 use k3s_server::testkit::{FaultDisk, SeededEntropy};
 use k3s_server::types::{Revision, Term, Vote, unix_millis};
 use k3s_server::wal::{self, Beginning, Old, Wal};
@@ -67,7 +67,7 @@ impl Backup {
     }
 }
 
-impl ImportSource for Backup {
+impl ConversionSource for Backup {
     fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }

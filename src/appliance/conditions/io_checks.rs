@@ -1,16 +1,15 @@
 //! Runs the checks that can block, because they read from the card or connect over the network.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::proto::node::Reset;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
@@ -24,7 +23,6 @@ use crate::boards::{api_address, record};
 use crate::cluster_address;
 use crate::rollout::RolloutView;
 use k3s_server_cluster::start_check::PeerRecords;
-use k3s_server_data::data_dir::scrub::ScrubProgress;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
@@ -45,8 +43,11 @@ pub struct IoCheckInputs {
     pub config: Config,
     /// The data directory.
     pub path: PathBuf,
-    /// The progress and findings of the scrub.
-    pub scrub: Arc<ScrubProgress>,
+    /// A function that returns the number of damaged locations that the last scrub has found.
+    pub damaged_locations: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// A function that finds the newest directory from a resync in a data directory, and returns
+    /// its name and the time of the resync. It may block.
+    pub last_resync: fn(&Path) -> Option<(String, SystemTime)>,
     /// The records about peers, including any other partition of a split brain.
     pub peer_records: Arc<PeerRecords>,
     /// The channel on which [`run_io_checks`] publishes its results.
@@ -59,7 +60,7 @@ pub(super) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
     pub(super) last_reset: Option<Reset>,
     pub(super) left_behind: Vec<MissingServers>,
-    pub(super) quarantined: Vec<QuarantineDirectory>,
+    pub(super) last_resync: Option<(String, SystemTime)>,
     /// The cluster address, if this server holds it and its K3s accepts connections only on another
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
@@ -79,9 +80,9 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
         match blocking(|| stored(&watched)) {
             Ok(facts) => {
-                let quarantined = blocking(|| quarantined::list(path)).unwrap_or_default();
+                let last_resync = blocking(|| (watched.last_resync)(path));
                 let refuses_at = refuses_at(&watched).await;
-                io_results.0.send_replace(Some(SlowFacts { quarantined, refuses_at, ..facts }));
+                io_results.0.send_replace(Some(SlowFacts { last_resync, refuses_at, ..facts }));
             }
             Err(error) => task_health::failed(error),
         }

@@ -18,8 +18,8 @@ use super::tracker::FindingTracker;
 use super::{cluster_checks, resets};
 use crate::boards::ReportedBoard;
 use k3s_server_base::proto::node::Order;
+use k3s_server_cluster::split_brain::splits::Split;
 use k3s_server_cluster::start_check::LackOfSpace;
-use k3s_server_cluster::start_check::splits::Split;
 
 /// The number of recent events that are kept.
 const EVENTS_MAX: usize = 20;

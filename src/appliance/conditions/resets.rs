@@ -4,8 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::{Order, Reset};
-use k3s_server_cluster::start_check::splits::{self, Split};
-use k3s_server_cluster::start_check::{LackOfSpace, orders};
+use k3s_server_cluster::split_brain::orders;
+use k3s_server_cluster::split_brain::splits::{self, Split};
+use k3s_server_cluster::start_check::LackOfSpace;
 
 use super::condition::{Kind, Severity};
 use super::formatting::{one_line, size, to_the_minute, unix};
@@ -70,13 +71,13 @@ pub(super) fn restored(facts: &SlowFacts, wall: i64) -> Option<Finding> {
 
 /// Returns the notice about recently quarantined data, unless the notice about a restore covers it.
 pub(super) fn data_quarantined(name: &str, facts: &SlowFacts, now: SystemTime) -> Option<Finding> {
-    let last = facts
-        .quarantined
-        .iter()
-        .rfind(|one| one.is_quarantine() && one.age(now) < PAST_EVENT_SHOWN_FOR);
-    let last = last.filter(|_| restored(facts, unix(now)).is_none())?;
+    let (directory, since) = facts.last_resync.as_ref()?;
+    let is_recent = now.duration_since(*since).unwrap_or_default() < PAST_EVENT_SHOWN_FOR;
+    if !is_recent || restored(facts, unix(now)).is_some() {
+        return None;
+    }
     let sentence =
-        format!("{name} moved its data to {} and resynced from the leader", one_line(&last.name));
+        format!("{name} moved its data to {} and resynced from the leader", one_line(directory));
     let remedy = "no action is needed unless writes are missing: `only-here.txt` in that directory lists \
          the writes that the cluster does not have";
     Some(Finding::new(Kind::DataSetAside, sentence, remedy).with(Severity::Notice).on(name))

@@ -224,14 +224,15 @@ impl Checker {
 
     /// Updates the inputs that are cheap enough to read at every check.
     fn gather(&mut self, overview: &HealthOverview, now: Instant) {
-        let (IoCheckInputs { node, boards, scrub, .. }, facts) = (&self.inputs, &mut self.facts);
+        let (IoCheckInputs { node, boards, damaged_locations, .. }, facts) =
+            (&self.inputs, &mut self.facts);
         let (wall, status) = (node.env().clock.wall(), node.status());
         (facts.wall, facts.is_clock_unset) = (unix(wall), clock_is_unset(wall));
         let others = overview.boards.iter().filter(|board| !board.is_own);
         let others = others.filter_map(|board| board.measurements.as_ref());
         facts.clocks =
             others.map(|measurements| (measurements.clock, measurements.is_synchronized)).collect();
-        (facts.is_full, facts.damaged) = (node.is_full(), scrub.damaged());
+        (facts.is_full, facts.damaged) = (node.is_full(), damaged_locations());
         facts.stalled = node.wal().stalled_for().unwrap_or_default();
         facts.minutes = self.monitor.minutes(status.node, local_checks::PACE_MINUTES);
         let k3s = boards.own::<K3sHealth>();

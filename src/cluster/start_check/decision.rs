@@ -33,30 +33,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::history::{self, MembershipEvidence, Voters};
+use crate::split_brain::sides::{OwnSide, ResetHistory};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::proto::node::{NodeRecord, Reset, StoredMembership};
+use k3s_server_base::proto::node::{Reset, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_base::versions;
 use k3s_server_raft::RetirementReason;
-
-/// The resets and restores that a node's data has on record.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ResetHistory {
-    /// The records, oldest first.
-    pub resets: Vec<Reset>,
-    /// The nodes that these resets have retired.
-    pub left_behind: BTreeSet<NodeId>,
-}
-
-impl ResetHistory {
-    /// Collects the history from the records of a state.
-    pub fn new(resets: Vec<Reset>, nodes: &[(NodeId, NodeRecord)]) -> Self {
-        let retired =
-            nodes.iter().filter(|(_, one)| RetirementReason::was_reset(&one.retired_reason));
-        Self { resets, left_behind: retired.map(|(node, _)| *node).collect() }
-    }
-}
 
 /// The state of this node that is compared with the peers' responses.
 #[derive(Clone, Debug, PartialEq)]
@@ -378,6 +361,12 @@ fn lost_state(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
 }
 
 impl LocalState {
+    /// Returns what determines this node's side. `joining` means that it is not a member yet.
+    pub(super) const fn side(&self, joining: bool) -> OwnSide<'_> {
+        let (members, reset_history) = (&self.voters.members, &self.reset_history);
+        OwnSide { node: self.node, members, reset_history, joining }
+    }
+
     /// Returns whether this node's data lists `node` as a present or former member.
     pub fn has_met(&self, node: NodeId) -> bool {
         self.voters.members.contains(&node) || self.known.contains_key(&node)

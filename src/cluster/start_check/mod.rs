@@ -5,7 +5,6 @@
 //!
 //! - [`decision`] decides whether a starting node may take part.
 //! - [`history`] decides whose data is older, from the nodes that each side knows.
-//! - [`sides`] decides whether a reset or restore separates two nodes.
 //! - [`lost_quorum`] detects that too many servers have lost data to elect a leader.
 //!
 //! # Requests and responses
@@ -13,13 +12,11 @@
 //! - [`requester`] runs the check of a starting node, and [`running_check`] that of a running one.
 //! - [`responder`] responds from the log and the state, so that a whole cluster can start in any
 //!   order.
-//! - [`orders`] stores an operator's order to replace this node's data.
 //! - [`find`] sends single requests, such as the search for members with new addresses.
 //!
 //! # Records
 //!
 //! - [`peer_records`] holds what this node remembers of its peers, and [`recorder`] fills it.
-//! - [`splits`] lists the servers that respond from another side.
 //!
 //! The package `data` acts on the decisions, in its module `recovery`.
 
@@ -28,14 +25,11 @@ pub mod discovery_request;
 pub mod find;
 pub mod history;
 pub mod lost_quorum;
-pub mod orders;
 pub mod peer_records;
 pub mod recorder;
 pub mod requester;
 pub mod responder;
 pub mod running_check;
-pub mod sides;
-pub mod splits;
 
 mod successor;
 mod wire;

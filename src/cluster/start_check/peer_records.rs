@@ -10,8 +10,8 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::decision::later;
-use super::splits::Splits;
 use super::wire;
+use crate::split_brain::splits::Splits;
 use crate::start_check::discovery_request::PreviousMember;
 use k3s_server_base::proto::node::{Order, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};

@@ -20,15 +20,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
-use super::decision::{
-    LocalState, LostState, PeerResponse, ResetHistory, Restored, StartupDecision, decide,
-};
+use super::decision::{LocalState, LostState, PeerResponse, Restored, StartupDecision, decide};
 use super::find::ProbeClient;
 use super::peer_records::{Incarnation, LackOfSpace, PeerRecords};
-use super::sides::{self, Side};
 use super::successor::Successor;
 use super::wire;
 use crate::identity::Identity;
+use crate::split_brain::sides::{self, ResetHistory, Side};
 use crate::start_check::lost_quorum::lost_quorum_message;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
@@ -425,7 +423,7 @@ impl StartupCheck {
     fn read(&mut self, other: &Member, reply: &HelloReply) -> Option<PeerResponse> {
         let is_known = self.others.iter().any(|known| known.id == other.id);
         let has_called = || self.peer_records.seen().iter().any(|seen| seen.id == other.id);
-        let side = sides::compare(&self.own, self.own.joining, other.id, reply);
+        let side = sides::compare(self.own.side(self.own.joining), other.id, reply);
         self.peer_records.splits.record(other, reply, &side, self.env.clock.now());
         match side {
             Side::Same if is_known || has_called() => Some(self.take(other, reply)),

@@ -16,9 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use super::orders::Inbox;
 use super::peer_records::{Incarnation, PeerRecord, PeerRecords};
 use super::wire;
+use crate::split_brain::orders::Inbox;
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, fields};

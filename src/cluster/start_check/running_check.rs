@@ -17,7 +17,7 @@
 //!
 //! - Votes, entries and proposals from an unknown node are refused until it has shown a committed
 //!   membership that contains this node and continues its history.
-//! - The decisions are in `decision`, `history` and `sides`.
+//! - The decisions are in `decision`, `history` and `split_brain::sides`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::decision::{LocalState, LostState, ResetHistory};
+use super::decision::{LocalState, LostState};
 use super::history::{self, MembershipEvidence};
 use super::peer_records::PeerRecords;
-use super::sides::{self, Side};
-use super::splits::Split;
 use super::successor::Successor;
 use super::wire;
+use crate::split_brain::sides::{self, ResetHistory, Side};
+use crate::split_brain::splits::Split;
 use k3s_server_base::env::Clock;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::timings::Timings;
@@ -224,7 +224,7 @@ impl RunningCheck {
 
     fn side(&self, node: &Node, announced: &Member, reply: &HelloReply) -> Side {
         let joining = self.own.joining && node.status().member(self.own.node).is_none();
-        let side = sides::compare(&self.own, joining, announced.id, reply);
+        let side = sides::compare(self.own.side(joining), announced.id, reply);
         self.peer_records.splits.record(announced, reply, &side, node.env().clock.now());
         side
     }

@@ -8,10 +8,10 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::ImportError;
 use super::find::{self, ImportCandidates, SourceDatastore};
-use super::protocol::ImportRefusal;
-use super::stage::{self, ImportStage};
+use crate::conversion::ConversionError;
+use crate::conversion::description::ImportRefusal;
+use crate::conversion::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::{Config, StartMode};
 
@@ -87,7 +87,7 @@ pub(super) fn give_back() -> String {
     )
 }
 
-fn refusal_of(error: ImportError) -> ImportRefusal {
+fn refusal_of(error: ConversionError) -> ImportRefusal {
     ImportRefusal {
         why: error.to_string(),
         fix: error.remedy().to_owned(),
@@ -158,7 +158,7 @@ fn decide(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::protocol::DatastoreKind;
+    use crate::conversion::description::DatastoreKind;
 
     fn found(kind: DatastoreKind) -> io::Result<ImportCandidates> {
         Ok(ImportCandidates::Datastore(SourceDatastore::new(kind, "/k3s/db".into())))

@@ -5,10 +5,11 @@ use std::io::{self, BufRead as _, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::ImportProgress;
-use super::protocol::{self, ImportRefusal, RootSide};
+use super::protocol::{self, RootSide};
 use super::root_side::ImportCommandError;
 use super::unprivileged_side::{ChildResult, Importer};
+use crate::conversion::ConversionProgress;
+use crate::conversion::description::ImportRefusal;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_cluster::client::block_on;
@@ -24,14 +25,14 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
     words.read_line(&mut quota)?;
     let quota = serde_json::from_str(&quota).map_err(io::Error::from)?;
     let (phases, mut last_report) = (Phases::from_environment(), None::<Instant>);
-    let mut progress = |progress: ImportProgress| {
+    let mut progress = |progress: ConversionProgress| {
         let now = env.clock.now();
         if last_report.is_none_or(|before| before + PROGRESS_INTERVAL <= now) {
             let text = progress.to_string();
             phases.set(StartupPhase::Opening, format!("importing K3s' data: {text}"));
             // The parent reports copy progress itself. Ignore write errors: if the parent is gone,
             // the next request fails.
-            if !matches!(progress, ImportProgress::Copying { .. }) {
+            if !matches!(progress, ConversionProgress::Copying { .. }) {
                 protocol::send_progress(&mut io::stdout(), &text).ok();
             }
             last_report = Some(now);

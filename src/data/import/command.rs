@@ -5,11 +5,12 @@ use std::path::Path;
 
 use super::bootstrap_guard::EMPTY;
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
-use super::protocol::{DatastoreKind, ImportRefusal, ReplyHeader};
+use super::protocol::ReplyHeader;
 use super::report::{self, DryRun};
 use super::root_side::{ImportCommandError, import, refused, run_child};
 use super::source_locks::{self, LockedSource};
 use super::unprivileged_side::ImportOutcome;
+use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::Config;

@@ -13,7 +13,7 @@
 use prost::Message;
 
 use super::etcd_log::{EtcdLogEntry, EtcdLogTail, LogFile};
-use super::source::{ImportSource, LoggedEntry, SourceReadError};
+use crate::conversion::source::{ConversionSource, LoggedEntry, SourceReadError};
 use crate::etcd_file::database::{DatabaseFacts, EtcdDatabase};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::{LogIndex, Term};
@@ -78,7 +78,7 @@ pub(super) fn applied(database: &EtcdDatabase) -> u64 {
     database.facts().applied.map_or(0, |(_, index)| index.get())
 }
 
-impl ImportSource for EtcdSource {
+impl ConversionSource for EtcdSource {
     fn facts(&self) -> &DatabaseFacts {
         self.database.facts()
     }

@@ -23,8 +23,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use super::source::SourceReadError;
 use super::sqlite_log::unfinished;
+use crate::conversion::description::first_log_index;
+use crate::conversion::source::SourceReadError;
 use crate::etcd_file::database;
 use k3s_server_base::env::DiskFile;
 
@@ -87,17 +88,9 @@ pub(super) struct LogFile {
     pub(super) file: Arc<dyn DiskFile>,
 }
 
-impl LogFile {
-    /// Parses the index of the first entry from a log file's name.
-    pub(super) fn first_index(name: &str) -> Option<u64> {
-        let (_, index) = name.strip_suffix(".wal")?.split_once('-')?;
-        u64::from_str_radix(index, 16).ok()
-    }
-}
-
 /// Returns those of the sorted log files that can contain entries later than `after`.
 pub(super) fn needed(names: &[String], after: u64) -> &[String] {
-    let holds = |name: &String| LogFile::first_index(name).is_some_and(|first| first <= after + 1);
+    let holds = |name: &String| first_log_index(name).is_some_and(|first| first <= after + 1);
     &names[names.iter().rposition(holds).unwrap_or(0)..]
 }
 
@@ -124,7 +117,7 @@ pub(super) struct EtcdLogTail {
 impl EtcdLogTail {
     /// Reads and validates the whole log. `files` must not be empty.
     pub(super) fn open(files: Vec<LogFile>, after: u64) -> Result<Self, SourceReadError> {
-        let first = files[0].path.file_name().and_then(|name| LogFile::first_index(name.to_str()?));
+        let first = files[0].path.file_name().and_then(|name| first_log_index(name.to_str()?));
         let reached = first.unwrap_or(0).saturating_sub(1);
         let mut tail =
             Self { files, positions: Vec::new(), next: 0, reached, committed: 0, is_torn: false };

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::protocol::{DatastoreKind, ImportRefusal};
+use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::{Env, Open};
 use k3s_server_k3s as k3s;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;

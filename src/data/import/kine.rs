@@ -26,7 +26,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, Row};
 
-use super::source::{ImportSource, SourceReadError};
+use crate::conversion::source::{ConversionSource, SourceReadError};
 use crate::etcd_file::database::{DatabaseFacts, PAGE_BYTES, PAGE_CHANGES};
 use k3s_server_store::mvcc::{KeyChange, WrittenValue};
 
@@ -110,7 +110,7 @@ impl KineSource {
     }
 }
 
-impl ImportSource for KineSource {
+impl ConversionSource for KineSource {
     fn facts(&self) -> &DatabaseFacts {
         &self.facts
     }

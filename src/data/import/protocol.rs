@@ -16,11 +16,11 @@
 //!   time, and would fill up.
 
 use std::io::{self, BufRead, Read, Write};
-use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::ImportProgress;
+use crate::conversion::ConversionProgress;
+use crate::conversion::description::{ImportRefusal, SourceDescription, SourceFileInfo};
 
 /// The prefix of a request for a file.
 const SEND: &str = "send ";
@@ -29,83 +29,10 @@ const PROGRESS_PREFIX: &str = "say ";
 /// The number of bytes sent between two progress reports.
 const PART_BYTES: u64 = 1 << 20;
 
-/// The name of the database file among an etcd's files.
-pub(super) const ETCD_FILE: &str = "db";
-
-/// The name of SQLite's write-ahead log, under which SQLite finds it.
-pub(super) const SQLITE_LOG: &str = "sqlite.db-wal";
-/// The name of that log's index, chosen so that SQLite does not find it.
-pub(super) const SQLITE_INDEX: &str = "sqlite.index";
-
-/// The kind of a source datastore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum DatastoreKind {
-    /// kine's table in SQLite, used by a single server.
-    Sqlite,
-    /// K3s' embedded etcd.
-    Etcd,
-    /// An etcd snapshot, compressed or not.
-    Snapshot,
-}
-
-impl DatastoreKind {
-    /// Returns the name for use in messages.
-    pub const fn words(self) -> &'static str {
-        match self {
-            Self::Sqlite => "SQLite datastore",
-            Self::Etcd => "embedded etcd",
-            Self::Snapshot => "etcd snapshot",
-        }
-    }
-}
-
-/// The description of a source datastore that root sends to the unprivileged process.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceDescription {
-    pub kind: DatastoreKind,
-    /// The datastore's original path.
-    pub origin: PathBuf,
-    /// Whether the operator named this datastore instead of the one that K3s would use.
-    pub chosen: bool,
-    /// The name of this server.
-    pub name: String,
-    /// The datastore's files in their current state.
-    pub files: Vec<SourceFileInfo>,
-}
-
-/// One file of a source datastore.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SourceFileInfo {
-    /// The file's name within the datastore.
-    pub name: String,
-    pub bytes: u64,
-    /// A fingerprint of the file's metadata, which changes with every write.
-    pub stamp: String,
-}
-
-impl SourceDescription {
-    /// Returns the total size of all files.
-    pub fn bytes(&self) -> u64 {
-        self.files.iter().map(|file| file.bytes).sum()
-    }
-}
-
-/// The reason why an import or a bootstrap was refused, with a suggested fix.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportRefusal {
-    /// The description of the problem.
-    pub why: String,
-    /// The suggested fix.
-    pub fix: String,
-    /// Whether the problem may be transient, so that a retry may succeed.
-    pub again: bool,
-}
-
 /// The root process's first message, which says what it found and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum ReplyHeader {
+pub(super) enum ReplyHeader {
     /// There is no datastore to import, or the operator wants an empty cluster.
     Nothing,
     /// There is a datastore, but it cannot be imported.
@@ -174,7 +101,7 @@ fn send(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         done += part;
-        report(&ImportProgress::Copying { done, all: bytes }.to_string());
+        report(&ConversionProgress::Copying { done, all: bytes }.to_string());
     }
     to.flush()
 }
@@ -193,12 +120,11 @@ fn unless_gone(sent: io::Result<()>) -> io::Result<()> {
 }
 
 /// The unprivileged process's connection to the root process.
-#[allow(missing_debug_implementations, reason = "two pipes")]
-pub struct RootSide<'a> {
+pub(super) struct RootSide<'a> {
     /// The pipe from the root process.
-    pub words: &'a mut dyn BufRead,
+    pub(super) words: &'a mut dyn BufRead,
     /// The pipe to the root process.
-    pub request_pipe: &'a mut dyn Write,
+    pub(super) request_pipe: &'a mut dyn Write,
 }
 
 impl RootSide<'_> {

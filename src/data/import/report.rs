@@ -3,14 +3,14 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use super::convert::ImportSummary;
 use super::find::{ImportPaths, SourceDatastore};
 use super::unprivileged_side::ImportOutcome;
+use crate::conversion::convert::ConversionSummary;
 
 /// The result of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DryRun {
-    pub(super) summary: ImportSummary,
+    pub(super) summary: ConversionSummary,
     /// The size of the old datastore.
     pub(super) copied: u64,
     pub(super) took: Duration,
@@ -42,7 +42,7 @@ pub(super) fn taken(
     }
 }
 
-fn print_data_warnings(summary: &ImportSummary, out: &mut dyn Write) -> io::Result<()> {
+fn print_data_warnings(summary: &ConversionSummary, out: &mut dyn Write) -> io::Result<()> {
     if let Some(loss_warning) = &summary.loss_warning {
         writeln!(out, "  warning: {loss_warning}")?;
     }
@@ -66,8 +66,8 @@ fn print_data_warnings(summary: &ImportSummary, out: &mut dyn Write) -> io::Resu
     )
 }
 
-fn short(summary: &ImportSummary) -> String {
-    let ImportSummary { keys, leases, revision, .. } = summary;
+fn short(summary: &ConversionSummary) -> String {
+    let ConversionSummary { keys, leases, revision, .. } = summary;
     format!("{keys} keys, {leases} leases, revision {revision}")
 }
 

@@ -16,11 +16,12 @@ use std::time::Duration;
 use nix::unistd::{Uid, User, chown};
 use thiserror::Error;
 
-use super::ImportError;
+use super::error::ImportError;
 use super::find::{ImportPaths, SourceDatastore};
-use super::protocol::{self, DatastoreKind, ImportRefusal, ReplyHeader, SourceDescription};
+use super::protocol::{self, ReplyHeader};
 use super::source_locks::{self, LockedSource};
 use super::unprivileged_side::{ChildResult, ImportOutcome};
+use crate::conversion::description::{DatastoreKind, ImportRefusal, SourceDescription};
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_settings::config::{Config, Quota};

@@ -23,7 +23,7 @@ use nix::fcntl::{FcntlArg, Flock, FlockArg, OFlag, fcntl};
 use nix::libc;
 
 use super::find::{SourceDatastore, with_suffix};
-use super::protocol::{
+use crate::conversion::description::{
     DatastoreKind, ETCD_FILE, SQLITE_INDEX, SQLITE_LOG, SourceDescription, SourceFileInfo,
 };
 

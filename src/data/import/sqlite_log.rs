@@ -10,7 +10,7 @@
 use std::io;
 use std::path::Path;
 
-use super::source::SourceReadError;
+use crate::conversion::source::SourceReadError;
 use crate::etcd_file::database;
 use k3s_server_base::env::DiskFile;
 

@@ -11,11 +11,13 @@ use expect_test::expect;
 use prost::Message;
 use rusqlite::Connection;
 
-use super::protocol::{
-    DatastoreKind, ReplyHeader, RootSide, SourceDescription, SourceFileInfo, serve_files,
-};
+use super::error::ImportError;
+use super::protocol::{ReplyHeader, RootSide, serve_files};
 use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
+use crate::conversion::description::{DatastoreKind, SourceDescription, SourceFileInfo};
+use crate::conversion::source::SourceReadError;
+use crate::conversion::{ConversionError, stage};
 use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
 use crate::etcd_file::snapshot::tests::{with_sum, zipped};
@@ -90,7 +92,7 @@ fn import_within(
     taken
 }
 
-fn install(env: &Env, dir: &Path) -> Result<Option<stage::ConvertedState>, ImportError> {
+fn install(env: &Env, dir: &Path) -> Result<Option<stage::ConvertedState>, ConversionError> {
     testkit::wait(stage::install(env, dir))
 }
 

@@ -22,11 +22,12 @@ use nix::sys::prctl::set_no_new_privs;
 
 use super::bootstrap_guard::{EMPTY, not_requested};
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
-use super::protocol::{DatastoreKind, ImportRefusal, ReplyHeader};
+use super::protocol::ReplyHeader;
 use super::report;
 use super::root_side::{ImportCommandError, import, run_child};
 use super::source_locks;
-use super::stage::{self, ImportStage};
+use crate::conversion::description::{DatastoreKind, ImportRefusal};
+use crate::conversion::stage::{self, ImportStage};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::join::{StartPlan, start_plan};

@@ -12,19 +12,22 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::bootstrap_guard::give_back;
-use super::convert::{self, ImportSummary, TargetNode};
+use super::error::ImportError;
 use super::etcd::{self, EtcdSource};
 use super::etcd_log::{self, LogFile};
 use super::find::with_suffix;
 use super::kine::KineSource;
-use super::protocol::{
-    DatastoreKind, ETCD_FILE, ImportRefusal, ReplyHeader, RootSide, SQLITE_INDEX, SQLITE_LOG,
-    SourceDescription, SourceFileInfo,
-};
-use super::source::{ImportSource, SourceReadError};
+use super::protocol::{ReplyHeader, RootSide};
 use super::sqlite_log;
-use super::stage::{self, ConvertedState, ImportStage};
-use super::{ImportError, ImportProgress};
+use crate::conversion::convert::{self, ConversionSummary, TargetNode};
+use crate::conversion::description::first_log_index;
+use crate::conversion::description::{
+    DatastoreKind, ETCD_FILE, ImportRefusal, SQLITE_INDEX, SQLITE_LOG, SourceDescription,
+    SourceFileInfo,
+};
+use crate::conversion::source::{ConversionSource, SourceReadError};
+use crate::conversion::stage::{self, ConvertedState, ImportStage};
+use crate::conversion::{ConversionError, ConversionProgress};
 use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
 use k3s_server_base::env::{DiskFile, Env, Open};
@@ -57,9 +60,9 @@ pub enum ImportOutcome {
     /// The import was refused, and the reason was recorded for the next start.
     Refused(ImportRefusal),
     /// The state is verified and ready to be installed.
-    Ready(ImportSummary),
+    Ready(ConversionSummary),
     /// The result of a dry run, of which nothing was kept.
-    Seen(ImportSummary),
+    Seen(ConversionSummary),
 }
 
 /// The child process's final message.
@@ -74,21 +77,21 @@ pub(super) enum ChildResult {
 
 /// The unprivileged side of an import into one data directory.
 #[allow(missing_debug_implementations, reason = "holds a closure")]
-pub struct Importer<'a> {
-    pub env: &'a Env,
+pub(super) struct Importer<'a> {
+    pub(super) env: &'a Env,
     /// The data directory (`db-dir`).
-    pub dir: &'a Path,
+    pub(super) dir: &'a Path,
     /// The place where the new state's writes to the card run: a thread or a task.
-    pub drain: DrainOn,
+    pub(super) drain: DrainOn,
     /// The server's storage quota in bytes, if it has one.
-    pub quota: Option<u64>,
+    pub(super) quota: Option<u64>,
     /// A callback for progress reports.
-    pub progress: &'a mut dyn FnMut(ImportProgress),
+    pub(super) progress: &'a mut dyn FnMut(ConversionProgress),
 }
 
 impl Importer<'_> {
     /// Copies, converts and compares the datastore that root offers.
-    pub async fn take(
+    pub(super) async fn take(
         &mut self,
         root_side: &mut RootSide<'_>,
     ) -> Result<ImportOutcome, ImportError> {
@@ -97,7 +100,7 @@ impl Importer<'_> {
             if error.kind() == ErrorKind::WouldBlock {
                 return ImportError::Running { path: dir.to_owned() };
             }
-            ImportError::io(dir)(error)
+            ConversionError::io(dir)(error).into()
         })?;
         if Identity::load(env, dir)?.is_some() {
             return Ok(ImportOutcome::Member);
@@ -230,9 +233,14 @@ impl Importer<'_> {
         offer: &SourceDescription,
     ) -> Result<(), ImportError> {
         let needed = required_space(offer);
-        let free = self.env.disk.free_bytes(self.dir).map_err(ImportError::io(self.dir))?;
+        let free = self.env.disk.free_bytes(self.dir).map_err(ConversionError::io(self.dir))?;
         if free < needed {
-            return Err(ImportError::InsufficientSpace { path: self.dir.to_owned(), needed, free });
+            return Err(ConversionError::InsufficientSpace {
+                path: self.dir.to_owned(),
+                needed,
+                free,
+            }
+            .into());
         }
         if offer.kind == DatastoreKind::Etcd {
             return self.copy_etcd(root_side, offer).await;
@@ -264,7 +272,7 @@ impl Importer<'_> {
     /// Opens a copied file.
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, ImportError> {
         let path = stage::copy_of(self.dir, name);
-        self.env.disk.open(&path, Open::Read).map_err(ImportError::io(&path))
+        Ok(self.env.disk.open(&path, Open::Read).map_err(ConversionError::io(&path))?)
     }
 
     /// Opens the copy of an etcd's database file.
@@ -276,7 +284,7 @@ impl Importer<'_> {
     fn log_files(&self, offer: &SourceDescription) -> Result<Vec<String>, ImportError> {
         let applied = etcd::applied(&self.database(offer)?);
         let mut names: Vec<String> = offer.files.iter().map(|file| file.name.clone()).collect();
-        names.retain(|name| LogFile::first_index(name).is_some());
+        names.retain(|name| first_log_index(name).is_some());
         names.sort();
         Ok(etcd_log::needed(&names, applied).to_vec())
     }
@@ -288,31 +296,31 @@ impl Importer<'_> {
         offered: &SourceFileInfo,
     ) -> Result<(), ImportError> {
         let path = stage::copy_of(self.dir, &offered.name);
-        let file = self.env.disk.open(&path, Open::Create).map_err(ImportError::io(&path))?;
+        let file = self.env.disk.open(&path, Open::Create).map_err(ConversionError::io(&path))?;
         let mut from = root_side.request_file(number, offered.bytes).map_err(ImportError::Pipe)?;
         let (mut chunk, mut offset) = (vec![0; CHUNK_BYTES], 0);
-        file.set_len(offered.bytes).map_err(ImportError::io(&path))?;
+        file.set_len(offered.bytes).map_err(ConversionError::io(&path))?;
         while offset < offered.bytes {
             let len = usize::try_from(offered.bytes - offset).unwrap_or(usize::MAX);
             let part = &mut chunk[..len.min(CHUNK_BYTES)];
             from.read_exact(part).map_err(ImportError::Pipe)?;
             if part.iter().any(|byte| *byte != 0) {
-                file.write_at(part, offset).map_err(ImportError::io(&path))?;
+                file.write_at(part, offset).map_err(ConversionError::io(&path))?;
                 // One long write at the end would stall the I/O of running pods for seconds.
-                file.write_out().await.map_err(ImportError::io(&path))?;
+                file.write_out().await.map_err(ConversionError::io(&path))?;
             }
             offset += part.len() as u64;
-            (self.progress)(ImportProgress::Copying { done: offset, all: offered.bytes });
+            (self.progress)(ConversionProgress::Copying { done: offset, all: offered.bytes });
         }
-        file.sync().await.map_err(ImportError::io(&path))?;
-        self.env.disk.sync_dir(self.dir).map_err(ImportError::io(self.dir))
+        file.sync().await.map_err(ConversionError::io(&path))?;
+        Ok(self.env.disk.sync_dir(self.dir).map_err(ConversionError::io(self.dir))?)
     }
 
     async fn convert(
         &mut self,
         offer: &SourceDescription,
         identity: Identity,
-    ) -> Result<(k3s_server_base::types::LogId, ImportSummary), ImportError> {
+    ) -> Result<(k3s_server_base::types::LogId, ConversionSummary), ImportError> {
         let (env, dir) = (self.env, self.dir);
         stage::remove_new_state(env, dir)?;
         let mut source = self.source(offer).await?;
@@ -324,7 +332,7 @@ impl Importer<'_> {
         if let Some(quota) = self.quota.filter(|_| !convert::fits(summary.bytes, self.quota)) {
             summary = convert::shrink(env, &to, self.drain, quota, summary).await?;
         }
-        env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
+        env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;
         Ok((applied, summary))
     }
 
@@ -332,7 +340,7 @@ impl Importer<'_> {
     async fn source(
         &mut self,
         offer: &SourceDescription,
-    ) -> Result<Box<dyn ImportSource>, ImportError> {
+    ) -> Result<Box<dyn ConversionSource>, ImportError> {
         Ok(match offer.kind {
             DatastoreKind::Sqlite => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;

@@ -30,7 +30,7 @@ use k3s_server_cluster::identity;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::adopt::AdoptError;
 use k3s_server_cluster::known_resets;
-use k3s_server_cluster::start_check::orders;
+use k3s_server_cluster::split_brain::orders;
 
 /// The name of the request file in the data directory.
 pub const REQUEST: &str = "leaving";

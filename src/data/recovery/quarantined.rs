@@ -68,6 +68,12 @@ pub fn list(dir: &Path) -> io::Result<Vec<QuarantineDirectory>> {
     Ok(all)
 }
 
+/// Returns the name of the newest directory from a resync, and the time of that resync.
+pub fn last_resync(dir: &Path) -> Option<(String, SystemTime)> {
+    let last = list(dir).ok()?.into_iter().rfind(QuarantineDirectory::is_quarantine)?;
+    Some((last.name, last.since))
+}
+
 /// Returns the disk space that a directory uses, without following links.
 fn bytes_in(dir: &Path) -> u64 {
     let of = |entry: fs::DirEntry| match entry.metadata() {

@@ -14,7 +14,7 @@ use thiserror::Error;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::start_check::orders;
+use k3s_server_cluster::split_brain::orders;
 use k3s_server_raft::Member;
 
 /// The name of the flag file in the data directory, as in K3s.

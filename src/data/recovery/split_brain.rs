@@ -6,7 +6,8 @@ use std::time::Duration;
 use k3s_server_base::events::{EventId, trouble};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::{announce, task_health};
-use k3s_server_cluster::start_check::{PeerRecords, splits};
+use k3s_server_cluster::split_brain::splits;
+use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

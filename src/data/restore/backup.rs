@@ -17,9 +17,9 @@ use prost::Message;
 
 use super::error::RestoreError;
 use crate::backup;
+use crate::conversion::ConversionError;
 use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
-use crate::import::ImportError;
 use k3s_server_k3s::token::bootstrap::{self, BootstrapKeys};
 use k3s_server_k3s::token::rotate;
 
@@ -201,9 +201,7 @@ impl LoadedBackup {
             return Err(RestoreError::Flags(error));
         }
         match self.secrets {
-            BackupSecrets::Authority(None) => {
-                Err(ImportError::OtherToken(self.path.clone()).into())
-            }
+            BackupSecrets::Authority(None) => Err(RestoreError::OtherToken(self.path.clone())),
             BackupSecrets::OfK3s(None) if for_k3s => {
                 Err(RestoreError::TokenOfK3s(self.path.clone()))
             }
@@ -242,7 +240,7 @@ fn scan(database: &mut EtcdDatabase) -> Result<(u64, BootstrapKeys), RestoreErro
         for change in page {
             let key = || change.key.escape_ascii().to_string();
             if (change.revision, change.sub) <= last {
-                return Err(ImportError::Order { key: key(), revision: change.revision }.into());
+                return Err(ConversionError::Order { key: key(), revision: change.revision }.into());
             }
             last = (change.revision, change.sub);
             if change.key.starts_with(bootstrap::PREFIX.as_bytes()) {

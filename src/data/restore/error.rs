@@ -12,10 +12,10 @@ use k3s_server_store::mvcc::StoreError;
 use thiserror::Error;
 
 use crate::backup::s3::BucketError;
+use crate::conversion::ConversionError;
+use crate::conversion::source::SourceReadError;
 use crate::data_dir::DataDirError;
 use crate::etcd_file::database;
-use crate::import::ImportError;
-use crate::import::source::SourceReadError;
 
 /// The reason why a backup was not restored or a split brain not resolved.
 #[derive(Debug, Error)]
@@ -28,7 +28,10 @@ pub enum RestoreError {
     S3(#[from] BucketError),
     /// The backup cannot be read, or the new state cannot be written.
     #[error(transparent)]
-    Import(#[from] ImportError),
+    Conversion(#[from] ConversionError),
+    /// The backup belongs to a cluster whose token this server does not have.
+    #[error("{}: the backup's CA is encrypted with a different token from this server's", .0.display())]
+    OtherToken(PathBuf),
     /// The backup is a snapshot of K3s' etcd, and its token is not known here.
     #[error("{}: K3s' data in this backup is encrypted with a token that this server does not have", .0.display())]
     TokenOfK3s(PathBuf),
@@ -93,26 +96,26 @@ impl From<IdentityError> for RestoreError {
 
 impl From<StoreError> for RestoreError {
     fn from(error: StoreError) -> Self {
-        Self::Import(error.into())
+        Self::Conversion(error.into())
     }
 }
 
 impl From<PkiError> for RestoreError {
     fn from(error: PkiError) -> Self {
-        Self::Import(error.into())
+        Self::Conversion(error.into())
     }
 }
 
 impl From<database::DatabaseReadError> for RestoreError {
     fn from(error: database::DatabaseReadError) -> Self {
-        Self::Import(SourceReadError::from(error).into())
+        Self::Conversion(SourceReadError::from(error).into())
     }
 }
 
 impl RestoreError {
     pub(super) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
-        move |source| Self::Import(ImportError::Io { path, source })
+        move |source| Self::Conversion(ConversionError::Io { path, source })
     }
 
     /// Returns the fix for the error, if there is one.
@@ -121,8 +124,10 @@ impl RestoreError {
             Self::NoBackup(..) => {
                 "name a file, or a backup on this server that `k3s-server etcd-snapshot ls` lists"
             }
-            Self::Import(error) => error.remedy(),
-            Self::TokenOfK3s(path) => ImportError::OtherToken(path.clone()).remedy(),
+            Self::Conversion(error) => error.remedy(),
+            Self::OtherToken(_) | Self::TokenOfK3s(_) => {
+                "nothing was changed; run the same command with `--token=` and the token that the cluster had when the backup was made"
+            }
             Self::Flags(_) => {
                 "write the backup's values into the configuration, then run the restore again; \
                  a normal start keeps the present data"
@@ -156,11 +161,12 @@ impl RestoreError {
     pub fn is_configuration(&self) -> bool {
         match self {
             Self::NoBackup(..)
+            | Self::OtherToken(_)
             | Self::TokenOfK3s(_)
             | Self::Flags(_)
             | Self::NoSpare(_)
             | Self::TrialOverData(_) => true,
-            Self::Import(error) => !error.is_transient(),
+            Self::Conversion(error) => !error.is_transient(),
             Self::Token(error) => matches!(error, ObtainError::Token { .. }),
             Self::DataDir(DataDirError::NotADirectory { .. } | DataDirError::Foreign { .. }) => {
                 true

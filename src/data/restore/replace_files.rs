@@ -16,25 +16,27 @@ use k3s_server_base::layout::{RESTORING, STATE};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
 
-use crate::import::convert::{self, ImportSummary, TargetNode};
-use crate::import::protocol::{DatastoreKind, SourceDescription};
-use crate::import::source::ImportSource;
-use crate::import::stage::{self, ConvertedState, ImportStage, RestoredCredentials};
-use crate::import::{ImportError, ImportProgress};
+use crate::conversion::convert::{self, ConversionSummary, TargetNode};
+use crate::conversion::description::{DatastoreKind, SourceDescription};
+use crate::conversion::source::ConversionSource;
+use crate::conversion::stage::{self, ConvertedState, ImportStage, RestoredCredentials};
+use crate::conversion::{ConversionError, ConversionProgress};
 
 /// Creates an empty directory for everything that a restore writes before it is committed.
-pub fn scratch(env: &Env, dir: &Path) -> Result<PathBuf, ImportError> {
+pub fn scratch(env: &Env, dir: &Path) -> Result<PathBuf, ConversionError> {
     remove_scratch(dir)?;
     let path = dir.join(RESTORING);
-    env.disk.create_dir_all(&path).map_err(ImportError::io(&path))?;
+    env.disk.create_dir_all(&path).map_err(ConversionError::io(&path))?;
     Ok(path)
 }
 
 /// Removes the directory of [`scratch`].
-pub fn remove_scratch(dir: &Path) -> Result<(), ImportError> {
+pub fn remove_scratch(dir: &Path) -> Result<(), ConversionError> {
     let path = dir.join(RESTORING);
     match std::fs::remove_dir_all(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImportError::io(&path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(ConversionError::io(&path)(error))
+        }
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -43,16 +45,16 @@ pub fn remove_scratch(dir: &Path) -> Result<(), ImportError> {
 pub async fn prepare(
     env: &Env,
     dir: &Path,
-    (path, source): (&Path, &mut dyn ImportSource),
+    (path, source): (&Path, &mut dyn ConversionSource),
     (node, credentials): (&TargetNode<'_>, RestoredCredentials),
-    progress: &mut dyn FnMut(ImportProgress),
-) -> Result<ImportSummary, ImportError> {
+    progress: &mut dyn FnMut(ConversionProgress),
+) -> Result<ConversionSummary, ConversionError> {
     let (made, staged) = (dir.join(RESTORING).join(STATE), stage::new_state(dir));
     let (applied, summary) =
         convert::convert(env, &made, DrainOn::Thread, source, node, progress).await?;
     // A pending import that was never started is discarded.
     stage::clear(env, dir)?;
-    env.disk.rename(&made, &staged).map_err(ImportError::io(&staged))?;
+    env.disk.rename(&made, &staged).map_err(ConversionError::io(&staged))?;
     let offer = SourceDescription {
         kind: DatastoreKind::Snapshot,
         origin: path.to_owned(),
@@ -63,7 +65,7 @@ pub async fn prepare(
     let converted = ConvertedState::new(offer, node.identity, applied, summary.clone());
     let converted = Box::new(converted.with(node.identity.epoch, credentials));
     let stored = async {
-        env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
+        env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;
         stage::store(env, dir, ImportStage::Converted(converted)).await
     };
     // If the cleanup fails too, the next start repeats it.
@@ -72,7 +74,7 @@ pub async fn prepare(
 }
 
 /// Runs steps 3 and 4. Returns the quarantine directory, if there was old data.
-pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
+pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ConversionError> {
     if Identity::load(env, dir)?.is_some() {
         leave_cluster::request(env, dir).await?;
     }
@@ -82,7 +84,7 @@ pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportErr
 /// Finishes a restore that was interrupted after step 2, regardless of the configuration, and
 /// removes the files of one that was interrupted earlier. Returns the quarantine directory, if data
 /// was moved now.
-pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ImportError> {
+pub async fn finish(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ConversionError> {
     remove_scratch(dir)?;
     if !matches!(stage::load(env, dir)?, Some(ImportStage::Converted(new)) if new.replaces()) {
         return Ok(None);

@@ -10,14 +10,15 @@ use bytes::Bytes;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{HelloReply, NodeRecord, Reset};
 use k3s_server_base::types::{NodeId, Revision, Term};
-use k3s_server_cluster::start_check::{self, sides};
+use k3s_server_cluster::split_brain::sides;
+use k3s_server_cluster::start_check;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::{self as raft, Member, RetirementReason, reset};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 use k3s_server_store::wal::Wal;
 
-use crate::import::convert::RestoreAdjustments;
+use crate::conversion::convert::RestoreAdjustments;
 
 /// The resets and members of the history that a restore replaces.
 #[derive(Clone, Debug, Default)]

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use k3s_server_base::env::Env;
 use k3s_server_cluster::identity;
-use k3s_server_cluster::start_check::sides;
+use k3s_server_cluster::split_brain::sides;
 use k3s_server_raft::{self as raft, Member};
 use k3s_server_settings::config::Config;
 

@@ -25,10 +25,10 @@ use super::local_data::LocalData;
 use super::peer_client::{PeerClient, PeerResponses, RespondingPeer, names};
 use super::replace_files;
 use super::replaced_history::ReplacedHistory;
+use crate::conversion::convert::{ConversionSummary, TargetNode};
+use crate::conversion::source::ConversionSource;
+use crate::conversion::{ConversionError, ConversionProgress, stage};
 use crate::data_dir::LockedDataDir;
-use crate::import::convert::{ImportSummary, TargetNode};
-use crate::import::source::ImportSource;
-use crate::import::{ImportError, ImportProgress, stage};
 
 /// The space that a node needs for its log and ballast, in addition to its state.
 const LOG_AND_BALLAST_BYTES: u64 = 96 << 20;
@@ -64,7 +64,7 @@ pub async fn replace(
     config: &Config,
     env: &Env,
     (request, reach): (&RestoreRequest, RestoreScope),
-    progress: &mut dyn FnMut(ImportProgress),
+    progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<String, RestoreError> {
     let done = Restore { config, env, request, reach }.run(progress).await?;
     Ok(format!("{}{}", done.describe(), done.others))
@@ -153,7 +153,9 @@ fn check_space(env: &Env, dir: &Path, backup: &LoadedBackup) -> Result<(), Resto
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let free = env.disk.free_bytes(existing).map_err(RestoreError::io(dir))?;
     if free < needed {
-        return Err(ImportError::InsufficientSpace { path: dir.to_owned(), needed, free }.into());
+        return Err(
+            ConversionError::InsufficientSpace { path: dir.to_owned(), needed, free }.into()
+        );
     }
     Ok(())
 }
@@ -220,7 +222,7 @@ fn delete_shared_records() -> Command {
 /// The result of a restore.
 struct Outcome {
     path: PathBuf,
-    summary: ImportSummary,
+    summary: ConversionSummary,
     quarantine_dir: Option<PathBuf>,
     left: Vec<Member>,
     /// The lines about the servers in `left` that need the operator's attention.
@@ -231,7 +233,7 @@ struct Outcome {
 
 impl Outcome {
     fn describe(&self) -> String {
-        let ImportSummary { keys, revision, .. } = self.summary;
+        let ConversionSummary { keys, revision, .. } = self.summary;
         let quarantine_dir = self
             .quarantine_dir
             .as_ref()
@@ -261,7 +263,10 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn run(&self, progress: &mut dyn FnMut(ImportProgress)) -> Result<Outcome, RestoreError> {
+    async fn run(
+        &self,
+        progress: &mut dyn FnMut(ConversionProgress),
+    ) -> Result<Outcome, RestoreError> {
         let (env, dir) = (self.env, &self.config.db_dir);
         let (was_there, was_empty) =
             (dir.exists(), env.disk.list(dir).unwrap_or_default().is_empty());
@@ -295,7 +300,7 @@ impl Restore<'_> {
     async fn prepare(
         &self,
         here: &LocalData,
-        progress: &mut dyn FnMut(ImportProgress),
+        progress: &mut dyn FnMut(ConversionProgress),
     ) -> Result<(Outcome, PendingOrders), RestoreError> {
         let Self { config, env, request, reach } = *self;
         let scratch = replace_files::scratch(env, &config.db_dir)?;
@@ -337,7 +342,7 @@ impl Restore<'_> {
         let target_node =
             TargetNode { identity, name: &server.name, succession: Some(&succession) };
         let target_node = (&target_node, stage::RestoredCredentials::new(&authority, &password));
-        let source = (&*backup.path, &mut backup.database as &mut dyn ImportSource);
+        let source = (&*backup.path, &mut backup.database as &mut dyn ConversionSource);
         let summary =
             replace_files::prepare(env, &config.db_dir, source, target_node, progress).await?;
         let token = token_note(here, &backup, &password);
@@ -385,7 +390,7 @@ impl Restore<'_> {
 }
 
 /// Finishes any operation that a power cut has interrupted, as a start would.
-async fn finish_interrupted(env: &Env, dir: &Path) -> Result<(), ImportError> {
+async fn finish_interrupted(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     replace_files::finish(env, dir).await?;
     join::undo_unfinished(env, dir).await?;
     if leave_cluster::has_begun(env, dir)? {

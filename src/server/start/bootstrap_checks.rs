@@ -8,8 +8,8 @@ use k3s_server_base::env::Env;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{StartPlan, start_plan};
 use k3s_server_cluster::token;
+use k3s_server_data::conversion::stage::{self, ConvertedState, ImportStage};
 use k3s_server_data::import::bootstrap_guard;
-use k3s_server_data::import::stage::{self, ConvertedState, ImportStage};
 use k3s_server_settings::config::Config;
 
 /// Fails if the token cannot bootstrap a cluster, or if the new cluster would be empty although K3s

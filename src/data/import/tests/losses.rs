@@ -1,8 +1,8 @@
 //! Tests that an import never loses data silently, whether to a damaged log or to the quota.
 
-use super::super::convert::ImportSummary;
-use super::super::protocol::SQLITE_INDEX;
 use super::*;
+use crate::conversion::convert::ConversionSummary;
+use crate::conversion::description::SQLITE_INDEX;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
@@ -15,11 +15,13 @@ enum Outcome {
 fn outcome(kind: DatastoreKind, files: &Files) -> Outcome {
     let dir = tempfile::tempdir().unwrap();
     match import(&host::env(), dir.path(), kind, files) {
-        Ok(ImportOutcome::Ready(ImportSummary { revision, loss_warning: None, .. })) => {
+        Ok(ImportOutcome::Ready(ConversionSummary { revision, loss_warning: None, .. })) => {
             Outcome::Verified(revision)
         }
-        Ok(ImportOutcome::Ready(ImportSummary { revision, .. })) => Outcome::Doubted(revision),
-        Err(ImportError::Read(SourceReadError::Log { .. })) => Outcome::Refused,
+        Ok(ImportOutcome::Ready(ConversionSummary { revision, .. })) => Outcome::Doubted(revision),
+        Err(ImportError::Conversion(ConversionError::Read(SourceReadError::Log { .. }))) => {
+            Outcome::Refused
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -166,7 +168,10 @@ fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
     assert_eq!(see(&host::env(), &dir.path().join("state.redb")), Seen { compacted, ..expected });
 
     let (taken, dir, _) = filled(100);
-    assert!(matches!(taken, Err(ImportError::Quota { quota: QUOTA, .. })), "{taken:?}");
+    assert!(
+        matches!(taken, Err(ImportError::Conversion(ConversionError::Quota { quota: QUOTA, .. }))),
+        "{taken:?}"
+    );
     assert!(install(&host::env(), dir.path()).unwrap().is_none());
 }
 

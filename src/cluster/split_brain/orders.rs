@@ -42,7 +42,7 @@ pub fn sources(order: &Order) -> String {
 }
 
 /// The component that validates and stores the orders to replace this server's data.
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     env: Env,
     path: PathBuf,
     node: NodeId,
@@ -56,7 +56,7 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Opens the inbox, and loads the stored order into `held`. A damaged file counts as no order.
-    pub(super) fn open(
+    pub(crate) fn open(
         env: &Env,
         dir: &Path,
         node: NodeId,
@@ -76,13 +76,13 @@ impl Inbox {
     }
 
     /// Returns the value that the next order must repeat.
-    pub(super) fn nonce(&self) -> u64 {
+    pub(crate) fn nonce(&self) -> u64 {
         self.nonce.load(SeqCst)
     }
 
     /// Stores an order to replace this server's data, if it names this node and the current nonce.
     /// It supersedes any earlier order.
-    pub(super) async fn receive(&self, order: &Order) -> io::Result<()> {
+    pub(crate) async fn receive(&self, order: &Order) -> io::Result<()> {
         let _writing = self.writing.lock().await;
         let is_fresh = order.nonce == self.nonce() || is_planted(Mutant::OrderReplayed);
         if !is_fresh || order.node != self.node.get() {
@@ -103,7 +103,7 @@ impl Inbox {
 
     /// Reserves the next restore for the server `name`, unless the name is empty or another server
     /// has the reservation. Returns the name of the server that has it.
-    pub(super) fn reserve(&self, name: &str) -> String {
+    pub(crate) fn reserve(&self, name: &str) -> String {
         let now = self.env.clock.now();
         let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
         reserved.take_if(|(holder, until)| *until <= now || holder == name);

@@ -1,14 +1,10 @@
 //! Tests of `sides`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use k3s_server_base::proto::node::{
     Agreement, LogId, Member, Membership, OtherSide, Resets, StoredMembership,
 };
 
 use super::*;
-use crate::start_check::Voters;
-use crate::start_check::decision::ResetHistory;
 
 /// A node's id, its members, and the ids of its resets.
 type Node<'a> = (u64, &'a [u64], &'a [u64]);
@@ -24,18 +20,19 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId::new).collect()
 }
 
+struct LocalState {
+    node: NodeId,
+    members: BTreeSet<NodeId>,
+    reset_history: ResetHistory,
+    joining: bool,
+}
+
 fn local((node, members, resets): Node<'_>) -> LocalState {
     LocalState {
         node: NodeId::new(node),
-        epoch: 1,
-        vote: None,
-        last: None,
-        voters: Voters { log_id: None, configs: vec![ids(members)], members: ids(members) },
-        known: BTreeMap::new(),
+        members: ids(members),
         reset_history: ResetHistory { resets: records(resets), ..ResetHistory::default() },
         joining: !members.contains(&node),
-        wire_versions: 1..=1,
-        format: 1,
     }
 }
 
@@ -54,7 +51,9 @@ fn reply((node, members, resets): Node<'_>) -> HelloReply {
 
 fn side(own: &LocalState, reply: &HelloReply) -> &'static str {
     let peer = NodeId::new(reply.self_.as_ref().unwrap().id);
-    match compare(own, own.joining, peer, reply) {
+    let (members, reset_history) = (&own.members, &own.reset_history);
+    let own = OwnSide { node: own.node, members, reset_history, joining: own.joining };
+    match compare(own, peer, reply) {
         Side::Same => "same",
         Side::Other(_) => "other",
         Side::Retired(_) => "retired",

@@ -11,7 +11,6 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::{self as raft, Member};
 
 use super::sides::{self, Side};
-use super::wire;
 
 /// The time without a response after which a server is dropped from the list.
 const EXPIRY: Duration = Duration::from_secs(45);
@@ -48,10 +47,10 @@ impl Splits {
 
     /// Records a peer's response. A peer that holds an order is about to leave its side, so it
     /// needs no action from the operator.
-    pub(super) fn record(&self, peer: &Member, reply: &HelloReply, side: &Side, now: Instant) {
+    pub(crate) fn record(&self, peer: &Member, reply: &HelloReply, side: &Side, now: Instant) {
         match side {
             Side::Other(cause) if sides::has_side(reply) && !reply.yields => {
-                let current = reply.self_.as_ref().map(|own| wire::member(own, false));
+                let current = reply.self_.clone().map(raft::member_from_wire);
                 let server =
                     current.filter(|own| own.id == peer.id).unwrap_or_else(|| peer.clone());
                 let (side, cause) = (sides::id(reply), cause.clone());
@@ -61,7 +60,7 @@ impl Splits {
         }
     }
 
-    pub(super) fn forget(&self, node: NodeId) {
+    pub(crate) fn forget(&self, node: NodeId) {
         self.lock().remove(&node);
     }
 
@@ -73,7 +72,7 @@ impl Splits {
     }
 
     /// Returns the servers that have responded recently, grouped by side.
-    pub(super) fn sides(&self, now: Instant) -> Vec<OtherSide> {
+    pub(crate) fn sides(&self, now: Instant) -> Vec<OtherSide> {
         let mut sides = BTreeMap::new();
         for Split { server, side: id, .. } in self.all(now) {
             let side = sides.entry(id).or_insert_with(|| OtherSide { id, ..OtherSide::default() });

@@ -19,8 +19,8 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::compare;
-use super::source::{ImportSource, LoggedEntry};
-use super::{ImportError, ImportProgress};
+use super::source::{ConversionSource, LoggedEntry};
+use super::{ConversionError, ConversionProgress};
 use crate::etcd_file::database::DatabaseFacts;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node as wire;
@@ -42,7 +42,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Statistics about the imported data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportSummary {
+pub struct ConversionSummary {
     /// The number of existing keys.
     pub keys: u64,
     /// The number of changes in the history, including the newest of each key.
@@ -101,10 +101,10 @@ pub async fn convert(
     env: &Env,
     path: &Path,
     drain: DrainOn,
-    source: &mut dyn ImportSource,
+    source: &mut dyn ConversionSource,
     target: &TargetNode<'_>,
-    progress: &mut dyn FnMut(ImportProgress),
-) -> Result<(LogId, ImportSummary), ImportError> {
+    progress: &mut dyn FnMut(ConversionProgress),
+) -> Result<(LogId, ConversionSummary), ConversionError> {
     let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let filled = fill(env, &store, source, target, progress).await;
     let closed = store.close().await;
@@ -114,19 +114,19 @@ pub async fn convert(
 }
 
 /// Returns whether a state of this size leaves enough of the quota for further writes.
-pub(super) fn fits(bytes: u64, quota: Option<u64>) -> bool {
+pub(crate) fn fits(bytes: u64, quota: Option<u64>) -> bool {
     quota.is_none_or(|quota| bytes < quota / 10 * 9)
 }
 
 /// Compacts the whole history of a new state that would otherwise be too large. Kubernetes reads
 /// only the last few minutes of history, and lists again if a watch finds it compacted.
-pub(super) async fn shrink(
+pub(crate) async fn shrink(
     env: &Env,
     path: &Path,
     drain: DrainOn,
     quota: u64,
-    before: ImportSummary,
-) -> Result<ImportSummary, ImportError> {
+    before: ConversionSummary,
+) -> Result<ConversionSummary, ConversionError> {
     let store = Store::open(env, path, &StoreOptions { cache_bytes: CACHE_BYTES, drain })?;
     let shrunk = async {
         compact_to(&store, Revision::new(before.revision))?;
@@ -140,22 +140,22 @@ pub(super) async fn shrink(
     let shrunk = shrunk?;
     closed?;
     if !fits(shrunk.bytes, Some(quota)) {
-        return Err(ImportError::Quota { bytes: shrunk.bytes, quota });
+        return Err(ConversionError::Quota { bytes: shrunk.bytes, quota });
     }
-    Ok(ImportSummary { loss_warning: before.loss_warning, shrunk_for: Some(quota), ..shrunk })
+    Ok(ConversionSummary { loss_warning: before.loss_warning, shrunk_for: Some(quota), ..shrunk })
 }
 
 async fn fill(
     env: &Env,
     store: &Store,
-    source: &mut dyn ImportSource,
+    source: &mut dyn ConversionSource,
     target: &TargetNode<'_>,
-    progress: &mut dyn FnMut(ImportProgress),
-) -> Result<(LogId, ImportSummary), ImportError> {
+    progress: &mut dyn FnMut(ConversionProgress),
+) -> Result<(LogId, ConversionSummary), ConversionError> {
     let TargetNode { identity, name, succession } = *target;
     let facts = source.facts().clone();
     let mut last_report = env.clock.now();
-    let mut report = |progress_of: fn(u8) -> ImportProgress, revision: i64| {
+    let mut report = |progress_of: fn(u8) -> ConversionProgress, revision: i64| {
         let now = env.clock.now();
         if last_report + PROGRESS_INTERVAL <= now {
             last_report = now;
@@ -168,18 +168,20 @@ async fn fill(
         let Some(last) = page.last().map(|change| change.revision) else { break };
         store.write_ready().await?;
         take_over(store, &mut takeover, &page)?;
-        report(ImportProgress::Converting, last);
+        report(ConversionProgress::Converting, last);
     }
     store.write(|txn| takeover.settle(txn))?;
     compact(store, &facts)?;
-    compare::compare(store, source, &mut |revision| report(ImportProgress::Comparing, revision))?;
+    compare::compare(store, source, &mut |revision| {
+        report(ConversionProgress::Comparing, revision)
+    })?;
     keep_leases(store, &facts)?;
     let (mut applied, from_log) = replay(store, source, &facts, identity.node).await?;
     if let Some(succession) = succession {
         applied.term = applied.term.max(succession.term);
         bump_revision(store, applied, succession).await?;
     }
-    let summary = ImportSummary {
+    let summary = ConversionSummary {
         loss_warning: source.loss_warning(),
         ..summary(store, from_log, facts.members)?
     };
@@ -193,7 +195,7 @@ async fn fill(
         Ok(())
     })?;
     store.checkpoint()?.durable().await?;
-    progress(ImportProgress::Checking);
+    progress(ConversionProgress::Checking);
     store.verify()?;
     Ok((applied, summary))
 }
@@ -207,7 +209,7 @@ fn take_over(
     store: &Store,
     takeover: &mut HistoryImporter,
     page: &[KeyChange],
-) -> Result<(), ImportError> {
+) -> Result<(), ConversionError> {
     let refused = store.write(|txn| {
         for change in page {
             if !takeover.take(txn, change)? {
@@ -221,7 +223,7 @@ fn take_over(
     })?;
     match refused {
         None => Ok(()),
-        Some(change) => Err(ImportError::Order {
+        Some(change) => Err(ConversionError::Order {
             key: change.key.escape_ascii().to_string(),
             revision: change.revision,
         }),
@@ -230,7 +232,7 @@ fn take_over(
 
 /// Advances the store to the source's revision, and compacts it as far as the source was or was
 /// scheduled to be.
-fn compact(store: &Store, facts: &DatabaseFacts) -> Result<(), ImportError> {
+fn compact(store: &Store, facts: &DatabaseFacts) -> Result<(), ConversionError> {
     store.write(|txn| {
         txn.reach(Revision::new(facts.revision));
         Ok(())
@@ -253,7 +255,7 @@ async fn bump_revision(
     store: &Store,
     applied: LogId,
     succession: &RestoreAdjustments,
-) -> Result<(), ImportError> {
+) -> Result<(), ConversionError> {
     let reached = store.read()?.revision().max(succession.revision);
     let ahead = Revision::new(reached.get().saturating_add(AHEAD));
     store.write(|txn| {
@@ -302,10 +304,10 @@ fn used(store: &Store) -> Result<BTreeMap<i64, u64>, StoreError> {
 /// applied.
 async fn replay(
     store: &Store,
-    source: &mut dyn ImportSource,
+    source: &mut dyn ConversionSource,
     facts: &DatabaseFacts,
     node: NodeId,
-) -> Result<(LogId, u64), ImportError> {
+) -> Result<(LogId, u64), ConversionError> {
     let (term, index) = facts.applied.unwrap_or_default();
     let mut applied =
         LogId { term: term.max(Term::new(1)), leader: node, index: index.max(LogIndex::new(1)) };
@@ -328,7 +330,7 @@ fn summary(
     store: &Store,
     from_log: u64,
     members: Vec<String>,
-) -> Result<ImportSummary, StoreError> {
+) -> Result<ConversionSummary, StoreError> {
     let view = store.read()?;
     let mut keys = 0;
     view.visit(&KeyRange::From(Bytes::new()), view.revision(), &mut |_, _| {
@@ -339,7 +341,7 @@ fn summary(
     let known: BTreeSet<i64> = view.leases()?.iter().map(|lease| lease.id.get()).collect();
     let orphans = used.iter().filter(|(lease, _)| !known.contains(lease)).map(|(_, keys)| keys);
     let compacted = view.compacted_raw();
-    Ok(ImportSummary {
+    Ok(ConversionSummary {
         keys,
         changes: view.counts()?.changes,
         revision: view.revision().get(),
@@ -349,7 +351,7 @@ fn summary(
         from_log,
         bytes: store.size()?.total,
         members,
-        ..ImportSummary::default()
+        ..ConversionSummary::default()
     })
 }
 

@@ -20,7 +20,7 @@ pub struct LoggedEntry {
 }
 
 /// A K3s datastore that is open for reading.
-pub trait ImportSource {
+pub trait ConversionSource {
     /// Returns the datastore's metadata.
     fn facts(&self) -> &DatabaseFacts;
 
@@ -42,7 +42,7 @@ pub trait ImportSource {
 }
 
 /// A snapshot is a database file without a log.
-impl ImportSource for database::EtcdDatabase {
+impl ConversionSource for database::EtcdDatabase {
     fn facts(&self) -> &DatabaseFacts {
         self.facts()
     }

@@ -7,17 +7,45 @@
 //!
 //! This module does no I/O and reads no clock.
 
+use std::collections::BTreeSet;
+
 use k3s_server_base::mutants::{Mutant, is_planted};
-use k3s_server_base::proto::node::{HelloReply, Reset};
+use k3s_server_base::proto::node::{HelloReply, NodeRecord, Reset};
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::RetirementReason;
 
-use super::decision::LocalState;
-use super::wire;
+/// The resets and restores that a node's data has on record.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ResetHistory {
+    /// The records, oldest first.
+    pub resets: Vec<Reset>,
+    /// The nodes that these resets have retired.
+    pub left_behind: BTreeSet<NodeId>,
+}
+
+impl ResetHistory {
+    /// Collects the history from the records of a state.
+    pub fn new(resets: Vec<Reset>, nodes: &[(NodeId, NodeRecord)]) -> Self {
+        let retired =
+            nodes.iter().filter(|(_, one)| RetirementReason::was_reset(&one.retired_reason));
+        Self { resets, left_behind: retired.map(|(node, _)| *node).collect() }
+    }
+}
+
+/// The state of this node that determines its side.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OwnSide<'a> {
+    pub(crate) node: NodeId,
+    /// All members, including learners.
+    pub(crate) members: &'a BTreeSet<NodeId>,
+    pub(crate) reset_history: &'a ResetHistory,
+    /// Whether this node is not a member yet.
+    pub(crate) joining: bool,
+}
 
 /// The relation of a peer to this node: whether a reset or a restore separates them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Side {
+pub(crate) enum Side {
     /// No reset separates the two nodes.
     Same,
     /// The peer is on another side. The text names the reset or restore in between.
@@ -49,7 +77,7 @@ pub fn serves(reply: &HelloReply) -> bool {
 }
 
 /// Returns whether a peer serves the data that an order's `target` names: a side, or a restore.
-pub(super) fn serves_target(reply: &HelloReply, target: u64) -> bool {
+pub(crate) fn serves_target(reply: &HelloReply, target: u64) -> bool {
     let has_data = id(reply) == target || resets(reply).iter().any(|one| one.id == target);
     has_data && serves(reply) && !is_planted(Mutant::RestoreNotFollowed)
 }
@@ -60,20 +88,21 @@ pub fn has_side(reply: &HelloReply) -> bool {
     reply.last.is_some() || !reply.other_sides.is_empty()
 }
 
-/// Compares this node with the peer that sent `reply`. `joining` means that this node is not a
-/// member yet.
-pub(super) fn compare(own: &LocalState, joining: bool, peer: NodeId, reply: &HelloReply) -> Side {
+/// Compares this node with the peer that sent `reply`.
+pub(crate) fn compare(own: OwnSide<'_>, peer: NodeId, reply: &HelloReply) -> Side {
     let only_here = missing(&own.reset_history.resets, resets(reply));
     let only_there = missing(resets(reply), &own.reset_history.resets);
-    let members = reply.membership.as_ref().map(wire::voters).unwrap_or_default().members;
-    let is_member = own.voters.members.contains(&peer);
+    let membership = reply.membership.iter().flat_map(|stored| &stored.membership);
+    let members: BTreeSet<NodeId> =
+        membership.flat_map(|one| &one.members).map(|member| NodeId::new(member.id)).collect();
+    let is_member = own.members.contains(&peer);
     let reason = &reply.retired_reason;
     // A new member lacks the records until it has caught up. The node on which a reset was made
     // has had the record from the start, so a card with its id and no record is an earlier copy.
     let may_lag = |node: NodeId, lacks: &[&Reset]| lacks.iter().all(|one| one.node != node.get());
 
     if let Some(newest) = only_there.last() {
-        let is_catching_up = joining && is_member && !reply.retired
+        let is_catching_up = own.joining && is_member && !reply.retired
             || members.contains(&own.node) && may_lag(own.node, &only_there);
         return match only_here.is_empty() {
             true if is_catching_up => Side::Same,

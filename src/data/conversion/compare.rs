@@ -3,8 +3,8 @@
 //! Both are read in revision order. Every change in the source must be in the store unchanged,
 //! unless compaction has made it obsolete, and the store must contain nothing else.
 
-use super::ImportError;
-use super::source::ImportSource;
+use super::ConversionError;
+use super::source::ConversionSource;
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{KeyChange, ReadTxn, Store, StoreView, WrittenValue};
@@ -15,9 +15,9 @@ const READ_BYTES: usize = 1 << 20;
 /// Compares the imported store with its source. `at` is called with the revision reached so far.
 pub(super) fn compare(
     store: &Store,
-    source: &mut dyn ImportSource,
+    source: &mut dyn ConversionSource,
     at: &mut dyn FnMut(i64),
-) -> Result<(), ImportError> {
+) -> Result<(), ConversionError> {
     let view = store.read()?;
     let mut stored = StoredChanges {
         view: &view,
@@ -52,7 +52,7 @@ fn is_same(here: &KeyChange, there: &KeyChange) -> bool {
 
 /// Returns whether compaction removes this change, because the key had been overwritten or deleted
 /// by the compacted revision.
-fn is_obsolete(view: &ReadTxn, change: &KeyChange) -> Result<bool, ImportError> {
+fn is_obsolete(view: &ReadTxn, change: &KeyChange) -> Result<bool, ConversionError> {
     let compacted = view.compacted_raw();
     if compacted < change.revision {
         return Ok(false);
@@ -61,8 +61,11 @@ fn is_obsolete(view: &ReadTxn, change: &KeyChange) -> Result<bool, ImportError> 
     Ok(left.is_none_or(|left| change.revision < left.at.main))
 }
 
-fn different(change: &KeyChange) -> ImportError {
-    ImportError::Different { key: change.key.escape_ascii().to_string(), revision: change.revision }
+fn different(change: &KeyChange) -> ConversionError {
+    ConversionError::Different {
+        key: change.key.escape_ascii().to_string(),
+        revision: change.revision,
+    }
 }
 
 /// An iterator over the store's changes.
@@ -74,7 +77,7 @@ struct StoredChanges<'a> {
 }
 
 impl StoredChanges<'_> {
-    fn next(&mut self) -> Result<Option<KeyChange>, ImportError> {
+    fn next(&mut self) -> Result<Option<KeyChange>, ConversionError> {
         loop {
             if let Some(change) = self.changes.next() {
                 return Ok(Some(change));

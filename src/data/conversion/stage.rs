@@ -19,10 +19,11 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::ImportError;
-use super::convert::ImportSummary;
-use super::etcd_log::LogFile;
-use super::protocol::{ETCD_FILE, ImportRefusal, SQLITE_INDEX, SourceDescription};
+use super::ConversionError;
+use super::convert::ConversionSummary;
+use super::description::{
+    ETCD_FILE, ImportRefusal, SQLITE_INDEX, SourceDescription, first_log_index,
+};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout;
@@ -65,7 +66,7 @@ pub struct ConvertedState {
     term: u64,
     index: u64,
     /// Statistics about the imported data.
-    pub summary: ImportSummary,
+    pub summary: ConversionSummary,
     /// The number of times that the server has started, for a restore.
     #[serde(default)]
     epoch: u64,
@@ -101,7 +102,7 @@ impl RestoredCredentials {
     }
 
     /// Writes the CA and the token to the server's data directory.
-    async fn keep(&self, env: &Env, dir: &Path, cluster: ClusterId) -> Result<(), ImportError> {
+    async fn keep(&self, env: &Env, dir: &Path, cluster: ClusterId) -> Result<(), ConversionError> {
         let (authority, key) = (self.authority.as_bytes(), self.key.as_bytes());
         Pki::adopt(env, &dir.join("tls"), cluster, authority, key).await?;
         let known = Token::parse(&self.password);
@@ -118,7 +119,7 @@ impl ConvertedState {
         offer: SourceDescription,
         identity: Identity,
         applied: LogId,
-        summary: ImportSummary,
+        summary: ConversionSummary,
     ) -> Self {
         let (cluster, node) = (identity.cluster.get(), identity.node.get());
         let (term, index) = (applied.term.get(), applied.index.get());
@@ -161,9 +162,9 @@ fn check(stage: &ImportStage) -> u32 {
 }
 
 /// Returns the stage of the import in a data directory, or `None` if there is no import.
-pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ImportError> {
+pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ConversionError> {
     let path = dir.join(MANIFEST);
-    let bytes = small_file::read(&*env.disk, &path).map_err(ImportError::io(&path))?;
+    let bytes = small_file::read(&*env.disk, &path).map_err(ConversionError::io(&path))?;
     let document = bytes.and_then(|bytes| serde_json::from_slice::<Document>(&bytes).ok());
     // Treat an unreadable manifest as absent, so that the import starts over.
     let document = document
@@ -172,17 +173,21 @@ pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ImportError> {
 }
 
 /// Records the import's stage. The files that it refers to must already be durable.
-pub(crate) async fn store(env: &Env, dir: &Path, stage: ImportStage) -> Result<(), ImportError> {
+pub(crate) async fn store(
+    env: &Env,
+    dir: &Path,
+    stage: ImportStage,
+) -> Result<(), ConversionError> {
     let path = dir.join(MANIFEST);
     let document = Document { format: FORMAT, check: check(&stage), stage };
     let mut text = serde_json::to_vec_pretty(&document)
-        .map_err(|error| ImportError::Io { path: path.clone(), source: error.into() })?;
+        .map_err(|error| ConversionError::Io { path: path.clone(), source: error.into() })?;
     text.push(b'\n');
-    small_file::replace(env, &path, &text).await.map_err(ImportError::io(&path))
+    small_file::replace(env, &path, &text).await.map_err(ConversionError::io(&path))
 }
 
 /// Returns the path of the copy of the source file `name`.
-pub(super) fn copy_of(dir: &Path, name: &str) -> PathBuf {
+pub(crate) fn copy_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{PREFIX}{name}"))
 }
 
@@ -198,51 +203,51 @@ fn is_made_here(name: &str) -> bool {
     [ETCD_FILE, SQLITE_INDEX, "snapshot", "unpacked.db"].contains(&name)
         || name.starts_with(&STATE[PREFIX.len()..])
         || name.strip_prefix("sqlite.db").is_some_and(is_sqlites)
-        || LogFile::first_index(name).is_some()
+        || first_log_index(name).is_some()
 }
 
 /// Deletes the import's files whose names match `which`.
-pub(super) fn remove(
+pub(crate) fn remove(
     env: &Env,
     dir: &Path,
     which: &dyn Fn(&str) -> bool,
-) -> Result<(), ImportError> {
-    for path in env.disk.list(dir).map_err(ImportError::io(dir))? {
+) -> Result<(), ConversionError> {
+    for path in env.disk.list(dir).map_err(ConversionError::io(dir))? {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
         if name.strip_prefix(PREFIX).is_some_and(|name| is_made_here(name) && which(name)) {
-            env.disk.remove(&path).map_err(ImportError::io(&path))?;
+            env.disk.remove(&path).map_err(ConversionError::io(&path))?;
         }
     }
     Ok(())
 }
 
 /// Deletes a partial new state left by a power cut.
-pub(super) fn remove_new_state(env: &Env, dir: &Path) -> Result<(), ImportError> {
+pub(crate) fn remove_new_state(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     remove(env, dir, &|name| name.starts_with(&STATE[PREFIX.len()..]))
 }
 
 /// Deletes all of an import's files. The manifest goes first, so that it never refers to missing
 /// files.
-pub(crate) fn clear(env: &Env, dir: &Path) -> Result<(), ImportError> {
+pub(crate) fn clear(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     let manifest = dir.join(MANIFEST);
-    small_file::remove(&*env.disk, &manifest).map_err(ImportError::io(&manifest))?;
-    env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
+    small_file::remove(&*env.disk, &manifest).map_err(ConversionError::io(&manifest))?;
+    env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;
     remove(env, dir, &|_| true)
 }
 
 /// Fails if the directory contains a node's state or log. Call it when there is no `node.json`.
-pub(super) fn refuse_foreign(env: &Env, dir: &Path) -> Result<(), ImportError> {
+pub(crate) fn refuse_foreign(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     for name in [layout::STATE, layout::LOG] {
         let path = dir.join(name);
-        if env.disk.exists(&path).map_err(ImportError::io(&path))? {
-            return Err(ImportError::Occupied { path });
+        if env.disk.exists(&path).map_err(ConversionError::io(&path))? {
+            return Err(ConversionError::Occupied { path });
         }
     }
     Ok(())
 }
 
 /// Deletes a partial restore that a power cut left next to a node's data.
-fn tidy(env: &Env, dir: &Path) -> Result<(), ImportError> {
+fn tidy(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     // Without a node, the files belong to an import that will resume. A damaged identity is
     // reported elsewhere.
     if !matches!(Identity::load(env, dir), Ok(Some(_))) {
@@ -250,13 +255,13 @@ fn tidy(env: &Env, dir: &Path) -> Result<(), ImportError> {
     }
     // An unfinished manifest may contain the CA's key.
     let manifest = dir.join(MANIFEST);
-    small_file::remove_unfinished(&*env.disk, &manifest).map_err(ImportError::io(&manifest))?;
+    small_file::remove_unfinished(&*env.disk, &manifest).map_err(ConversionError::io(&manifest))?;
     remove(env, dir, &|_| true)
 }
 
 /// Installs a verified state as a node, or completes an interrupted installation. Returns the
 /// installed import, if this call installed one.
-pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, ImportError> {
+pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, ConversionError> {
     let stage = load(env, dir)?;
     let converted = match stage {
         None => return tidy(env, dir).map(|()| None),
@@ -269,9 +274,9 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, Im
     };
     let (from, to) = (dir.join(STATE), dir.join(layout::STATE));
     // The file is absent if an earlier attempt already renamed it.
-    if env.disk.exists(&from).map_err(ImportError::io(&from))? {
-        env.disk.rename(&from, &to).map_err(ImportError::io(&to))?;
-        env.disk.sync_dir(dir).map_err(ImportError::io(dir))?;
+    if env.disk.exists(&from).map_err(ConversionError::io(&from))? {
+        env.disk.rename(&from, &to).map_err(ConversionError::io(&to))?;
+        env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;
     }
     let (identity, applied) = (converted.identity(), converted.applied());
     let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
@@ -291,17 +296,17 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, Im
 
 /// Discards an import, because the directory is becoming a node in some other way. The source
 /// datastore stays where it is, under the name that the import gave it.
-pub fn abandon(env: &Env, dir: &Path) -> Result<(), ImportError> {
+pub fn abandon(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     if let Some(ImportStage::Converted(_)) = load(env, dir)? {
         // An installation may have been interrupted.
         let log = dir.join(layout::LOG);
         let mut files = vec![dir.join(layout::STATE)];
-        if env.disk.exists(&log).map_err(ImportError::io(&log))? {
-            files.extend(env.disk.list(&log).map_err(ImportError::io(&log))?);
+        if env.disk.exists(&log).map_err(ConversionError::io(&log))? {
+            files.extend(env.disk.list(&log).map_err(ConversionError::io(&log))?);
         }
         for path in files {
-            if env.disk.exists(&path).map_err(ImportError::io(&path))? {
-                env.disk.remove(&path).map_err(ImportError::io(&path))?;
+            if env.disk.exists(&path).map_err(ConversionError::io(&path))? {
+                env.disk.remove(&path).map_err(ConversionError::io(&path))?;
             }
         }
     }
