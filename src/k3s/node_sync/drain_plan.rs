@@ -6,12 +6,19 @@
 //! manager once the node's volumes are detached. Waiting for an operator budget before evicting
 //! the apps would deadlock.
 //!
+//! A pod that no other node can run stays, because it restarts sooner than its replacement could.
+//! It is evicted nevertheless if an operator depends on that; see `plan`.
+//!
 //! # Invariants
 //!
 //! - No pod is evicted while an application budget refuses a disruption on the node.
 //! - A pod that stays on the node goes down with it, so its budget must allow that too.
 
 use serde_json::Value as Json;
+
+use crate::objects::json::{self, items, text};
+use crate::objects::placement::has_labels;
+use crate::objects::schema::NodeObject;
 
 /// Controllers that are built into Kubernetes and replace an evicted pod.
 const REPLACING_KINDS: [&str; 4] = ["ReplicaSet", "ReplicationController", "StatefulSet", "Job"];
@@ -47,6 +54,8 @@ pub(super) struct PlannedPod {
     pub(super) budget: Option<DisruptionBudget>,
     /// Whether the pod is left on the node instead of being evicted.
     pub(super) stays: bool,
+    /// Whether a controller replaces the pod after an eviction.
+    is_replaced: bool,
     pub(super) is_terminating: bool,
     is_ready: bool,
 }
@@ -87,25 +96,52 @@ pub(super) fn plan(node: &str, state: &DrainInputs) -> Vec<PlannedPod> {
         .map(|pod| (pod, budget_of(pod, &state.budgets)))
         .collect();
     let has_operator_budget = running.iter().flat_map(|(_, it)| it).any(|it| it.is_of_operator);
+    let nodes: Vec<_> = items(&state.nodes["items"]).iter().map(json::node).collect();
     let planned = |(pod, budget): (&Json, Option<DisruptionBudget>)| {
         let volumes = volumes_of(pod, &state.volumes);
         // A storage operator keeps its budget until every CSI volume on the node is detached.
         let must_detach =
             has_operator_budget && volumes.iter().any(|volume| volume["spec"]["csi"].is_object());
+        let must_leave = must_detach || (budget.is_none() && is_released(pod, &state.budgets));
         let is_replaced = controller_kind(pod).is_some_and(|kind| !PER_NODE_KINDS.contains(&kind));
         let (metadata, mut conditions) =
             (&pod["metadata"], items(&pod["status"]["conditions"]).iter());
         PlannedPod {
-            uid: text(&metadata["uid"]).to_owned(),
-            namespace: text(&metadata["namespace"]).to_owned(),
-            name: text(&metadata["name"]).to_owned(),
+            uid: text(&metadata["uid"]),
+            namespace: text(&metadata["namespace"]),
+            name: text(&metadata["name"]),
             budget,
-            stays: !is_replaced || (!must_detach && is_pinned(pod, &volumes, node, &state.nodes)),
+            stays: !is_replaced || (!must_leave && is_pinned(pod, &volumes, node, &nodes)),
+            is_replaced,
             is_terminating: metadata["deletionTimestamp"].is_string(),
             is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
         }
     };
-    running.into_iter().map(planned).collect()
+    let mut pods: Vec<_> = running.into_iter().map(planned).collect();
+    // Pods that exceed their budget together can only go down one at a time. Rook, for example,
+    // lifts the budget of a node's other OSDs once the first one is down.
+    let exceeding: Vec<_> = pods.iter().map(|pod| exceeds_budget_together(pod, &pods)).collect();
+    for (pod, exceeds) in pods.iter_mut().zip(exceeding) {
+        pod.stays &= !(exceeds && pod.is_replaced);
+    }
+    pods
+}
+
+/// Returns whether an operator guards other instances of the same app with a budget, given a pod
+/// that has none.
+///
+/// CloudNativePG takes its old primary out of the budget when a switchover begins, and relies on
+/// the drain to wait while that pod shuts down and sends its last WAL. The cordon starts the
+/// switchover, so the drain may never have seen the pod with its budget.
+fn is_released(pod: &Json, budgets: &Json) -> bool {
+    let labels = json::labels(&pod["metadata"]["labels"]);
+    let is_related = |budget: &Json| {
+        let owners = controller(pod).zip(controller(budget));
+        let selected = json::labels(&budget["spec"]["selector"]["matchLabels"]);
+        owners.is_some_and(|(of_pod, of_budget)| of_pod["uid"] == of_budget["uid"])
+            || selected.iter().any(|(key, value)| labels.get(key) == Some(value))
+    };
+    has_operator(pod) && in_namespace_of(pod, budgets).any(is_related)
 }
 
 /// Evicts the pods that may go now. With `ignores_budgets`, a pod whose budget refuses is left on
@@ -175,12 +211,8 @@ fn exceeds_budget_together(pod: &PlannedPod, all: &[PlannedPod]) -> bool {
 }
 
 fn budget_of(pod: &Json, budgets: &Json) -> Option<DisruptionBudget> {
-    let budget = items(&budgets["items"]).iter().find(|budget| {
-        budget["metadata"]["namespace"] == pod["metadata"]["namespace"]
-            && selects(&budget["spec"]["selector"], &pod["metadata"]["labels"])
-    })?;
-    let kind = controller_kind(pod);
-    let is_per_node = kind.is_some_and(|kind| PER_NODE_KINDS.contains(&kind));
+    let budget = in_namespace_of(pod, budgets).find(|it| selects(&it["spec"]["selector"], pod))?;
+    let is_per_node = controller_kind(pod).is_some_and(|kind| PER_NODE_KINDS.contains(&kind));
     // Kubernetes cannot evaluate `maxUnavailable` or a percentage for a DaemonSet. Such a budget
     // refuses forever, and `kubectl drain` never consults it.
     let mut conditions = items(&budget["status"]["conditions"]).iter();
@@ -188,15 +220,29 @@ fn budget_of(pod: &Json, budgets: &Json) -> Option<DisruptionBudget> {
         return None;
     }
     Some(DisruptionBudget {
-        name: text(&budget["metadata"]["name"]).to_owned(),
+        name: text(&budget["metadata"]["name"]),
         disruptions_allowed: budget["status"]["disruptionsAllowed"].as_u64().unwrap_or_default(),
-        is_of_operator: !is_per_node && kind.is_some_and(|kind| !REPLACING_KINDS.contains(&kind)),
+        is_of_operator: has_operator(pod),
     })
 }
 
+fn in_namespace_of<'a>(pod: &Json, list: &'a Json) -> impl Iterator<Item = &'a Json> {
+    let namespace = text(&pod["metadata"]["namespace"]);
+    items(&list["items"]).iter().filter(move |it| it["metadata"]["namespace"] == namespace)
+}
+
+fn controller(object: &Json) -> Option<&Json> {
+    items(&object["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)
+}
+
 fn controller_kind(pod: &Json) -> Option<&str> {
-    let mut owners = items(&pod["metadata"]["ownerReferences"]).iter();
-    owners.find(|owner| owner["controller"] == true)?["kind"].as_str()
+    controller(pod)?["kind"].as_str()
+}
+
+/// Returns whether the pod's controller is not one of Kubernetes' own.
+fn has_operator(pod: &Json) -> bool {
+    controller_kind(pod)
+        .is_some_and(|kind| !REPLACING_KINDS.contains(&kind) && !PER_NODE_KINDS.contains(&kind))
 }
 
 /// Returns the PersistentVolumes that are bound to the claims of a pod.
@@ -211,64 +257,25 @@ fn volumes_of<'a>(pod: &Json, volumes: &'a Json) -> Vec<&'a Json> {
     items(&volumes["items"]).iter().filter(is_claimed).collect()
 }
 
-/// Returns whether a pod's volumes, node selector or node affinity rule out every other node. The
-/// replacement of such a pod would be pending until the uncordon, whereas the pod itself restarts
-/// as soon as its kubelet does.
-fn is_pinned(pod: &Json, volumes: &[&Json], node: &str, nodes: &Json) -> bool {
-    let (spec, nodes) = (&pod["spec"], items(&nodes["items"]));
-    let of_pod =
-        &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let of_volumes = || volumes.iter().map(|volume| &volume["spec"]["nodeAffinity"]["required"]);
-    let fits = |other: &Json| {
-        has_labels(&spec["nodeSelector"], &other["metadata"]["labels"])
-            && of_volumes().chain([of_pod]).all(|it| it.is_null() || selects_node(it, other))
-    };
-    !nodes.is_empty() && !nodes.iter().filter(|other| other["metadata"]["name"] != node).any(fits)
-}
-
-/// Evaluates a `NodeSelector`. The only field that it can match is the Node's name.
-fn selects_node(selector: &Json, node: &Json) -> bool {
-    let metadata = &node["metadata"];
-    items(&selector["nodeSelectorTerms"]).iter().any(|term| {
-        satisfies_all(&term["matchExpressions"], &metadata["labels"])
-            && items(&term["matchFields"]).iter().all(|rule| satisfies(rule, &metadata["name"]))
-    })
+/// Returns whether no other node can run a pod and reach its volumes. The replacement of such a pod
+/// would be pending until the uncordon, whereas the pod itself restarts as soon as its kubelet does.
+fn is_pinned(pod: &Json, volumes: &[&Json], node: &str, nodes: &[NodeObject]) -> bool {
+    let spec = json::pod_spec(&pod["spec"]);
+    let affinity =
+        |volume: &&Json| json::node_selector(&volume["spec"]["nodeAffinity"]["required"]);
+    let affinities: Vec<_> = volumes.iter().filter_map(affinity).collect();
+    let fits =
+        |other: &NodeObject| other.takes(&spec) && affinities.iter().all(|it| other.matches(it));
+    !nodes.is_empty() && !nodes.iter().filter(|other| other.metadata.name != node).any(fits)
 }
 
 /// Evaluates a `LabelSelector`. An absent selector matches nothing, and an empty one everything.
-fn selects(selector: &Json, labels: &Json) -> bool {
+fn selects(selector: &Json, pod: &Json) -> bool {
+    let labels = json::labels(&pod["metadata"]["labels"]);
+    let rules = json::requirements(&selector["matchExpressions"]);
     selector.is_object()
-        && has_labels(&selector["matchLabels"], labels)
-        && satisfies_all(&selector["matchExpressions"], labels)
-}
-
-fn has_labels(wanted: &Json, labels: &Json) -> bool {
-    wanted.as_object().into_iter().flatten().all(|(key, value)| labels[key] == *value)
-}
-
-fn satisfies_all(rules: &Json, labels: &Json) -> bool {
-    items(rules).iter().all(|rule| satisfies(rule, &labels[text(&rule["key"])]))
-}
-
-fn satisfies(rule: &Json, value: &Json) -> bool {
-    let number = |value: &Json| text(value).parse::<i64>().ok();
-    let numbers = number(value).zip(number(&rule["values"][0]));
-    match text(&rule["operator"]) {
-        "In" => items(&rule["values"]).contains(value),
-        "NotIn" => !items(&rule["values"]).contains(value),
-        "Exists" => !value.is_null(),
-        "Gt" => numbers.is_some_and(|(found, limit)| found > limit),
-        "Lt" => numbers.is_some_and(|(found, limit)| found < limit),
-        _ => value.is_null(),
-    }
-}
-
-fn items(list: &Json) -> &[Json] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn text(value: &Json) -> &str {
-    value.as_str().unwrap_or_default()
+        && has_labels(&labels, &json::labels(&selector["matchLabels"]))
+        && rules.iter().all(|rule| rule.holds(labels.get(&rule.key)))
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ fn cluster(pods: &[Json], budgets: &[(&str, u64)]) -> DrainInputs {
     };
     let node = |name: &str| {
         let labels = json!({ "kubernetes.io/hostname": name, "number": name["pi-".len()..] });
-        json!({ "metadata": { "name": name, "labels": labels } })
+        let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
+        json!({ "metadata": { "name": name, "labels": labels }, "status": status })
     };
     let volume = |claim: &str, mut spec: Json| {
         spec["claimRef"] = json!({ "namespace": "a", "name": claim });
@@ -164,6 +165,76 @@ fn pod_stays_if_no_other_node_can_run_it() {
         state.nodes = Json::Null;
         assert!(!plan("pi-2", &state)[0].stays, "the node is removed: {pod}");
     }
+}
+
+#[test]
+fn drain_and_failover_agree_on_whether_another_node_can_run_a_pod() {
+    let taint = |effect| json!({ "taints": [{ "key": "gpu", "effect": effect }] });
+    let tolerating = |key| json!({ "tolerations": [{ "key": key, "operator": "Exists" }] });
+    let requiring = |rules: Json| {
+        let required = json!({ "nodeSelectorTerms": [{ "matchExpressions": rules }] });
+        json!({ "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": required } } })
+    };
+    let rule =
+        |key, operator| requiring(json!([{ "key": key, "operator": operator, "values": ["0"] }]));
+    let (plain, cordoned) = (json!({}), json!({ "unschedulable": true }));
+    for (node_spec, ready, pod_spec, can_run) in [
+        (&plain, "True", plain.clone(), true),
+        (&plain, "Unknown", plain.clone(), false),
+        (&cordoned, "True", plain.clone(), false),
+        (&cordoned, "True", tolerating("node.kubernetes.io/unschedulable"), true),
+        (&taint("NoSchedule"), "True", plain.clone(), false),
+        (&taint("NoSchedule"), "True", tolerating("gpu"), true),
+        (&taint("PreferNoSchedule"), "True", plain.clone(), true),
+        (&plain, "True", rule("number", "Gt"), true),
+        (&plain, "True", rule("number", "Lt"), false),
+        (&plain, "True", rule("absent", "DoesNotExist"), true),
+        (&plain, "True", rule("absent", "Resembles"), false),
+        (&plain, "True", requiring(json!([])), false),
+    ] {
+        let mut pod = pod("app:ReplicaSet");
+        pod["spec"] = pod_spec;
+        let mut state = cluster(std::slice::from_ref(&pod), &[]);
+        let other = &mut state.nodes["items"][0];
+        other["spec"] = node_spec.clone();
+        other["status"]["conditions"][0]["status"] = ready.into();
+        let takes = json::node(other).takes(&json::pod_spec(&pod["spec"]));
+        let is_evicted = !plan("pi-2", &state)[0].stays;
+        assert_eq!([takes, is_evicted], [can_run; 2], "{node_spec} {ready} {pod}");
+    }
+}
+
+#[test]
+fn old_primary_that_has_left_its_budget_is_evicted_and_so_awaited() {
+    let primary = json!({ "matchLabels": { "app": "pg", "role": "primary" } });
+    let unrelated = json!({ "matchLabels": { "app": "other" } });
+    for (description, role, selector, owner, stays) in [
+        ("pg1:Cluster:local", "primary", &primary, "pg", true),
+        ("pg1:Cluster:local", "unhealthy", &primary, "other", false),
+        ("pg1:Cluster:local", "unhealthy", &unrelated, "pg", false),
+        // A single instance with `enablePDB: false`, beside the budget of another app.
+        ("pg1:Cluster:local", "primary", &unrelated, "other", true),
+        ("pg1:StatefulSet:local", "unhealthy", &primary, "other", true),
+    ] {
+        let mut pod = pod(description);
+        pod["metadata"]["labels"]["role"] = role.into();
+        pod["metadata"]["ownerReferences"][0]["uid"] = "pg".into();
+        let mut state = cluster(&[pod], &[("pg", 0)]);
+        let budget = &mut state.budgets["items"][0];
+        budget["spec"]["selector"] = selector.clone();
+        budget["metadata"]["ownerReferences"] = json!([{ "uid": owner, "controller": true }]);
+        assert_eq!(plan("pi-2", &state)[0].stays, stays, "{description} {role} {selector}");
+    }
+}
+
+#[test]
+fn pinned_pods_that_share_a_budget_are_evicted_one_at_a_time() {
+    let pods = "osd1:ReplicaSet:local osd2:ReplicaSet:local";
+    for (allowed, expected) in [(0, "!osd1"), (1, "osd1 !osd2"), (2, "")] {
+        assert_eq!(drain(pods, &[("osd", allowed)], false), expected);
+    }
+    // Rook lifts the budget once the first OSD is down, and the second then stays.
+    assert_eq!(drain("osd2:ReplicaSet:local web:ReplicaSet", &[], false), "web");
 }
 
 #[test]

@@ -16,8 +16,10 @@
 
 mod compression;
 pub mod finalizer;
+pub mod json;
 pub mod lease;
 pub mod node;
+pub mod placement;
 pub mod pod;
 pub mod schema;
 pub mod secret;

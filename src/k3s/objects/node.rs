@@ -4,9 +4,7 @@ use std::net::IpAddr;
 
 use prost::Message as _;
 
-use super::schema::{
-    NodeObject, NodeSelector, NodeSelectorRequirement, ObjectCondition, Pair, PodSpec, Taint,
-};
+use super::schema::{NodeObject, ObjectCondition, Pair, Taint};
 use super::wire::{self, METADATA, SPEC, STATUS};
 
 const LABELS: u32 = 11;
@@ -42,38 +40,6 @@ impl NodeObject {
     pub fn addresses(&self) -> Vec<IpAddr> {
         let addresses = self.status.addresses.iter().filter(|one| one.key.ends_with("IP"));
         addresses.filter_map(|one| one.value.parse().ok()).collect()
-    }
-
-    /// Returns whether the scheduler would consider the Node for a pod, judging by taints and
-    /// labels.
-    pub fn takes(&self, pod: &PodSpec) -> bool {
-        let is_tolerated = |taint: &Taint| {
-            taint.effect == "PreferNoSchedule"
-                || pod.tolerations.iter().any(|it| it.tolerates(taint))
-        };
-        let has = |(key, value)| self.metadata.labels.get(key) == Some(value);
-        self.is_ready()
-            && !self.spec.unschedulable
-            && self.spec.taints.iter().all(is_tolerated)
-            && pod.node_selector.iter().all(has)
-            && pod.affinity.node.required.as_ref().is_none_or(|wanted| self.matches(wanted))
-    }
-
-    pub(super) fn matches(&self, selector: &NodeSelector) -> bool {
-        let holds = |rule: &NodeSelectorRequirement, value: Option<&String>| {
-            let is_listed = value.is_some_and(|value| rule.values.contains(value));
-            match rule.operator.as_str() {
-                "In" => is_listed,
-                "NotIn" => !is_listed,
-                "Exists" => value.is_some(),
-                "DoesNotExist" => value.is_none(),
-                _ => false,
-            }
-        };
-        selector.terms.iter().any(|term| {
-            term.labels.iter().all(|rule| holds(rule, self.metadata.labels.get(&rule.key)))
-                && term.fields.iter().all(|rule| holds(rule, Some(&self.metadata.name)))
-        })
     }
 }
 
