@@ -107,6 +107,12 @@
 # Renew K3s' certificates when they have less than 90 days left, by restarting K3s on this board in a rollout.
 #renew-certificates: true
 
+# Time for which a rollout's drain waits for disruption budgets (default: 5m); the longest value on any server applies.
+#drain-timeout:
+
+# Upper limit for the grace period of a pod when this board reboots or shuts down.
+#pod-shutdown-timeout: 5m
+
 # Remove all other servers from the cluster and continue as a single server with this server's data.
 # Environment: K3S_CLUSTER_RESET.
 #cluster-reset: false

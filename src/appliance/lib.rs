@@ -12,6 +12,7 @@ pub mod rollout;
 pub mod node_failure;
 
 pub mod conditions;
+pub mod poweroff;
 
 pub mod notify;
 pub mod reconfigure;

@@ -29,6 +29,7 @@ mod man;
 mod member;
 mod notify;
 mod options;
+mod poweroff;
 mod quarantine;
 mod resolve_split;
 mod restore;
@@ -85,6 +86,7 @@ enum Command {
     Upgrade(upgrade::UpgradeArgs),
     Restart(rollout::RestartArgs),
     Reboot(rollout::RebootArgs),
+    Poweroff(poweroff::PoweroffArgs),
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
     #[command(subcommand)]
@@ -156,6 +158,7 @@ impl Command {
             Self::Upgrade(args) => upgrade::run(&args, call),
             Self::Restart(args) => rollout::restart(args, call),
             Self::Reboot(args) => rollout::reboot(args, call),
+            Self::Poweroff(args) => poweroff::run(&args, call),
             Self::Rollout(command) => rollout::run(command, call),
             Self::Flags(command) => flags::run(command, call),
             Self::Member(command) => member::run(command, call),

@@ -28,6 +28,7 @@ pub mod node_sync;
 pub mod objects;
 pub mod own_address;
 pub mod owner_file;
+pub mod pod_stop;
 pub mod program;
 pub mod runs;
 pub mod token;

@@ -123,6 +123,10 @@ impl TaskInputs<'_> {
         if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
             tasks.spawn("schedule automatic upgrades", schedule.run());
         }
+        tasks.spawn(
+            "relay poweroff requests",
+            k3s_server_appliance::poweroff::relay::run(boards.clone()),
+        );
         tasks.spawn("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
     }
 

@@ -18,7 +18,20 @@ use crate::home::until;
 pub const MANAGER: &str = "instance-manager";
 pub const BUDGET: &str = "keep-storage";
 
-const OWNERS: &str = "/api/v1/namespaces/default/configmaps";
+pub const OWNERS: &str = "/api/v1/namespaces/default/configmaps";
+
+/// Creates a ConfigMap in place of an operator's custom resource, and returns the reference that
+/// makes it a pod's controller.
+pub fn owner(api: &Api, name: &str) -> Json {
+    api.apply(
+        OWNERS,
+        &json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name } }),
+    );
+    json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "name": name, "controller": true,
+        "uid": api.get(&format!("{OWNERS}/{name}"))["metadata"]["uid"],
+    })
+}
 
 pub struct StorageOperator {
     api: Api,
@@ -29,18 +42,10 @@ pub struct StorageOperator {
 impl StorageOperator {
     /// Starts the instance manager on a node, and returns when its budget is in force.
     pub fn start(api: &Api, node: &'static str, has_last_replica: bool) -> Self {
-        // A ConfigMap takes the place of Longhorn's custom resource as the pod's controller.
-        let mut owner =
-            json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": MANAGER } });
-        api.apply(OWNERS, &owner);
-        owner = json!({
-            "apiVersion": "v1", "kind": "ConfigMap", "name": MANAGER, "controller": true,
-            "uid": api.get(&format!("{OWNERS}/{MANAGER}"))["metadata"]["uid"],
-        });
         let mut pod = apps::object("v1", "Pod", MANAGER, &apps::template(MANAGER, node)["spec"]);
         pod["spec"]["nodeName"] = node.into();
         pod["metadata"]["labels"] = json!({ "app": MANAGER });
-        pod["metadata"]["ownerReferences"] = json!([owner]);
+        pod["metadata"]["ownerReferences"] = json!([owner(api, MANAGER)]);
         api.apply(PODS, &pod);
         until("the instance manager is ready", || is_ready(&api.get(&format!("{PODS}/{MANAGER}"))));
         apps::guard(api, BUDGET, &json!({ "app": MANAGER }), 1);

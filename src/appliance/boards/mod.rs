@@ -16,6 +16,8 @@ pub mod disk_space;
 mod exchange;
 mod k3s_health;
 mod k3s_probe;
+pub mod poweroff_files;
+pub mod poweroff_request;
 pub mod record;
 mod reports;
 pub mod silence;

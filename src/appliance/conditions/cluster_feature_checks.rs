@@ -13,7 +13,7 @@ use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::cluster_address;
 use crate::rollout::certificates::{day, is_overdue};
-use crate::rollout::{Rollout, RolloutState, RolloutView, STOPPED_REMEDY};
+use crate::rollout::{Rollout, RolloutState, RolloutView, stopped_remedy};
 
 /// The remaining lifetime, in seconds, below which an expiring certificate is critical.
 const CRITICAL_EXPIRY_SECONDS: i64 = 7 * 86_400;
@@ -103,7 +103,7 @@ impl ClusterOverview {
         let mut found = Vec::new();
         if let Some(Rollout { name, state: RolloutState::Stopped(why), .. }) = &self.rollout {
             let sentence = one_line(&format!("The rollout \"{name}\" has stopped: {why}"));
-            found.push(Finding::new(Kind::RolloutStopped, sentence, STOPPED_REMEDY));
+            found.push(Finding::new(Kind::RolloutStopped, sentence, stopped_remedy(why)));
         }
         found.extend(self.address.iter().flat_map(address));
         found.extend(

@@ -16,7 +16,7 @@ use super::decision::{
 use super::probe::{ProbeTarget, Prober};
 use super::readability;
 use super::writes::{CONTROLLERS, FailoverWriter, KUBELETS, each_pod, mark_of};
-use crate::boards::{ReportRegistry, ReportSection, ReportedBoard, silence};
+use crate::boards::{ReportRegistry, ReportSection, ReportedBoard, poweroff_files, silence};
 use crate::rollout::RolloutView;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
@@ -184,7 +184,11 @@ impl NodeFailureController {
         self.store.read(move |view| stored(view, own)).await
     }
 
+    /// Returns `None` while the cluster powers off, because no board is left to fail over to.
     async fn observe(&self) -> Option<ClusterObservation> {
+        if poweroff_files::is_powering_off() {
+            return None;
+        }
         let StoredObjects { leases, nodes, fence } = self.stored().await?;
         let run = self.directory.as_deref().map_or(Ok(String::new()), runs::current).ok()?;
         let boards = self.boards.all();

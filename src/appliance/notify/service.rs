@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::delivery_state::{ConditionNotifier, DeliveryState};
 use super::message::Notification;
 use super::post::{self, DeliveryError, DeliveryReceipt};
-use crate::boards::{K3sHealth, ReportRegistry, ReportSection, ReportedBoard};
+use crate::boards::{K3sHealth, ReportRegistry, ReportSection, ReportedBoard, poweroff_files};
 use crate::conditions::{self, Condition, ConditionMonitor, Kind};
 use k3s_server_base::announce;
 use k3s_server_base::env::{Clock, threads};
@@ -227,6 +227,10 @@ impl NotifyService {
         leaderless_since: &mut Option<Instant>,
     ) -> bool {
         let now = self.clock.now();
+        if poweroff_files::is_powering_off() {
+            notifier.skip_observation(now);
+            return false;
+        }
         let boards = match self.conditions_view.view() {
             ConditionView::Unknown => {
                 notifier.skip_observation(now);

@@ -14,6 +14,7 @@ use super::job::{BoardState, JobOrder, RolloutJob};
 use super::plan::{PassScope, RegisteredWorkers, Rollout, RolloutPlan, RolloutState, StepStage};
 use super::sequencing::{self, Stopwatch};
 use super::view::{RolloutReport, RolloutView};
+use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
 use crate::boards::{K3sHealth, ReportRegistry};
@@ -110,6 +111,16 @@ impl RolloutCoordinator {
         record::swap(&self.node, revision, Some(&rollout)).await.unwrap_or(false)
     }
 
+    /// Resumes the rollout `id` if a disruption budget has stopped it. Returns whether it did.
+    pub async fn retry_after_budget(&self, id: u64) -> Result<bool, RecordError> {
+        let RevisedRecord { value, revision } = record::get::<Rollout>(&self.node)?;
+        let Some(stopped) = value.filter(|it| it.id == id && it.is_stopped_by_budget()) else {
+            return Ok(false);
+        };
+        let resumed = Rollout { state: RolloutState::Running, ..stopped };
+        record::swap(&self.node, revision, Some(&resumed)).await
+    }
+
     /// Runs this server's part of rollouts, for as long as the node runs.
     pub async fn run(self, local: BoardAgent) {
         let mut loop_state = LoopState {
@@ -159,6 +170,9 @@ impl RolloutCoordinator {
         if report.is_leaving != loop_state.is_leaving {
             self.node.will_stop(report.is_leaving);
             loop_state.is_leaving = report.is_leaving;
+        }
+        if poweroff_files::is_powering_off() {
+            return Ok(());
         }
         loop_state.end_unwanted_drain(rollout.as_ref(), &report.board, name);
         if let Some(job) =
@@ -280,8 +294,10 @@ impl RolloutCoordinator {
         let deadline = self.node.env().clock.now() + READ_TIMEOUT;
         let _barrier = self.node.read_barrier(deadline).await.ok()?;
         let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
-        let order = JobOrder::from(sequencing::due(&rollout, &self.view(), name)?);
-        Some(JobOrder { ignores_budgets: rollout.ignores_budgets, ..order })
+        let view = self.view();
+        let order = JobOrder::from(sequencing::due(&rollout, &view, name)?);
+        let (ignores_budgets, drain_seconds) = (rollout.ignores_budgets, view.drain_seconds());
+        Some(JobOrder { ignores_budgets, drain_seconds, ..order })
     }
 
     /// Starts a rollout to renew certificates if any node needs it. Does so only while all nodes

@@ -5,11 +5,27 @@ use thiserror::Error;
 use crate::boards::record::RecordError;
 use k3s_server_base::events::EventId;
 
-/// The suggested fix for a stopped rollout.
-pub const STOPPED_REMEDY: &str = match EventId::RolloutStopped.remedy() {
-    Some(remedy) => remedy,
-    None => "",
-};
+/// The end of the reason for a stop after a server has left. The reasons are stored as text, which
+/// other releases also write, so this phrase and the next must not change.
+pub(super) const LEFT_THE_CLUSTER: &str = "is no longer a member";
+
+/// A part of the reason for a stop after a disruption budget has blocked a drain.
+pub(super) const REFUSED_BY_BUDGET: &str = "failed: the disruption budget ";
+
+/// Returns the suggested fix for a rollout that has stopped for the reason `why`.
+pub fn stopped_remedy(why: &str) -> &'static str {
+    if why.ends_with(LEFT_THE_CLUSTER) {
+        "run `k3s-server rollout resume` to continue with the remaining boards, after checking \
+         with `k3s-server status` that enough servers are left; or end the rollout with \
+         `k3s-server rollout cancel`"
+    } else if why.contains(REFUSED_BY_BUDGET) {
+        "find out with `kubectl get poddisruptionbudgets -A` why the budget refuses, or raise \
+         `drain-timeout` if it only needs longer, then run `k3s-server rollout resume`; or end the \
+         rollout with `k3s-server rollout cancel`"
+    } else {
+        EventId::RolloutStopped.remedy().unwrap_or_default()
+    }
+}
 
 /// The reason why a rollout cannot start or did not finish.
 #[derive(Debug, Error)]
@@ -66,7 +82,7 @@ impl RolloutError {
             Self::Older(_) => {
                 "upgrade that server to this release manually; this is needed only once".to_owned()
             }
-            Self::Stopped(_) => STOPPED_REMEDY.to_owned(),
+            Self::Stopped(why) => stopped_remedy(why).to_owned(),
             Self::Record(_)
             | Self::Io(_)
             | Self::Starting

@@ -65,12 +65,15 @@ pub struct JobOrder {
     /// Whether a drain may ignore PodDisruptionBudgets.
     #[serde(default)]
     pub ignores_budgets: bool,
+    /// The longest `drain-timeout` that a server reports, in seconds.
+    #[serde(default)]
+    pub drain_seconds: Option<u64>,
 }
 
 impl JobOrder {
     /// Creates an order without a token that respects disruption budgets.
     pub const fn new(id: u64, task: JobTask) -> Self {
-        Self { id, task, token: None, ignores_budgets: false }
+        Self { id, task, token: None, ignores_budgets: false, drain_seconds: None }
     }
 }
 
@@ -117,6 +120,12 @@ pub struct RootFacts {
     pub authority_end: Option<i64>,
     /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,
+    /// The node's `drain-timeout` in seconds, if it is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_seconds: Option<u64>,
+    /// The id of the current boot. A request to power off is valid only for the boot that it names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub boot: Option<String>,
 }
 
 /// The state that the root unit publishes to the daemon.

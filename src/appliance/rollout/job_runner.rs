@@ -97,7 +97,8 @@ fn read<T: DeserializeOwned>(name: &str) -> Option<T> {
     serde_json::from_slice(&fs::read(Path::new(DIRECTORY).join(name)).ok()?).ok()
 }
 
-fn boot() -> String {
+/// Returns the kernel's random id of the current boot.
+pub(crate) fn boot() -> String {
     fs::read_to_string(BOOT_ID).unwrap_or_default()
 }
 
@@ -213,9 +214,14 @@ impl<'a> JobRunner<'a> {
     }
 
     fn facts(&self) -> RootFacts {
-        let kept_back = super::upgrade::kept_back();
+        let of_host = RootFacts {
+            kept_back: super::upgrade::kept_back(),
+            drain_seconds: self.drain_seconds(),
+            boot: Some(boot()),
+            ..RootFacts::default()
+        };
         if self.k3s_unit().is_none() {
-            return RootFacts { kept_back, ..RootFacts::default() };
+            return of_host;
         }
         let node =
             program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()))
@@ -225,8 +231,12 @@ impl<'a> JobRunner<'a> {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             certificates_end: certificates::end(self.config),
             authority_end: certificates::authority_end(self.config),
-            kept_back,
+            ..of_host
         }
+    }
+
+    fn drain_seconds(&self) -> Option<u64> {
+        self.config.duration("drain-timeout").map(|timeout| timeout.as_secs())
     }
 
     /// Runs a job. The outer error concerns root's own files; the inner one fails the job.
@@ -327,12 +337,16 @@ impl<'a> JobRunner<'a> {
         if !self.with_retries(cordon, node)? {
             return Ok(());
         }
+        let usual = Timings::of_process().rollout_step_timeout / 2;
         let drain = Drain {
             kubectl: &Kubectl::of(self.config),
             node: node.as_str(),
             ignores_budgets: order.ignores_budgets,
             node_returns: true,
-            timeout: Timings::of_process().rollout_step_timeout / 2,
+            timeout: order
+                .drain_seconds
+                .max(self.drain_seconds())
+                .map_or(usual, Duration::from_secs),
             is_wanted: &|| !self.files.is_aborted(order.id),
         };
         let progress = &mut |waits: &str| self.progress(&format!("{}: {waits}", order.task));

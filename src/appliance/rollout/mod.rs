@@ -44,7 +44,7 @@ mod worker_endpoint;
 pub use action::{ActionHandler, EncryptStep, FollowUp, JobContext, NodeName, RolloutAction};
 pub use board_agent::BoardAgent;
 pub use coordinator::RolloutCoordinator;
-pub use error::{RolloutError, STOPPED_REMEDY};
+pub use error::{RolloutError, stopped_remedy};
 pub use job::{
     BoardState, JobOrder, JobOutcome, JobState, JobTask, RolloutJob, RootFacts, RootState,
 };

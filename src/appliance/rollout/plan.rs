@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
+use super::error::REFUSED_BY_BUDGET;
 use super::job::RolloutJob;
 use crate::boards::record::ClusterRecord;
 
@@ -145,6 +146,12 @@ impl Rollout {
     /// Returns whether the rollout has ended and no node is left to uncordon.
     pub const fn is_over(&self) -> bool {
         self.has_ended() && self.cordoned.is_none()
+    }
+
+    /// Returns whether the rollout has stopped because a disruption budget blocked a drain. No board
+    /// has failed in that case, so it is safe to try again.
+    pub fn is_stopped_by_budget(&self) -> bool {
+        matches!(&self.state, RolloutState::Stopped(why) if why.contains(REFUSED_BY_BUDGET))
     }
 
     /// Returns the step that is in progress or comes next.

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::action::RolloutAction;
-use super::error::RolloutError;
+use super::error::{LEFT_THE_CLUSTER, RolloutError};
 use super::job::{JobOutcome, JobTask, RolloutJob};
 use super::plan::{PassScope, PlannedStep, Rollout, RolloutPlan, RolloutState, StepStage};
 use super::view::{RolloutBoard, RolloutView};
@@ -291,7 +291,7 @@ fn stop(rollout: &mut Rollout, why: String) {
 fn stop_if_server_left(rollout: &mut Rollout, view: &RolloutView) {
     while let Some(at) = rollout.servers.iter().position(|name| view.board(name).is_none()) {
         let name = rollout.servers.remove(at);
-        stop(rollout, format!("{name} is no longer a member"));
+        stop(rollout, format!("{name} {LEFT_THE_CLUSTER}"));
     }
 }
 
@@ -323,7 +323,9 @@ fn follow_delegated_job(
         }
         None => match view.state(&delegated_job.board) {
             Some(state) if state.has_begun(delegated_job.id) => {
-                step_timeout * WORK_FACTOR <= waited.unchanged
+                let drain = Duration::from_secs(view.drain_seconds().unwrap_or_default());
+                (step_timeout * WORK_FACTOR).max(drain.saturating_add(step_timeout))
+                    <= waited.unchanged
             }
             Some(_) => step_timeout <= waited.unchanged,
             None => may_retry,

@@ -325,3 +325,40 @@ fn task_with_an_unknown_action_or_invalid_node_name_does_not_parse() {
         assert!(serde_json::from_str::<JobTask>(task).is_err(), "{task}");
     }
 }
+
+#[test]
+fn stop_by_a_budget_or_a_removed_server_is_told_from_a_failed_board() {
+    use super::super::error::stopped_remedy;
+    use k3s_server_k3s::node_sync::drain::DrainError;
+
+    let failing = |why: String| {
+        let mut scenario = Scenario::of(RolloutAction::Reboot);
+        scenario.report(Some(JobOutcome::Failed(why)));
+        scenario
+    };
+    let budget = DrainError::Budget { pod: "a/osd".into(), budget: "osd".into() };
+    let mut removed = Scenario::of(RolloutAction::Reboot);
+    removed.view.boards.retain(|board| board.name != "c");
+    removed.settle();
+    for (scenario, is_retried, fix) in [
+        (failing(budget.to_string()), true, "drain-timeout"),
+        (failing("kubectl: timeout".into()), false, "journalctl"),
+        (removed, false, "remaining boards"),
+    ] {
+        let why = scenario.stopped();
+        assert_eq!(scenario.rollout.is_stopped_by_budget(), is_retried, "{why}");
+        assert!(stopped_remedy(why).contains(fix), "{why}");
+    }
+}
+
+#[test]
+fn drain_is_not_reassigned_within_the_longest_drain_timeout_of_any_server() {
+    let mut scenario = Scenario::of(RolloutAction::Reboot);
+    scenario.board("c").state.as_mut().unwrap().facts.drain_seconds = Some(6 * 3_600);
+    scenario.report(None);
+    let drain = scenario.rollout.delegated_job.clone();
+    scenario.wait(Duration::from_hours(6));
+    assert_eq!(scenario.rollout.delegated_job, drain);
+    scenario.wait(Duration::from_hours(7));
+    assert_ne!(scenario.rollout.delegated_job, drain);
+}

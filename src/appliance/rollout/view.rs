@@ -149,6 +149,12 @@ impl RolloutView {
         self.board(name)?.state.as_ref()
     }
 
+    /// Returns the longest `drain-timeout` that a server reports, in seconds.
+    pub fn drain_seconds(&self) -> Option<u64> {
+        let servers = self.boards.iter().filter(|board| !board.is_worker);
+        servers.filter_map(|board| board.state.as_ref()?.facts.drain_seconds).max()
+    }
+
     /// Returns the outcome of a job, if its node has reported one.
     pub fn outcome(&self, job: &RolloutJob) -> Option<&JobOutcome> {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()

@@ -16,6 +16,7 @@ use super::job::BoardState;
 use super::worker_endpoint::{WorkerRequest, WorkerResponse};
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
+use crate::boards::poweroff_files;
 use crate::boards::volume_jobs::AgentRequest;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
@@ -30,6 +31,9 @@ use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 /// The interval between two reports, normally and during a rollout.
 const INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The interval between two reports while the cluster powers off.
+const POWEROFF_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The timeout for a server that is off. The worker must reach the next server before its last
 /// report is too old.
@@ -93,6 +97,13 @@ pub async fn run(config: &Config, env: &Env) {
             }
         }
         let response = response.unwrap_or_default();
+        if !response.boards.is_empty() {
+            poweroff_files::publish_boards(response.boards);
+        }
+        if poweroff_files::relay(state.facts.boot.as_deref(), response.poweroff).is_some() {
+            env.clock.sleep(POWEROFF_INTERVAL).await;
+            continue;
+        }
         match &response.order {
             Some(order) => local.order(order),
             None => local.renew_if_urgent(&config.node_name, &state),
@@ -213,9 +224,11 @@ impl<'a> Worker<'a> {
         // workers.
         let is_known = self.known.authority == visit.authority().to_string();
         let own = || (self.known.key.clone(), state.clone(), addresses());
-        let (key, state, addresses) = if is_known { own() } else { Default::default() };
-        match visit.send(encode(&WorkerRequest { name: name.clone(), key, state, addresses })).await
-        {
+        let (key, state, addresses): (_, BoardState, _) =
+            if is_known { own() } else { Default::default() };
+        let poweroff = poweroff_files::relay(state.facts.boot.as_deref(), None);
+        let request = WorkerRequest { name: name.clone(), key, state, addresses, poweroff };
+        match visit.send(encode(&request)).await {
             Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
             Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unauthenticated => {}

@@ -13,6 +13,9 @@ use super::coordinator::RolloutCoordinator;
 use super::job::{BoardState, JobOrder, JobTask};
 use super::plan::RegisteredWorkers;
 use super::sequencing;
+use super::view::RolloutReport;
+use crate::boards::poweroff_files;
+use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::volume_jobs::VolumeJobs;
 use k3s_server_base::env::BoxFuture;
@@ -34,6 +37,7 @@ pub(super) struct WorkerRequest {
     pub(super) state: BoardState,
     /// All IP addresses of the worker, or none if they are unknown.
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) poweroff: Option<PoweroffRequest>,
 }
 
 /// A server's response to a worker.
@@ -49,6 +53,9 @@ pub(super) struct WorkerResponse {
     pub(super) order: Option<JobOrder>,
     /// Whether the worker has a volume to back up or to restore.
     pub(super) has_volume_jobs: bool,
+    /// The boards of the cluster, for a `poweroff` that is run on the worker.
+    pub(super) boards: BoardList,
+    pub(super) poweroff: Option<PoweroffRequest>,
 }
 
 /// The handler of workers' registrations and reports.
@@ -101,11 +108,17 @@ impl WorkerEndpoint {
 
     async fn handle_report(
         &self,
-        WorkerRequest { name, key, state, addresses }: WorkerRequest,
+        WorkerRequest { name, key, state, addresses, poweroff }: WorkerRequest,
     ) -> Result<WorkerResponse, Status> {
         let workers = record::get::<RegisteredWorkers>(&self.server.node).map_err(unavailable)?;
         if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
             return Err(Status::unauthenticated("no worker is registered with this name and key"));
+        }
+        let own = self.server.boards.own::<RolloutReport>().unwrap_or_default().board;
+        if let Some(poweroff) = poweroff_files::relay(own.facts.boot.as_deref(), poweroff) {
+            // The rest may wait for a quorum, and no job is to start now.
+            self.server.visited(&name, state);
+            return Ok(WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() });
         }
         if let Some(node) = state.facts.node.as_ref().filter(|_| !addresses.is_empty()) {
             address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
@@ -127,6 +140,7 @@ impl WorkerEndpoint {
         Ok(WorkerResponse {
             order,
             has_volume_jobs,
+            boards: poweroff_files::published_boards(),
             is_busy: view.rollout.is_some(),
             ..WorkerResponse::default()
         })

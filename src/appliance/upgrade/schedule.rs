@@ -139,6 +139,21 @@ impl UpgradeScheduler {
         if self.boards.own::<InstalledSoftware>().is_none() {
             return Ok(Some("the installed K3s version is not known yet".to_owned()));
         }
+        // A disruption budget that outlasted the drain in an earlier window may have been only slow.
+        if let Some(stopped) =
+            last.as_ref().filter(|it| it.name == NAME && it.is_stopped_by_budget())
+            && view.unhealthy_reason(None).is_none()
+        {
+            if record::swap(&self.node, claim.revision, Some(&Claim { opened })).await?
+                && self.rollouts.retry_after_budget(stopped.id).await?
+            {
+                announce!(
+                    EventId::AutoUpgradeBegun,
+                    "resuming the upgrade that a disruption budget had stopped"
+                );
+            }
+            return Ok(None);
+        }
         let refusal =
             sequencing::check_can_start(last.as_ref(), &view).err().map(|why| why.to_string());
         if let Some(why) = refusal.or_else(|| view.unhealthy_reason(None)) {

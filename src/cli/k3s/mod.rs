@@ -61,6 +61,12 @@ pub(super) enum K3sCommand {
         #[command(flatten)]
         keys: ConfigFlags,
     },
+    /// Stop the pods of a board that is shutting down (run by k3s-server-pods.service)
+    #[command(hide = true)]
+    StopPods,
+    /// Carry out `poweroff` on this board (run by k3s-server-poweroff.service)
+    #[command(hide = true)]
+    PowerOffBoard,
     /// Print the unit and the binary of K3s; fail if K3s is not installed
     #[command(hide = true)]
     Locate,
@@ -90,6 +96,8 @@ pub(super) fn run(
         K3sCommand::Install(args) => return install::run(args, call),
         K3sCommand::Uninstall(args) => return uninstall::run(&args, call),
         K3sCommand::Prepare { start, .. } => return prepare::run(start, call),
+        K3sCommand::StopPods => return super::poweroff::stop_pods(call),
+        K3sCommand::PowerOffBoard => return super::poweroff::power_off_board(call),
         K3sCommand::Locate => return units::locate(call),
         K3sCommand::Alias(args) => return units::alias(&args.directory, call),
         K3sCommand::Unpack => return units::unpack(call),

@@ -28,8 +28,9 @@ use k3s_server_base::proto::node::visits_server::{Visits, VisitsServer};
 use k3s_server_base::proto::node::{BeginRequest, IntroduceRequest, VisitReply, VisitRequest};
 use k3s_server_base::versions;
 
-/// The maximum size of a request. A legitimate one has a few hundred bytes.
-const REQUEST_BYTES_MAX: usize = 8 * 1024;
+/// The maximum size of a request. A legitimate one has a few hundred bytes, and during
+/// `poweroff` another 130 for each board.
+const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
 /// A handler for the messages of workers.
 pub trait WorkerHandler: Send + Sync + 'static {

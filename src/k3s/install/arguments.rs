@@ -58,8 +58,16 @@ const UNSUPPORTED: [(&str, &str); 4] = [
 ];
 
 /// The keys that k3s-server acts on for a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 7] =
-    ["agent", "server", "token", "token-file", "db-dir", "k3s-mirror", "renew-certificates"];
+const WORKER_KEYS: [&str; 8] = [
+    "agent",
+    "server",
+    "token",
+    "token-file",
+    "db-dir",
+    "k3s-mirror",
+    "pod-shutdown-timeout",
+    "renew-certificates",
+];
 
 /// The reason why the installer changes nothing.
 #[derive(Debug, Error, PartialEq, Eq)]

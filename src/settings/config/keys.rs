@@ -121,6 +121,12 @@ pub static KEYS: &[ConfigKey] = &[
          this board in a rollout")
         .default("true")
         .ours(),
+    ConfigKey::new("drain-timeout", K::Duration, G::Cluster, "Time for which a rollout's drain waits for disruption budgets (default: 5m); the longest \
+         value on any server applies")
+        .ours(),
+    ConfigKey::new("pod-shutdown-timeout", K::Duration, G::Cluster, "Upper limit for the grace period of a pod when this board reboots or shuts down")
+        .default("5m")
+        .ours(),
     ConfigKey::new("cluster-reset", K::Bool, G::Cluster, "Remove all other servers from the cluster and continue as a single server with this \
          server's data")
         .env(&["K3S_CLUSTER_RESET"])

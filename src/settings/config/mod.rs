@@ -167,6 +167,11 @@ impl Config {
         kinds::boolean(self.text(name)).unwrap_or(false)
     }
 
+    /// Returns the value of a duration key, or `None` if it has neither a value nor a default.
+    pub fn duration(&self, name: &str) -> Option<std::time::Duration> {
+        kinds::duration(self.text(name)).ok()
+    }
+
     /// Returns the receiver of notifications, if `notify-url` is set.
     pub fn receiver(&self) -> Option<NotificationReceiver> {
         NotificationReceiver::of(self.text("notify-url"), self.text("notify-format"))

@@ -8,11 +8,12 @@ use super::{keys, kinds};
 
 /// The keys of this daemon whose defaults cannot harm data. Keys that determine this server's
 /// identity, the location of its data, or which backups are deleted are deliberately absent.
-const HARMLESS: [&str; 16] = [
+const HARMLESS: [&str; 18] = [
     "auto-upgrade",
     "backup-copies",
     "cluster-address",
     "debug",
+    "drain-timeout",
     "etcd-expose-metrics",
     "etcd-snapshot-compress",
     "heartbeat-url",
@@ -20,6 +21,7 @@ const HARMLESS: [&str; 16] = [
     "metrics-listen",
     "notify-format",
     "notify-url",
+    "pod-shutdown-timeout",
     "renew-certificates",
     "status-page",
     "storage-medium",

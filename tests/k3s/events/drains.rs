@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use crate::apps::{self, BUDGETS, CLAIMS, ExtraApp};
+use crate::api::is_ready;
+use crate::apps::{self, BUDGETS, CLAIMS, DEPLOYMENTS, ExtraApp, PODS};
 use crate::home::{BOARDS, SERVERS, WORKER, until};
 use crate::scene::Scene;
 use crate::storage_operator::{self, StorageOperator};
@@ -127,4 +128,52 @@ pub fn cordoned_by_operator(scene: &mut Scene<'_>) {
     complete_reboots(scene, &[WORKER]);
     assert!(apps::is_cordoned(&scene.api, BOARDS[WORKER]), "the rollout removed the cordon");
     scene.host(0).run(&["kubectl", "uncordon", BOARDS[WORKER]]);
+}
+
+/// CloudNativePG takes the label of the primary away as soon as its node is cordoned.
+pub fn switchover(scene: &mut Scene<'_>) {
+    let path = format!("{PODS}/pg-1");
+    let mut pod = apps::object("v1", "Pod", "pg-1", &apps::template("pg", BOARDS[WORKER])["spec"]);
+    let primary = json!({ "cluster": "pg", "role": "primary" });
+    pod["metadata"]["labels"] = primary.clone();
+    pod["metadata"]["ownerReferences"] = json!([storage_operator::owner(&scene.api, "pg")]);
+    pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": BOARDS[WORKER] });
+    pod["spec"]["containers"][0]["lifecycle"] =
+        json!({ "preStop": { "sleep": { "seconds": 10 } } });
+    scene.api.apply(PODS, &pod);
+    until("the primary is ready", || is_ready(&scene.api.get(&path)));
+    apps::guard(&scene.api, "pg-primary", &primary, 1);
+
+    reboot_until_blocked(scene, WORKER, ["default/pg-1", "pg-primary"]);
+    scene.api.must("PATCH", &path, &json!({ "metadata": { "labels": { "role": "unhealthy" } } }));
+    scene.wait_for_shutdown(WORKER);
+
+    assert!(scene.api.get(&path).is_null(), "the board rebooted under the old primary");
+    scene.power_on(WORKER);
+    scene.may_delete(&EVICTED, WORKER);
+    complete_reboots(scene, &[]);
+    scene.api.delete(BUDGETS, "pg-primary");
+    scene.api.delete(storage_operator::OWNERS, "pg");
+}
+
+/// Rook allows one OSD to be down, and lifts that budget for a node once one of its OSDs is.
+pub fn two_osds(scene: &mut Scene<'_>) {
+    let mut pod = apps::template("osd", BOARDS[WORKER]);
+    pod["metadata"]["labels"] = json!({ "app": "osd" });
+    pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": BOARDS[WORKER] });
+    let mut deployment = apps::controller("Deployment", "osd", &pod);
+    deployment["spec"]["replicas"] = 2.into();
+    scene.api.apply(DEPLOYMENTS, &deployment);
+    apps::guard(&scene.api, "osd", &json!({ "app": "osd" }), 1);
+    let healthy = |scene: &Scene<'_>| {
+        scene.api.get(&format!("{BUDGETS}/osd"))["status"]["currentHealthy"].clone()
+    };
+    until("both OSDs are ready", || healthy(scene) == 2);
+
+    reboot_until_blocked(scene, WORKER, ["default/osd-", "budget osd"]);
+    until("one OSD is down", || healthy(scene) == 1);
+    scene.api.delete(BUDGETS, "osd");
+
+    complete_reboots(scene, &[WORKER]);
+    scene.api.delete(DEPLOYMENTS, "osd");
 }

@@ -7,6 +7,7 @@ mod house;
 mod jobs;
 mod rollouts;
 mod volume_annotations;
+mod stopping;
 mod volumes;
 
 use crate::scene::Scene;
@@ -41,6 +42,8 @@ pub const EVENTS: &[Event] = &[
     both("slow-k3s", "a server's K3s takes 90 s to restart", boards::slow_k3s),
     both("worker-k3s-away", "the worker's K3s is away for 43 s", boards::worker_k3s_away),
     both("reboot", "`systemctl reboot`, back after 55 s", boards::reboot),
+    ours("stopping", "`systemctl reboot` of a node with PostgreSQL", stopping::plain_reboot),
+    ours("poweroff", "`poweroff`, and the next start", stopping::poweroff),
     both("dead-server", "the server with the controllers dies", boards::dead_server),
     both("dead-server-of-worker", "the worker's server dies", boards::dead_server_of_worker),
     both("dead-worker", "the worker dies", boards::dead_worker),
@@ -67,6 +70,8 @@ pub const EVENTS: &[Event] = &[
     ours("bare-budget", "`reboot` against the budget of a bare pod", drains::bare_pod_budget),
     ours("storage-budget", "`reboot` with a budget like Longhorn's", drains::storage_budget),
     ours("last-replica", "`reboot` while that budget is never lifted", drains::last_replica),
+    ours("switchover", "`reboot` of a primary like CloudNativePG's", drains::switchover),
+    ours("two-osds", "`reboot` of a node with two OSDs like Rook's", drains::two_osds),
     ours("drain", "`reboot` of a server and the worker", drains::drain),
     with_addons("local-path", "`reboot` of a node with a `local-path` volume", drains::local_path),
     ours("cordoned", "`reboot` of a node that was cordoned by hand", drains::cordoned_by_operator),

@@ -131,6 +131,11 @@ impl Host {
         assert_eq!(self.ended(), REBOOTED, "{} did not reboot", self.name());
     }
 
+    /// Waits until the host has powered itself off.
+    pub fn wait_for_poweroff(&mut self) {
+        assert_eq!(self.ended(), 0, "{} did not power off", self.name());
+    }
+
     /// Kills all processes of the host at once.
     pub fn power_cut(&mut self) {
         let (mut process, leader) = self.running.take().expect("a host that is on");

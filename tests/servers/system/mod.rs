@@ -39,6 +39,7 @@ mod reconfiguring;
 mod remedies;
 mod rollouts;
 mod status_page;
+mod stopping;
 mod tools;
 mod upgrading;
 mod watchdog;

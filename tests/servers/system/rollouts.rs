@@ -273,3 +273,24 @@ fn rollouts_on_a_single_server_survive_power_cuts_and_reboots() {
     assert_eq!(progress(host), "reboot done 1/1");
     assert!(is_cordoned(host, "pi-1"));
 }
+
+#[test]
+fn auto_upgrade_that_a_budget_has_stopped_resumes_in_the_next_window() {
+    let lab = cluster(1, 0);
+    let host = &lab.hosts[0];
+    succeeds(host, &["restart"]);
+    let mut record: Value = serde_json::from_str(&host.value("/k3s-server/rollout")).unwrap();
+    // The text that released versions also store.
+    let why = "the job \"pi-1 is draining pi-1\" failed: the disruption budget db does not allow";
+    record["state"] = serde_json::json!({ "stopped": why });
+    (record["name"], record["done"]) = ("auto-upgrade".into(), 0.into());
+    host.put("/k3s-server/rollout", &record.to_string());
+    assert_eq!(progress(host), "auto-upgrade stopped 0/1");
+
+    host.shell(&format!(
+        "date -ud '1 hour ago' '+auto-upgrade: %a %R UTC' >>{CONFIG}
+         echo K3S_SERVER_TEST_CLOCK_SETTLE=0 >/etc/default/k3s-server; systemctl restart {UNIT}"
+    ));
+
+    until("the rollout has finished", || progress(host) == "auto-upgrade done 1/1");
+}

@@ -1,0 +1,156 @@
+//! Carries out a request to power off on this board, as root in `k3s-server-poweroff.service`.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::time::{sleep, timeout};
+
+use crate::boards::poweroff_files::{COMMAND, MERGED, now, read, write};
+use crate::boards::poweroff_request::{PoweroffRequest, PoweroffStage};
+use crate::rollout::job_runner::boot;
+use k3s_server_base::run_dir::{DAEMON, TURN};
+use k3s_server_host::systemctl::{self, K3S, K3S_AGENT, UnitState};
+use k3s_server_k3s::pod_stop::{PodGroup, RunningPods};
+
+const POLL: Duration = Duration::from_millis(200);
+
+/// The time that K3s gets to stop before it is killed. It holds no data, and may wait for a
+/// datastore that has no quorum.
+const K3S_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for the daemon to take over the last stage, and the time that it then gets to send
+/// it. The command also prints its result in that time.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
+const SEND_TIME: Duration = Duration::from_secs(1);
+
+struct Runner {
+    boot: String,
+    request: RefCell<PoweroffRequest>,
+}
+
+fn received() -> impl Iterator<Item = PoweroffRequest> {
+    [read(TURN, COMMAND), read(DAEMON, MERGED)].into_iter().flatten()
+}
+
+/// Stops the pods of the K3s in `data_dir`, and starts the shutdown of the operating system.
+/// Returns whether it did; a request that is not valid for this boot is discarded.
+pub async fn run(data_dir: &Path) -> io::Result<bool> {
+    let boot = boot();
+    let Some(request) = PoweroffRequest::merged(read(TURN, MERGED), received(), &boot, now())
+    else {
+        tracing::warn!("ignoring a request to power off that has expired or names another boot");
+        for (directory, name) in [(TURN, COMMAND), (TURN, MERGED), (DAEMON, MERGED)] {
+            write::<()>(directory, name, None)?;
+        }
+        return Ok(false);
+    };
+    let origins: Vec<_> =
+        request.boards.iter().filter(|it| it.1.is_origin).map(|it| &**it.0).collect();
+    tracing::info!("powering the cluster off, as requested on {}", origins.join(" and "));
+    let runner = Runner { boot, request: RefCell::new(request) };
+    runner.reach(PoweroffStage::StoppingApps);
+    tokio::select! {
+        () = runner.stop_everything(data_dir) => {}
+        never = runner.follow() => match never {},
+    }
+    // Unlike `systemctl poweroff`, this needs no logind, and no inhibitor lock can refuse it.
+    systemctl::run(&["start", "--no-block", "--job-mode=replace-irreversibly", "poweroff.target"])?;
+    Ok(true)
+}
+
+impl Runner {
+    /// Keeps merging the progress of the other boards, and the deadline of a second command.
+    async fn follow(&self) -> Infallible {
+        loop {
+            let known = Some(self.request.borrow().clone());
+            let merged = PoweroffRequest::merged(known.clone(), received(), &self.boot, now());
+            if let Some(changed) = merged.filter(|merged| Some(merged) != known.as_ref()) {
+                self.request.replace(changed);
+                self.publish();
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    fn reach(&self, stage: PoweroffStage) {
+        self.request.borrow_mut().advance(&self.boot, stage);
+        self.publish();
+    }
+
+    fn publish(&self) {
+        if let Err(error) = write(TURN, MERGED, Some(&*self.request.borrow())) {
+            tracing::warn!("cannot report the progress to the other boards: {error}");
+        }
+    }
+
+    async fn stop_everything(&self, data_dir: &Path) {
+        let for_apps = || self.request.borrow().time_for_apps(now());
+        stop_k3s(K3S_TIMEOUT.min(for_apps() / 3)).await;
+        let for_system = || self.request.borrow().time_for_system_pods(&self.boot, now());
+        let found = timeout(for_system(), RunningPods::find(data_dir)).await;
+        let pods = found.unwrap_or_else(|elapsed| Err(elapsed.into())).unwrap_or_else(|error| {
+            tracing::warn!(
+                "the pods stop with the operating system, because containerd failed: {error}"
+            );
+            None
+        });
+        if let Some(pods) = &pods {
+            pods.stop(PodGroup::Apps, &for_apps).await;
+        }
+        self.reach(PoweroffStage::AppsStopped);
+        while !self.request.borrow().may_power_off(&self.boot, now()) {
+            sleep(POLL).await;
+        }
+        if let Some(pods) = pods {
+            pods.stop(PodGroup::System, &for_system).await;
+            // Otherwise that unit would start containerd again during the shutdown.
+            drop(systemctl::run(&["stop", "k3s-server-pods.service"]));
+        }
+        tracing::info!("powering this board off");
+        self.reach(PoweroffStage::PoweringOff);
+        let unreached = self.request.borrow().unreached().join(", ");
+        if !unreached.is_empty() {
+            tracing::warn!("these boards have not confirmed the request to power off: {unreached}");
+        }
+        let is_relayed = || {
+            let of_daemon: Option<PoweroffRequest> = read(DAEMON, MERGED);
+            of_daemon.and_then(|it| Some(it.board(&self.boot)?.stage))
+                == Some(PoweroffStage::PoweringOff)
+        };
+        holds_within(RELAY_TIMEOUT, is_relayed).await;
+        sleep(SEND_TIME).await;
+    }
+}
+
+async fn holds_within(limit: Duration, holds: impl Fn() -> bool) -> bool {
+    let waiting = async {
+        while !holds() {
+            sleep(POLL).await;
+        }
+    };
+    timeout(limit, waiting).await.is_ok()
+}
+
+/// Stops K3s, whose kubelet would restart the containers. K3s' unit does not start again while the
+/// root unit's file exists.
+async fn stop_k3s(limit: Duration) {
+    let running = |unit: &str| UnitState::of(unit).filter(UnitState::is_running);
+    for unit in [K3S, K3S_AGENT].into_iter().filter(|unit| running(unit).is_some()) {
+        drop(systemctl::run(&["stop", "--no-block", unit]));
+        if holds_within(limit, || running(unit).is_none()).await {
+            continue;
+        }
+        tracing::info!("killing {unit}, which has not stopped in {} s", limit.as_secs());
+        let pid = running(unit).and_then(|state| i32::try_from(state.pid).ok());
+        if let Some(pid) = pid.filter(|pid| *pid != 0)
+            && kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok()
+        {
+            holds_within(limit, || running(unit).is_none_or(|state| state.pid == 0)).await;
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Tests of the units that stop the pods at a shutdown, and of `poweroff`. The hosts have no
+//! containerd; tests/k3s covers hooks, stop signals and grace periods.
+
+use crate::support::events::assert_mentions;
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{K3S, property};
+use crate::system::rollouts::{cluster, wait_until_healthy};
+
+const POWEROFF: &str = "k3s-server-poweroff.service";
+
+/// A fake container, which records the state of K3s and the network two seconds after SIGTERM.
+const CONTAINER: &str =
+    "trap 'sleep 2; systemctl is-active k3s network.target >/stopped; exit' TERM
+touch /run/started
+while :; do sleep 1 & wait; done";
+
+/// Returns the time at which a host's previous boot logged a line with this text.
+fn logged_before_boot(host: &Host, text: &str) -> f64 {
+    let line = host.shell(&format!("journalctl -b -1 -o short-unix | grep -m 1 '{text}'"));
+    line.split(' ').next().unwrap().parse().unwrap()
+}
+
+/// Waits until a host's daemon has listed all three hosts with their boot ids.
+fn wait_for_boot_ids(host: &Host) {
+    until("the daemon knows all boot ids", || {
+        host.command(&["cat", "/run/k3s-server/boards"]).1.matches(r#""boot":""#).count() == 3
+    });
+}
+
+#[test]
+fn reboot_stops_containers_after_k3s_and_before_the_network() {
+    let mut lab = cluster(1, 0);
+    let host = &mut lab.hosts[0];
+    host.write("/run/container", CONTAINER);
+    host.write(
+        "/run/shim",
+        "exec -a containerd-shim bash -c 'sh /run/container; :' -address /run/k3s/containerd/",
+    );
+    // Like a real container, it is in a unit without dependencies.
+    host.shell(
+        "systemd-run --quiet -p Wants=network.target -p Before=network.target sleep infinity
+         systemd-run --quiet -p DefaultDependencies=no bash /run/shim",
+    );
+    until("the container runs", || host.command(&["test", "-e", "/run/started"]).0 == 0);
+    host.shell("systemctl restart k3s-server-pods; test ! -e /stopped");
+
+    host.reboot();
+
+    assert_eq!(host.shell("cat /stopped"), "inactive\nactive\n");
+}
+
+#[test]
+fn poweroff_stops_workers_first_and_cannot_affect_the_next_boot() {
+    let mut lab = cluster(2, 1);
+    let origin = &lab.hosts[0];
+    let (code, refusal) =
+        origin.command(&["runuser", "-u", "k3s-server", "k3s-server", "poweroff"]);
+    assert_eq!(code, 1, "{refusal}");
+    assert_mentions(&refusal, &["root"]);
+    wait_for_boot_ids(origin);
+
+    let last = origin.shell(
+        "k3s-server poweroff; cd /run/k3s-server-turn; cp poweroff-command /stale; cat poweroff",
+    );
+
+    assert_eq!(last.matches(r#""stage":"powering-off""#).count(), 3, "{last}");
+    lab.hosts.iter_mut().for_each(Host::wait_for_poweroff);
+    lab.boot_all();
+    wait_until_healthy(&lab.hosts[0], 3);
+    let [origin, server, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
+    let last_k3s =
+        lab.hosts.iter().map(|host| logged_before_boot(host, "Stopped k3s\\(-agent\\)\\?.service"));
+    let off =
+        [worker, server, origin].map(|host| logged_before_boot(host, "powering this board off"));
+    let order = [last_k3s.fold(0.0, f64::max), off[0], off[1], off[2]];
+    assert!(order.is_sorted(), "{order:?}");
+
+    // Even root's own request is discarded after a boot, although its deadline has not passed.
+    origin.shell("sed 's/\"deadline\":/&9/' /stale >/run/k3s-server-turn/poweroff-command");
+    origin.run(&["systemctl", "start", POWEROFF]);
+    until("the request is discarded", || property(origin, POWEROFF, "ActiveState") == "inactive");
+    origin.shell("test ! -e /run/k3s-server-turn/poweroff-command");
+    origin.run(&["systemctl", "is-active", "--quiet", K3S]);
+}
+
+#[test]
+fn poweroff_on_a_worker_needs_no_quorum_and_names_the_missing_server() {
+    let mut lab = cluster(2, 1);
+    wait_for_boot_ids(&lab.hosts[2]);
+    lab.hosts[1].power_cut();
+
+    let (code, output) = lab.hosts[2].command(&["k3s-server", "poweroff", "--timeout=40s"]);
+
+    assert_eq!(code, 1, "{output}");
+    assert_mentions(&output, &["pi-1", "pi-2\n"]);
+    lab.hosts[2].wait_for_poweroff();
+    lab.hosts[0].wait_for_poweroff();
+    lab.boot_all();
+    wait_until_healthy(&lab.hosts[0], 3);
+    lab.hosts[1].run(&["systemctl", "is-active", "--quiet", UNIT]);
+}
