@@ -49,6 +49,11 @@ impl fmt::Display for MissingDisk {
 }
 
 impl MissingDisk {
+    /// Returns the place at which the disk should be mounted.
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
+    }
+
     /// Returns the advice for the operator.
     pub fn fix(&self) -> String {
         format!(

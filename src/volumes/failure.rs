@@ -1,6 +1,7 @@
 //! The error type of this package. It is stored in the datastore and shown to the operator.
 
 use std::fmt::Display;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -15,6 +16,8 @@ pub enum VolumeFailureKind {
     Missing,
     /// The directory is empty, or does not descend from the newest generation.
     Diverged,
+    /// The disk that holds the volume's directory is not mounted.
+    Unmounted,
     /// The target has no free space for backups.
     Full,
     /// restic found damage in the repository.
@@ -34,6 +37,9 @@ pub struct VolumeFailure {
     pub kind: VolumeFailureKind,
     /// The cause. It contains no secret, because the status page shows it.
     pub message: String,
+    /// The fix, if it is more specific than that of the kind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fix: Option<String>,
 }
 
 /// The result of an operation on a volume.
@@ -42,7 +48,7 @@ pub type Result<T> = std::result::Result<T, VolumeFailure>;
 impl VolumeFailureKind {
     /// Returns a failure of this kind.
     pub fn because(self, message: impl Into<String>) -> VolumeFailure {
-        VolumeFailure { kind: self, message: message.into() }
+        VolumeFailure { kind: self, message: message.into(), fix: None }
     }
 
     /// Returns the fix that applies to every failure of this kind.
@@ -63,7 +69,7 @@ impl VolumeFailureKind {
                  backup`"
             }
             Self::InUse => "stop the app with `kubectl scale --replicas=0`, and repeat the command",
-            Self::Other => return None,
+            Self::Unmounted | Self::Other => return None,
         })
     }
 }
@@ -72,6 +78,26 @@ impl VolumeFailure {
     /// Returns a failure of the kind [`VolumeFailureKind::Other`].
     pub fn other(message: impl Into<String>) -> Self {
         VolumeFailureKind::Other.because(message)
+    }
+
+    /// Returns the failure with a specific fix.
+    pub fn with_fix(self, fix: impl Into<String>) -> Self {
+        Self { fix: Some(fix.into()), ..self }
+    }
+
+    /// Returns the fix for the volume that the operator calls `claim`.
+    pub fn remedy(&self, claim: &str) -> Option<String> {
+        self.fix.clone().or_else(|| Some(self.kind.remedy()?.replace("CLAIM", claim)))
+    }
+
+    /// Returns the failure for a directory whose disk is not mounted.
+    pub fn unmounted(node: &str, mount_point: &Path) -> Self {
+        let point = mount_point.display();
+        let failure = VolumeFailureKind::Unmounted.because(format!("{point} is not mounted"));
+        failure.with_fix(format!(
+            "connect the disk to {node}, and run `mount {point}` there. If the disk is gone for \
+             good, remove it from /etc/fstab, and run `k3s-server volume restore`"
+        ))
     }
 }
 

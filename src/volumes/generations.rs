@@ -4,8 +4,12 @@
 //! *changes* hold the files that changed during that pass, as they were at one instant, and the
 //! list of paths to remove from the base. The changes are written last and name their base in a
 //! tag, so a generation is committed atomically, and a base alone never counts.
+//!
+//! The tags also name the claim, the volume, the node and the ancestors, so a repository can be
+//! understood without the datastore.
 
 use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
 
 use crate::records::Generation;
 
@@ -62,6 +66,8 @@ impl ResticSnapshot {
             time: self.value("time")?.parse().ok()?,
             bytes: self.value("bytes")?.parse().ok()?,
             is_unverified: self.has(UNVERIFIED_TAG),
+            node: self.value("board").unwrap_or_default().to_owned(),
+            past: self.value("past").map(|ids| ids.split_terminator('.').map(From::from).collect()),
         };
         let unverified = match self.value("unverified").map(|range| range.split_once("..")) {
             Some(range) => Some((range?.0.parse().ok()?, range?.1.parse().ok()?)),
@@ -78,7 +84,7 @@ fn is_short_id(id: &str) -> bool {
 impl StoredGeneration {
     /// Returns the tags that commit this generation.
     pub fn tags(&self) -> Vec<String> {
-        let Generation { number, id, time, bytes, is_unverified } = &self.generation;
+        let Generation { number, id, time, bytes, is_unverified, node, past } = &self.generation;
         let mut tags = vec![
             if *is_unverified { UNVERIFIED_TAG } else { CHANGES_TAG }.to_owned(),
             format!("generation={number}"),
@@ -86,6 +92,8 @@ impl StoredGeneration {
             format!("time={time}"),
             format!("bytes={bytes}"),
         ];
+        tags.extend((!node.is_empty()).then(|| format!("board={node}")));
+        tags.extend(past.as_ref().map(|past| format!("past={}", past.join("."))));
         tags.extend(self.unverified.map(|(first, last)| format!("unverified={first}..{last}")));
         tags
     }
@@ -96,6 +104,14 @@ pub fn complete(snapshots: &[ResticSnapshot]) -> Vec<StoredGeneration> {
     let changes = snapshots.iter().filter(|it| it.has(CHANGES_TAG) || it.has(UNVERIFIED_TAG));
     let mut stored: Vec<_> = changes.filter_map(ResticSnapshot::generation).collect();
     stored.retain(|one| snapshots.iter().any(|base| base.id.starts_with(&one.generation.id)));
-    stored.sort_by_key(|one| one.generation.number);
+    stored.sort_by_key(|one| (one.generation.number, one.generation.time));
     stored
+}
+
+/// Returns the digest of a repository's snapshot ids; an empty text if it has no snapshot. A store
+/// computes it from the names of the files, and so detects a change without the password.
+pub fn listing<'a>(ids: impl Iterator<Item = &'a str>) -> String {
+    let mut ids: Vec<_> = ids.map(|id| id.get(..8).unwrap_or(id)).collect();
+    ids.sort_unstable();
+    if ids.is_empty() { String::new() } else { hex::encode(&Sha256::digest(ids.concat())[..8]) }
 }

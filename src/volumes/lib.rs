@@ -10,13 +10,17 @@
 //! - The agent in [`board`] runs as root on a board that has a job, and runs restic in a sandbox.
 //!
 //! [`records`] and [`protocol`] define what is stored and sent. [`state`] reads the cluster.
-//! [`schedule`], [`restore_plan`], [`overview`] and [`generations`] are pure decisions.
+//! [`history`] defines ancestry, and [`choice`] finds the newest data by it. [`schedule`],
+//! [`survey`], [`restore_plan`], [`overview`] and [`generations`] are pure decisions as well.
+//! [`carry_over`] keeps moves and settings through a restore of the datastore.
 //! [`instant`] makes a copy consistent, and [`operator`] implements `k3s-server volume`.
 //!
 //! # Invariants
 //!
 //! - A generation exists only if it is the state of all files at one instant.
-//! - A directory is backed up only if it descends from the newest generation (`board::lineage`).
+//! - Repositories and directories describe themselves. The records are a cache that surveys rebuild.
+//! - A directory is backed up only if it descends from every known generation.
+//! - A restore takes the newest descendant. Anything else needs the operator's explicit choice.
 //! - A repository has one session at a time, and only the volume's node gets one that can write.
 //! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten
 //!   or deleted.
@@ -27,6 +31,7 @@ pub mod records;
 
 pub mod annotations;
 pub mod generations;
+pub mod history;
 pub mod instant;
 pub mod pod_groups;
 pub mod protocol;
@@ -35,11 +40,17 @@ pub mod secrets;
 
 pub mod state;
 
+pub mod choice;
 pub mod coverage;
 pub mod password;
-pub mod restore_plan;
 pub mod schedule;
 pub mod sealing;
+
+pub mod restore_plan;
+pub mod survey;
+
+pub mod carry_over;
+pub mod directory_conditions;
 
 pub mod overview;
 
@@ -49,6 +60,8 @@ pub mod store;
 
 pub mod monitor;
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]

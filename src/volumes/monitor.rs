@@ -1,30 +1,33 @@
-//! The daemon's task for volume backups. It publishes their state, and starts the store and the
-//! agent through files in `/run`.
+//! The daemon's task for volume backups. It publishes their state, starts the store and the
+//! agent through files in `/run`, and repeats what a restore of the datastore has undone.
 //!
 //! On a cluster that never turned backups on, the task reads one key, on a tick that it shares with
 //! the other background tasks. It writes nothing, and publishes only its `StoreFacts`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::failure::{Context as _, Result};
+use crate::carry_over::RememberedVolumes;
+use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::protocol::store_address;
-use crate::records::BackupPolicy;
+use crate::records::{BackupPolicy, BoardSurvey};
 use crate::sealing::Sealer;
-use crate::state::{PREFIXES, VolumeClusterState};
+use crate::state::{self, PREFIXES, VolumeClusterState};
 use crate::store::StoreSettings;
-use crate::{overview, schedule, secrets};
+use crate::{overview, schedule, secrets, survey};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
-use k3s_server_appliance::boards::{ReportRegistry, record};
-use k3s_server_appliance::conditions::VolumeReport;
+use k3s_server_appliance::boards::{ReportRegistry, ReportedBoard, record};
 use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_base::env::small_file;
+use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
 use k3s_server_base::env::threads::blocking;
+use k3s_server_base::env::{host, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::AuthorityHash;
+use k3s_server_k3s::disks;
 use k3s_server_k3s::objects::{self, secret};
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
@@ -35,36 +38,140 @@ const STORE_FILE: &str = "volume-store";
 const INTERVAL_WHEN_UNUSED: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// The time after which the writes of one iteration are left to the next.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The task's state between two iterations.
+struct Monitor {
+    node: Node,
+    boards: ReportRegistry,
+    config: Config,
+    remembered: Option<RememberedVolumes>,
+    /// The nodes whose boards were reachable in the last iteration.
+    reachable: BTreeSet<String>,
+}
+
 /// Runs the task for as long as the node runs.
 pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
     let mut sealer = Sealer::default();
+    let mut monitor =
+        Monitor { node, boards, config, remembered: None, reachable: BTreeSet::new() };
     loop {
         // This comes first, because a server that reports jobs and no facts counts as an old one.
-        sealer.round(&node, &boards, &config).await.unwrap_or_else(task_health::failed);
-        let is_used = blocking(|| update(&node, &boards, &config)).unwrap_or_else(|failure| {
+        let Monitor { node, boards, config, .. } = &monitor;
+        sealer.round(node, boards, config).await.unwrap_or_else(task_health::failed);
+        if let Err(failure) = monitor.iterate().await {
             task_health::failed(failure);
-            false
-        });
+        }
+        let is_used = monitor.remembered.as_ref().is_some_and(RememberedVolumes::has_policy);
         let interval = if is_used { INTERVAL } else { INTERVAL_WHEN_UNUSED };
-        task_health::rest(&*node.env().clock, Timings::of_process().pause(interval)).await;
+        task_health::rest(&*monitor.node.env().clock, Timings::of_process().pause(interval)).await;
     }
 }
 
-/// Runs one iteration, and returns whether the cluster has a policy.
-fn update(node: &Node, boards: &ReportRegistry, config: &Config) -> Result<bool> {
-    let Some(policy) = record::get::<BackupPolicy>(node).cannot("read the policy")?.value else {
-        // A restore of the datastore can remove the policy.
-        if boards.own::<VolumeJobs>().is_some() {
-            boards.publish(&VolumeJobs::default());
-            boards.publish(&VolumeReport::default());
+impl Monitor {
+    async fn iterate(&mut self) -> Result<()> {
+        let Self { node, boards, config, remembered, reachable } = self;
+        let policy = blocking(|| record::get::<BackupPolicy>(node)).cannot("read the policy")?;
+        if remembered.is_none() {
+            *remembered = blocking(|| {
+                let cluster = node.store().read().ok()?.cluster_id()?.to_string();
+                Some(RememberedVolumes::read(node.env(), &config.db_dir, cluster))
+            });
         }
-        return keep_store_running(None).map(|()| false);
-    };
+        let state = match &policy.value {
+            Some(policy) => blocking(|| update(node, boards, config, policy))?,
+            None => {
+                // A restore of the datastore can remove the policy.
+                if boards.own::<VolumeJobs>().is_some() {
+                    boards.publish(&VolumeJobs::default());
+                }
+                let conditions = Vec::from_iter(blocking(|| unmounted_storage(boards, config)));
+                if !conditions.is_empty() || boards.own::<VolumeReport>().is_some() {
+                    boards.publish(&VolumeReport { conditions, ..VolumeReport::default() });
+                }
+                blocking(|| keep_store_running(None))?;
+                if !remembered.as_ref().is_some_and(RememberedVolumes::has_policy) {
+                    return Ok(());
+                }
+                blocking(|| read_state(node, &boards.all()))?
+            }
+        };
+        let Some(remembered) = remembered else { return Ok(()) };
+        let mut updated = remembered.clone();
+        updated.observe(&state, policy.revision);
+        if updated != *remembered {
+            updated.write(node.env(), &config.db_dir).await?;
+            *remembered = updated;
+        }
+        // Without a leader these writes would only wait, and other conditions report that.
+        if node.status().leader.is_none() {
+            return Ok(());
+        }
+        let datastore = ClientTarget::of(config);
+        let writes = async {
+            let reapplied = remembered.reapply(&datastore, &state, &policy).await;
+            survey_after_start(&datastore, &state, reachable).await;
+            reapplied
+        };
+        tokio::time::timeout(WRITE_TIMEOUT, writes).await.unwrap_or(Ok(()))
+    }
+}
+
+/// Makes a survey due on each board that has become reachable, because it may have another card.
+async fn survey_after_start(
+    datastore: &ClientTarget,
+    state: &VolumeClusterState,
+    reachable: &mut BTreeSet<String>,
+) {
+    let now = state.boards.iter().filter(|board| board.is_up).map(|board| board.node.clone());
+    let now: BTreeSet<_> = now.collect();
+    for node in now.difference(reachable) {
+        if let Some(last) = state.surveys.get(node).filter(|last| last.time != 0) {
+            let outdated = BoardSurvey { time: 0, ..last.clone() };
+            // The periodic survey makes up for a write that fails.
+            drop(state::commit(datastore, survey::storing(node, &outdated)).await);
+        }
+    }
+    *reachable = now;
+}
+
+/// Returns the condition for a storage path whose disk is not mounted on this server. K3s runs
+/// without that disk, because the cluster needs the server, but creates new volumes on the card.
+fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Condition> {
+    let path = Some(config.text("default-local-storage-path")).filter(|it| it.starts_with('/'))?;
+    let missing = disks::find_missing(&[Path::new(path)])?;
+    let name = boards.all().into_iter().find(|report| report.is_own)?.member.name;
+    let id = Kind::VolumeDirectoryMissing.id().to_owned();
+    let earlier = boards.own::<VolumeReport>().unwrap_or_default().conditions;
+    let since = earlier.iter().find(|it| it.id == id).map(|it| it.since);
+    Some(Condition {
+        id,
+        severity: Severity::Warning,
+        since: since.unwrap_or_else(|| unix(host::env().clock.wall())),
+        sentence: format!("New volumes on {name} are created on its card, because {missing}"),
+        remedy: VolumeFailure::unmounted(&name, missing.mount_point()).fix?,
+        board: Some(name),
+    })
+}
+
+fn read_state(node: &Node, reports: &[ReportedBoard]) -> Result<VolumeClusterState> {
     let (view, mut keys) = (node.store().read().cannot("read the datastore")?, Vec::new());
     for prefix in PREFIXES {
         let read = objects::each_stored(&view, prefix, 0, &mut |stored| keys.push(stored));
         read.cannot("read the datastore")?;
     }
+    VolumeClusterState::new(&keys, reports, unix(node.env().clock.wall()))
+}
+
+/// Publishes the state of the backups, starts the store and the agent, and returns that state.
+fn update(
+    node: &Node,
+    boards: &ReportRegistry,
+    config: &Config,
+    policy: &BackupPolicy,
+) -> Result<VolumeClusterState> {
+    let view = node.store().read().cannot("read the datastore")?;
     let mut s3 = config.backups.s3.clone();
     if let Some(found) = s3.secret().and_then(|name| secret::s3(&view, name).ok()) {
         s3 = s3.under(&S3Texts::new(found));
@@ -73,13 +180,21 @@ fn update(node: &Node, boards: &ReportRegistry, config: &Config) -> Result<bool>
     drop(view);
 
     let reports = boards.all();
-    let state = VolumeClusterState::new(&keys, &reports, unix(node.env().clock.wall()))?;
-    let busy = state.boards.iter().filter(|it| schedule::next_job(&state, &it.node).is_some());
-    let jobs = VolumeJobs { boards: busy.map(|board| board.name.clone()).collect(), has_s3 };
+    let state = read_state(node, &reports)?;
+    let busy = state
+        .boards
+        .iter()
+        .filter(|it| survey::is_due(&state, it) || schedule::next_job(&state, &it.node).is_some());
+    let busy = busy.map(|board| board.name.clone()).collect();
+    let jobs = VolumeJobs { boards: busy, has_s3, makes_surveys: true };
     boards.publish(&jobs);
-    boards.publish(&overview::report(&state));
+    let mut report = overview::report(&state);
+    let is_new = |new: &Condition| report.conditions.iter().all(|it| it.key() != new.key());
+    let unmounted = unmounted_storage(boards, config).filter(is_new);
+    report.conditions.extend(unmounted);
+    boards.publish(&report);
 
-    let Some(own) = reports.iter().find(|report| report.is_own) else { return Ok(true) };
+    let Some(own) = reports.iter().find(|report| report.is_own) else { return Ok(state) };
     let (name, datastore) = (&own.member.name, ClientTarget::of(config));
     // Copies expire only while the store runs, so turning backups off also keeps all copies.
     let mut changes = state.pending_password_changes().into_iter();
@@ -105,7 +220,7 @@ fn update(node: &Node, boards: &ReportRegistry, config: &Config) -> Result<bool>
         };
         request.submit().cannot("start the volume agent")?;
     }
-    Ok(true)
+    Ok(state)
 }
 
 /// Writes or removes the store's settings. The store exits when they change, and its path unit

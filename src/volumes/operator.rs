@@ -1,15 +1,16 @@
 //! Implements the operator's commands. Each one changes a record, and the boards do the work, so a
 //! command that is interrupted leaves nothing half done.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::protocol::PRESENT;
 use crate::records::{
-    BackupPolicy, BackupTarget, RestoreOrder, VolumeAction, VolumeRecord, VolumeRequest,
+    BackupPolicy, BackupTarget, SurveyRequest, VolumeAction, VolumeRecord, VolumeRequest,
 };
-use crate::restore_plan::{self, ClaimUsage, GenerationChoice};
-use crate::schedule;
+use crate::restore_plan::{self, ClaimUsage, RestoreOptions, RestorePlan, RestoreStep};
 use crate::state::{self, Volume, VolumeClusterState};
+use crate::{schedule, survey};
 use k3s_server_appliance::boards::record::{self, RevisedRecord};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
@@ -19,6 +20,9 @@ const DEFAULT_INTERVAL_SECONDS: u32 = 6 * 3_600;
 const DEFAULT_KEEP: u16 = 8;
 
 const POLL: Duration = Duration::from_millis(500);
+
+/// The time for which a command waits for surveys. A board may be busy with a long backup.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The number of polls for which `volume enable` waits until all servers have seen the policy.
 const STORE_POLLS: u32 = 24;
@@ -37,31 +41,26 @@ pub struct PolicyChange {
     pub second_target: Option<Option<BackupTarget>>,
 }
 
-/// The options of `volume restore`.
-#[derive(Clone, Debug, Default)]
-pub struct RestoreOptions {
-    /// The node to move the volume to.
-    pub to: Option<String>,
-    /// The generation.
-    pub at: GenerationChoice,
-    /// The volume whose copies are restored, if it is another one.
-    pub from: Option<String>,
-    /// Whether a directory that is present is left alone.
-    pub only_if_missing: bool,
+/// Returns the name of the PersistentVolume that the operator means by `NAMESPACE/CLAIM`, by a
+/// claim's name alone, or by its own name. A claim means the volume that is bound to it, or else
+/// one that it has released, or else a deleted one.
+pub fn resolve(state: &VolumeClusterState, text: &str) -> Result<String> {
+    resolve_except(state, text, "")
 }
 
-/// Returns the name of the PersistentVolume that the operator means by `NAMESPACE/CLAIM`, by a
-/// claim's name alone, or by its own name. An existing volume has priority over deleted ones.
-pub fn resolve(state: &VolumeClusterState, text: &str) -> Result<String> {
+/// Resolves a name like [`resolve`], but a claim does not mean the volume `except`.
+pub fn resolve_except(state: &VolumeClusterState, text: &str, except: &str) -> Result<String> {
     let is_meant = |name: &str, claim: &str| {
-        name == text || claim == text || claim.split_once('/').is_some_and(|(_, it)| it == text)
+        let is_claim = claim == text || claim.split_once('/').is_some_and(|(_, it)| it == text);
+        name == text || (is_claim && name != except)
     };
-    let existing = state.volumes.values().map(|volume| (&volume.name, &volume.claim));
-    let mut found: Vec<_> = existing.filter(|(name, claim)| is_meant(name, claim)).collect();
-    if found.is_empty() {
-        let recorded = state.records.iter().map(|(name, (record, _))| (name, &record.claim));
-        found.extend(recorded.filter(|(name, claim)| is_meant(name, claim)));
-    }
+    let existing = state.volumes.values().map(|it| (u8::from(it.is_released), &it.name, &it.claim));
+    let recorded = state.records.iter().map(|(name, (record, _))| (2, name, &record.claim));
+    let all: Vec<_> =
+        existing.chain(recorded).filter(|(_, name, claim)| is_meant(name, claim)).collect();
+    let best = all.iter().map(|(rank, ..)| *rank).min();
+    let found = all.iter().filter(|(rank, ..)| Some(*rank) == best);
+    let found: Vec<_> = found.map(|(_, name, claim)| (*name, *claim)).collect();
     let names: Vec<_> = found.iter().map(|(name, claim)| format!("{name} ({claim})")).collect();
     match found[..] {
         [(name, _)] => Ok(name.clone()),
@@ -91,6 +90,7 @@ pub async fn enable(datastore: &ClientTarget, change: PolicyChange) -> Result<Ba
             policy.enabled_at = unix(env.clock.wall());
         }
         policy.interval_seconds = change.interval_seconds.unwrap_or(policy.interval_seconds);
+        policy.is_keep_explicit |= change.keep.is_some();
         policy.keep = change.keep.unwrap_or(policy.keep);
         policy.second_target = change.second_target.unwrap_or(policy.second_target);
         Ok(policy)
@@ -126,6 +126,36 @@ async fn change_policy(
     let swapped = record::swap_through(datastore, revision, Some(&policy)).await;
     let conflict = || VolumeFailure::other("another command changed the settings at the same time");
     swapped.cannot("write the policy")?.then_some(policy).ok_or_else(conflict)
+}
+
+/// Has all running boards compare the records with their directories and repositories, and examine
+/// the files of `volumes`. Returns the boards that did not finish in time.
+pub async fn refresh(datastore: &ClientTarget, volumes: &[String]) -> Result<Vec<String>> {
+    let serial = loop {
+        let RevisedRecord { value, revision } =
+            record::get_through::<SurveyRequest>(datastore).await.cannot("request a survey")?;
+        let (mut request, now) = (value.unwrap_or_default(), unix(host::env().clock.wall()));
+        // Another command may still be waiting for its volumes.
+        request.volumes.retain(|_| now.abs_diff(request.time) < SURVEY_TIMEOUT.as_secs());
+        request.volumes.extend(volumes.iter().cloned());
+        (request.serial, request.time) = (request.serial + 1, now);
+        if record::swap_through(datastore, revision, Some(&request))
+            .await
+            .cannot("request a survey")?
+        {
+            break request.serial;
+        }
+    };
+    let began = Instant::now();
+    loop {
+        let state = VolumeClusterState::read(datastore, true).await?;
+        let awaited = state.boards.iter().filter(|board| survey::is_awaited(&state, board, serial));
+        let awaited: Vec<_> = awaited.map(|board| board.name.clone()).collect();
+        if awaited.is_empty() || SURVEY_TIMEOUT < began.elapsed() {
+            return Ok(awaited);
+        }
+        tokio::time::sleep(POLL).await;
+    }
 }
 
 /// Has the copies of a deleted or excluded volume deleted now.
@@ -184,6 +214,10 @@ impl VolumeCommand<'_> {
 
     /// Backs the volume up to each of its targets.
     pub async fn backup(&mut self, force: bool) -> Result<()> {
+        self.backup_to_each(force).await?.into_iter().try_for_each(|(_, result)| result)
+    }
+
+    async fn backup_to_each(&mut self, force: bool) -> Result<Vec<(BackupTarget, Result<()>)>> {
         let (state, volume) = self.read().await?;
         if let Some(reason) = volume.exclusion {
             return Err(VolumeFailure::other(format!("it is {reason}")));
@@ -191,49 +225,100 @@ impl VolumeCommand<'_> {
         if !state.board_of(&volume.node).is_some_and(|board| board.is_up) {
             return Err(VolumeFailure::other(format!("its node {} is unreachable", volume.node)));
         }
-        let (targets, mut result) = (schedule::targets(&state, &volume), Ok(()));
+        let (targets, mut results) = (schedule::targets(&state, &volume), Vec::new());
         if targets.is_empty() {
             return Err(VolumeFailure::other(
                 "no other server, disk or S3 bucket can receive a copy",
             ));
         }
         for target in targets {
-            result = result.and(self.request(VolumeAction::Backup { target, force }).await);
+            let action = VolumeAction::Backup { target: target.clone(), force };
+            results.push((target, self.request(action).await));
         }
-        result
+        Ok(results)
     }
 
-    /// Restores the volume, and moves it if the options name another node.
-    pub async fn restore(&mut self, options: &RestoreOptions) -> Result<()> {
-        let (mut state, volume) = self.read().await?;
-        let node = options.to.clone().unwrap_or_else(|| volume.node.clone());
-        let usage = ClaimUsage::read(self.datastore, &volume).await?;
-        restore_plan::check(&state, &volume, &usage, &node)?;
-        let wants_newest = options.at == GenerationChoice::Newest && options.from.is_none();
-        // Repeating a move must not roll the volume back to its last copy.
-        let only_if_missing =
-            options.only_if_missing || (wants_newest && options.to.as_ref() == Some(&volume.node));
-        let is_old_node_up = state.board_of(&volume.node).is_some_and(|board| board.is_up);
-        if wants_newest && node != volume.node && is_old_node_up {
-            (self.print)(&format!("making a last backup on {}", volume.node));
-            match self.backup(false).await {
-                Err(failure) if failure.kind == VolumeFailureKind::Missing => {
-                    (self.print)(&failure.message)
-                }
-                copied => copied.cannot("make it (--at moves an earlier generation)")?,
-            }
-            state = self.read().await?.0;
+    /// Makes a backup before the volume leaves its node, or before the server `leaving` leaves the
+    /// cluster. One copy that stays reachable is enough.
+    pub async fn last_copy(&mut self, leaving: Option<&str>) -> Result<()> {
+        let node = self.read().await?.1.node;
+        (self.print)(&format!("making a last backup on {node}"));
+        let mut results = self.backup_to_each(false).await?;
+        results.retain(|(target, _)| {
+            !matches!(target, BackupTarget::Disk { server, .. } if Some(&**server) == leaving)
+        });
+        let failures: Vec<_> = results.iter().filter_map(|(_, it)| it.clone().err()).collect();
+        if failures.len() == results.len() {
+            let none = || VolumeFailure::other("no target would remain to hold a copy");
+            return Err(failures.into_iter().next().unwrap_or_else(none));
         }
-        let source = options.from.clone().unwrap_or_else(|| volume.name.clone());
-        let (target, generation) = restore_plan::choose(&state, &source, options.at)?;
-        // The repository may have a newer generation than its record.
-        let generation = (options.at != GenerationChoice::Newest).then_some(generation.number);
-        let order = RestoreOrder { source, target, generation, node, only_if_missing };
-        self.request(VolumeAction::Restore(order.clone())).await?;
-        if order.node != volume.node {
-            (self.print)(&format!("moved from {} to {}", volume.node, order.node));
-        }
+        failures.iter().for_each(|failure| (self.print)(&failure.message));
         Ok(())
+    }
+
+    /// Restores the volume, and moves it if the options name another node or its newest data is on
+    /// one. Returns whether anything changed. The caller has called [`refresh`].
+    pub async fn restore(&mut self, options: &RestoreOptions) -> Result<bool> {
+        let (mut options, mut has_last_copy) = (options.clone(), false);
+        loop {
+            let (state, volume) = self.read().await?;
+            let usage = ClaimUsage::read(self.datastore, &volume).await?;
+            if let Some(node) = &options.to {
+                restore_plan::check(&state, &volume, &usage, node)?;
+            }
+            let RestorePlan { step, notes } =
+                restore_plan::plan(&state, &volume, &options, has_last_copy)?;
+            let order = match step {
+                RestoreStep::Nothing => {
+                    (self.print)(PRESENT);
+                    return Ok(false);
+                }
+                RestoreStep::LastCopy => {
+                    match self.last_copy(None).await {
+                        Err(failure) if failure.kind == VolumeFailureKind::Missing => {
+                            (self.print)(&failure.message)
+                        }
+                        copied => copied.map_err(|failure| {
+                            let action = "cannot make it (--at moves an earlier generation)";
+                            VolumeFailure { message: format!("{action}: {failure}"), ..failure }
+                        })?,
+                    }
+                    has_last_copy = true;
+                    continue;
+                }
+                RestoreStep::Order(order) => order,
+            };
+            restore_plan::check(&state, &volume, &usage, &order.node)?;
+            notes.iter().for_each(|note| (self.print)(note));
+            self.request(VolumeAction::Restore(order.clone())).await.map_err(|failure| {
+                let is_in_use = failure.kind == VolumeFailureKind::InUse && failure.fix.is_none();
+                if is_in_use && !usage.pods.is_empty() {
+                    failure.with_fix(usage.how_to_stop(&volume))
+                } else {
+                    failure
+                }
+            })?;
+            if order.node != volume.node {
+                (self.print)(&format!("moved from {} to {}", volume.node, order.node));
+            }
+            if options.to.as_ref().is_some_and(|to| *to != order.node) {
+                (options, has_last_copy) =
+                    (RestoreOptions { to: options.to, ..Default::default() }, false);
+                continue;
+            }
+            if order.basis.is_some_and(|basis| basis.needs_backup) && volume.exclusion.is_none() {
+                self.back_up_restored_data().await;
+            }
+            return Ok(true);
+        }
+    }
+
+    /// Makes the restored data the newest generation on all targets. The restore has succeeded
+    /// whatever happens here, and the schedule repeats a backup that fails.
+    async fn back_up_restored_data(&mut self) {
+        if let Err(failure) = self.backup(false).await {
+            (self.print)(&format!("not every target has the restored data yet: {failure}"));
+        }
     }
 
     /// Records a request in place of an earlier one, and waits for its outcome.

@@ -3,7 +3,11 @@
 //! | request | body | response |
 //! |---|---|---|
 //! | `GET /authority` | | the cluster's CA certificate |
-//! | `POST /next-job` | | `Option<`[`VolumeJob`]`>` |
+//! | `POST /next-survey` | | `Option<`[`SurveyJob`]`>` |
+//! | `POST /repositories` | [`BackupTarget`] | the digest of the snapshots of each repository |
+//! | `POST /survey-finding` | [`SurveyFinding`] | |
+//! | `POST /survey-result` | [`BoardSurvey`] | |
+//! | `POST /next-job` | `true` from an agent that makes surveys | `Option<`[`VolumeJob`]`>` |
 //! | `POST /progress` | [`RequestProgress`] | the names of the pods that use the volume on this board |
 //! | `POST /result` | [`JobResult`] | |
 //! | `POST /session` | [`SessionRequest`] | [`RepositorySession`] |
@@ -12,16 +16,20 @@
 //! A board authenticates with its name and key (HTTP Basic), and restic with a session's token. The
 //! body of an error response is a `VolumeFailure`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Result;
-use crate::records::{BackupTarget, Generation, RestoreOrder};
+use crate::records::{BackupTarget, BoardSurvey, Generation, RestoreOrder, VolumeDirectory};
 
 /// The distance between a server's peer port and the port of its store: 2382 by default.
 const PORT_OFFSET: u16 = 2;
+
+/// The summary of a restore that had nothing to do.
+pub const PRESENT: &str = "its directory is present, and was left as it is";
 
 /// Returns the address of the store on the server with this peer URL.
 pub fn store_address(peer_url: &str) -> Option<SocketAddr> {
@@ -73,6 +81,8 @@ pub enum VolumeTask {
     Restore(RestoreOrder),
     /// Renames the directory of a volume that was moved to another node.
     Quarantine,
+    /// Lists a repository. It is a part of a survey, and no store hands it out.
+    List,
 }
 
 /// One task on one volume.
@@ -94,6 +104,69 @@ pub struct VolumeJob {
     pub store: Option<SocketAddr>,
     /// The work to do.
     pub task: VolumeTask,
+    /// The node that does it.
+    #[serde(default)]
+    pub node: String,
+    /// The directories that the cluster knows of, on all nodes.
+    #[serde(default)]
+    pub directories: Vec<VolumeDirectory>,
+}
+
+/// A comparison of the records with one board's directories and repositories.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyJob {
+    /// The record that the board completes and returns.
+    pub survey: BoardSurvey,
+    /// The volumes whose directories are looked for, each with whether its files are examined.
+    pub volumes: Vec<(VolumeJob, bool)>,
+    /// The targets whose repositories are listed.
+    pub targets: Vec<SurveyedTarget>,
+}
+
+/// A target in a survey.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SurveyedTarget {
+    /// The place of the repositories.
+    pub target: BackupTarget,
+    /// The store that serves it.
+    pub store: SocketAddr,
+    /// The digest of the snapshots that the records have, by the name of the volume.
+    pub listings: BTreeMap<String, String>,
+}
+
+/// A repository as restic lists it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositoryContent {
+    /// The claim that its tags name; empty if they name none.
+    pub claim: String,
+    /// The generations, oldest first.
+    pub generations: Vec<Generation>,
+    /// The digest of the ids of its snapshots; empty if it has none.
+    pub listing: String,
+}
+
+/// A difference between a volume's record and what a survey found.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SurveyFinding {
+    /// The board has these directories.
+    Directories {
+        /// The name of the PersistentVolume.
+        volume: String,
+        /// All of its directories on the board.
+        found: Vec<VolumeDirectory>,
+    },
+    /// A repository has other snapshots.
+    Repository {
+        /// The name of the repository.
+        volume: String,
+        /// Its place.
+        target: BackupTarget,
+        /// The digest in the record when the survey began. A backup since then knows better.
+        recorded: String,
+        /// Its content, or the reason why restic cannot read it.
+        content: Result<RepositoryContent>,
+    },
 }
 
 /// The current step of a request. The store refuses it if the request was replaced or has lapsed.
@@ -116,6 +189,20 @@ pub struct JobResult {
     pub is_skipped: bool,
     /// A summary of the success, or the failure.
     pub outcome: Result<String>,
+    /// The digest of the snapshots from which `generations` was read.
+    #[serde(default)]
+    pub listing: String,
+    /// The volume's directories on the board after the job; `None` if they are unknown.
+    #[serde(default)]
+    pub directories: Option<Vec<VolumeDirectory>>,
+}
+
+impl JobResult {
+    /// Returns a result that only has an outcome.
+    pub fn new(job: VolumeJob, outcome: Result<String>) -> Self {
+        let listing = String::new();
+        Self { job, generations: None, is_skipped: false, outcome, listing, directories: None }
+    }
 }
 
 /// A request for exclusive access to a repository.

@@ -1,11 +1,13 @@
-//! The JSON records of volume backups in the datastore: one policy, and one record per volume.
+//! The JSON records of volume backups in the datastore: one policy, one record per volume, and one
+//! survey per board.
 //!
-//! Other releases read these records, so a new field needs a default. The repositories are the
-//! authority on which generations exist; a record repeats what the last job found there.
+//! Other releases read these records, so a new field needs a default. The repositories and the
+//! directories are the authority on what exists. A volume's record is a cache of what the last job
+//! or survey found there.
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +17,16 @@ use k3s_server_appliance::boards::record::ClusterRecord;
 /// The prefix of the keys of [`VolumeRecord`]s. The name of the PersistentVolume follows it.
 pub const RECORD_PREFIX: &str = "/k3s-server/volumes/";
 
+/// The prefix of the keys of [`BoardSurvey`]s. The name of the node follows it.
+pub const SURVEY_PREFIX: &str = "/k3s-server/volume-surveys/";
+
+/// The expiry of copies that a survey found without a volume, which is in the year 9999. Nothing
+/// shows that this cluster deleted their volume, so only `volume forget` deletes them.
+pub const NEVER: i64 = 253_400_000_000;
+
 /// Seconds after which a request lapses if no board has started it. A board that was off must not
 /// carry out a command that the operator gave up on.
-const START_TIMEOUT: u64 = 15 * 60;
+pub const START_TIMEOUT: u64 = 15 * 60;
 
 /// Seconds after which a request lapses even if it was started and then interrupted.
 const RESUME_TIMEOUT: u64 = 24 * 3_600;
@@ -79,7 +88,7 @@ impl fmt::Display for BackupTarget {
 /// One copy of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Generation {
-    /// The position among all generations of the volume. Ordering never depends on a clock.
+    /// The number by which the operator names it: one more than the highest that was known.
     pub number: u64,
     /// The short id of the base snapshot, which identifies the generation.
     pub id: String,
@@ -90,6 +99,109 @@ pub struct Generation {
     /// Whether the files may be from different instants. Such a copy is restored only on request.
     #[serde(default)]
     pub is_unverified: bool,
+    /// The node that it was copied from; empty if its tags do not name one.
+    #[serde(default)]
+    pub node: String,
+    /// The ids of the states that it descends from (`history`). A record omits them for a
+    /// generation that has a descendant in the same repository. With `None`, the generation is from
+    /// a release that stored no ancestry, and descends from all with a lower number.
+    #[serde(default)]
+    pub past: Option<Vec<String>>,
+}
+
+/// What is at a directory's path.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DirectoryState {
+    /// A directory with files.
+    #[default]
+    Present,
+    /// A directory without files.
+    Empty,
+    /// Nothing, or a mount point whose restore was interrupted.
+    Missing,
+    /// Unknown, because no disk is mounted at this mount point.
+    Unmounted(PathBuf),
+}
+
+/// A directory of a volume on one node: the one at the volume's path, or a renamed one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeDirectory {
+    /// The node that has it.
+    pub node: String,
+    /// Its present path.
+    pub path: PathBuf,
+    /// Whether it exists and has files.
+    pub state: DirectoryState,
+    /// A digest of its inode number and birth time, which survive a rename and a move of the disk.
+    pub identity: String,
+    /// The ids of the states that it descends from. The last one is its latest backup or restore.
+    pub past: Vec<String>,
+    /// The id of its present state, if that may differ from the last one in `past`.
+    pub changes: Option<String>,
+    /// The time of its last known change, in seconds since 1970.
+    pub changed_at: i64,
+    /// The total size of its files; `None` if they were not examined.
+    pub bytes: Option<u64>,
+    /// Whether a restore has replaced it, so that it is used again only on request.
+    pub is_rejected: bool,
+}
+
+impl VolumeDirectory {
+    /// Returns the id of its present state.
+    pub fn id(&self) -> &str {
+        self.changes.as_ref().or(self.past.last()).unwrap_or(&self.identity)
+    }
+}
+
+/// A restore that the operator chose, for as long as no generation descends from it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredChoice {
+    /// The PersistentVolume whose generation was restored.
+    pub source: String,
+    /// The id of that generation.
+    pub id: String,
+    /// The past of the restored directory.
+    pub past: Vec<String>,
+    /// The time of the restore, in seconds since 1970.
+    pub time: i64,
+}
+
+/// The operator's last request that all boards survey their directories and repositories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SurveyRequest {
+    /// A number that grows with each request.
+    pub serial: u64,
+    /// The time of the request, in seconds since 1970.
+    pub time: i64,
+    /// The volumes whose files are examined even where the app is expected to change them.
+    pub volumes: BTreeSet<String>,
+}
+
+impl ClusterRecord for SurveyRequest {
+    const NAME: &'static str = "volume-survey-request";
+}
+
+/// The last time that a board compared the records with its directories and repositories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BoardSurvey {
+    /// The member ids of all servers, as one number. A restore of the datastore changes it.
+    pub membership: u64,
+    /// The serial of the [`SurveyRequest`] that it satisfies.
+    pub serial: u64,
+    /// The time of the survey, in seconds since 1970; 0 after the board has restarted.
+    pub time: i64,
+    /// Whether the board runs a release without surveys.
+    pub is_unsupported: bool,
+    /// The member id of the server at the time of `listed`.
+    pub member: u64,
+    /// The targets whose repositories this member has listed at least once.
+    pub listed: Vec<BackupTarget>,
+    /// The targets that could not be listed last time, each with the cause.
+    pub failures: Vec<(BackupTarget, String)>,
 }
 
 /// The state of a volume's repository on one target.
@@ -109,6 +221,22 @@ pub struct Repository {
     pub failures: u32,
     /// The cause of the last of these failures.
     pub failure: Option<VolumeFailure>,
+    /// The digest of the ids of the snapshots from which `generations` was read.
+    #[serde(default)]
+    pub listing: String,
+    /// The reason why a survey could not read the repository after it had changed.
+    #[serde(default)]
+    pub unreadable: Option<String>,
+    /// Whether the operator has restored other data since the last backup.
+    #[serde(default)]
+    pub is_outdated: bool,
+}
+
+impl Repository {
+    /// Returns the consistent generation with the highest number.
+    pub fn newest(&self) -> Option<&Generation> {
+        self.generations.iter().rfind(|generation| !generation.is_unverified)
+    }
 }
 
 /// The parameters of a restore.
@@ -124,6 +252,25 @@ pub struct RestoreOrder {
     pub node: String,
     /// Whether an existing directory with data is left alone instead of being renamed.
     pub only_if_missing: bool,
+    /// The basis of the order; `None` if it is from a release that did not record one.
+    #[serde(default)]
+    pub basis: Option<RestoreBasis>,
+}
+
+/// What was chosen for a restore, and what it was chosen over.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreBasis {
+    /// The id of the generation.
+    pub id: String,
+    /// A directory on the order's node that is used instead of a generation.
+    pub directory: Option<PathBuf>,
+    /// The ids of the states that the restored data supersedes.
+    pub supersedes: Vec<String>,
+    /// Whether a directory that is not among those states may be replaced as well.
+    pub is_explicit: bool,
+    /// Whether the repositories do not show this choice yet, so that all need a new generation.
+    pub needs_backup: bool,
 }
 
 /// An action that the operator can request.
@@ -180,6 +327,10 @@ pub struct VolumeRecord {
     pub former_nodes: BTreeSet<String>,
     /// The time from which the copies of a deleted or excluded volume may be deleted.
     pub expires_at: Option<i64>,
+    /// The directories on all nodes.
+    pub directories: Vec<VolumeDirectory>,
+    /// The operator's choice that the repositories do not show yet.
+    pub choice: Option<RestoredChoice>,
 }
 
 impl VolumeRecord {
@@ -200,6 +351,9 @@ impl VolumeRecord {
                 is_running: false,
                 failures: 0,
                 failure: None,
+                listing: String::new(),
+                unreadable: None,
+                is_outdated: false,
             });
             self.repositories.len() - 1
         });
@@ -209,6 +363,19 @@ impl VolumeRecord {
     /// Returns the generations of all repositories.
     pub fn generations(&self) -> Vec<Generation> {
         self.repositories.iter().flat_map(|repository| repository.generations.clone()).collect()
+    }
+
+    /// Returns the directory at a path of a node.
+    pub fn directory(&self, node: &str, path: &Path) -> Option<&VolumeDirectory> {
+        self.directories.iter().find(|it| it.node == node && it.path == path)
+    }
+
+    /// Replaces the directories of a node with those that it has reported.
+    pub fn set_directories(&mut self, node: &str, found: &[VolumeDirectory]) {
+        self.directories.retain(|known| known.node != node);
+        let own = |found: &VolumeDirectory| VolumeDirectory { node: node.into(), ..found.clone() };
+        self.directories.extend(found.iter().map(own));
+        self.directories.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
     }
 
     /// Returns the request if it is still pending.

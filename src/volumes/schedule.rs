@@ -2,13 +2,18 @@
 //! may use, and how jobs change a volume's record. Every function is pure.
 
 use std::cmp::Reverse;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 
 use crate::failure::{VolumeFailure, VolumeFailureKind};
+use crate::history;
 use crate::protocol::{BackupTask, JobResult, SessionRequest, VolumeJob, VolumeTask};
-use crate::records::{BackupPolicy, BackupTarget, Repository, VolumeAction, VolumeRecord};
+use crate::records::{
+    BackupPolicy, BackupTarget, Generation, Repository, RestoreOrder, RestoredChoice, VolumeAction,
+    VolumeRecord,
+};
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 
 /// The delay after a first failure, in seconds. It doubles with each further one, up to the
@@ -69,8 +74,8 @@ fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> b
             };
             (repository.attempted_at, (RETRY_DELAY << doublings).min(longest))
         }
-        Some(newest) => (newest.time, policy.interval_seconds),
-        None => return true,
+        Some(newest) if !repository.is_outdated => (newest.time, policy.interval_seconds),
+        Some(_) | None => return true,
     };
     // The distance counts in both directions, so a clock that was ahead does not stop backups.
     u64::from(delay) <= now.abs_diff(since)
@@ -84,25 +89,14 @@ pub fn next_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
 
 fn job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Option<VolumeJob> {
     let (policy, record) = (state.policy.as_ref()?, state.record(&volume.name));
-    let backup = |target: &BackupTarget, force| {
-        let successes = record.repository(target).map_or(0, |repository| repository.successes);
-        VolumeTask::Backup(BackupTask {
-            target: target.clone(),
-            keep: policy.keep,
-            force,
-            successes,
-            is_keep_explicit: policy.is_keep_explicit,
-            options: volume.options.clone(),
-            companions: Vec::new(),
-        })
-    };
+    let backup = |target: &BackupTarget, force| backup_task(state, policy, volume, target, force);
     let (request, is_owner) = (record.pending(state.now), volume.node == node);
     let task = match request.map(|request| &request.action) {
         Some(VolumeAction::Restore(order)) if order.node == node => {
             VolumeTask::Restore(order.clone())
         }
         Some(VolumeAction::Backup { target, force }) if is_owner => backup(target, *force),
-        None if is_owner && policy.is_enabled && volume.exclusion.is_none() => {
+        None if is_owner && policy.is_enabled && is_scheduled(state, volume) => {
             let due = |target: &BackupTarget| {
                 // A receiver that reboots is waited for, and is no reason for a failure.
                 let is_away =
@@ -114,21 +108,92 @@ fn job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Option<Volume
         None if !is_owner && record.former_nodes.contains(node) => VolumeTask::Quarantine,
         Some(_) | None => return None,
     };
+    let mut job =
+        VolumeJob { request: request.map(|it| it.id), ..job_of(state, volume, node, task) };
+    if let VolumeTask::Backup(task) = &mut job.task {
+        task.companions = companions(state, policy, volume, &task.target);
+    }
+    Some(job)
+}
+
+/// Returns whether the schedule copies a volume. A released volume may have left its directory to
+/// a bound one, whose data it must not take for its own.
+pub fn is_scheduled(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let has_taken_over = |other: &Volume| {
+        !other.is_released && (&other.node, &other.path) == (&volume.node, &volume.path)
+    };
+    volume.exclusion.is_none()
+        && !(volume.is_released && state.volumes.values().any(has_taken_over))
+}
+
+fn backup_task(
+    state: &VolumeClusterState,
+    policy: &BackupPolicy,
+    volume: &Volume,
+    target: &BackupTarget,
+    force: bool,
+) -> VolumeTask {
+    let record = state.record(&volume.name);
+    let repository = record.repository(target);
+    // An operator who tries one generation after the other must not lose the next one by that.
+    let outdated = repository.filter(|it| it.is_outdated);
+    let all = outdated.map_or(0, |it| u16::try_from(it.generations.len() + 1).unwrap_or(u16::MAX));
+    VolumeTask::Backup(BackupTask {
+        target: target.clone(),
+        keep: policy.keep.max(all),
+        force,
+        successes: repository.map_or(0, |repository| repository.successes),
+        is_keep_explicit: policy.is_keep_explicit,
+        options: volume.options.clone(),
+        companions: Vec::new(),
+    })
+}
+
+/// Returns the backups of the other volumes of a volume's pods, each to its own target of the same
+/// kind.
+fn companions(
+    state: &VolumeClusterState,
+    policy: &BackupPolicy,
+    volume: &Volume,
+    like: &BackupTarget,
+) -> Vec<VolumeJob> {
+    let others = volume.companions.iter().filter_map(|name| state.volumes.get(name));
+    let others = others.filter(|other| other.node == volume.node && is_scheduled(state, other));
+    let job = |other: &Volume| {
+        let mut targets = targets(state, other).into_iter();
+        let target = targets.find(|it| discriminant(it) == discriminant(like))?;
+        let task = backup_task(state, policy, other, &target, false);
+        let is_idle = state.record(&other.name).pending_restore(state.now).is_none();
+        Some(job_of(state, other, &other.node, task)).filter(|it| is_idle && it.store.is_some())
+    };
+    others.filter_map(job).collect()
+}
+
+/// Returns a job that no request has asked for.
+pub fn job_of(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    node: &str,
+    task: VolumeTask,
+) -> VolumeJob {
     let target = match &task {
         VolumeTask::Backup(backup) => Some(&backup.target),
         VolumeTask::Restore(order) => Some(&order.target),
-        VolumeTask::Quarantine => None,
+        VolumeTask::Quarantine | VolumeTask::List => None,
     };
-    Some(VolumeJob {
+    let record = state.record(&volume.name);
+    VolumeJob {
         volume: volume.name.clone(),
         claim: volume.claim.clone(),
         path: volume.path.clone(),
-        request: request.map(|request| request.id),
+        request: None,
         time: state.now,
         known: record.generations(),
         store: target.and_then(|target| state.store_of(target).ok()),
         task,
-    })
+        node: node.to_owned(),
+        directories: record.directories,
+    }
 }
 
 /// Returns whether a node may open this session. Only a volume's node writes to its repositories,
@@ -167,38 +232,65 @@ pub fn record_start(record: &mut VolumeRecord, job: &VolumeJob) {
 /// Records the result of a job that `node` ran on a volume.
 pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, result: &JobResult) {
     let JobResult { job, generations, outcome, .. } = result;
+    record.claim.clone_from(&volume.claim);
+    record.set_directories(node, result.directories.as_deref().unwrap_or_default());
     match &job.task {
         VolumeTask::Backup(backup) if volume.node == node => {
+            record.choice.take_if(|_| outcome.is_ok());
             let repository = record.repository_mut(&backup.target);
             if let Some(generations) = generations {
                 repository.generations.clone_from(generations);
+                (repository.listing, repository.unreadable) = (result.listing.clone(), None);
             }
             (repository.is_running, repository.failure) = (false, outcome.clone().err());
+            repository.attempted_at = job.time;
             repository.failures = if outcome.is_ok() { 0 } else { repository.failures + 1 };
             repository.successes += u32::from(outcome.is_ok());
+            repository.is_outdated &= outcome.is_err();
         }
         VolumeTask::Restore(order) if order.node == node => {
             if outcome.is_ok() {
-                for repository in &mut record.repositories {
-                    let is_fixed = |failure: &mut VolumeFailure| {
-                        matches!(
-                            failure.kind,
-                            VolumeFailureKind::Missing | VolumeFailureKind::Diverged
-                        )
-                    };
-                    if repository.failure.take_if(is_fixed).is_some() {
-                        repository.failures = 0;
-                    }
-                }
+                clear_directory_failures(record);
                 record.former_nodes.insert(volume.node.clone());
                 record.former_nodes.remove(node);
             }
+            if outcome.is_ok() && !result.is_skipped {
+                record_choice(record, order, job);
+            }
         }
         VolumeTask::Quarantine => drop(record.former_nodes.remove(node)),
-        VolumeTask::Backup(_) | VolumeTask::Restore(_) => return,
+        VolumeTask::Backup(_) | VolumeTask::Restore(_) | VolumeTask::List => return,
     }
     if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
         request.outcome = Some(outcome.clone());
+    }
+}
+
+/// Makes a backup due on all targets after a restore that they do not show, and remembers the
+/// restore until then. Otherwise the rejected data would return if the card died first.
+fn record_choice(record: &mut VolumeRecord, order: &RestoreOrder, job: &VolumeJob) {
+    let Some(basis) = order.basis.as_ref().filter(|basis| basis.needs_backup) else { return };
+    record.repositories.iter_mut().for_each(|repository| repository.is_outdated = true);
+    let restored = record.directory(&order.node, &job.path).filter(|_| basis.directory.is_none());
+    record.choice = restored.map(|restored| RestoredChoice {
+        source: order.source.clone(),
+        id: basis.id.clone(),
+        past: restored.past.clone(),
+        time: job.time,
+    });
+}
+
+/// Forgets the failed backups whose cause was the directory, after that was replaced or is back.
+pub fn clear_directory_failures(record: &mut VolumeRecord) {
+    use VolumeFailureKind::{Diverged, Missing, Unmounted};
+    for repository in &mut record.repositories {
+        if repository
+            .failure
+            .take_if(|it| matches!(it.kind, Missing | Diverged | Unmounted))
+            .is_some()
+        {
+            repository.failures = 0;
+        }
     }
 }
 
@@ -227,13 +319,17 @@ pub fn update_retention(
 }
 
 /// Returns whether a server's repository is superseded: the volume's current receiver has a full
-/// set of newer generations.
+/// set of generations that descend from all of its own.
 pub fn is_superseded(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> bool {
     let (record, targets) = (state.record(&volume.name), targets(state, volume));
-    let newest = repository.generations.last().map_or(0, |generation| generation.number);
+    let last = repository.generations.last().map_or(0, |generation| generation.number);
     let supersedes = |other: &Repository| {
-        let newer = other.generations.iter().filter(|generation| newest < generation.number);
+        let newer = other.generations.iter().filter(|it| last < it.number && !it.is_unverified);
+        let past = other.newest().map(|it| history::ancestors(it, &record.generations()));
+        let is_ancestor = |it: &Generation| past.as_ref().is_some_and(|past| past.contains(&it.id));
         state.policy.as_ref().is_some_and(|policy| usize::from(policy.keep) <= newer.count())
+            && repository.generations.iter().all(is_ancestor)
+            && repository.unreadable.is_none()
     };
     let receiver = targets.iter().find(|target| matches!(target, BackupTarget::Server(_)));
     matches!(repository.target, BackupTarget::Server(_))

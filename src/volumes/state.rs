@@ -11,7 +11,10 @@ use crate::annotations::{BackupAnnotations, InvalidAnnotation};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::pod_groups::{self, ClaimUser};
 use crate::protocol::{CopyOptions, store_address};
-use crate::records::{BackupPolicy, BackupTarget, RECORD_PREFIX, VolumeRecord};
+use crate::records::{
+    BackupPolicy, BackupTarget, BoardSurvey, RECORD_PREFIX, SURVEY_PREFIX, SurveyRequest,
+    VolumeRecord,
+};
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
@@ -103,6 +106,10 @@ pub struct VolumeHost {
     pub store: Option<SocketAddr>,
     /// Whether its store can reach S3.
     pub has_s3: bool,
+    /// Its member id; 0 for a worker.
+    pub member: u64,
+    /// Whether it is a server whose release makes no surveys.
+    pub lacks_surveys: bool,
     /// What a server of this release reports about its store.
     pub facts: Option<StoreFacts>,
     /// Whether it is a server that has reported on the backups, in any release.
@@ -151,6 +158,10 @@ pub struct VolumeClusterState {
     pub volumes: BTreeMap<String, Volume>,
     /// The records by the name of their volume, each with its revision.
     pub records: BTreeMap<String, (VolumeRecord, i64)>,
+    /// The last survey of each node.
+    pub surveys: BTreeMap<String, BoardSurvey>,
+    /// The operator's last request for surveys.
+    pub survey_request: SurveyRequest,
     /// The servers by name, then the workers.
     pub boards: Vec<VolumeHost>,
     /// The digests of the workers' keys.
@@ -170,6 +181,7 @@ impl VolumeClusterState {
             sealed: cluster_record(&keys)?,
             sealed_revision: revision::<SealedKeyring>(&keys),
             is_format_held: keys.contains_key(FORMAT_HOLD_KEY.as_bytes()),
+            survey_request: cluster_record(&keys)?.unwrap_or_default(),
             workers,
             boards: boards(reports),
             now,
@@ -186,6 +198,9 @@ impl VolumeClusterState {
             } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
                 let claim = PersistentVolumeClaim::read(&stored.value).unwrap_or_default();
                 state.claims.insert(name.to_owned(), ClaimFacts::of(claim));
+            } else if let Some(node) = key.strip_prefix(SURVEY_PREFIX) {
+                let survey = serde_json::from_slice(&stored.value).unwrap_or_default();
+                state.surveys.insert(node.to_owned(), survey);
             } else if key.starts_with(PersistentVolume::PREFIX) {
                 // An unreadable volume must not be mistaken for a deleted one.
                 let object = PersistentVolume::read(&stored.value).ok_or("it is not protobuf");
@@ -499,6 +514,8 @@ fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {
             store: address.filter(|_| jobs.is_some() || !report.has_reported),
             facts: report.section(),
             has_seen_policy: jobs.is_some(),
+            member: report.member.id.get(),
+            lacks_surveys: jobs.as_ref().is_some_and(|jobs| !jobs.makes_surveys),
             has_s3: jobs.is_some_and(|jobs| jobs.has_s3),
         }
     });

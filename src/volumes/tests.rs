@@ -8,7 +8,7 @@ use crate::protocol::{JobResult, SessionRequest, VolumeTask};
 use crate::records::{
     BackupPolicy, BackupTarget, Generation, RestoreOrder, VolumeAction, VolumeRecord, VolumeRequest,
 };
-use crate::restore_plan::{self, ClaimUsage, GenerationChoice};
+use crate::restore_plan::{self, ClaimUsage, GenerationChoice, RestoreOptions, RestoreStep};
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{operator, overview, schedule};
 use k3s_server_appliance::conditions::Severity;
@@ -18,7 +18,7 @@ const NOW: i64 = 1_800_000_000;
 const HOUR: i64 = 3_600;
 
 /// Returns a cluster whose only volume, `pv`, is on `pi-1` and has no copy.
-fn cluster() -> VolumeClusterState {
+pub(crate) fn cluster() -> VolumeClusterState {
     let board = |number: u8| VolumeHost {
         name: format!("pi-{number}"),
         node: format!("pi-{number}"),
@@ -68,7 +68,7 @@ fn attempt(state: &mut VolumeClusterState, failure: Option<VolumeFailureKind>) {
     schedule::record_start(record(state), &job);
     let generations = failure.is_none().then(|| vec![generation(1, job.time)]);
     let outcome = failure.map_or(Ok(String::new()), |kind| Err(kind.because("cause")));
-    let result = JobResult { job, generations, is_skipped: false, outcome };
+    let result = JobResult { generations, ..JobResult::new(job, outcome) };
     schedule::record_result(record(state), &volume, "pi-1", &result);
 }
 
@@ -78,7 +78,14 @@ fn conditions(state: &VolumeClusterState) -> Vec<(String, Severity)> {
 
 fn request_move(state: &mut VolumeClusterState, node: &str) {
     let (source, target, node) = ("pv".to_owned(), server("pi-2"), node.to_owned());
-    let order = RestoreOrder { source, target, generation: None, node, only_if_missing: false };
+    let order = RestoreOrder {
+        source,
+        target,
+        generation: None,
+        node,
+        only_if_missing: false,
+        basis: None,
+    };
     let (action, progress) = (VolumeAction::Restore(order), String::new());
     record(state).request =
         Some(VolumeRequest { id: 7, action, time: NOW, starts: 0, progress, outcome: None });
@@ -261,8 +268,11 @@ fn a_generation_is_chosen_by_number_and_never_silently_replaced_by_an_older_one(
     let older = vec![generation(1, NOW), generation(2, NOW + HOUR)];
     record(&mut state).repository_mut(&server("pi-2")).generations = older;
     record(&mut state).repository_mut(&server("pi-3")).generations = vec![generation(3, NOW + 5)];
-    let chosen = |state: &VolumeClusterState, choice| {
-        restore_plan::choose(state, "pv", choice).ok().map(|(_, generation)| generation.number)
+    let chosen = |state: &VolumeClusterState, at| {
+        let options = RestoreOptions { at, ..RestoreOptions::default() };
+        let plan = restore_plan::plan(state, &state.volumes["pv"], &options, false).ok()?;
+        let RestoreStep::Order(order) = plan.step else { panic!("{plan:?}") };
+        u64::from_str_radix(&order.basis?.id, 16).ok()
     };
     assert_eq!(chosen(&state, GenerationChoice::Newest), Some(3));
     assert_eq!(chosen(&state, GenerationChoice::NotAfter(NOW)), Some(1));
@@ -270,6 +280,19 @@ fn a_generation_is_chosen_by_number_and_never_silently_replaced_by_an_older_one(
     state.boards[2].is_up = false;
     assert_eq!(chosen(&state, GenerationChoice::Newest), None);
     assert_eq!(chosen(&state, GenerationChoice::Number(2)), Some(2));
+
+    state.boards[2].is_up = true;
+    let unverified = Generation { is_unverified: true, ..generation(4, NOW + 2 * HOUR) };
+    record(&mut state).repository_mut(&server("pi-3")).generations.push(unverified);
+    assert_eq!(chosen(&state, GenerationChoice::Newest), Some(3));
+    assert_eq!(chosen(&state, GenerationChoice::NotAfter(NOW + 3 * HOUR)), Some(2));
+    assert_eq!(chosen(&state, GenerationChoice::Number(4)), Some(4));
+
+    let twin = Generation { id: "000000ff".to_owned(), ..generation(3, NOW) };
+    record(&mut state).repository_mut(&server("pi-2")).generations.push(twin);
+    assert_eq!(chosen(&state, GenerationChoice::Newest), None);
+    assert_eq!(chosen(&state, GenerationChoice::Number(3)), None);
+    assert_eq!(chosen(&state, GenerationChoice::Id(0xff)), Some(0xff));
 }
 
 #[test]
@@ -283,6 +306,27 @@ fn a_claim_is_found_by_any_of_its_names_unless_that_is_ambiguous() {
     let twin = Volume { name: "pv2".into(), claim: "media/data".into(), ..Volume::default() };
     state.volumes.insert("pv2".to_owned(), twin);
     assert!(operator::resolve(&state, "data").is_err());
+    state.volumes.get_mut("pv").unwrap().is_released = true;
+    assert_eq!(operator::resolve(&state, "data").unwrap(), "pv2");
+    assert_eq!(operator::resolve_except(&state, "home/data", "pv").unwrap(), "old");
+}
+
+#[test]
+fn a_move_off_a_board_that_is_not_confirmed_down_names_the_taint() {
+    let (mut state, mut pod) = (cluster(), Pod::default());
+    pod.spec.node_name = "pi-1".to_owned();
+    state.boards[0].is_up = false;
+    let usage = ClaimUsage { pods: vec![(pod, Default::default())], is_node_marked_down: false };
+    let failure = restore_plan::check(&state, &state.volumes["pv"], &usage, "pi-4").unwrap_err();
+    assert!(failure.fix.unwrap().contains("kubectl taint node pi-1 "));
+}
+
+#[test]
+fn a_condition_counts_volumes_and_not_their_targets() {
+    let mut state = cluster();
+    state.policy.as_mut().unwrap().second_target = Some(BackupTarget::S3);
+    state.now += 2 * HOUR;
+    assert!(!overview::report(&state).conditions[0].sentence.contains("more"));
 }
 
 #[test]

@@ -15,6 +15,7 @@ mod s3;
 mod as_root {
     mod backups;
     mod discovery;
+    mod history;
     mod lab;
     mod port;
     mod power;

@@ -25,6 +25,8 @@ pub struct VolumeJobs {
     pub boards: BTreeSet<String>,
     /// Whether this server has usable settings for S3.
     pub has_s3: bool,
+    /// Whether this server's release compares the records with its directories and repositories.
+    pub makes_surveys: bool,
 }
 
 impl ReportSection for VolumeJobs {

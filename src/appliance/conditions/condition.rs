@@ -111,6 +111,12 @@ kinds! {
     VolumeCopiesVolatile = "volume-copies-volatile",
     /// The password of the volume backups is unencrypted, unreadable, or not changed everywhere.
     VolumePassword = "volume-password",
+    /// A volume's directory is missing or empty, or its disk or its node is gone.
+    VolumeDirectoryMissing = "volume-directory-missing",
+    /// The cluster has newer data than a volume's directory, or data that has diverged from it.
+    VolumeDirectoryStale = "volume-directory-stale",
+    /// A directory that a volume no longer uses has changes that were never copied.
+    VolumeDirectoryLeftBehind = "volume-directory-left-behind",
     /// K3s' certificates on a node expire soon or have expired.
     CertificateEnding = "certificate-ending",
     /// A rollout has stopped because a step failed.

@@ -10,7 +10,7 @@ use super::sections::{BackupSummary, ConditionsSection};
 use super::servers::{self, BoardOverview};
 use super::task_checks::TaskConditions;
 use super::tracker::Finding;
-use super::volumes::{VolumeOverview, VolumeReport};
+use super::volumes::{VolumeOverview, VolumeReport, advise_moves};
 use crate::boards::ReportedBoard;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
@@ -82,7 +82,8 @@ impl HealthOverview {
         let volumes = reports.iter().find(|board| board.is_own).and_then(ReportedBoard::section);
         let VolumeReport { volumes, conditions: of_volumes } = volumes.unwrap_or_default();
         found.extend(of_volumes);
-        let conditions = merged(found, &reachable, shared.current_node(), wall);
+        let mut conditions = merged(found, &reachable, shared.current_node(), wall);
+        advise_moves(&mut conditions, &volumes);
 
         let measurements = || boards.iter().filter_map(|board| board.measurements.as_ref());
         let backups = measurements().filter_map(|measurements| measurements.backup.as_ref());

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::condition::Condition;
+use super::condition::{Condition, Kind};
 use super::formatting::{size, span};
 use crate::boards::ReportSection;
 
@@ -18,6 +18,8 @@ pub struct VolumeCopy {
     pub bytes: u64,
     /// The number of generations on this target.
     pub generations: usize,
+    /// Whether this generation is unverified, because the target has no consistent one.
+    pub is_unverified: bool,
 }
 
 impl VolumeCopy {
@@ -28,7 +30,8 @@ impl VolumeCopy {
 
     /// Returns the target, the age and the size in one line.
     pub fn summary(&self, now: i64) -> String {
-        format!("{}, {} old, {}", self.target, self.age(now), size(self.bytes))
+        let mark = if self.is_unverified { ", unverified" } else { "" };
+        format!("{}, {} old, {}{mark}", self.target, self.age(now), size(self.bytes))
     }
 }
 
@@ -48,6 +51,9 @@ pub struct VolumeOverview {
     pub copies: Vec<VolumeCopy>,
     /// The reason why it is not backed up, or the job that is running; otherwise empty.
     pub note: String,
+    /// The command that moves the volume, while its node is unreachable and it has a copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub move_command: Option<String>,
 }
 
 /// The section of a server's report on volume backups.
@@ -62,4 +68,22 @@ pub struct VolumeReport {
 
 impl ReportSection for VolumeReport {
     const NAME: &'static str = "volumes";
+}
+
+/// Adds the commands that move a node's volumes to the fix for the pods that wait for that node.
+pub(super) fn advise_moves(conditions: &mut [Condition], volumes: &[VolumeOverview]) {
+    for condition in conditions.iter_mut().filter(|it| it.id == Kind::PodsWaiting.id()) {
+        // The sentence names the Node, whose name may differ from that of its board.
+        let is_there = |volume: &&VolumeOverview| {
+            condition.sentence.contains(&format!(" for {} and ", volume.node))
+        };
+        let commands = volumes.iter().filter(is_there).filter_map(|it| it.move_command.as_ref());
+        let commands: Vec<_> = commands.map(|command| format!("`{command}`")).collect();
+        if !commands.is_empty() {
+            condition.remedy += &format!(
+                ". After that taint, move the local volumes with their last copies: {}",
+                commands.join(", ")
+            );
+        }
+    }
 }

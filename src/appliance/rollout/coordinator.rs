@@ -357,8 +357,8 @@ impl LoopState {
         if self.logged.as_ref() == Some(&summary) {
             return;
         }
-        if matches!(rollout.state, RolloutState::Stopped(_)) {
-            announce!(EventId::RolloutStopped, "rollout {summary}");
+        if let RolloutState::Stopped(why) = &rollout.state {
+            announce!(EventId::RolloutStopped, fix: Some(super::error::stopped_remedy(why)), "rollout {summary}");
         } else {
             trouble::end(EventId::RolloutStopped);
             announce!(EventId::RolloutStep, "rollout {summary}");

@@ -4,6 +4,7 @@
 //! far it has replicated, so all members are then queried in parallel.
 
 mod node;
+mod volumes;
 
 use std::fmt;
 use std::io::{self, Write};
@@ -63,6 +64,9 @@ pub(super) enum MemberCommand {
         yes: bool,
         #[command(flatten)]
         budgets: BudgetsFlag,
+        /// Remove a running member even if its volumes cannot be backed up first
+        #[arg(long)]
+        without_last_copy: bool,
     },
     /// Promote a learner to a voter now; the leader does this automatically once the learner has
     /// caught up
@@ -83,9 +87,17 @@ pub(super) fn run(
         MemberCommand::List { target, format } => {
             block_on(list(&call.connection(&target)?, format.output, call.out))
         }
-        MemberCommand::Remove { target, member, yes, budgets } => {
+        MemberCommand::Remove { target, member, yes, budgets, without_last_copy } => {
             let connection = call.connection(&target)?;
-            block_on(remove(&connection, &member, yes, budgets.ignore_budgets, call.out))
+            let ignores_budgets = budgets.ignore_budgets;
+            block_on(remove(
+                &connection,
+                &member,
+                yes,
+                ignores_budgets,
+                without_last_copy,
+                call.out,
+            ))
         }
         MemberCommand::Promote { target, member } => {
             block_on(promote(&call.connection(&target)?, &member, call.out))
@@ -425,6 +437,7 @@ async fn remove(
     wanted: &str,
     is_certain: bool,
     ignores_budgets: bool,
+    without_last_copy: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
@@ -443,6 +456,7 @@ async fn remove(
     let row = roll.find(wanted)?;
     let name = roll.find(row.name()).is_ok().then(|| row.name());
     let node = NodeOfMember::find(connection, row.id(), name, out).await?;
+    let volumes = volumes::VolumesOfMember::find(connection, row.id(), out).await?;
     let numbers = consequence(&roll, row);
     let question = format!(
         "{numbers}\n{} cannot return with its current data; it can only join again as a new \
@@ -455,12 +469,12 @@ async fn remove(
     let after = roll.without(row.id());
     // Skip the drain if the cluster will reject the removal, or if the board is down and cannot
     // stop its pods.
-    node.prepare(
-        row.live_status.is_some() && after.needed() <= after.reachable,
-        ignores_budgets,
-        out,
-    )?;
+    let is_orderly = row.live_status.is_some() && after.needed() <= after.reachable;
+    node.prepare(is_orderly, ignores_budgets, out)?;
     let removal = async {
+        if is_orderly && !without_last_copy {
+            volumes.make_last_copies(connection, out).await?;
+        }
         // Reconnect, because the connection may have timed out during the prompt and the drain.
         let mut client = ClusterClient::new(connection.open().await?);
         let removed = client.member_remove(pb::MemberRemoveRequest { id: row.member.id }).await;
@@ -475,6 +489,7 @@ async fn remove(
     };
     writeln!(out, "{} ({}) was removed from the cluster", row.name(), row.id())?;
     node.finish(through == Some(row.member.id), out)?;
+    volumes.print_moves(out)?;
     writeln!(out, "{after}")?;
     Ok(())
 }

@@ -26,6 +26,9 @@ use k3s_server_settings::config::Config;
 /// The directories that K3s creates in `data-dir`.
 const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
 
+/// The directory of the volume store. It may hold the last copy of another board's volume.
+const VOLUME_COPIES: &str = "/var/lib/k3s-server-volumes";
+
 /// The state and the configuration that are at the same path on every board.
 const FIXED_PATHS: [&str; 9] = [
     "/var/lib/k3s-server-turn",
@@ -84,6 +87,12 @@ pub fn purge(
         config.data_dir.display(),
         config.db_dir.display()
     ));
+    if fs::read_dir(VOLUME_COPIES).is_ok_and(|mut entries| entries.next().is_some()) {
+        report(format!(
+            "kept {VOLUME_COPIES}, which has copies of other boards' volumes and their password; \
+             delete it before you give this board away"
+        ));
+    }
     // Each of these fails, and keeps the directory, if the operator has other files there.
     for directory in [&config.db_dir, &config.data_dir] {
         drop(fs::remove_dir(directory));

@@ -4,14 +4,15 @@ use std::fs;
 use std::io::ErrorKind;
 
 use super::client::JobLink;
-use super::copy::{self, VolumeCopy};
-use super::lineage::Lineage;
+use super::copy::{self, Copied, VolumeCopy};
+use super::lineage::{self, Lineage};
 use super::restic::SandboxAccess;
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use super::{directories, survey};
+use crate::failure::{Result, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
-use crate::instant;
-use crate::protocol::BackupTask;
+use crate::protocol::{BackupTask, JobResult};
 use crate::records::Generation;
+use crate::{history, instant};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
@@ -19,66 +20,121 @@ use k3s_server_appliance::conditions::formatting::size;
 const CHECK_EVERY: u32 = 4;
 const CHECK_PARTS: u32 = 7;
 
-/// Runs a backup. `found` receives the repository's generations whenever they could be listed, even
-/// if the backup fails.
-pub(super) fn run(
-    link: &JobLink<'_>,
-    task: &BackupTask,
-    found: &mut Option<Vec<Generation>>,
-) -> Result<String> {
-    let mut copy = VolumeCopy::open(link, task)?;
-    // The check comes first. A generation in a damaged repository may refer to the damaged data,
-    // and must not push out the older ones.
-    let added = check(&copy).and_then(|()| add_generation(&mut copy));
+/// A generation that is about to be made.
+struct Planned {
+    generation: Generation,
+    /// The fingerprint of the directory before the copy. A later change must not count as copied.
+    fingerprint: String,
+}
+
+/// Backs up volumes at one instant, and returns the result of each. A volume that cannot be backed
+/// up does not keep the others from it.
+pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
+    let (mut results, mut copies, mut plans) = (Vec::new(), Vec::new(), Vec::new());
+    for (link, task) in volumes {
+        match VolumeCopy::open(link, task) {
+            // The check comes first. A generation in a damaged repository may refer to the damaged
+            // data, and must not push out the older ones.
+            Ok(mut copy) => match check(&copy).and_then(|()| plan(&mut copy)) {
+                Ok(planned) => {
+                    copies.push(copy);
+                    plans.push(planned);
+                }
+                Err(failure) => results.push(result(&copy, Err(failure))),
+            },
+            Err(failure) => results.push(JobResult::new(link.job.clone(), Err(failure))),
+        }
+    }
+    if copies.is_empty() {
+        return results;
+    }
+    let links: Vec<_> = copies.iter().map(|copy| copy.link).collect();
+    let describe =
+        &mut |index: usize, copied: &Copied| describe(links[index], &mut plans[index], copied);
+    let outcomes = copy::run(&mut copies, describe);
+    for ((mut copy, planned), outcome) in copies.into_iter().zip(plans).zip(outcomes) {
+        let outcome = finish(&mut copy, planned, outcome);
+        results.push(result(&copy, outcome));
+    }
+    results
+}
+
+fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {
+    let content = survey::content(&copy.snapshots);
+    let (generations, listing) = (Some(content.generations), content.listing);
+    JobResult { generations, listing, ..JobResult::new(copy.link.job.clone(), outcome) }
+}
+
+/// Checks that the directory may be backed up, and returns its next generation.
+fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
+    let (job, force) = (copy.link.job, copy.task.force);
+    let lineage = Lineage::read(job, &job.path);
+    let is_absent =
+        fs::symlink_metadata(&job.path).is_err_and(|it| it.kind() == ErrorKind::NotFound);
+    if is_absent || lineage.exchange.is_some() {
+        let state = if is_absent { "missing" } else { "only partly restored" };
+        let message = format!("{} is {state}", job.path.display());
+        return Err(VolumeFailureKind::Missing.because(message));
+    }
+    instant::check_file_system(&job.path)?;
+    let listed = generations::complete(&copy.snapshots).into_iter().map(|it| it.generation);
+    let known: Vec<_> = job.known.iter().cloned().chain(listed).collect();
+    let past = Some(history::before_backup(job, &lineage.ancestors, &known, force)?);
+    let newest = known.iter().max_by_key(|generation| generation.number);
+    let fingerprint = directories::measure(&job.path).fingerprint;
+    // A directory that is as it was restored may be empty, because the operator chose that.
+    let is_unchanged = lineage.fingerprint.as_ref() == Some(&fingerprint);
+    copy.had_data = newest.is_some_and(|newest| 0 < newest.bytes) && !force && !is_unchanged;
+    let number = newest.map_or(1, |newest| newest.number + 1);
+    let generation = Generation {
+        number,
+        time: job.time,
+        node: job.node.clone(),
+        past,
+        ..Generation::default()
+    };
+    Ok(Planned { generation, fingerprint })
+}
+
+/// Returns the tags of a generation. The lineage is written first, so that the directory descends
+/// from the generation whenever the power fails.
+fn describe(link: &JobLink<'_>, planned: &mut Planned, copied: &Copied) -> Result<Vec<String>> {
+    let (job, generation) = (link.job, &mut planned.generation);
+    (generation.id, generation.bytes) = (copied.id.clone(), copied.bytes);
+    generation.is_unverified = copied.is_unverified;
+    let past = generation.past.iter().flatten().chain([&generation.id]).cloned().collect();
+    let restored_by = Lineage::read(job, &job.path).restored_by;
+    let lineage = Lineage { restored_by, ..Lineage::new(job, past, String::new()) };
+    lineage::write(job, vec![(&job.path, lineage)])?;
+    let (generation, unverified) = (generation.clone(), copied.unverified_ctimes);
+    let mut tags = StoredGeneration { generation, changes: String::new(), unverified }.tags();
+    tags.extend([format!("claim={}", job.claim), format!("volume={}", job.volume)]);
+    Ok(tags)
+}
+
+/// Removes what is obsolete after an attempt, and returns the summary.
+fn finish(copy: &mut VolumeCopy<'_>, planned: Planned, outcome: Result<()>) -> Result<String> {
     // A failed attempt leaves data behind. The other failures may mean that the store is gone.
-    let kind = added.as_ref().err().map(|failure| failure.kind);
+    let kind = outcome.as_ref().err().map(|failure| failure.kind);
     let cleaned = match kind {
         None | Some(VolumeFailureKind::Inconsistent | VolumeFailureKind::Full) => {
             copy.clean_up(kind)
         }
         Some(_) => Ok(()),
     };
-    *found = Some(listed(&copy));
-    let Generation { number, bytes, .. } = added?;
-    cleaned?;
-    let summary = format!("generation {number} ({}) is on {}", size(bytes), task.target);
-    Ok([vec![summary], copy.notes].concat().join("; "))
-}
-
-fn listed(copy: &VolumeCopy<'_>) -> Vec<Generation> {
-    generations::complete(&copy.snapshots).into_iter().map(|it| it.generation).collect()
-}
-
-fn add_generation(copy: &mut VolumeCopy<'_>) -> Result<Generation> {
-    let (job, force) = (copy.link.job, copy.task.force);
-    if fs::symlink_metadata(&job.path).is_err_and(|it| it.kind() == ErrorKind::NotFound) {
-        let message = format!("{} is missing", job.path.display());
-        return Err(VolumeFailureKind::Missing.because(message));
+    outcome?;
+    let (job, Generation { number, bytes, is_unverified, .. }) =
+        (copy.link.job, planned.generation);
+    let stored = format!("generation {number} ({}) is on {}", size(bytes), copy.task.target);
+    let stored = [vec![stored], copy.notes.clone()].concat().join("; ");
+    if is_unverified {
+        let message = format!("its files did not hold still, so only the unverified {stored}");
+        return Err(VolumeFailureKind::Inconsistent.because(message));
     }
-    instant::check_file_system(&job.path)?;
-    let known = [job.known.clone(), listed(copy)].concat();
-    if let Some(newest) = Lineage::read(job).lacks(&known).filter(|_| !force) {
-        return Err(VolumeFailureKind::Diverged.because(format!(
-            "{} is not the directory that generation {} was copied from or restored to, so it may \
-             hold older data",
-            job.path.display(),
-            newest.number
-        )));
-    }
-    let newest = known.iter().max_by_key(|generation| generation.number);
-    copy.had_data = newest.is_some_and(|newest| 0 < newest.bytes) && !force;
-    let (number, mut added) = (newest.map_or(1, |newest| newest.number + 1), None);
-    let results = copy::run(std::slice::from_mut(copy), &mut |_, copied| {
-        let (id, bytes, is_unverified) = (copied.id.clone(), copied.bytes, copied.is_unverified);
-        let generation = Generation { number, id, time: job.time, bytes, is_unverified };
-        // The lineage comes first, so that it covers the generation whenever the power fails.
-        Lineage::read(job).write(job, &job.path, std::slice::from_ref(&generation))?;
-        added = Some(generation.clone());
-        let unverified = copied.unverified_ctimes;
-        Ok(StoredGeneration { generation, changes: String::new(), unverified }.tags())
-    });
-    results.into_iter().collect::<Result<()>>()?;
-    added.ok_or_else(|| VolumeFailure::other("no copy was made"))
+    let lineage =
+        Lineage { fingerprint: Some(planned.fingerprint), ..Lineage::read(job, &job.path) };
+    lineage::write(job, vec![(&job.path, lineage)])?;
+    cleaned.map(|()| stored)
 }
 
 /// Verifies a part of the repository if that is due. A failure repeats the same part next time.

@@ -142,7 +142,18 @@ impl StoreClient {
 
     /// Returns this board's next job, which the store records as started.
     pub(super) fn next_job(&self) -> Result<Option<VolumeJob>> {
-        any_store(&self.stores, |store| self.call(store, "next-job", &()))?
+        any_store(&self.stores, |store| self.call(store, "next-job", &true))?
+    }
+
+    /// Sends a request to one store or to any. The outer result is the transport's.
+    pub(super) fn ask<T: DeserializeOwned>(
+        &self,
+        store: Option<SocketAddr>,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Result<T>> {
+        let stores = store.as_ref().map_or(&self.stores[..], std::slice::from_ref);
+        any_store(stores, |store| self.call(store, path, body))
     }
 
     /// Reports the end of a job.

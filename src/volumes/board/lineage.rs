@@ -1,11 +1,8 @@
-//! Records which generations a volume's directory descends from.
+//! Stores the history of each directory of a volume on this board.
 //!
-//! A directory may be backed up only if it descends from the newest generation. That rejects a card
-//! or an image from before a restore, and a directory that an app has initialized again after the
-//! old one was lost. Their copies would otherwise replace the good ones, one generation at a time.
-//!
-//! The record is `.k3s-server/VOLUME.json` beside the directory, where the app cannot reach it and
-//! where it stays with the data if the disk is moved.
+//! The file is `.k3s-server/VOLUME.json` beside the directories, where the app cannot reach it and
+//! where it stays with the data if the disk is moved. An entry belongs to a directory by its inode
+//! and birth time, so it follows a rename, and a directory that was created again has none.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -15,31 +12,76 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Context as _, Result};
+use crate::history;
 use crate::protocol::VolumeJob;
-use crate::records::Generation;
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
 
-/// The number of ancestors that are kept.
-const ANCESTORS_MAX: usize = 200;
+/// The start of the names of the agent's own entries, beside a volume and inside a mount point.
+pub(super) const OWN_PREFIX: &str = ".k3s-server";
+
+/// What follows the name of a volume's directory, or [`OWN_PREFIX`], in that of a renamed one.
+pub(super) const REPLACED: &str = ".replaced-";
 
 /// The inode number and the birth time of a directory. Both survive a rename.
 type DirectoryId = (u64, Option<SystemTime>);
 
 /// The history of one directory.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Lineage {
-    directory: DirectoryId,
-    /// The ids of the generations that the directory was copied to or restored after, oldest first.
-    ancestors: Vec<String>,
+    pub(super) directory: DirectoryId,
+    /// The ids of the states that the directory descends from, oldest first.
+    pub(super) ancestors: Vec<String>,
     /// The request that restored the directory, with the summary of that restore.
     pub(super) restored_by: Option<(u64, String)>,
+    /// The fingerprint of its files in the last of those states; empty if that is not certain, and
+    /// `None` in an entry of a release that took none.
+    pub(super) fingerprint: Option<String>,
+    /// The time of that state, in seconds since 1970.
+    pub(super) time: i64,
+    /// Whether a restore has replaced the directory.
+    pub(super) is_rejected: bool,
+    /// The exchange of its entries that has begun, if it is a mount point.
+    pub(super) exchange: Option<Box<Exchange>>,
+}
+
+/// A replacement of the entries of a mount point, which takes more than one rename.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Exchange {
+    /// The directory that receives the previous entries.
+    pub(super) kept: PathBuf,
+    /// The directory whose entries take their place, if any do.
+    pub(super) source: Option<PathBuf>,
+    /// Whether all previous entries are in `kept`.
+    pub(super) is_cleared: bool,
+    /// The history of the mount point afterwards.
+    pub(super) result: Lineage,
+}
+
+/// The content of the file. Earlier releases read only the fields of `latest`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct LineageFile {
+    claim: String,
+    volume: String,
+    board: String,
+    #[serde(flatten)]
+    latest: Lineage,
+    others: Vec<Lineage>,
+}
+
+impl LineageFile {
+    fn entries(job: &VolumeJob) -> impl Iterator<Item = Lineage> {
+        let stored = fs::read(file(job)).ok();
+        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        stored.into_iter().flat_map(|it| [it.latest].into_iter().chain(it.others))
+    }
 }
 
 /// Returns the directory for the agent's own files beside a volume.
 pub(super) fn state_directory(job: &VolumeJob) -> PathBuf {
-    job.path.with_file_name(".k3s-server")
+    job.path.with_file_name(OWN_PREFIX)
 }
 
 /// Creates the state directory and its parents. K3s gives its storage path the same mode.
@@ -57,38 +99,64 @@ fn id_of(directory: &Path) -> std::io::Result<DirectoryId> {
     fs::symlink_metadata(directory).map(|metadata| (metadata.ino(), metadata.created().ok()))
 }
 
+/// Returns the id by which other boards recognize a directory.
+pub(super) fn identity(directory: &Path) -> String {
+    let (inode, born) = id_of(directory).unwrap_or_default();
+    let born = born.and_then(|born| born.duration_since(SystemTime::UNIX_EPOCH).ok());
+    history::id_of(&format!("{inode} {}", born.unwrap_or_default().as_nanos()))
+}
+
+/// Returns the renamed directories of a volume, beside it and inside it, the latest first.
+pub(super) fn renamed(job: &VolumeJob) -> Vec<PathBuf> {
+    let name = job.path.file_name().unwrap_or_default().to_string_lossy();
+    let places = [(job.path.with_file_name(""), &*name), (job.path.clone(), OWN_PREFIX)];
+    let mut found = Vec::new();
+    for (parent, name) in places {
+        let prefix = format!("{name}{REPLACED}");
+        let entries = fs::read_dir(parent).into_iter().flatten().flatten();
+        let named = entries.filter(|it| it.file_name().to_string_lossy().starts_with(&prefix));
+        found.extend(
+            named.filter(|it| it.file_type().is_ok_and(|it| it.is_dir())).map(|it| it.path()),
+        );
+    }
+    found.sort_by(|a, b| b.cmp(a));
+    found
+}
+
 impl Lineage {
-    /// Returns the history of the directory that is at the volume's path now; an empty one if the
-    /// record is missing or describes another directory.
-    pub(super) fn read(job: &VolumeJob) -> Self {
-        let stored = fs::read(file(job)).ok();
-        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        stored.filter(|it| id_of(&job.path).is_ok_and(|id| id == it.directory)).unwrap_or_default()
+    /// Returns the history of the directory that is at a path now; an empty one if it has none.
+    pub(super) fn read(job: &VolumeJob, directory: &Path) -> Self {
+        let id = id_of(directory).ok();
+        LineageFile::entries(job).find(|it| Some(it.directory) == id).unwrap_or_default()
     }
 
-    /// Returns the newest of these generations unless the directory descends from it.
-    pub(super) fn lacks<'a>(&self, known: &'a [Generation]) -> Option<&'a Generation> {
-        let newest = known.iter().max_by_key(|generation| generation.number)?;
-        let mut tied = known.iter().filter(|generation| generation.number == newest.number);
-        (!tied.any(|generation| self.ancestors.contains(&generation.id))).then_some(newest)
+    /// Returns the history of a directory that has just reached the last of these states.
+    pub(super) fn new(job: &VolumeJob, ancestors: Vec<String>, fingerprint: String) -> Self {
+        Self { ancestors, fingerprint: Some(fingerprint), time: job.time, ..Self::default() }
     }
+}
 
-    /// Adds ancestors, and stores the history durably as that of `directory`.
-    pub(super) fn write(
-        mut self,
-        job: &VolumeJob,
-        directory: &Path,
-        added: &[Generation],
-    ) -> Result<()> {
-        let mut added: Vec<_> = added.iter().collect();
-        added.sort_by_key(|generation| generation.number);
-        self.ancestors.extend(added.iter().map(|generation| generation.id.clone()));
-        self.ancestors.drain(..self.ancestors.len().saturating_sub(ANCESTORS_MAX));
-        create_state_directory(job)?;
-        let (path, env) = (file(job), host::env());
-        let action = format!("write {}", path.display());
-        self.directory = id_of(directory).cannot(&action)?;
-        let bytes = serde_json::to_vec(&self).cannot(&action)?;
-        block_on(small_file::replace(&env, &path, &bytes)).flatten().cannot(action)
+/// Stores the histories of some directories durably and atomically, and keeps those of the others
+/// that still exist. The first directory is the one that is, or is about to be, at the volume's path.
+pub(super) fn write(job: &VolumeJob, changed: Vec<(&Path, Lineage)>) -> Result<()> {
+    create_state_directory(job)?;
+    let (path, mut entries) = (file(job), Vec::new());
+    let action = format!("write {}", path.display());
+    for (directory, lineage) in changed {
+        entries.push(Lineage { directory: id_of(directory).cannot(&action)?, ..lineage });
     }
+    let existing = renamed(job).into_iter().chain([job.path.clone()]);
+    let mut unchanged: Vec<_> = existing.filter_map(|it| id_of(&it).ok()).collect();
+    unchanged.retain(|id| entries.iter().all(|entry| entry.directory != *id));
+    entries.extend(LineageFile::entries(job).filter(|it| unchanged.contains(&it.directory)));
+    let mut entries = entries.into_iter();
+    let content = LineageFile {
+        claim: job.claim.clone(),
+        volume: job.volume.clone(),
+        board: job.node.clone(),
+        latest: entries.next().unwrap_or_default(),
+        others: entries.collect(),
+    };
+    let bytes = serde_json::to_vec(&content).cannot(&action)?;
+    block_on(small_file::replace(&host::env(), &path, &bytes)).flatten().cannot(action)
 }

@@ -1,24 +1,28 @@
 //! The agent: root's part on a server or a worker. It asks a store for jobs until there are none.
 //!
-//! `backup` and `restore` implement the jobs, `restic` runs restic in a sandbox, `lineage` tracks
-//! which generations a directory descends from, and `client` calls the stores.
+//! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox, `lineage`
+//! stores the history of each directory, `directories` describes them, `replace` renames them, and
+//! `client` calls the stores.
 
 mod backup;
 mod client;
 mod copy;
+mod directories;
 mod fetch;
 mod lineage;
 mod location;
+mod replace;
 mod restic;
 mod restore;
 mod sandbox;
+mod survey;
 
 use std::fs::File;
 use std::path::Path;
 
 use self::client::{JobLink, StoreClient};
-use crate::failure::{Context as _, Result};
-use crate::protocol::{JobResult, VolumeJob, VolumeTask};
+use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::protocol::{JobResult, PRESENT, VolumeJob, VolumeTask};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
@@ -30,35 +34,63 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
     lock.try_lock().cannot("exclude other agents on this board")?;
     let request = AgentRequest::take(daemon_directory).cannot("read the daemon's request")?;
     let client = StoreClient::connect(request, scratch)?;
-    while let Some(job) = client.next_job()? {
-        let link = JobLink { client: &client, job: &job, scratch };
-        let (mut generations, mut is_skipped) = (None, false);
-        let outcome = location::check(&job.path).and_then(|()| match &job.task {
-            VolumeTask::Backup(task) => backup::run(&link, task, &mut generations),
-            VolumeTask::Restore(order) if order.only_if_missing && restore::is_present(&job)? => {
-                is_skipped = true;
-                Ok("its directory is present, and was left as it is".to_owned())
+    loop {
+        survey::run(&client, scratch)?;
+        let Some(job) = client.next_job()? else { return Ok(()) };
+        let mut results = work(&JobLink { client: &client, job: &job, scratch });
+        // The operator's command ends with the result of its own volume, so that comes last.
+        results.sort_by_key(|result| result.job.volume == job.volume);
+        for mut result in results {
+            if !result.is_skipped {
+                log(&result.job, &result.outcome);
             }
-            VolumeTask::Restore(order) => restore::run(&link, order),
-            VolumeTask::Quarantine => restore::quarantine(&job),
-        });
-        if !is_skipped {
-            log(&job, &outcome);
+            let is_volume = location::check(&result.job.path).is_ok();
+            result.directories = is_volume.then(|| directories::find(&result.job, false));
+            client.report(&result)?;
         }
-        client.report(&JobResult { job, generations, is_skipped, outcome })?;
     }
-    Ok(())
+}
+
+/// Does a job, and returns its result and those of its companions.
+fn work(link: &JobLink<'_>) -> Vec<JobResult> {
+    let (job, mut is_skipped) = (link.job, false);
+    let check =
+        |job: &VolumeJob| location::check(&job.path).and_then(|()| directories::check_mounted(job));
+    let outcome = match &job.task {
+        VolumeTask::Backup(task) => {
+            let (mut results, mut volumes) = (Vec::new(), Vec::new());
+            for job in [job].into_iter().chain(&task.companions) {
+                match (check(job), &job.task) {
+                    (Ok(()), VolumeTask::Backup(task)) => {
+                        volumes.push((JobLink { job, ..*link }, task))
+                    }
+                    (Ok(()), _) => {}
+                    (Err(failure), _) => results.push(JobResult::new(job.clone(), Err(failure))),
+                }
+            }
+            results.extend(backup::run(&volumes));
+            return results;
+        }
+        VolumeTask::Restore(order) => check(job).and_then(|()| {
+            is_skipped = order.only_if_missing && restore::is_present(job)?;
+            if is_skipped { Ok(PRESENT.to_owned()) } else { restore::run(link, order) }
+        }),
+        VolumeTask::Quarantine => check(job).and_then(|()| restore::quarantine(job)),
+        VolumeTask::List => Err(VolumeFailure::other("a listing is not a job")),
+    };
+    vec![JobResult { is_skipped, ..JobResult::new(job.clone(), outcome) }]
 }
 
 fn log(job: &VolumeJob, outcome: &Result<String>) {
     let claim = &job.claim;
     match (&job.task, outcome) {
         (VolumeTask::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
-        (VolumeTask::Restore(_) | VolumeTask::Quarantine, Ok(done)) => {
+        (VolumeTask::Restore(_) | VolumeTask::Quarantine | VolumeTask::List, Ok(done)) => {
             announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");
         }
         (_, Err(failure)) => {
-            let fix = failure.kind.remedy().or(EventId::VolumeJobFailed.remedy());
+            let fix = failure.remedy(claim);
+            let fix = fix.as_deref().or(EventId::VolumeJobFailed.remedy());
             announce!(EventId::VolumeJobFailed, fix: fix, "{claim}: {failure}");
         }
     }

@@ -11,16 +11,18 @@ use serde::de::DeserializeOwned;
 
 use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
 use crate::failure::{Result, VolumeFailure};
-use crate::protocol::{JobResult, RepositorySession, RequestProgress, SessionRequest, VolumeTask};
+use crate::protocol::{
+    JobResult, RepositorySession, RequestProgress, SessionRequest, SurveyFinding, VolumeTask,
+};
+use crate::records::{BackupTarget, BoardSurvey};
 use crate::restore_plan::{self, ClaimUsage};
-use crate::schedule;
 use crate::secrets::{self, digest};
 use crate::state::{self, VolumeClusterState};
+use crate::{schedule, survey};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_cluster::token::Password;
-use k3s_server_k3s::objects;
 
 const BODY_BYTES_MAX: usize = 256 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +48,11 @@ pub(super) async fn respond(
     }
     let call = Call { service, node, state };
     match path {
-        "/next-job" => call.next_job().await,
+        "/next-survey" => Ok(json(&survey::next(&call.state, &call.node))),
+        "/repositories" => call.repositories(parse(body).await?).await,
+        "/survey-finding" => call.finding(parse(body).await?).await,
+        "/survey-result" => call.survey_result(parse(body).await?).await,
+        "/next-job" => call.next_job(parse(body).await.unwrap_or(false)).await,
         "/progress" => call.progress(parse(body).await?).await,
         "/result" => call.result(parse(body).await?).await,
         "/session" => call.session(parse(body).await?).await,
@@ -88,7 +94,34 @@ impl Call<'_> {
         is_done.then_some(()).ok_or_else(|| VolumeFailure::other("the volume changed concurrently"))
     }
 
-    async fn next_job(&self) -> HandlerResult {
+    async fn repositories(&self, target: BackupTarget) -> HandlerResult {
+        if !survey::may_list(&self.state, &self.node, &target) {
+            let message = format!("{} has no access to {target}", self.node);
+            return Err(Rejection::new(StatusCode::FORBIDDEN, message));
+        }
+        let unusable = |failure| Rejection(StatusCode::FAILED_DEPENDENCY, failure);
+        let any = self.service.storage(&self.state, &target, "any").map_err(unusable)?;
+        let s3 = self.service.s3.clone();
+        Ok(json(&blocking(move || any.listings_beside(s3.as_ref())).await.map_err(unusable)?))
+    }
+
+    async fn finding(&self, finding: SurveyFinding) -> HandlerResult {
+        if let Some((name, record)) = survey::apply(&self.state, &self.node, finding) {
+            self.commit(self.state.replacing(&name, Some(&record))).await?;
+        }
+        Ok(json(&()))
+    }
+
+    async fn survey_result(&self, survey: BoardSurvey) -> HandlerResult {
+        self.commit(survey::storing(&self.node, &survey)).await?;
+        Ok(json(&()))
+    }
+
+    async fn next_job(&self, makes_surveys: bool) -> HandlerResult {
+        // The daemon would otherwise start an agent of an earlier release again and again.
+        if let Some(job) = survey::next(&self.state, &self.node).filter(|_| !makes_surveys) {
+            self.survey_result(BoardSurvey { is_unsupported: true, ..job.survey }).await?;
+        }
         let Some(job) = schedule::next_job(&self.state, &self.node) else { return Ok(json(&())) };
         let mut record = self.state.record(&job.volume);
         schedule::record_start(&mut record, &job);
@@ -112,7 +145,9 @@ impl Call<'_> {
         self.commit(self.state.replacing(&job.volume, Some(&record))).await?;
         let usage = match job.task {
             VolumeTask::Restore(_) => ClaimUsage::read(&self.service.datastore, volume).await?,
-            VolumeTask::Backup(_) | VolumeTask::Quarantine => ClaimUsage::default(),
+            VolumeTask::Backup(_) | VolumeTask::Quarantine | VolumeTask::List => {
+                ClaimUsage::default()
+            }
         };
         Ok(json(&usage.pods_on(&self.node)))
     }
@@ -121,37 +156,39 @@ impl Call<'_> {
         let (state, name) = (&self.state, result.job.volume.clone());
         let Some(volume) = state.volumes.get(&name) else { return Ok(json(&())) };
         let (mut record, mut changes) = (state.record(&name), Vec::new());
-        if let VolumeTask::Restore(order) = &result.job.task {
+        if let VolumeTask::Restore(order) = &mut result.job.task {
             // Only the operator's own pending order may move a volume.
             let is_requested = record.pending(state.now).map(|it| it.id) == result.job.request;
-            if !is_requested || record.pending_restore(state.now) != Some(order) {
+            let Some(stored) = record.pending_restore(state.now).filter(|_| is_requested) else {
                 return Ok(json(&()));
-            }
+            };
+            order.clone_from(stored);
             if result.outcome.is_ok() && !result.is_skipped && order.node == self.node {
                 let usage = ClaimUsage::read(&self.service.datastore, volume).await?;
-                match restore_plan::check(state, volume, &usage, &order.node) {
-                    Ok(()) => changes = restore_plan::completion(state, volume, &usage, order),
+                let checked = restore_plan::check(state, volume, &usage, &order.node);
+                match checked
+                    .and_then(|()| restore_plan::completion(state, volume, &usage, &order.node))
+                {
+                    Ok(completion) => changes = completion,
                     Err(failure) => result.outcome = Err(failure),
                 }
             }
         }
         if let Err(failure) = &mut result.outcome {
             failure.message = one_line(&failure.message);
+            failure.fix = failure.fix.as_deref().map(one_line);
         }
         schedule::record_result(&mut record, volume, &self.node, &result);
-        let mut transaction = state.replacing(&name, Some(&record));
-        for (object, change) in changes {
-            let TxnRequest { compare, success, .. } = objects::unless_changed(&object, change);
-            transaction.compare.extend(compare);
-            transaction.success.extend(success);
-        }
-        self.commit(transaction).await?;
+        self.commit(restore_plan::transaction(state, &name, &record, changes)).await?;
         Ok(json(&()))
     }
 
     async fn session(&self, request: SessionRequest) -> HandlerResult {
         let (service, node) = (self.service, self.node.clone());
-        if !schedule::may_open(&self.state, &node, &request) {
+        let is_exclusive = schedule::may_open(&self.state, &node, &request);
+        if !is_exclusive
+            && (request.writes || !survey::may_list(&self.state, &node, &request.target))
+        {
             let message = format!("{node} has no access to the repository of {}", request.volume);
             return Err(Rejection::new(StatusCode::FORBIDDEN, message));
         }
@@ -164,7 +201,11 @@ impl Call<'_> {
         let token = Password::random(&host::env());
         let password = service.password_of(&self.state, &storage).await.map_err(unusable)?;
         let session = RepositorySession { token: token.text(), password, is_initialized };
-        service.end_session(&request.volume, &request.target);
+        match is_exclusive {
+            true => service.end_session(&request.volume, &request.target),
+            // A survey only lists the snapshots, and must not end a backup.
+            false => service.sessions().retain(|it| it.node != node || it.request != request),
+        }
         service.sessions().push(OpenSession { token, node, request, storage });
         Ok(json(&session))
     }

@@ -30,7 +30,7 @@ pub(super) struct StoreService {
     /// The directory of the repositories on this server's card.
     pub(super) directory: PathBuf,
     pub(super) datastore: ClientTarget,
-    s3: Option<S3>,
+    pub(super) s3: Option<S3>,
     sessions: Mutex<Vec<OpenSession>>,
     /// The repositories in which a retired password was found, as on a disk that was unplugged.
     outdated: Mutex<Vec<RepositoryStorage>>,

@@ -6,6 +6,7 @@
 //!   its writes so that this keeps a repository usable after any power cut.
 //! - A write never takes the free space below the reserve.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
@@ -17,6 +18,7 @@ use std::time::Instant;
 use sha2::{Digest as _, Sha256};
 
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::generations;
 use k3s_server_base::env::{Open, host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
@@ -155,6 +157,42 @@ impl RepositoryStorage {
     pub(super) fn in_s3(s3: &S3, volume: &str) -> Result<Self> {
         let folder = ObjectFolder::open(s3, &format!("volumes/{}", checked(volume)?));
         Ok(Self::S3(Arc::new(folder.cannot("use S3")?)))
+    }
+
+    /// Returns the digest of the snapshots of each repository on the same target as this one, by
+    /// the repository's name. `s3` has the settings from which this storage was opened.
+    pub(super) fn listings_beside(&self, s3: Option<&S3>) -> Result<BTreeMap<String, String>> {
+        let mut snapshots = BTreeMap::<String, Vec<String>>::new();
+        match (self, s3) {
+            (Self::Directory { path, .. }, _) => {
+                let top = path.parent().unwrap_or(path);
+                for entry in fs::read_dir(top).cannot(format!("list {}", top.display()))? {
+                    let path = entry.cannot(format!("list {}", top.display()))?.path();
+                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                    if path.is_dir() && name != "lost+found" {
+                        let files = Self::Directory { path, reserve_percent: 0 };
+                        let files = files.list(RepositoryFileKind::Snapshots);
+                        // A name that is no hash stands for the unreadable content.
+                        let files = files.unwrap_or_else(|_| vec![("unknown".to_owned(), 0)]);
+                        snapshots.insert(name, files.into_iter().map(|(id, _)| id).collect());
+                    }
+                }
+            }
+            (Self::S3(_), Some(s3)) => {
+                let folder = ObjectFolder::open(s3, "volumes").cannot("use S3")?;
+                for (key, _) in folder.list("").cannot("list S3")? {
+                    if let Some((name, id)) =
+                        key.split_once("/snapshots/").filter(|it| is_hash(it.1))
+                    {
+                        snapshots.entry(name.to_owned()).or_default().push(id.to_owned());
+                    }
+                }
+            }
+            (Self::S3(_), None) => {}
+        }
+        snapshots.retain(|name, ids| is_file_name(name) && !ids.is_empty());
+        let listing = |ids: Vec<String>| generations::listing(ids.iter().map(String::as_str));
+        Ok(snapshots.into_iter().map(|(name, ids)| (name, listing(ids))).collect())
     }
 
     pub(super) fn is_initialized(&self) -> Result<bool> {

@@ -1,7 +1,7 @@
 //! Keeps the records true to this store's repositories, and deletes copies that have expired.
 //!
-//! A repository without a record is never deleted: the record may only be missing because the
-//! datastore was restored to an earlier state.
+//! A repository without a record is never deleted, and the record that a survey makes for it never
+//! expires: the datastore may have been restored to an earlier state, or be that of a new cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,10 @@ async fn update(
     }
     let is_obsolete = |repository: &Repository| {
         let volume = state.volumes.get(name);
-        is_expired || volume.is_some_and(|it| schedule::is_superseded(state, it, repository))
+        // A repository that no password of this cluster has opened may belong to another one.
+        let is_ours = repository.unreadable.is_none() || !repository.generations.is_empty();
+        (is_expired && is_ours)
+            || volume.is_some_and(|it| schedule::is_superseded(state, it, repository))
     };
     for repository in record.repositories.clone() {
         let target = &repository.target;

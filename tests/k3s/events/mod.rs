@@ -91,5 +91,23 @@ pub const EVENTS: &[Event] = &[
         "a hand-made volume is included; `volume password --change`",
         volume_annotations::include_and_change_password,
     ),
+    ours("volume-go-back", "`volume restore --at`; the card dies", volumes::go_back),
+    ours(
+        "volume-datastore",
+        "a volume moves; `restore` to before that",
+        volumes::datastore_restore,
+    ),
+    ours(
+        "volume-other-board",
+        "a volume's disk is put into another board",
+        volumes::disk_in_another_board,
+    ),
+    ours("volume-unmounted", "`volume restore` without the volume's disk", volumes::unmounted_disk),
+    ours("volume-adopt", "only a disk and its password are left", volumes::adopt),
+    ours(
+        "volume-member-remove",
+        "`member remove`, and the move that it prints",
+        volumes::member_remove,
+    ),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
 ];

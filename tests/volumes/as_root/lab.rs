@@ -13,6 +13,7 @@ use k3s_server::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server::proto::etcdserverpb::{PutRequest, RangeRequest};
 use k3s_server::timings::SMALL;
 use k3s_server::volumes::state::VolumeClusterState;
+use k3s_server::volumes::survey;
 use nix::sched::{CloneFlags, unshare};
 use prost::Message as _;
 use serde_json::Value;
@@ -117,9 +118,19 @@ impl Lab {
         self.cluster.any().run(&[&["volume", "enable"], options].concat());
         (0..self.stores.len()).for_each(|board| self.start_store(board));
         until("the first backup", || {
-            self.work(OWNER);
-            !self.generations().is_empty()
+            self.work_everywhere();
+            let state = self.state();
+            let is_surveyed = state.boards.iter().all(|board| !survey::is_due(&state, board));
+            is_surveyed && !self.generations().is_empty()
         });
+    }
+
+    /// Starts the stores anew, as systemd does after their settings have changed.
+    pub fn revive_stores(&mut self) {
+        for board in 0..self.stores.len() {
+            self.stores[board] = None;
+            self.start_store(board);
+        }
     }
 
     pub fn dir(&self, board: usize) -> &Path {
@@ -132,6 +143,12 @@ impl Lab {
 
     pub fn volume(&self, board: usize) -> PathBuf {
         self.card(board).join("storage").join(VOLUME)
+    }
+
+    /// Returns the path at which a board's agent sees an entry of its storage path.
+    pub fn seen_by_agents(&self, entry: &Path) -> String {
+        let storage = self.cluster.dir().join("mounted/storage");
+        storage.join(entry.file_name().unwrap()).display().to_string()
     }
 
     /// Returns the directories that a restore or a move has renamed.
@@ -195,7 +212,7 @@ impl Lab {
         let (top, path) = (self.cluster.dir().display(), std::env::var("PATH").unwrap());
         agent.env("PATH", format!("{top}/bin:{path}"));
         let script = format!(
-            "mount --bind {} {top}/mounted; mount -t tmpfs run {}/scratch; \
+            "mount --rbind {} {top}/mounted; mount -t tmpfs run {}/scratch; \
              for other in {top}/*/card; do umount -l $other; done; exec \"$0\" \"$@\"",
             self.card(board).display(),
             dir.display()
@@ -212,18 +229,31 @@ impl Lab {
         }
     }
 
+    /// Runs the agents that the running servers have asked for.
+    pub fn work_everywhere(&self) {
+        self.running().for_each(|board| self.work(board));
+    }
+
+    fn running(&self) -> impl Iterator<Item = usize> {
+        (0..self.stores.len()).filter(|board| self.cluster.machines[*board].runs())
+    }
+
     /// Starts `k3s-server volume` with these arguments.
     pub fn start(&self, arguments: &[&str]) -> Process {
+        self.start_any(&[&["volume"], arguments].concat())
+    }
+
+    /// Starts `k3s-server` with these arguments.
+    pub fn start_any(&self, arguments: &[&str]) -> Process {
         let log = self.cluster.dir().join("command.log");
         let _ = fs::remove_file(&log);
-        Process::start(&mut self.cluster.any().program(&[&["volume"], arguments].concat()), &log)
+        Process::start(&mut self.cluster.any().program(arguments), &log)
     }
 
     /// Runs the agents until a command ends. Returns whether it succeeded, and its output.
     pub fn finish(&self, mut command: Process) -> (bool, String) {
         until("the command ends", || {
-            let machines = self.cluster.machines.iter().enumerate();
-            machines.filter(|(_, it)| it.runs()).for_each(|(board, _)| self.work(board));
+            self.work_everywhere();
             command.has_ended()
         });
         (command.ended().success(), command.printed())
@@ -251,6 +281,8 @@ impl Lab {
     pub fn paused_agent(&self, board: usize) -> Process {
         let mut agent = self.start_agent(board);
         until("the agent pauses", || {
+            // A restore begins with a survey of all boards.
+            self.running().filter(|other| *other != board).for_each(|other| self.work(other));
             if agent.has_ended() {
                 agent = self.start_agent(board);
             }

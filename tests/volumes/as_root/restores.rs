@@ -17,14 +17,19 @@ fn an_older_generation_replaces_only_a_directory_that_no_pod_uses_and_keeps_it()
     lab.succeeds(&["backup"]);
     shell(&volume, "echo 3 >data");
     lab.put(POD_KEY, stored::FILES_POD);
-    assert!(lab.fails(&["restore", CLAIM, "--at=1"]).contains("kubectl scale"));
+    assert!(lab.fails(&["restore", CLAIM, "--at=1"]).contains("stop the app with `kubectl "));
     lab.cluster.any().ctl(&["del", POD_KEY]);
     lab.fails(&["restore", CLAIM, "--at=9"]);
     lab.succeeds(&["restore", CLAIM, "--at=1"]);
     assert_eq!(shell(&volume, "cat data"), "1\n");
     assert_eq!(shell(&lab.replaced(OWNER)[0], "cat data"), "3\n");
-    lab.succeeds(&["backup"]);
     assert_eq!(lab.generations(), [1, 2, 3]);
+    lab.succeeds(&[
+        "restore",
+        CLAIM,
+        &format!("--use=pi-2:{}", lab.seen_by_agents(&lab.replaced(OWNER)[0])),
+    ]);
+    assert_eq!(shell(&volume, "cat data"), "3\n");
 }
 
 #[test]
@@ -66,6 +71,7 @@ fn a_volume_moves_off_a_dead_board_whose_data_is_kept_when_it_returns() {
         !lab.volume(OWNER).exists()
     });
     assert_eq!(shell(&lab.replaced(OWNER)[0], "cat data"), "never-copied\n");
+    lab.condition("volume-directory-left-behind");
     // The app is stopped, so the way back takes the data that has no copy yet.
     lab.succeeds(&["restore", CLAIM, "--to=pi-2"]);
     assert_eq!(shell(&lab.volume(OWNER), "cat data"), "newer\n");

@@ -1,0 +1,131 @@
+//! Replaces the content of a volume's path, and keeps the previous content under another name.
+//!
+//! An ordinary directory is replaced by renames, so no pod can start on a part of the data. A mount
+//! point cannot be renamed, so its entries are moved one by one. Its lineage records that exchange
+//! first. Until the exchange has ended the volume counts as missing, and the next restore ends it.
+
+use std::fs::{self, DirBuilder, File, FileTimes};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use rustix::fs::{CWD, RenameFlags};
+
+use super::directories;
+use super::fetch::sync;
+use super::lineage::{self, Exchange, Lineage, OWN_PREFIX, REPLACED};
+use crate::failure::{Context as _, Result};
+use crate::protocol::VolumeJob;
+use k3s_server_base::hardware;
+
+/// Returns whether the volume's directory is the top of a mount, a dataset or a subvolume.
+fn is_mount_point(job: &VolumeJob) -> bool {
+    let Ok(path) = fs::canonicalize(&job.path) else { return false };
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    device(&path) != device(&path.join(".."))
+        || hardware::host_mounts().iter().any(|mount| mount.point == path)
+}
+
+/// Returns the directory in which a restore is prepared. It is on the volume's file system.
+pub(super) fn staging(job: &VolumeJob) -> PathBuf {
+    match is_mount_point(job) {
+        true => job.path.join(format!("{OWN_PREFIX}.restoring")),
+        false => lineage::state_directory(job).join(format!("{}.restoring", job.volume)),
+    }
+}
+
+/// Returns an unused path for the present content, or `None` if there is no directory.
+pub(super) fn kept_path(job: &VolumeJob) -> Option<PathBuf> {
+    let name = job.path.file_name().filter(|_| job.path.exists())?.display();
+    let is_inside = is_mount_point(job);
+    let path_at = |second| {
+        let time = Timestamp::from_second(second).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
+        match is_inside {
+            true => job.path.join(format!("{OWN_PREFIX}{REPLACED}{time}")),
+            false => job.path.with_file_name(format!("{name}{REPLACED}{time}")),
+        }
+    };
+    (job.time..).map(path_at).find(|path| !path.exists())
+}
+
+/// Moves the present content to `kept`, and puts that of another directory with its new history in
+/// its place. Without such a directory, the previous content does not count as rejected.
+pub(super) fn run(
+    job: &VolumeJob,
+    kept: Option<&Path>,
+    new: Option<(&Path, Lineage)>,
+) -> Result<()> {
+    let previous =
+        Lineage { is_rejected: new.is_some(), restored_by: None, ..Lineage::read(job, &job.path) };
+    let source = new.as_ref().map(|(source, _)| source.to_path_buf());
+    if let Some(kept) = kept.filter(|kept| kept.starts_with(&job.path)) {
+        DirBuilder::new().mode(0o700).create(kept).cannot(format!("create {}", kept.display()))?;
+        copy_attributes(&job.path, kept)?;
+        sync(kept)?;
+        let result = new.map(|(_, lineage)| lineage).unwrap_or_default();
+
+        let exchange = Exchange { kept: kept.to_owned(), source, is_cleared: false, result };
+        let begun = Lineage { exchange: Some(Box::new(exchange)), ..Lineage::default() };
+        lineage::write(job, vec![(&job.path, begun), (kept, previous)])?;
+        return end_exchange(job);
+    }
+    lineage::write(job, new.into_iter().chain(kept.map(|_| (&*job.path, previous))).collect())?;
+    kept.map_or(Ok(()), |kept| rename(&job.path, kept))?;
+    source.map_or(Ok(()), |source| rename(&source, &job.path))?;
+    sync(&lineage::state_directory(job))
+}
+
+/// Ends the exchange of a mount point's entries, if one has begun. It can be repeated after a power
+/// cut at any step.
+pub(super) fn end_exchange(job: &VolumeJob) -> Result<()> {
+    let mut lineage = Lineage::read(job, &job.path);
+    let Some(mut exchange) = lineage.exchange.clone() else { return Ok(()) };
+    if !exchange.is_cleared {
+        move_entries(&job.path, &exchange.kept, &exchange.kept)?;
+        exchange.is_cleared = true;
+        lineage.exchange = Some(exchange.clone());
+        lineage::write(job, vec![(&job.path, lineage)])?;
+    }
+    if let Some(source) = exchange.source.as_ref().filter(|source| source.exists()) {
+        let found = fs::metadata(source).and_then(|it| it.modified());
+        move_entries(source, &job.path, &exchange.kept)?;
+        copy_attributes(source, &job.path)?;
+        // What is left of a restored snapshot goes with the staging directory.
+        drop(fs::remove_dir(source));
+        let times = found.map(|modified| FileTimes::new().set_modified(modified));
+        let set = times.and_then(|times| File::open(&job.path)?.set_times(times));
+        set.cannot(format!("set the time of {}", job.path.display()))?;
+        sync(&job.path)?;
+    }
+    lineage::write(job, vec![(&job.path, exchange.result)])
+}
+
+/// Moves the app's entries durably. An entry that an app has created at the destination since an
+/// interruption goes to `kept`.
+fn move_entries(from: &Path, to: &Path, kept: &Path) -> Result<()> {
+    let listed = fs::read_dir(from).and_then(|all| all.map(|it| Ok(it?.file_name())).collect());
+    let names: Vec<_> = listed.cannot(format!("list {}", from.display()))?;
+    let is_used = |path: &Path| fs::symlink_metadata(path).is_ok();
+    for name in names.iter().filter(|name| directories::is_data(name)) {
+        if is_used(&to.join(name)) {
+            let mut others =
+                (1_u32..).map(|count| kept.join(format!("{}.{count}", name.display())));
+            rename(&to.join(name), &others.find(|it| !is_used(it)).unwrap_or_default())?;
+        }
+        rename(&from.join(name), &to.join(name))?;
+    }
+    sync(to)
+}
+
+fn copy_attributes(from: &Path, to: &Path) -> Result<()> {
+    let copied = fs::metadata(from).and_then(|found| {
+        chown(to, Some(found.uid()), Some(found.gid()))?;
+        fs::set_permissions(to, found.permissions())
+    });
+    copied.cannot(format!("set the owner and mode of {}", to.display()))
+}
+
+fn rename(from: &Path, to: &Path) -> Result<()> {
+    let renamed = rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE);
+    renamed.cannot(format!("rename {} to {}", from.display(), to.display()))
+}

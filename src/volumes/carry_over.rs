@@ -1,0 +1,164 @@
+//! Keeps the nodes of the volumes and the policy through a restore of the datastore.
+//!
+//! A volume's files are not part of a datastore backup, so a restore must not send an app back to
+//! the board that it has left. Each server therefore remembers the node of each volume, and the
+//! policy, in a file beside the datastore, with the revision at which it saw them. A key's revision
+//! decreases only in a restore, and the server then writes the remembered value again. This covers
+//! every way to restore, and is repeated after a power cut.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::failure::{Context as _, Result};
+use crate::records::{BackupPolicy, VolumeRecord};
+use crate::restore_plan::{self, ClaimUsage};
+use crate::state::{self, VolumeClusterState};
+use k3s_server_appliance::boards::record::{self, RevisedRecord};
+use k3s_server_base::announce;
+use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::events::EventId;
+use k3s_server_cluster::client::ClientTarget;
+
+/// The name of the file in the datastore's directory.
+const FILE: &str = "volumes.json";
+
+/// The node of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Placement {
+    node: String,
+    /// The revision of the PersistentVolume when it was first seen on that node.
+    revision: i64,
+    /// Whether it was on another node before. Only such a placement outlives its volume, which a
+    /// restore of another backup may bring back.
+    has_moved: bool,
+}
+
+/// What one server has seen last.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RememberedVolumes {
+    /// The cluster that the values belong to.
+    cluster: String,
+    policy: Option<BackupPolicy>,
+    policy_revision: i64,
+    placements: BTreeMap<String, Placement>,
+}
+
+impl RememberedVolumes {
+    /// Reads the file. A damaged one, or that of another cluster, counts as empty.
+    pub fn read(env: &Env, directory: &Path, cluster: String) -> Self {
+        let bytes = small_file::read(&*env.disk, &directory.join(FILE)).ok().flatten();
+        let stored = bytes.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        stored.filter(|it| it.cluster == cluster).unwrap_or(Self { cluster, ..Self::default() })
+    }
+
+    /// Writes the file durably.
+    pub async fn write(&self, env: &Env, directory: &Path) -> Result<()> {
+        let (path, bytes) = (directory.join(FILE), serde_json::to_vec(self).unwrap_or_default());
+        small_file::replace(env, &path, &bytes).await.cannot(format!("write {}", path.display()))
+    }
+
+    /// Returns whether volume backups were ever turned on.
+    pub const fn has_policy(&self) -> bool {
+        self.policy.is_some()
+    }
+
+    /// Takes over every value that is newer than the remembered one.
+    pub fn observe(&mut self, state: &VolumeClusterState, policy_revision: i64) {
+        if state.policy.is_some() && self.policy_revision < policy_revision {
+            (self.policy, self.policy_revision) = (state.policy.clone(), policy_revision);
+        }
+        self.placements.retain(|name, it| it.has_moved || state.volumes.contains_key(name));
+        for (name, volume) in &state.volumes {
+            let (known, revision) = (self.placements.get(name), volume.object.mod_revision);
+            if known.is_none_or(|known| known.node != volume.node && known.revision < revision) {
+                let (node, has_moved) = (volume.node.clone(), known.is_some());
+                self.placements.insert(name.clone(), Placement { node, revision, has_moved });
+            }
+        }
+    }
+
+    /// Returns the volumes that a restore has put back on an earlier node, each with its later one.
+    pub fn undone_moves<'a>(&'a self, state: &VolumeClusterState) -> Vec<(&'a str, &'a str)> {
+        let undone = self.placements.iter().filter(|(name, known)| {
+            let volume = state.volumes.get(*name);
+            volume
+                .is_some_and(|it| it.node != known.node && it.object.mod_revision < known.revision)
+        });
+        undone.map(|(name, known)| (name.as_str(), known.node.as_str())).collect()
+    }
+
+    /// Returns the policy that replaces one which a restore has removed or set back. The secrets of
+    /// a restored policy stay, because they may belong to repositories that this server never saw.
+    pub fn undone_policy(
+        &self,
+        stored: Option<&BackupPolicy>,
+        revision: i64,
+    ) -> Option<BackupPolicy> {
+        let later = self.policy.as_ref().filter(|_| revision < self.policy_revision)?;
+        let Some(stored) = stored else { return Some(later.clone()) };
+        let merged = BackupPolicy {
+            is_enabled: later.is_enabled || stored.is_enabled,
+            enabled_at: later.enabled_at,
+            interval_seconds: later.interval_seconds,
+            keep: later.keep,
+            is_keep_explicit: later.is_keep_explicit,
+            second_target: later.second_target.clone().or(stored.second_target.clone()),
+            ..stored.clone()
+        };
+        (merged != *stored).then_some(merged)
+    }
+
+    /// Writes again what a restore has undone. Every write compares the revision that was read, so
+    /// a server whose data lags changes nothing.
+    pub async fn reapply(
+        &self,
+        datastore: &ClientTarget,
+        state: &VolumeClusterState,
+        policy: &RevisedRecord<BackupPolicy>,
+    ) -> Result<()> {
+        let mut result = Ok(());
+        for (name, node) in self.undone_moves(state) {
+            result = result.and(move_again(datastore, state, name, node).await);
+        }
+        if let Some(later) = self.undone_policy(policy.value.as_ref(), policy.revision) {
+            let swapped = record::swap_through(datastore, policy.revision, Some(&later)).await;
+            if swapped.cannot("keep the settings of volume backups")? {
+                tracing::info!("kept the settings of volume backups from before the restore");
+            }
+        }
+        result
+    }
+}
+
+/// Updates a restored record for a move that came after it.
+pub fn record_move(record: &mut VolumeRecord, from: &str, to: &str) {
+    record.former_nodes.insert(from.to_owned());
+    record.former_nodes.remove(to);
+    // The request and the directories are from before the move.
+    (record.request, record.choice) = (None, None);
+    record.directories.clear();
+}
+
+async fn move_again(
+    datastore: &ClientTarget,
+    state: &VolumeClusterState,
+    name: &str,
+    node: &str,
+) -> Result<()> {
+    let Some(volume) = state.volumes.get(name) else { return Ok(()) };
+    let (usage, mut record) = (ClaimUsage::read(datastore, volume).await?, state.record(name));
+    record_move(&mut record, &volume.node, node);
+    let changes = restore_plan::completion(state, volume, &usage, node)?;
+    if state::commit(datastore, restore_plan::transaction(state, name, &record, changes)).await? {
+        let (claim, restored) = (&volume.claim, &volume.node);
+        announce!(
+            EventId::VolumeDirectoryChanged,
+            "{claim}: the volume stays on {node}, although the restored datastore had it on {restored}"
+        );
+    }
+    Ok(())
+}

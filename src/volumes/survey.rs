@@ -1,0 +1,168 @@
+//! Decides when a board compares the records with its directories and repositories, and how its
+//! findings change a record. Every function is pure.
+//!
+//! Surveys make the records a cache: they rebuild what a restore of the datastore or a new cluster
+//! lacks, and drop what a new card has lost.
+
+use crate::protocol::{SurveyFinding, SurveyJob, SurveyedTarget, VolumeTask};
+use crate::records::{
+    BackupTarget, BoardSurvey, DirectoryState, NEVER, START_TIMEOUT, SURVEY_PREFIX, VolumeRecord,
+};
+use crate::schedule;
+use crate::state::{VolumeClusterState, VolumeHost};
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::{self, ObjectChange};
+
+/// The time between two looks at a board's directories, in seconds. Such a survey reads no
+/// repository and normally no file of a volume.
+const INTERVAL: u64 = 5 * 60;
+
+fn membership(state: &VolumeClusterState) -> u64 {
+    state.boards.iter().fold(0, |all, board| all ^ board.member)
+}
+
+/// Returns whether a node has made a survey since it started and the servers last changed.
+pub fn is_current(state: &VolumeClusterState, node: &str) -> bool {
+    state.surveys.get(node).is_some_and(|it| it.time != 0 && it.membership == membership(state))
+}
+
+/// Returns whether a board has yet to respond to the operator's request.
+pub fn is_awaited(state: &VolumeClusterState, board: &VolumeHost, serial: u64) -> bool {
+    let last = state.surveys.get(&board.node);
+    board.is_up && !board.lacks_surveys && last.map_or(0, |last| last.serial) < serial
+}
+
+/// Returns the targets that a board lists: those that its store serves.
+fn targets(state: &VolumeClusterState, board: &VolumeHost) -> Vec<BackupTarget> {
+    let second = state.policy.as_ref().and_then(|policy| policy.second_target.clone());
+    let all = [BackupTarget::Server(board.name.clone())].into_iter().chain(second);
+    all.filter(|it| board.store.is_some() && state.store_of(it).ok() == board.store).collect()
+}
+
+/// Returns the targets of a board's next survey, or `None` if no survey is due.
+fn due(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<BackupTarget>> {
+    let (request, mut targets) = (&state.survey_request, targets(state, board));
+    let is_recent = state.now.abs_diff(request.time) < START_TIMEOUT;
+    if is_recent && is_awaited(state, board, request.serial) {
+        return Some(targets);
+    }
+    let is_enabled = state.policy.as_ref().is_some_and(|policy| policy.is_enabled);
+    if !is_enabled || !board.is_up || board.lacks_surveys {
+        return None;
+    }
+    let last = state.surveys.get(&board.node).filter(|_| is_current(state, &board.node));
+    let Some(last) = last else { return Some(targets) };
+    let has_failed = |target: &BackupTarget| last.failures.iter().any(|(it, _)| it == target);
+    let is_new = |target: &BackupTarget| !last.listed.contains(target) && !has_failed(target);
+    targets.retain(|target| is_new(target) || has_failed(target));
+    let has_new_target = !last.is_unsupported && targets.iter().any(is_new);
+    (has_new_target || INTERVAL <= state.now.abs_diff(last.time)).then_some(targets)
+}
+
+/// Returns whether a board has a survey to make.
+pub fn is_due(state: &VolumeClusterState, board: &VolumeHost) -> bool {
+    due(state, board).is_some()
+}
+
+/// Returns whether a node may read a target's repositories, in order to list their generations.
+pub fn may_list(state: &VolumeClusterState, node: &str, target: &BackupTarget) -> bool {
+    state.board_of(node).and_then(|board| due(state, board)).is_some_and(|all| all.contains(target))
+}
+
+/// Returns the survey that a node has to make now.
+pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
+    let (board, request) = (state.board_of(node)?, &state.survey_request);
+    let surveyed = |target: BackupTarget| {
+        let listing = |(name, (record, _)): (&String, &(VolumeRecord, i64))| {
+            let repository = record.repository(&target)?;
+            // These never equal a digest, so the repository is read again.
+            let is_unknown = repository.unreadable.is_some()
+                || (repository.listing.is_empty() && !repository.generations.is_empty());
+            Some((
+                name.clone(),
+                format!("{}{}", repository.listing, if is_unknown { "?" } else { "" }),
+            ))
+        };
+        let listings = state.records.iter().filter_map(listing).collect();
+        Some(SurveyedTarget { store: board.store?, target, listings })
+    };
+    let targets = due(state, board)?.into_iter().filter_map(surveyed).collect();
+    let is_requested = is_awaited(state, board, request.serial);
+    let volumes = state.volumes.values().filter(|volume| {
+        volume.exclusion.is_none() || !state.record(&volume.name).repositories.is_empty()
+    });
+    let volumes = volumes.map(|volume| {
+        let job = schedule::job_of(state, volume, node, VolumeTask::List);
+        (job, is_requested && request.volumes.contains(&volume.name))
+    });
+    let last = state.surveys.get(node).filter(|last| last.member == board.member);
+    let survey = BoardSurvey {
+        membership: membership(state),
+        serial: request.serial,
+        time: state.now,
+        member: board.member,
+        listed: last.map(|last| last.listed.clone()).unwrap_or_default(),
+        ..BoardSurvey::default()
+    };
+    Some(SurveyJob { survey, volumes: volumes.collect(), targets })
+}
+
+/// Returns the name and the new record of the volume that a node's finding is about, unless the
+/// finding is outdated or the node may not report it.
+pub fn apply(
+    state: &VolumeClusterState,
+    node: &str,
+    finding: SurveyFinding,
+) -> Option<(String, VolumeRecord)> {
+    match finding {
+        SurveyFinding::Directories { volume: name, mut found } => {
+            let (volume, mut record) = (state.volumes.get(&name)?, state.record(&name));
+            let has_files = |record: &VolumeRecord| {
+                let own = record.directory(&volume.node, &volume.path);
+                own.map(|own| own.state == DirectoryState::Present)
+            };
+            let had_files = has_files(&record);
+            found.truncate(DIRECTORIES_MAX);
+            record.set_directories(node, &found);
+            if (had_files, has_files(&record)) == (Some(false), Some(true)) {
+                schedule::clear_directory_failures(&mut record);
+            }
+            record.claim.clone_from(&volume.claim);
+            Some((name, record))
+        }
+        SurveyFinding::Repository { volume: name, target, recorded, content } => {
+            let mut record = state.record(&name);
+            let listing = record.repository(&target).map_or("", |it| &it.listing);
+            if listing != recorded.trim_end_matches('?') || !may_list(state, node, &target) {
+                return None;
+            }
+            if !state.volumes.contains_key(&name) && !state.records.contains_key(&name) {
+                record.expires_at = Some(NEVER);
+            }
+            let repository = record.repository_mut(&target);
+            match content {
+                Ok(content) => {
+                    (repository.generations, repository.listing) =
+                        (content.generations, content.listing);
+                    repository.unreadable = None;
+                    if record.claim.is_empty() {
+                        record.claim = content.claim;
+                    }
+                }
+                Err(failure) => repository.unreadable = Some(failure.message),
+            }
+            Some((name, record))
+        }
+    }
+}
+
+/// The number of directories of one volume that a board can report.
+pub const DIRECTORIES_MAX: usize = 32;
+
+/// Returns the transaction that stores a node's survey.
+pub fn storing(node: &str, survey: &BoardSurvey) -> TxnRequest {
+    let stored = KeyValue { key: format!("{SURVEY_PREFIX}{node}").into(), ..KeyValue::default() };
+    let change = ObjectChange::Write(serde_json::to_vec(survey).unwrap_or_default());
+    TxnRequest { compare: Vec::new(), ..objects::unless_changed(&stored, change) }
+}

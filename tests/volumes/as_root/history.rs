@@ -1,0 +1,178 @@
+//! Sequences that must not put an app on older data: restores of the datastore, removed and renamed
+//! boards, unmounted disks, and a new cluster with only a disk.
+
+use std::fs;
+
+use k3s_server::k3s::objects::Object as _;
+use k3s_server::k3s::objects::schema::PersistentVolume;
+
+use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
+use crate::support::machine::until;
+
+/// Runs the first command of k3s-server that a condition's fix prints, and waits until it is gone.
+fn apply_fix(lab: &Lab, id: &str) {
+    until(id, || {
+        lab.work_everywhere();
+        lab.cluster.any().cli(&["volume", "list", "-o", "json"]).out.contains(id)
+    });
+    let condition = lab.condition(id);
+    let fix = condition["remedy"].as_str().or(condition["fix"].as_str()).unwrap();
+    let command = fix.split('`').find_map(|it| it.strip_prefix("k3s-server volume ")).unwrap();
+    lab.succeeds(&command.split(' ').collect::<Vec<_>>());
+    assert!(!lab.cluster.any().cli(&["volume", "list", "-o", "json"]).out.contains(id));
+}
+
+#[test]
+fn a_restore_of_the_datastore_keeps_a_move_and_the_backups() {
+    let mut lab = Lab::new(2, "");
+    lab.cluster.any().run(&["etcd-snapshot", "save", "--name", "early"]);
+    lab.enable(&[]);
+    lab.succeeds(&["restore", CLAIM, "--to=pi-1"]);
+    shell(&lab.volume(RECEIVER), "echo moved >data");
+    let first = &mut lab.cluster.machines[0];
+    until("the server remembers the move", || {
+        let file = fs::read_to_string(first.db_dir().join("volumes.json"));
+        file.is_ok_and(|text| text.contains(r#""node":"pi-1""#))
+    });
+    let backup = shell(first.db_dir(), "find \"$PWD\" -name 'early-pi-1-*' | sort | head -n 1");
+    first.stop();
+    first.run(&["restore", backup.trim(), "--yes"]);
+    first.up();
+    lab.cluster.settled(2);
+    until("the move and the policy are back", || {
+        let state = lab.state();
+        state.volumes[VOLUME].node == "pi-1" && state.policy.is_some_and(|it| it.is_enabled)
+    });
+    lab.revive_stores();
+    lab.succeeds(&["restore"]);
+    assert!(lab.generations().starts_with(&[1, 2, 3]), "the records are rebuilt");
+    assert_eq!(shell(&lab.volume(RECEIVER), "cat data"), "moved\n");
+}
+
+#[test]
+fn the_generation_that_the_operator_went_back_to_survives_the_card() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&["--keep=2"]);
+    shell(&lab.volume(OWNER), "echo ruined >data");
+    lab.succeeds(&["backup"]);
+    lab.succeeds(&["restore", CLAIM, "--at=1"]);
+    assert_eq!(lab.generations(), [1, 2, 3]);
+    lab.cluster.machines[OWNER].kill();
+    lab.new_card(OWNER);
+    until("pi-2 is away", || !lab.state().boards[OWNER].is_up);
+    assert!(lab.fails(&["restore"]).contains("--to pi-1"));
+    lab.cluster.machines[OWNER].up();
+    apply_fix(&lab, "volume-directory-missing");
+    assert_eq!(shell(&lab.volume(OWNER), "cat data"), "1\n");
+}
+
+#[test]
+fn a_directory_that_arrives_with_its_disk_is_kept_and_changes_on_both_need_a_choice() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    shell(&lab.volume(OWNER), "echo evening >data; sync -f .");
+    // The boards exchange their cards.
+    let other = lab.dir(RECEIVER).display().to_string();
+    lab.swap_card(RECEIVER, "mv card.img first.img; cp first.img card.img");
+    lab.swap_card(OWNER, &format!("cp card.img {other}/second.img; cp {other}/first.img card.img"));
+    lab.swap_card(RECEIVER, "cp second.img card.img");
+    lab.succeeds(&["restore", CLAIM, "--to=pi-1"]);
+    assert_eq!(lab.state().volumes[VOLUME].node, "pi-1");
+    assert_eq!(shell(&lab.volume(RECEIVER), "cat data"), "evening\n");
+    assert_eq!(lab.replaced(RECEIVER).len(), 0);
+
+    // An image from before that returns, and the app writes to it.
+    lab.swap_card(RECEIVER, "cp second.img card.img");
+    shell(&lab.volume(RECEIVER), "sleep 1; echo night >data");
+    let printed = lab.fails(&["restore", CLAIM, "--to=pi-1"]);
+    assert!(printed.contains("--at 2") && printed.contains("--force"), "{printed}");
+    apply_fix(&lab, "volume-directory-stale");
+    assert_eq!(shell(&lab.volume(RECEIVER), "cat data"), "night\n");
+}
+
+#[test]
+fn removing_a_running_member_makes_a_last_copy_or_refuses() {
+    let mut lab = Lab::new(3, "");
+    lab.enable(&[]);
+    let storage = lab.card(OWNER).join("storage");
+    let remove = ["member", "remove", "pi-2", "--yes"];
+    shell(&storage, "echo last >pvc-1/data; mv pvc-1 away");
+    let (is_done, printed) = lab.finish(lab.start_any(&remove));
+    assert!(!is_done && printed.contains("--without-last-copy"), "{printed}");
+    shell(&storage, "mv away pvc-1");
+    let (is_done, printed) = lab.finish(lab.start_any(&remove));
+    assert!(is_done, "{printed}");
+    lab.cluster.machines[OWNER].kill();
+    let command = printed.split('`').rfind(|it| it.starts_with("k3s-server volume restore"));
+    let command: Vec<_> = command.unwrap().split(' ').skip(2).collect();
+    assert!(lab.succeeds(&command).contains(" old"), "it says how old the data is");
+    let board = if command.ends_with(&["pi-1"]) { 0 } else { 2 };
+    assert_eq!(shell(&lab.volume(board), "cat data"), "last\n");
+}
+
+#[test]
+fn nothing_is_restored_below_a_mount_point_without_its_disk() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    lab.new_card(OWNER);
+    let line = "/dev/disk $PWD/mounted/storage ext4 nofail 0 2";
+    shell(lab.cluster.dir(), &format!("echo {line} >fstab; mount --bind fstab /etc/fstab"));
+    for command in [&["restore"][..], &["restore", CLAIM, "--at=1"], &["backup"]] {
+        assert!(lab.fails(command).contains("run `mount /"), "{command:?}");
+    }
+    assert!(!lab.card(OWNER).join("storage").exists());
+    assert!(lab.condition("volume-directory-missing").to_string().contains("run `mount /"));
+}
+
+#[test]
+fn a_volume_that_is_a_mount_point_is_restored_into_it_also_after_an_interruption() {
+    let mut lab = Lab::new(2, "");
+    let volume = lab.volume(OWNER);
+    shell(&volume, "mount --bind \"$PWD\" \"$PWD\"");
+    shell(&volume, "mkdir sub; echo x >sub/file; chown 12:34 .; chmod 750 .");
+    lab.enable(&[]);
+    let list = "stat -c '%a %u:%g' .; ls; cat data";
+    let expected = shell(&volume, list);
+    shell(&volume, "echo spoiled >data; touch extra; chmod 700 .");
+    lab.succeeds(&["restore", CLAIM, "--at=1"]);
+    assert_eq!(shell(&volume, list), expected);
+    assert_eq!(shell(&volume, "cat .k3s-server.replaced-*/data"), "spoiled\n");
+
+    // An entry that cannot be renamed stops the exchange halfway, as a power cut would.
+    shell(&volume, "chattr +i sub");
+    lab.fails(&["restore", CLAIM, "--at=1"]);
+    lab.fails(&["backup"]);
+    shell(&volume, "chattr -i sub");
+    lab.succeeds(&["restore"]);
+    assert_eq!(shell(&volume, list), expected);
+    lab.succeeds(&["backup"]);
+}
+
+#[test]
+fn a_new_cluster_adopts_a_disk_with_only_its_password() {
+    let mut old = Lab::new(2, "");
+    shell(&old.volume(OWNER), "echo precious >data");
+    old.enable(&[]);
+    let expected = fingerprint(&old.volume(OWNER));
+    let saved = tempfile::tempdir().unwrap();
+    let password = old.cluster.any().cli(&["volume", "password"]).out;
+    fs::write(saved.path().join("password"), password).unwrap();
+    fs::write(saved.path().join("wrong"), "wrong").unwrap();
+    shell(saved.path(), &format!("cp -a {}/store/{VOLUME} .", old.card(RECEIVER).display()));
+    drop(old);
+
+    let mut lab = Lab::new(2, "");
+    lab.cluster.any().ctl(&["del", &format!("{}{VOLUME}", PersistentVolume::PREFIX)]);
+    lab.add_volume("pvc-2");
+    let (saved, top) = (saved.path().display(), lab.cluster.dir().display().to_string());
+    let mount = format!("mkdir disk; mount -t tmpfs disk disk; cp -a {saved}/{VOLUME} disk");
+    shell(lab.cluster.dir(), &mount);
+    lab.cluster.any().run(&["volume", "enable"]);
+    lab.revive_stores();
+    let disk = format!("--disk=pi-1:{top}/disk");
+    lab.fails(&["enable", &disk, &format!("--password-file={saved}/wrong")]);
+    let printed = lab.succeeds(&["enable", &disk, &format!("--password-file={saved}/password")]);
+    assert!(printed.contains(&format!("{CLAIM} ({VOLUME})")), "{printed}");
+    lab.succeeds(&["restore", CLAIM, "--from", CLAIM]);
+    assert_eq!(fingerprint(&lab.card(OWNER).join("storage/pvc-2")), expected);
+}
