@@ -51,19 +51,25 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Publishes this server's [`StoreFacts`], and on the leader makes the change that is due.
+    /// Publishes this server's [`StoreFacts`], and makes the change that is due.
     pub async fn round(
         &mut self,
         node: &Node,
         boards: &ReportRegistry,
         config: &Config,
     ) -> Result<()> {
-        let change = blocking(|| self.decide(node, boards, config));
+        let policy = record::get::<BackupPolicy>(node).map(|found| found.value);
+        let change = match policy.cannot("read the policy") {
+            Ok(Some(policy)) => blocking(|| self.decide(node, boards, config, &policy)),
+            Ok(None) => {
+                boards.publish(&StoreFacts::default());
+                return Ok(());
+            }
+            Err(failure) => Err(failure),
+        };
         let is_volatile = blocking(|| hardware::is_volatile(Path::new(STORE_DIRECTORY)));
-        boards.publish(&StoreFacts {
-            is_volatile,
-            is_password_unreadable: self.unreadable.is_some(),
-        });
+        let is_password_unreadable = self.unreadable.is_some();
+        boards.publish(&StoreFacts { is_volatile, is_password_unreadable });
         let Some((transaction, conversion)) = change? else { return Ok(()) };
         let datastore = ClientTarget::of(config);
         let written = tokio::time::timeout(WRITE_TIMEOUT, state::commit(&datastore, transaction));
@@ -88,18 +94,27 @@ impl Sealer {
         node: &Node,
         boards: &ReportRegistry,
         config: &Config,
+        policy: &BackupPolicy,
     ) -> Result<Option<(TxnRequest, Option<Conversion>)>> {
         let failed_before = self.unreadable.take();
-        if node.status().role != Role::Leader
-            || record::get::<BackupPolicy>(node).cannot("read the policy")?.value.is_none()
-        {
+        let (reports, now) = (boards.all(), unix(node.env().clock.wall()));
+        // The server of the older release may be the leader.
+        let has_old_server = || {
+            let servers = VolumeClusterState::new(&[], &reports, now).unwrap_or_default().boards;
+            servers.iter().any(VolumeHost::has_plain_secrets_only)
+        };
+        let is_encrypted = policy.password.is_empty();
+        if node.status().role != Role::Leader && !(is_encrypted && has_old_server()) {
             return Ok(None);
         }
         let (view, mut keys) = (node.store().read().cannot("read the datastore")?, Vec::new());
-        let read = objects::each_stored(&view, state::OWN_PREFIX, 0, &mut |one| keys.push(one));
-        read.cannot("read the datastore")?;
+        // Only the encryption depends on the volumes, whose running jobs it waits for.
+        for prefix in if is_encrypted { &[state::OWN_PREFIX][..] } else { &state::PREFIXES } {
+            let read = objects::each_stored(&view, prefix, 0, &mut |one| keys.push(one));
+            read.cannot("read the datastore")?;
+        }
         drop(view);
-        let state = VolumeClusterState::new(&keys, &boards.all(), unix(node.env().clock.wall()))?;
+        let state = VolumeClusterState::new(&keys, &reports, now)?;
         let (env, key) = (node.env(), ClusterKey::beside(&ClientTarget::of(config))?);
         let Some(token) = token::load(env, &config.db_dir).cannot("read the token")? else {
             return Ok(None);

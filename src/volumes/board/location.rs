@@ -69,6 +69,10 @@ pub(super) fn check(path: &Path) -> Result<()> {
 }
 
 fn is_protected(path: &Path) -> bool {
+    // udisks mounts disks there.
+    if path.parent().is_some_and(|parent| parent.starts_with("/run/media")) {
+        return false;
+    }
     PROTECTED.map(Path::new).iter().any(|it| path.starts_with(it) || it.starts_with(path))
         || PARENTS.iter().any(|parent| path == Path::new(parent))
 }

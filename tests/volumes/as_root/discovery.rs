@@ -31,6 +31,8 @@ fn hand_made_volume_is_a_condition_until_the_annotation_of_the_printed_fix_inclu
 fn full_disk_of_a_volume_is_a_condition_also_while_backups_are_off() {
     let lab = Lab::new(2, "");
     let (top, card) = (lab.cluster.dir(), lab.card(OWNER));
+    // The daemon's unit hides the mount table of the init process, which lacks this test's mounts.
+    shell(top, "mount --bind /dev/null /proc/1/mountinfo");
     shell(top, &format!("mount --bind {} mounted; umount {0}", card.display()));
     shell(top, "fallocate -l $(df --output=avail -B1 mounted | tail -n 1) mounted/filler || true");
     let condition = lab.condition("disk-full");

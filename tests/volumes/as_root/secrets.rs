@@ -34,7 +34,7 @@ fn stored(lab: &Lab, key: &str) -> String {
 
 #[test]
 fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_it() {
-    let lab = Lab::new(1, "");
+    let lab = Lab::new(2, "");
     let server = lab.cluster.any();
     server.run(&["volume", "enable"]);
     let written_down = password(server);
