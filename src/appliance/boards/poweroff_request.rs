@@ -1,9 +1,9 @@
 //! The request to power the cluster off, and the order in which the boards carry it out. Performs
 //! no I/O.
 //!
-//! Every board keeps a copy, records its own progress in it, and merges the copies that it receives.
-//! Merging is idempotent and progress only advances, so copies may be repeated, delayed or relayed,
-//! and two requests at the same time become one.
+//! Every board keeps a copy, records its own progress in it, and merges the copies that it
+//! receives. Merging is idempotent and progress only advances, so copies may be repeated, delayed
+//! or relayed, and two requests at the same time become one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub struct PoweroffBoard {
 }
 
 impl PoweroffBoard {
-    /// Returns the board's position in the order. The server that ran the command goes last, because
-    /// its shutdown may switch the UPS off.
+    /// Returns the board's position in the order. The server that ran the command goes last,
+    /// because its shutdown may switch the UPS off.
     const fn rank(&self) -> usize {
         if self.is_worker { 0 } else { 1 + self.is_origin as usize }
     }
@@ -131,8 +131,8 @@ impl PoweroffRequest {
         self.time_until(60, now)
     }
 
-    /// Returns the time that a board's system pods still have. The last fifth of the timeout is left
-    /// to the operating system.
+    /// Returns the time that a board's system pods still have. The last fifth of the timeout is
+    /// left to the operating system.
     pub fn time_for_system_pods(&self, boot: &str, now: i64) -> Duration {
         self.time_until(if self.board(boot).is_some_and(|it| it.is_worker) { 70 } else { 80 }, now)
     }

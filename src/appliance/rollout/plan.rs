@@ -148,8 +148,8 @@ impl Rollout {
         self.has_ended() && self.cordoned.is_none()
     }
 
-    /// Returns whether the rollout has stopped because a disruption budget blocked a drain. No board
-    /// has failed in that case, so it is safe to try again.
+    /// Returns whether the rollout has stopped because a disruption budget blocked a drain. No
+    /// board has failed in that case, so it is safe to try again.
     pub fn is_stopped_by_budget(&self) -> bool {
         matches!(&self.state, RolloutState::Stopped(why) if why.contains(REFUSED_BY_BUDGET))
     }

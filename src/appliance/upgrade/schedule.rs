@@ -139,7 +139,8 @@ impl UpgradeScheduler {
         if self.boards.own::<InstalledSoftware>().is_none() {
             return Ok(Some("the installed K3s version is not known yet".to_owned()));
         }
-        // A disruption budget that outlasted the drain in an earlier window may have been only slow.
+        // A disruption budget that outlasted the drain in an earlier window may have been only
+        // slow.
         if let Some(stopped) =
             last.as_ref().filter(|it| it.name == NAME && it.is_stopped_by_budget())
             && view.unhealthy_reason(None).is_none()

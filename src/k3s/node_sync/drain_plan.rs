@@ -258,7 +258,8 @@ fn volumes_of<'a>(pod: &Json, volumes: &'a Json) -> Vec<&'a Json> {
 }
 
 /// Returns whether no other node can run a pod and reach its volumes. The replacement of such a pod
-/// would be pending until the uncordon, whereas the pod itself restarts as soon as its kubelet does.
+/// would be pending until the uncordon, whereas the pod itself restarts as soon as its kubelet
+/// does.
 fn is_pinned(pod: &Json, volumes: &[&Json], node: &str, nodes: &[NodeObject]) -> bool {
     let spec = json::pod_spec(&pod["spec"]);
     let affinity =

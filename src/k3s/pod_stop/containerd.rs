@@ -54,9 +54,10 @@ impl Containerd {
 
     /// Makes containerd forget the exit status that this running container is about to have.
     ///
-    /// Many programs exit with 0 on their stop signal. After the boot, the kubelet would report such
-    /// an interrupted Job as complete, and would not restart a pod with `restartPolicy: OnFailure`.
-    /// A container that containerd last saw running gets the status 255 instead, as after any reboot.
+    /// Many programs exit with 0 on their stop signal. After the boot, the kubelet would report
+    /// such an interrupted Job as complete, and would not restart a pod with `restartPolicy:
+    /// OnFailure`. A container that containerd last saw running gets the status 255 instead, as
+    /// after any reboot.
     pub(super) fn discard_exit_status(&mut self, id: &str) -> io::Result<()> {
         let status = self.root.join("io.containerd.grpc.v1.cri/containers").join(id).join("status");
         let previous = status.with_extension("running");

@@ -1,5 +1,5 @@
-//! A client for the four calls of Kubernetes' Container Runtime Interface that stopping a pod needs.
-//! The fields are numbered as in its `api.proto`.
+//! A client for the four calls of Kubernetes' Container Runtime Interface that stopping a pod
+//! needs. The fields are numbered as in its `api.proto`.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -7,8 +7,8 @@
 //! # Structure
 //!
 //! K3s' containerd ends with K3s, so `containerd` starts it again without the kubelet, which would
-//! restart each container. `cri` makes the calls that the kubelet would make, and `plan` reads their
-//! parameters from the containers.
+//! restart each container. `cri` makes the calls that the kubelet would make, and `plan` reads
+//! their parameters from the containers.
 //!
 //! # Invariants
 //!
