@@ -71,7 +71,9 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     let planned =
         plan::plan(&arguments, files.clone(), &paths).map_err(refused(Exit::Configuration))?;
     let config = &planned.config;
-    if let Some(missing) = disks::find_missing(&[&config.db_dir, &config.data_dir]) {
+    let [data_dir, storage] =
+        disks::directories_of_k3s(config, &EffectiveConfig::of(config, &paths));
+    if let Some(missing) = disks::find_missing(&[&config.db_dir, &data_dir, &storage]) {
         return Err(failed(&missing).fix("mount the disk, and run the installer again"));
     }
     let download = plan::download(&arguments, config).map_err(refused(Exit::Failed))?;

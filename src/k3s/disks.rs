@@ -1,4 +1,4 @@
-//! Supports a `db-dir` or `data-dir` on a separate disk.
+//! Supports a `db-dir`, a `data-dir` or the directory of the volumes on a separate disk.
 //!
 //! A USB disk is usually mounted with `nofail`, so the board also boots without it. The mount point
 //! is then a directory on the SD card, which is empty or holds an outdated copy. Neither the
@@ -15,6 +15,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use crate::existing_config::effective::EffectiveConfig;
 use k3s_server_base::env::{Clock, small_file};
 use k3s_server_base::hardware;
 use k3s_server_settings::config::Config;
@@ -168,12 +169,24 @@ pub fn wait_until_mounted(clock: &dyn Clock, directories: &[&Path]) -> Result<()
     }
 }
 
+/// Returns the directories without which K3s must not start: its `data-dir`, and the directory in
+/// which local-path creates volumes. Without the latter, pods would write new data to the card.
+pub fn directories_of_k3s(config: &Config, effective: &EffectiveConfig) -> [PathBuf; 2] {
+    const KEY: &str = "default-local-storage-path";
+    let data_dir = effective.with_data_dir(config).data_dir.clone();
+    let ours = config.settings().one(KEY).filter(|_| !effective.is_argument(KEY));
+    let named = ours.or_else(|| effective.all.one(KEY)).map(|item| PathBuf::from(&item.text));
+    let storage = named.unwrap_or_else(|| data_dir.join("storage"));
+    [data_dir, storage]
+}
+
 /// Records the mount points that hold the data directories now.
-pub fn record_mounts(config: &Config) -> io::Result<()> {
+pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result<()> {
     let MountPoints { recorded, mounted, .. } = MountPoints::of_host();
-    let directories = [resolve(&config.db_dir), resolve(&config.data_dir)];
+    let of_k3s = directories_of_k3s(config, effective);
+    let directories: Vec<_> = of_k3s.iter().chain([&config.db_dir]).map(|it| resolve(it)).collect();
     // A recorded disk stays in the record while it is absent and the directory is still empty.
-    let absent = find_missing(&[&config.data_dir]).map(|missing| missing.mount_point);
+    let absent = of_k3s.iter().filter_map(|it| Some(find_missing(&[it])?.mount_point));
     let mut points: BTreeSet<PathBuf> = mounted.into_iter().chain(absent).collect();
     points.retain(|point| directories.iter().any(|path| is_separate_mount_of(point, path)));
     if points == recorded {
@@ -240,6 +253,23 @@ mod tests {
         ] {
             let found = points.unmounted_above(Path::new(directory), is_empty);
             assert_eq!(found, expected.map(Path::new), "{directory}, empty: {is_empty}");
+        }
+    }
+
+    #[test]
+    fn k3s_needs_the_directory_of_its_volumes_wherever_that_is_configured() {
+        use crate::existing_config::effective::tests::Board;
+        use crate::handover::settings::tests::config;
+        let (ours, theirs) =
+            ("default-local-storage-path: /a\n", "default-local-storage-path: /b\n");
+        for (our_file, their_file, expected) in [
+            ("data-dir: /srv/k3s\n", "", "/srv/k3s/storage"),
+            ("", theirs, "/b"),
+            (ours, theirs, "/a"),
+        ] {
+            let effective = Board::new(&[("k3s/config.yaml", their_file)]).read();
+            let [_, storage] = directories_of_k3s(&config(our_file, &[]), &effective);
+            assert_eq!(storage, Path::new(expected));
         }
     }
 

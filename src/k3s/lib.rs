@@ -16,6 +16,7 @@
 //! - After a handover, K3s never creates a datastore of its own, because the file that names ours
 //!   stays in place.
 
+pub mod address_choice;
 pub mod detect;
 pub mod disks;
 pub mod empty_keys;

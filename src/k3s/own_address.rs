@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - K3s is not restarted while the board still has the address, or has no other address.
+//! - K3s is not restarted while the board still has the address, or has no other address. The
+//!   exception is an address that is [superseded](HostNetwork::is_superseded), which counts as lost.
 
 use std::collections::BTreeSet;
 use std::fs::{self};
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
+use crate::address_choice::HostNetwork;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
@@ -46,13 +48,14 @@ pub fn is_gone(address: IpAddr) -> bool {
     addresses().is_some_and(|all| !all.contains(&address))
 }
 
-fn noted(runtime_dir: &Path) -> Option<IpAddr> {
+/// Returns the address with which K3s was last started since the boot.
+pub(crate) fn noted(runtime_dir: &Path) -> Option<IpAddr> {
     fs::read_to_string(runtime_dir.join(FILE)).ok()?.parse().ok()
 }
 
 /// Returns the address that K3s started with, if the board has lost it.
 pub fn has_lost(runtime_dir: &Path) -> Option<IpAddr> {
-    noted(runtime_dir).filter(|address| is_gone(*address))
+    noted(runtime_dir).filter(|it| is_gone(*it) || HostNetwork::read().is_superseded(*it))
 }
 
 /// Records the address that K3s is about to detect, or `None` if the operator has configured one.
@@ -81,6 +84,15 @@ impl Watch {
     }
 }
 
+/// Returns the board's addresses, without the `noted` one if it is superseded.
+fn usable_addresses(noted: IpAddr) -> Option<Addresses> {
+    let mut all = addresses()?;
+    if HostNetwork::read().is_superseded(noted) {
+        all.remove(&noted);
+    }
+    Some(all)
+}
+
 /// Watches the addresses for as long as the daemon runs. Without systemd, this does nothing.
 pub async fn follow(clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
@@ -88,7 +100,7 @@ pub async fn follow(clock: &dyn Clock) {
     loop {
         task_health::rest(clock, INTERVAL).await;
         if let Some(noted) = noted(&handover)
-            && let Some(now) = addresses()
+            && let Some(now) = usable_addresses(noted)
             && watch.record_addresses(noted, now)
             && let Err(error) = RootRequest::Handover.make()
         {

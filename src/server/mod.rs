@@ -46,3 +46,4 @@ pub use host::address::{
     of_interfaces as addresses_of_interfaces,
 };
 pub use process::run;
+pub(crate) use start::early_flags_check::predict_correction;

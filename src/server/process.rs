@@ -59,6 +59,8 @@ async fn serve(
     env: Env,
     repeats: RepeatFilter,
 ) -> Result<(), RunError> {
+    let config = super::host::address::resume(&loaded.config, &env);
+    let loaded = &LoadedConfig { config, ..loaded.clone() };
     let config = &loaded.config;
     let is_boot = run_dir::own().is_some_and(|own| PhaseReport::read(own).is_none());
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());

@@ -59,7 +59,7 @@ impl<'a> RestartLoop<'a> {
         let context = self.context;
         if is_boot && address::is_found(&self.config) {
             let found = tokio::select! {
-                found = address::await_dhcp(&self.config, &*context.env.clock) => found,
+                found = address::await_dhcp(&self.config, &context.env) => found,
                 _reason = context.shutdown.begun() => return Ok(()),
             };
             self.move_to(found)?;

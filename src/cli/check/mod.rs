@@ -18,6 +18,7 @@ pub(super) use self::report::origin;
 use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TextOrJson};
+use crate::server;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::identity::Identity;
@@ -66,6 +67,10 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
         loaded.problems.extend(worker_problem(&loaded.config, &paths));
     }
     let effective = EffectiveConfig::of_role(&paths, is_worker);
+    if let Ok(loaded) = &mut result {
+        loaded.problems.extend(config::refused_labels(&effective.all, "so K3s will not start"));
+        loaded.problems.extend(config::refused_taints(&effective.all));
+    }
     let is_named = call.given.iter().any(|given| given.key.name == "server");
     let valid = result.as_ref().ok().filter(|loaded| !loaded.problems.has_errors());
     // A worker has no datastore, and its K3s gets the critical flags from a server.
@@ -132,6 +137,10 @@ fn evaluate(config: &Config, effective: &EffectiveConfig, server_named: bool) ->
         let target = ClientTarget::of(config);
         block_on(target.fetch_removal_reason(&others)).ok().flatten()
     };
+    let corrects = |record: &[u8]| {
+        let servers = [others.clone(), ClientTarget::of(config).endpoints].concat();
+        block_on(server::predict_correction(config, record, &servers)).is_ok_and(|it| it.is_some())
+    };
     let sources = RecordSources {
         on_disk,
         others: others.clone(),
@@ -140,6 +149,7 @@ fn evaluate(config: &Config, effective: &EffectiveConfig, server_named: bool) ->
         neighbour: &neighbour,
         removed: &removed,
         import_blocker: &|| differences::import_blocker(config, effective),
+        corrects: &corrects,
         named: server_named,
     };
     outcome::check(config, &sources)

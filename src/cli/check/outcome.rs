@@ -73,6 +73,13 @@ pub enum FlagComparison {
         /// The flags that differ, with the cluster's current values.
         mismatches: Mismatches,
     },
+    /// The local flags were edited while K3s has stored nothing. The start would record them.
+    Corrects {
+        /// A description of where the record came from, for messages.
+        source: String,
+        /// The flags that differ, with the cluster's current values.
+        mismatches: Mismatches,
+    },
     /// The record could not be fetched.
     Unavailable {
         /// A description of the source that was queried, for messages.
@@ -144,12 +151,21 @@ impl FlagComparison {
         match self {
             Self::With { result: Err(error), .. } => error.is_configuration(),
             Self::Unavailable { reason, .. } => reason.certain,
-            Self::With { .. } | Self::Outdated { .. } | Self::Nothing(_) => false,
+            Self::With { .. }
+            | Self::Outdated { .. }
+            | Self::Corrects { .. }
+            | Self::Nothing(_) => false,
         }
     }
 
     const fn is_good(&self) -> bool {
-        matches!(self, Self::Nothing(_) | Self::Outdated { .. } | Self::With { result: Ok(()), .. })
+        matches!(
+            self,
+            Self::Nothing(_)
+                | Self::Outdated { .. }
+                | Self::Corrects { .. }
+                | Self::With { result: Ok(()), .. }
+        )
     }
 }
 
@@ -176,6 +192,8 @@ pub struct RecordSources<'a> {
     /// Returns the reason and the fix if this board's K3s data cannot be imported with this
     /// configuration.
     pub import_blocker: &'a dyn Fn() -> Option<(String, String)>,
+    /// Returns whether a start would take this member's edited flags into the given record.
+    pub corrects: &'a dyn Fn(&[u8]) -> bool,
     /// Whether `server` was given on the command line. Its cluster is then used for the comparison,
     /// even if there is a datastore on disk.
     pub named: bool,
@@ -201,7 +219,7 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     if let Ok(StartPlan::Bootstrap) = plan {
         warnings.extend(awaited_token(config));
         match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
-            Ok(None) => {}
+            Ok(None) => refusals.append(config.network_errors().clone()),
             Ok(Some(text)) => match (sources.import_blocker)() {
                 None => warnings.push(Problem::note(config.origin("cluster-init"), text)),
                 Some((why, fix)) => {
@@ -360,7 +378,7 @@ fn compare(
     }
     if sources.on_disk.is_some() {
         return match runs {
-            Some((source, record)) => outcome(&own, source, record),
+            Some((source, record)) => outcome(&own, source, record, sources),
             None => on_disk(config, &own, sources),
         };
     }
@@ -378,7 +396,7 @@ fn compare(
 /// fail.
 fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) -> FlagComparison {
     let source = format!("the datastore in {}", config.db_dir.display());
-    let local = outcome(own, source, (sources.disk)());
+    let local = outcome(own, source, (sources.disk)(), sources);
     let FlagComparison::With { result: Err(differs), .. } = &local else { return local };
     if sources.others.is_empty() {
         return local;
@@ -387,7 +405,7 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
     match client::block_on(connection.fetch_cluster_flags(&sources.others)) {
         Ok(Some(reply)) => {
             let source = format!("another server of the cluster ({})", reply.name);
-            outcome(own, source, Ok(Some(reply.record)))
+            outcome(own, source, Ok(Some(reply.record)), sources)
         }
         Ok(None) | Err(_) => {
             let text = format!(
@@ -403,11 +421,21 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
 }
 
 /// Compares the flags as the start of an existing member does, which also accepts the cluster's
-/// previous values.
-fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComparison {
+/// previous values, and corrects the record of a cluster without data.
+fn outcome(
+    own: &CriticalFlags,
+    source: String,
+    record: FlagsRecord,
+    sources: &RecordSources<'_>,
+) -> FlagComparison {
     match compare_for_join(own, source, record.clone()) {
         FlagComparison::With { source, result: Err(error) } => {
             let record = record.ok().flatten().unwrap_or_default();
+            if let FlagsError::Differ(mismatches) = &error
+                && (sources.corrects)(&record)
+            {
+                return FlagComparison::Corrects { source, mismatches: mismatches.clone() };
+            }
             match matching::start(own, &record) {
                 Ok(Some(mismatches)) => FlagComparison::Outdated { source, mismatches },
                 Ok(None) | Err(_) => FlagComparison::With { source, result: Err(error) },
@@ -416,6 +444,7 @@ fn outcome(own: &CriticalFlags, source: String, record: FlagsRecord) -> FlagComp
         compared @ (FlagComparison::Nothing(_)
         | FlagComparison::With { .. }
         | FlagComparison::Outdated { .. }
+        | FlagComparison::Corrects { .. }
         | FlagComparison::Unavailable { .. }) => compared,
     }
 }
@@ -502,6 +531,7 @@ pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<FlagsFetchError> 
         FlagComparison::Unavailable { reason, .. } => Some(reason),
         FlagComparison::With { result: Ok(()), .. }
         | FlagComparison::Outdated { .. }
+        | FlagComparison::Corrects { .. }
         | FlagComparison::Nothing(_) => None,
     }
 }
@@ -563,6 +593,7 @@ mod tests {
             neighbour: &|| Some(ServerRelation::SameCluster),
             removed: &|| None,
             import_blocker: &|| None,
+            corrects: &|_| false,
             named,
         };
         check(&config(text), &sources)
@@ -573,6 +604,7 @@ mod tests {
             FlagComparison::Nothing(why) => why,
             FlagComparison::With { source, .. }
             | FlagComparison::Outdated { source, .. }
+            | FlagComparison::Corrects { source, .. }
             | FlagComparison::Unavailable { source, .. } => source,
         }
     }
@@ -671,6 +703,7 @@ mod tests {
                 neighbour: &|| neighbour,
                 removed: &|| None,
                 import_blocker: &|| None,
+                corrects: &|_| false,
                 named: false,
             };
             let check_outcome = check(&config(JOIN), &sources);
@@ -702,6 +735,7 @@ mod tests {
             neighbour: &|| None,
             removed: &|| None,
             import_blocker: &|| None,
+            corrects: &|_| false,
             named: false,
         };
         let check_outcome = check(&config(""), &sources);

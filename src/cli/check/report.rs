@@ -98,6 +98,15 @@ fn print_outcome(
             "the server would start with outdated values and log a warning. Compared with \
              {source}:\n{mismatches}"
         ),
+        FlagComparison::Corrects { mismatches, .. } => {
+            writeln!(
+                out,
+                "K3s has stored no objects yet, so the start would change the cluster's:"
+            )?;
+            mismatches.iter().try_for_each(|one| {
+                writeln!(out, "  {} from {} to {}", one.flag, one.cluster.value(), one.here)
+            })
+        }
         FlagComparison::Unavailable { source, reason } => {
             writeln!(out, "critical flags not compared: cannot query {source}: {reason}")
         }
@@ -123,6 +132,12 @@ fn compared(compared: &FlagComparison) -> Json {
         FlagComparison::Outdated { source, mismatches } => json!({
             "equal": false,
             "outdated": true,
+            "with": source,
+            "mismatches": mismatches.iter().map(mismatch).collect::<Vec<_>>(),
+        }),
+        FlagComparison::Corrects { source, mismatches } => json!({
+            "equal": false,
+            "corrects": true,
             "with": source,
             "mismatches": mismatches.iter().map(mismatch).collect::<Vec<_>>(),
         }),

@@ -2,7 +2,6 @@
 
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
-use crate::server;
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::handover::sequence::{self, HandoverSequence};
@@ -23,8 +22,6 @@ pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(),
         resolved_server: resolved_server.as_ref(),
         // If the datastore does not respond, the handover itself reports that.
         cluster_address: block_on(setting::fetch(&config))?.unwrap_or(config.cluster_address),
-        default_address: server::address_of_default_route,
-        interfaces: server::addresses_of_interfaces,
         starts_k3s,
     };
     handover

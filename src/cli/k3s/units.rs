@@ -85,7 +85,7 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
     grant::db_dir(&config, &paths, call.out).map_err(|error| {
         failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
     })?;
-    if let Err(error) = disks::record_mounts(&config) {
+    if let Err(error) = disks::record_mounts(&config, &EffectiveConfig::of(&config, &paths)) {
         writeln!(call.out, "cannot record the mount points of the data directories: {error}")?;
     }
     Ok(())
@@ -102,7 +102,8 @@ pub(super) fn wait_for_disk(call: &CommandContext<'_>) -> Result<(), CommandFail
     if !paths.is_handed_over() && effective.names_datastore().is_some() {
         return Ok(());
     }
-    wait_until_mounted(&[&effective.with_data_dir(&loaded.config).data_dir])
+    let [data_dir, storage] = disks::directories_of_k3s(&loaded.config, &effective);
+    wait_until_mounted(&[&data_dir, &storage])
 }
 
 /// Restarts a running daemon whose copy of K3s' settings is outdated, on a board that has not

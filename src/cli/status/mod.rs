@@ -181,8 +181,8 @@ async fn reports(
 fn inspect_board(config: &Config) -> BoardHardware {
     let mut board = hardware::inspect(Path::new("/"), &config.db_dir);
     let effective = EffectiveConfig::of(config, &K3sPaths::default());
-    let data_dir = effective.with_data_dir(config).data_dir.clone();
-    let disk = disks::find_missing(&[&config.db_dir, &data_dir]);
+    let [data_dir, storage] = disks::directories_of_k3s(config, &effective);
+    let disk = disks::find_missing(&[&config.db_dir, &data_dir, &storage]);
     let disk = disk.map(|missing| (missing.to_string(), missing.fix()));
     let port = link::state().and_then(Result::err).filter(|_| is_worker(config));
     let port = port.map(|error| (error, link::FIREWALL_FIX.to_owned()));

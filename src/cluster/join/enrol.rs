@@ -227,7 +227,8 @@ impl JoinError {
             Self::Unreachable { .. } => {
                 "check that k3s-server is running on that server and that port 2380 is open \
                  between the servers; a load balancer or virtual address must forward port \
-                 2380 as well as 6443, or else set `server` to the address of one server"
+                 2380 as well as 6443, or else set `server` to the address of one server, \
+                 which must be its `node-ip` if it has that setting"
             }
             Self::Unknown { .. } => {
                 "use that server's IP address instead of its name (`server: \

@@ -1,7 +1,8 @@
 //! Compares a server's critical flags with the cluster's record, at startup and while it runs.
 //!
 //! [`establish`] compares them once Raft runs, and creates the record if there is none, as in a new
-//! cluster. [`follow`] detects that an operator has changed the record and caches it in a file
+//! cluster. [`correct`] first takes edited flags into the record of a cluster without data.
+//! [`follow`] detects that an operator has changed the record and caches it in a file
 //! ([`seen`]), so that the next start can detect a mismatch before it opens the store.
 //!
 //! # Invariants
@@ -14,20 +15,23 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use prost::Message;
 use thiserror::Error;
 
+use super::stored_data;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
-use k3s_server_base::events::EventId;
+use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::cluster_change::Change;
-use k3s_server_base::proto::node::{ClusterChange, RecordFlags, SeenCluster};
+use k3s_server_base::proto::node::{ClusterChange, RecordFlags, SeenCluster, SetFlag};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::{Node, ProposeError};
-use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, matching};
+use k3s_server_settings::critical_flags::{
+    ClusterFlags, Correction, CriticalFlags, FlagsError, correction, matching,
+};
 use k3s_server_store::apply::{self, Reply};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
@@ -103,6 +107,55 @@ pub async fn establish(
     compare(own, &node.store().read()?)?.ok_or_else(|| FlagsError::Unrecorded.into())
 }
 
+/// Returns whether a start with these flags would correct the record in this view of the store.
+pub fn would_correct(own: &CriticalFlags, view: &ReadTxn) -> Result<bool, StoreError> {
+    let Some(record) = apply::flags(view)? else { return Ok(false) };
+    Ok(correction(own, &record, stored_data::in_store(view)?, UNIX_EPOCH).is_some())
+}
+
+/// Takes this member's edited flags into the record, if K3s has stored nothing that depends on
+/// them. Call this only when the store is up to date; see [`Node::read_barrier`].
+pub async fn correct(
+    node: &Node,
+    own: &CriticalFlags,
+    dir: &Path,
+    deadline: Instant,
+) -> Result<(), EstablishFlagsError> {
+    loop {
+        let (expected, stored) = {
+            let view = node.store().read()?;
+            (apply::flags(&view)?.unwrap_or_default(), stored_data::in_store(&view)?)
+        };
+        let found = correction(own, &expected, stored, node.env().clock.wall());
+        let Some(Correction { record, changes }) = found else { return Ok(()) };
+        let names: Vec<_> = changes.iter().map(|(flag, ..)| flag.name()).collect();
+        let set = SetFlag { flags: record.encode().into(), expected, flag: names.join(",") };
+        let wanted = set.flags.clone();
+        let change = ClusterChange { change: Some(Change::SetFlag(set)) };
+        node.propose(Command::Cluster(change), deadline).await?;
+        let cluster = read_cluster(node)?;
+        // Another server may have changed the record first.
+        if cluster.flags != wanted {
+            continue;
+        }
+        for (flag, old, new) in changes {
+            announce!(
+                EventId::FlagChanged,
+                { fields::FLAG } = flag.name(),
+                { fields::VALUE_CLUSTER } = %new,
+                { fields::BY } = record.recorded(flag).map(|it| it.set_by.as_str()),
+                "{flag} changed from {old} to {new}, as in this server's configuration, because \
+                 K3s has stored no objects yet"
+            );
+        }
+        // The handover reads this file as soon as the server is ready. `follow` retries a failure.
+        if let Err(error) = keep(node.env(), dir, &cluster).await {
+            tracing::debug!(%error, "cannot write the cache file `{FILE}`");
+        }
+        return Ok(());
+    }
+}
+
 /// Reads the cached critical flags and client URLs of the cluster. A damaged file is treated as
 /// absent.
 pub fn seen(env: &Env, dir: &Path) -> io::Result<Option<SeenCluster>> {
@@ -138,7 +191,14 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
         if checked_index.replace(applied) != Some(applied) {
             match read_cluster(&node) {
                 Ok(cluster) if cluster != last => {
-                    if cluster.flags != last.flags {
+                    let is_corrected = || {
+                        node.store()
+                            .read()
+                            .and_then(|view| would_correct(&own, &view))
+                            .unwrap_or(false)
+                    };
+                    // A difference that this start is about to correct needs no warning.
+                    if cluster.flags != last.flags && !(last.flags.is_empty() && is_corrected()) {
                         report(&own, &last.flags, &cluster.flags);
                     }
                     if let Err(error) = keep(node.env(), &dir, &cluster).await {

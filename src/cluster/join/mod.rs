@@ -15,6 +15,8 @@
 //! - Every step is idempotent. After a crash, the next start completes or rolls back the join.
 //! - The token's password is never sent over the network.
 
+pub mod stored_data;
+
 pub mod flags;
 pub mod plan;
 

@@ -119,6 +119,12 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     })
 }
 
+/// Fails if a new, empty cluster could not work with the configured networks. This is not part of
+/// [`start_plan`], because a bootstrap may import a cluster that already uses them.
+pub fn check_networks(errors: &Problems) -> Result<(), PlanError> {
+    if errors.is_empty() { Ok(()) } else { Err(PlanError(errors.clone().sorted())) }
+}
+
 /// Returns the arguments that this start ignores. `server` and `cluster-init` still apply while the
 /// join or the bootstrap is unfinished.
 fn ignored(phase: MembershipPhase, config: &Config) -> Vec<DatastoreArgument> {

@@ -20,7 +20,9 @@ use k3s_server_base::env::{Env, host};
 use k3s_server_base::layout::{STATE, log_dir};
 use k3s_server_base::limits;
 use k3s_server_base::types::{LogId, Revision};
+use k3s_server_cluster::join::stored_data;
 use k3s_server_raft::storage::stored::{EntryContent, content};
+use k3s_server_settings::critical_flags::StoredData;
 use k3s_server_store::apply;
 use k3s_server_store::command::Encoded;
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
@@ -174,6 +176,15 @@ pub fn dump(directory: &Path, json: bool, out: &mut dyn Write) -> Result<(), Too
 /// Returns the encoded critical flags of a stopped node, if it has any (see
 /// `critical_flags::ClusterFlags::decode`). Works on a copy of the state.
 pub fn recorded_flags(directory: &Path) -> Result<Option<bytes::Bytes>, ToolError> {
+    Ok(apply::flags(&replay_committed(directory)?.store.read()?)?)
+}
+
+/// Returns what clients have stored on a stopped node. Works on a copy of the state.
+pub fn stored_data(directory: &Path) -> Result<StoredData, ToolError> {
+    Ok(stored_data::in_store(&replay_committed(directory)?.store.read()?)?)
+}
+
+fn replay_committed(directory: &Path) -> Result<Replay, ToolError> {
     let env = host::env();
     let mut replay = Replay::prepare(&env, directory, false)?;
     let entries = inspect::entries(&*env.disk, &log_of(directory))?;
@@ -190,7 +201,7 @@ pub fn recorded_flags(directory: &Path) -> Result<Option<bytes::Bytes>, ToolErro
             replay.apply(entry.id, encoded)?;
         }
     }
-    Ok(apply::flags(&replay.store.read()?)?)
+    Ok(replay)
 }
 
 fn print(

@@ -23,7 +23,7 @@ pub(crate) mod stamp;
 mod start_over;
 mod tuning;
 
-pub use inspect::{ToolError, dump, recorded_flags, verify};
+pub use inspect::{ToolError, dump, recorded_flags, stored_data, verify};
 pub use open::{DataDir, DataDirError, DataDirLock, LockedDataDir};
 pub use repair::{RepairError, repair};
 pub use start_over::NoStartOver;

@@ -201,6 +201,11 @@ impl CarriedSettings {
         let is_wanted = |key: &ConfigKey| match key.name {
             name if worker::is_worker(own) => key.agent && NODE_KEYS.contains(&name),
             name if key.critical => is_same_cluster || effective.is_argument(name),
+            // These decide whether the networks are usable for a new cluster.
+            name @ ("kube-controller-manager-arg" | "kube-controller-arg") => {
+                datastore == K3sDatastore::None
+                    && effective.values(name).iter().any(|it| config::divides_pod_network(it))
+            }
             name if name.starts_with("etcd-s3") => !has_other_s3,
             name => NODE_KEYS.contains(&name) || is_datastore_setting(key) || is_own_setting(key),
         };

@@ -6,6 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::own_authority;
 use crate::K3sPaths;
 use crate::existing_config::effective::EffectiveConfig;
 
@@ -60,7 +61,9 @@ pub fn inspect(
     let own = [db.join("state.db"), db.join("etcd/member/wal")];
     let authority = data_dir.join("server/tls/server-ca.crt");
     let is_ours = || fs::read(&authority).ok() == fs::read(db_dir.join("tls/ca.crt")).ok();
-    let authority = Some(authority.clone()).filter(|path| path.exists() && !is_ours());
+    // Without a token or other credentials beside it, the CA comes from the operator.
+    let has_run = data_dir.join("server/token").exists() || own_authority::has_run(data_dir);
+    let authority = Some(authority.clone()).filter(|path| has_run && path.exists() && !is_ours());
     K3sOnBoard {
         handed_over: paths.is_handed_over(),
         naming: effective.names_datastore(),
@@ -123,8 +126,10 @@ mod tests {
         assert_eq!(with(&etcd, false), "itself: data/server/db/etcd/member/wal");
         assert_eq!(with(&sqlite, true), "program");
         let authority = ("data/server/tls/server-ca.crt", "a");
-        assert_eq!(with(&[authority], false), "itself: data/server/tls/server-ca.crt");
-        assert_eq!(with(&[authority], true), "program");
-        assert_eq!(with(&[authority, ("db/tls/ca.crt", "a")], false), "program");
+        let (token, ours) = (("data/server/token", "t"), ("db/tls/ca.crt", "a"));
+        assert_eq!(with(&[authority, token], false), "itself: data/server/tls/server-ca.crt");
+        assert_eq!(with(&[authority, token], true), "program");
+        assert_eq!(with(&[authority, token, ours], false), "program");
+        assert_eq!(with(&[authority], false), "program", "the operator has placed this CA");
     }
 }

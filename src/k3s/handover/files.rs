@@ -12,11 +12,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use thiserror::Error;
 
 use super::config_owner::{self, ConfigOwner};
+use super::own_authority;
 use super::settings::{self, DatastoreEndpoint, K3sSetting};
 use crate::existing_config::differences;
 use crate::existing_config::effective::{EffectiveConfig, is_written_here};
@@ -52,6 +53,9 @@ const RESTORE: &str = "restore ";
 
 /// The time to wait for a new token to reach this board, or for K3s to finish rotating its own.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The modification time of the CA that a new K3s gets: the start of the year 2000.
+const LONG_AGO: Duration = Duration::from_secs(946_684_800);
 
 /// The role of K3s after a handover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,6 +121,12 @@ pub enum HandoverError {
     /// K3s would not read the files that the handover writes.
     #[error("{0}\n  fix: {1}")]
     OtherFile(String, String),
+    /// The operator has placed a CA certificate without its key.
+    #[error(
+        "K3s would replace your CA certificate, because its key is missing\n  fix: put the key \
+         into {0}, or remove server-ca.crt beside it; then run `systemctl start k3s`"
+    )]
+    AuthorityKey(PathBuf),
     /// A worker lacks `server` or a token.
     #[error("`agent` needs `server` and `token`")]
     Incomplete,
@@ -125,7 +135,10 @@ pub enum HandoverError {
 impl HandoverError {
     /// Returns whether a retry cannot succeed until the operator changes the configuration.
     pub const fn is_configuration(&self) -> bool {
-        matches!(self, Self::Unknown(_) | Self::OtherFile(..) | Self::Incomplete)
+        matches!(
+            self,
+            Self::Unknown(_) | Self::OtherFile(..) | Self::AuthorityKey(_) | Self::Incomplete
+        )
     }
 }
 
@@ -146,6 +159,8 @@ pub struct Handover<'a> {
     pub stop: &'a dyn Fn() -> std::io::Result<()>,
     /// Returns this board's address on the default route.
     pub address: &'a dyn Fn() -> Option<IpAddr>,
+    /// Returns the `node-ip` that keeps K3s from choosing an address that will not last, if any.
+    pub node_ips: &'a dyn Fn() -> Vec<IpAddr>,
     /// The address that the servers share.
     pub cluster_address: Option<Ipv4Addr>,
 }
@@ -224,7 +239,24 @@ impl Handover<'_> {
             settings::JOIN_TOKEN_FILE
         });
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
-        self.write_dropins(&[], &settings::agent(self.config, &file)).await
+        let mut settings = settings::agent(self.config, &file);
+        self.add_node_ips(&mut settings);
+        self.write_dropins(&[], &settings).await
+    }
+
+    /// Adds the chosen addresses, unless the operator has chosen an address or a VPN for K3s.
+    fn add_node_ips(&self, settings: &mut Vec<K3sSetting>) {
+        let effective = EffectiveConfig::of(self.config, self.paths);
+        let is_ours = |key: &str| self.config.settings().one(key).is_some();
+        let is_theirs = |key: &str| effective.all.one(key).is_some();
+        let is_chosen = ["node-ip", "vpn-auth", "vpn-auth-file"]
+            .into_iter()
+            .any(|key| is_ours(key) || is_theirs(key))
+            || (is_theirs("flannel-iface") && !is_ours("flannel-iface"))
+            || effective.is_wrapped;
+        for address in if is_chosen { Vec::new() } else { (self.node_ips)() } {
+            settings::add_value(settings, "node-ip", address.to_string());
+        }
     }
 
     async fn server(&self) -> Result<HandoverOutcome, HandoverError> {
@@ -277,7 +309,8 @@ impl Handover<'_> {
         let exists = |name| server_file(&self.config.data_dir, name).exists();
         // Only the drop-in of a handover that found no datastore lacks the CA's hash.
         let is_provisional = !written.is_empty() && authority_before(written).is_none();
-        is_provisional && !exists("token") && !exists("tls/server-ca.crt") && (self.runs)()
+        let has_run = exists("token") || own_authority::has_run(&self.config.data_dir);
+        is_provisional && !has_run && (self.runs)()
     }
 
     /// Returns whether K3s is running without the cluster address in either its certificate or its
@@ -351,20 +384,37 @@ impl Handover<'_> {
         }
     }
 
-    /// Gives a new K3s the datastore's CA, so that one token is valid for both.
+    /// Gives a new K3s the datastore's CA, so that one token is valid for both. A CA that the
+    /// operator has placed stays.
     async fn begin(&self, taken: &K3sCredentials) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
-        let certificate = server_file(data_dir, "tls/server-ca.crt");
-        let key = server_file(data_dir, "tls/server-ca.key");
-        let other = |path: &Path, own: &[u8]| fs::read(path).ok().filter(|found| found != own);
+        let certificate = server_file(data_dir, own_authority::CERTIFICATE);
+        let key = server_file(data_dir, own_authority::KEY);
+        let other = |path: &Path, own: &[u8]| {
+            fs::read(path).ok().filter(|found| !found.is_empty() && found != own)
+        };
         if let Some(found) =
             other(&certificate, &taken.authority).or_else(|| other(&key, &taken.key))
         {
+            if own_authority::is_placed(data_dir) {
+                if let Some(key) = own_authority::missing_key(data_dir) {
+                    return Err(HandoverError::AuthorityKey(key));
+                }
+                write(self.env, &server_file(data_dir, own_authority::MARKER), b"").await?;
+                // The long form of the token has the hash of the datastore's CA.
+                return self.give(&taken.password.text()).await;
+            }
             // These credentials belong to a K3s whose data is not in this datastore.
             back_up_credentials(data_dir, &AuthorityHash::of(&found).to_string())?;
         }
-        write(self.env, &key, &taken.key).await?;
-        write(self.env, &certificate, &taken.authority).await?;
+        for (path, bytes) in [(&key, &taken.key), (&certificate, &taken.authority)] {
+            write(self.env, path, bytes).await?;
+            // Another server may store the operator's CA first. K3s replaces an older file by the
+            // datastore's, but exits if the file is newer.
+            let aged =
+                fs::File::open(path).and_then(|file| file.set_modified(UNIX_EPOCH + LONG_AGO));
+            aged.map_err(io(path))?;
+        }
         self.give(&taken.token).await
     }
 
@@ -412,6 +462,7 @@ impl Handover<'_> {
         if let Some(address) = self.cluster_address {
             settings::add_value(&mut settings, "tls-san", address.to_string());
         }
+        self.add_node_ips(&mut settings);
         settings::remove_argument_values(&mut settings, &effective);
         settings
     }

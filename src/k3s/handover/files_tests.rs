@@ -120,7 +120,8 @@ impl Board {
             Ok(())
         };
         let (address, cluster_address) = (&|| None, config.cluster_address);
-        Handover { config, paths, env: &env, store, runs, stop, address, cluster_address }
+        let node_ips = &|| vec![[10, 0, 0, 5].into()];
+        Handover { config, paths, env: &env, store, runs, stop, address, node_ips, cluster_address }
             .run()
             .await
     }
@@ -234,6 +235,42 @@ async fn board_that_joins_another_cluster_takes_its_k3s_along() {
         .map(|entry| fs::read_to_string(entry.path().join("cred/passwd")).unwrap())
         .collect();
     assert_eq!(moved, ["of the first cluster"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn authority_that_the_operator_has_placed_stays_even_if_k3s_exits_at_first() {
+    let board = Board::new("");
+    board.put("k3s/server/tls/server-ca.crt", "own certificate");
+    let error = board.hand_over().await.unwrap_err();
+    assert!(matches!(error, HandoverError::AuthorityKey(_)) && error.is_configuration(), "{error}");
+    assert!(!board.path("k3s/server/token").exists());
+
+    board.put("k3s/server/tls/server-ca.key", "own key");
+    assert_eq!(board.hand_over().await.unwrap(), HandoverOutcome::Server);
+    board.put("k3s/server/cred/passwd", "written before K3s stores its CAs");
+    assert_eq!(board.hand_over().await.unwrap(), HandoverOutcome::Server);
+
+    assert_eq!(board.text("k3s/server/tls/server-ca.crt"), "own certificate");
+    assert_eq!(board.text("k3s/server/tls/server-ca.key"), "own key");
+    assert_eq!(board.text("k3s/server/token"), "first-password\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn k3s_gets_the_chosen_address_unless_the_operator_has_set_one() {
+    let mut board = Board::new("");
+    let has_chosen =
+        |board: &Board| board.text("etc/config.yaml.d/99-k3s-server.yaml").contains("10.0.0.5");
+    board.hand_over().await.unwrap();
+    assert!(!has_chosen(&board));
+
+    let at = board.dir.path().display();
+    board.config = config(&format!("db-dir: {at}/db\ndata-dir: {at}/k3s\n"), &[]);
+    board.hand_over().await.unwrap();
+    assert!(has_chosen(&board));
+
+    board.put("etc/config.yaml", "node-ip: 10.0.0.9\n");
+    board.hand_over().await.unwrap();
+    assert!(!has_chosen(&board));
 }
 
 /// After an import, the datastore holds data that this K3s encrypted with its own token.

@@ -7,7 +7,7 @@
 //! 5. Start K3s.
 
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use thiserror::Error;
 
 use super::files::{Handover, HandoverError, HandoverOutcome};
 use super::{finalizers, lease_policy, settings, variables};
+use crate::address_choice::HostNetwork;
 use crate::existing_config::effective::EffectiveConfig;
 use crate::existing_config::{conflicts, differences};
 use crate::node_sync::{address, password};
@@ -24,7 +25,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::{K3S, K3S_AGENT};
-use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables, Interfaces};
+use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables};
 
 /// The longest time by which the removal of finalizers delays the start of K3s.
 const FINALIZERS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -83,10 +84,6 @@ pub struct HandoverSequence<'a> {
     pub resolved_server: Option<&'a ResolvedServer>,
     /// The address that the servers share.
     pub cluster_address: Option<Ipv4Addr>,
-    /// Returns this board's current address on the default route.
-    pub default_address: fn() -> Option<IpAddr>,
-    /// Returns the current addresses of this board's interfaces.
-    pub interfaces: fn() -> Interfaces,
     /// Whether K3s is started at the end.
     pub starts_k3s: bool,
 }
@@ -142,6 +139,8 @@ impl HandoverSequence<'_> {
                 config::load_to_run(&sources).map_err(|it| io::Error::other(it.to_string()))?;
             config = loaded.config.with_data_dir(config.data_dir.clone());
         }
+        let families: Vec<_> = config.network.cluster_cidrs.iter().map(|it| it.family()).collect();
+        let (interface, in_use) = (config.text("flannel-iface"), own_address::noted(runtime_dir));
         let handover = Handover {
             config: &config,
             paths: self.paths,
@@ -149,7 +148,8 @@ impl HandoverSequence<'_> {
             store: &ClientTarget::of(&config),
             runs: &|| units::runs(K3S),
             stop: &|| units::stop(K3S, runtime_dir),
-            address: &self.default_address,
+            address: &|| HostNetwork::read().choose("", None),
+            node_ips: &|| HostNetwork::read().node_ips_for_k3s(interface, in_use, &families),
             cluster_address: self.cluster_address,
         };
         Ok(block_on(handover.run())??)
@@ -209,13 +209,12 @@ impl HandoverSequence<'_> {
     ) -> io::Result<()> {
         let is_fixed = !self.config.settings().items("node-ip").is_empty()
             || effective.all.one("node-ip").is_some();
-        let current = match self.config.text("flannel-iface") {
-            _ if is_fixed => None,
-            "" => (self.default_address)(),
-            name => config::address_of_interface(&(self.interfaces)(), name),
-        };
+        let (interface, in_use) =
+            (self.config.text("flannel-iface"), own_address::noted(runtime_dir));
+        let current = HostNetwork::read().choose(interface, in_use).filter(|_| !is_fixed);
         if units::runs(unit) {
-            let Some((lost, current)) = own_address::has_lost(runtime_dir).zip(current) else {
+            let lost = own_address::has_lost(runtime_dir).filter(|lost| Some(*lost) != current);
+            let Some((lost, current)) = lost.zip(current) else {
                 return Ok(());
             };
             writeln!(

@@ -23,7 +23,7 @@ use crate::handover::settings::{self, K3sSetting};
 use crate::{K3sPaths, grant, program, worker};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::join::plan::start_plan;
+use k3s_server_cluster::join::plan::{StartPlan, check_networks, start_plan};
 use k3s_server_cluster::token::{Token, TokenError};
 use k3s_server_settings::config::{
     self, CommandLineArgument, Config, ConfigSources, EnvVariables, LoadedConfig, MergedSettings,
@@ -219,7 +219,12 @@ fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRe
         None => {}
     }
     if !worker::is_worker(config) {
-        return start_plan(identity.as_ref(), config).map(drop).map_err(InstallRefusal::plain);
+        return match start_plan(identity.as_ref(), config).map_err(InstallRefusal::plain)? {
+            StartPlan::Bootstrap => {
+                check_networks(config.network_errors()).map_err(InstallRefusal::plain)
+            }
+            StartPlan::Join(_) | StartPlan::Continue { .. } | StartPlan::Reset { .. } => Ok(()),
+        };
     }
     let may_be_incomplete = skips_start && identity.is_none();
     let obstacle = worker::obstacle(config, identity.is_some()).filter(|_| !may_be_incomplete);

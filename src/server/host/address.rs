@@ -1,6 +1,6 @@
 //! Detects that this host's address has changed, and restarts the node at the new address.
 //!
-//! This applies only if `node-ip` is not set. The address is then detected as K3s detects it, from
+//! This applies only if `node-ip` is not set. The address is then chosen by [`HostNetwork`], from
 //! `flannel-iface` or the default route, and can change when the router assigns a new one. A
 //! configured address is always kept.
 //!
@@ -14,34 +14,33 @@
 //! # Invariants
 //!
 //! - An address that the host still has is kept, whatever other addresses it gains. A second
-//!   interface, or IPv6 addresses that change daily, do not move the server. The exception is that
-//!   an IPv4 address replaces an IPv6 one, as it would at a start, because DHCP is slower than IPv6
-//!   autoconfiguration at boot.
+//!   interface, or IPv6 addresses that change daily, do not move the server. There are two
+//!   exceptions, because the better address may come second at boot: IPv4 replaces IPv6, and the server
+//!   leaves an address that is [superseded](HostNetwork::is_superseded).
 //! - A new address is used only after it has been stable for some time, which grows if addresses
 //!   flap.
 //! - If the host has no address, the server stays where it is, because the network may come back
 //!   unchanged.
 
-use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
-use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use tokio::sync::watch;
 
 use k3s_server_appliance::cluster_address;
 use k3s_server_base::announce;
-use k3s_server_base::env::Clock;
+use k3s_server_base::env::{Clock, Env};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
+use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::join;
 use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
-use k3s_server_settings::config::global_addresses;
-use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
+use k3s_server_k3s::address_choice::HostNetwork;
+use k3s_server_settings::config::{Config, Interfaces};
 
 /// The interval at which the host's addresses are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,8 +56,8 @@ const DHCP: Duration = Duration::from_secs(30);
 struct HostAddresses {
     /// The address that a start would choose now.
     found: Option<IpAddr>,
-    /// Whether an interface still has the address in use. This is checked only if `found` differs
-    /// from it.
+    /// Whether an interface still has the address in use, and it is not superseded. This is checked
+    /// only if `found` differs from it.
     keeps: bool,
 }
 
@@ -98,39 +97,14 @@ impl AddressTracker {
     }
 }
 
-/// Returns the address that K3s would choose: the first address of the interface that has the
-/// default route in the main table. VPN clients leave that route alone and use a separate table.
+/// Returns the address that a new board without `node-ip` and `flannel-iface` would choose.
 pub fn of_default_route() -> Option<IpAddr> {
-    let table = |name| fs::read_to_string(Path::new("/proc/thread-self/net").join(name));
-    let [four, six] = ["route", "ipv6_route"].map(|name| table(name).unwrap_or_default());
-    by_default_route(&four, &six, &of_interfaces())
-}
-
-/// Picks the address from the kernel's route tables, which list routes to the same network in order
-/// of their metric. An interface without an address is skipped, because a router advertisement
-/// provides the route before the address.
-fn by_default_route(four: &str, six: &str, interfaces: &Interfaces) -> Option<IpAddr> {
-    let is_zero = |number: &str| number.bytes().all(|digit| digit == b'0');
-    let first = |name, is_ipv4| {
-        global_addresses(interfaces, name).into_iter().find(|one| one.is_ipv4() == is_ipv4)
-    };
-    let of_route = |line| match str::split_whitespace(line).collect::<Vec<_>>()[..] {
-        [name, _, _, _, _, _, _, mask, _, _, _] if is_zero(mask) => first(name, true),
-        [_, "00", _, _, gateway, _, _, _, _, name] if !is_zero(gateway) => first(name, false),
-        _ => None,
-    };
-    four.lines().chain(six.lines()).find_map(of_route)
+    HostNetwork::read().choose("", None)
 }
 
 /// Returns the addresses of each interface that is up, or nothing if they cannot be listed.
 pub fn of_interfaces() -> Interfaces {
-    let mut interfaces = Interfaces::new();
-    for one in
-        getifaddrs().into_iter().flatten().filter(|one| one.flags.contains(InterfaceFlags::IFF_UP))
-    {
-        interfaces.entry(one.interface_name).or_default().extend(one.address.as_ref().and_then(ip));
-    }
-    interfaces
+    HostNetwork::read().interfaces()
 }
 
 /// Returns the addresses of all interfaces except the cluster address, or `None` if they cannot be
@@ -147,32 +121,45 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
 
 /// Returns the address that a server without `node-ip` would use now.
 pub(crate) fn find(config: &Config) -> Option<IpAddr> {
-    match config.text("flannel-iface") {
-        "" => of_default_route(),
-        name => address_of_interface(&of_interfaces(), name),
-    }
+    HostNetwork::read().choose(config.text("flannel-iface"), config.node_ips.first().copied())
+}
+
+/// Returns the address at which the cluster last listed this server.
+fn recorded(config: &Config, env: &Env) -> Option<IpAddr> {
+    let own = Identity::load(env, &config.db_dir).ok()??.node.get();
+    let members = join::contacts(env, &config.db_dir).ok()??.membership?.members;
+    let url = members.into_iter().find(|member| member.id == own)?.peer_urls.into_iter().next()?;
+    Some(url.strip_prefix("https://")?.parse::<SocketAddr>().ok()?.ip())
+}
+
+/// Returns the configuration for a start, with the server's previous address if it still applies.
+pub(crate) fn resume(config: &Config, env: &Env) -> Config {
+    let Some(previous) = recorded(config, env) else { return config.clone() };
+    config.at_address(HostNetwork::read().choose(config.text("flannel-iface"), Some(previous)))
 }
 
 /// Waits at boot for the host to get an address. Starting without one would only cause an immediate
 /// restart.
-pub(crate) async fn await_dhcp(config: &Config, clock: &dyn Clock) -> Option<IpAddr> {
-    let began = clock.now();
+pub(crate) async fn await_dhcp(config: &Config, env: &Env) -> Option<IpAddr> {
+    let (began, previous) = (env.clock.now(), recorded(config, env));
     loop {
-        let found = find(config);
-        // If only an IPv6 address has arrived, the network may have no IPv4, so wait less.
+        let network = HostNetwork::read();
+        let found = network.choose(config.text("flannel-iface"), previous);
+        // If only IPv6 or Wi-Fi has arrived, there may be nothing better, so wait less.
         let timeout = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
-        if found.is_some_and(|found| found.is_ipv4()) || began + timeout <= clock.now() {
+        let is_final = found.is_some_and(|found| found.is_ipv4() && !network.awaits_cable(found));
+        if is_final || began + timeout <= env.clock.now() {
             return found;
         }
-        clock.sleep(POLL_INTERVAL / 8).await;
+        env.clock.sleep(POLL_INTERVAL / 8).await;
     }
 }
 
-fn observe(found: Option<IpAddr>, current: Option<IpAddr>) -> HostAddresses {
-    HostAddresses {
-        found,
-        keeps: current.filter(|current| found != Some(*current)).is_some_and(is_here),
-    }
+fn observe(interface: &str, current: Option<IpAddr>) -> HostAddresses {
+    let network = HostNetwork::read();
+    let found = network.choose(interface, current);
+    let stays = |current| is_here(current) && !network.is_superseded(current);
+    HostAddresses { found, keeps: current.filter(|it| found != Some(*it)).is_some_and(stays) }
 }
 
 /// Returns whether an interface of this host has the address. Returns true if the interfaces cannot
@@ -228,8 +215,8 @@ impl AddressWatcher {
             if !is_found(&config) {
                 continue;
             }
-            if let Some(to) = follow.record_addresses(clock.now(), &observe(find(&config), current))
-            {
+            let seen = observe(config.text("flannel-iface"), current);
+            if let Some(to) = follow.record_addresses(clock.now(), &seen) {
                 let before = current.map_or_else(|| "none".to_owned(), |before| before.to_string());
                 announce!(
                     EventId::MembersChanged,
@@ -259,33 +246,6 @@ impl AddressWatcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn address_is_that_of_the_default_route_and_not_of_a_tunnel() {
-        let route =
-            |name, mask| format!("{name}\t00000000\t0101A8C0\t0003\t0\t0\t0\t{mask}\t0\t0\t0\n");
-        let six = |name, gateway: &str| format!("0 00 0 00 {gateway:0<32} 400 1 0 3 {name}\n");
-        let all = [
-            ("eth0", "fd00::5"),
-            ("eth0", "192.168.1.5"),
-            ("eth0", "192.168.1.6"),
-            ("eth1", "169.254.0.1"),
-            ("vpn", "10.64.0.7"),
-            ("vpn", "fd64::7"),
-        ];
-        let mut interfaces = Interfaces::new();
-        for (name, address) in all {
-            interfaces.entry(name.to_owned()).or_default().push(address.parse().unwrap());
-        }
-        let found = |four: &[String], six: &[String]| {
-            by_default_route(&four.concat(), &six.concat(), &interfaces).map(|it| it.to_string())
-        };
-        let four = [route("vpn", "00000080"), route("eth1", "00000000"), route("eth0", "00000000")];
-        let six = [six("vpn", "0"), six("eth0", "fe80")];
-        assert_eq!(found(&four, &six).as_deref(), Some("192.168.1.5"));
-        assert_eq!(found(&four[..2], &six).as_deref(), Some("fd00::5"));
-        assert_eq!(found(&[], &six[..1]), None);
-    }
 
     fn ip(last: u8) -> IpAddr {
         IpAddr::from([192, 168, 1, last])
@@ -327,7 +287,7 @@ mod tests {
 
     #[test]
     fn an_address_that_some_interface_has_is_kept_and_one_that_none_has_is_not() {
-        assert!(observe(None, "127.0.0.1".parse().ok()).keeps);
-        assert!(!observe(None, "203.0.113.77".parse().ok()).keeps);
+        assert!(observe("absent", "127.0.0.1".parse().ok()).keeps);
+        assert!(!observe("absent", "203.0.113.77".parse().ok()).keeps);
     }
 }

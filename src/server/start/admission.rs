@@ -259,7 +259,11 @@ impl FinalStartup {
                 Err(error) => error.to_string(),
                 Ok(_barrier) => {
                     let name = &self.member.name;
-                    match flags::establish(&self.node, &self.flags, name, deadline).await {
+                    let compared = async {
+                        flags::correct(&self.node, &self.flags, &self.path, deadline).await?;
+                        flags::establish(&self.node, &self.flags, name, deadline).await
+                    };
+                    match compared.await {
                         Ok(FlagCompatibility::Equal) => {
                             announce!(EventId::FlagsMatch, "critical flags match the cluster's");
                             return Ok(());

@@ -289,6 +289,8 @@ fn compare_alone(dir: &DataDir, flags: &CriticalFlags) -> Result<bool, RunError>
     let alone = !sets.is_empty() && sets.iter().flat_map(|set| &set.ids).all(|id| *id == own);
     let Some(record) = tail.flags.filter(|_| alone) else { return Ok(alone) };
     match matching::start(flags, &record) {
+        // `admission` makes the correction, once the whole log is applied.
+        Err(_) if join::flags::would_correct(flags, &dir.store.read()?)? => Ok(alone),
         Err(error @ FlagsError::Differ(_)) => {
             error.announce();
             Err(RunError::Flags(error))

@@ -1,22 +1,49 @@
-//! The checks before a bootstrap: the token must be usable, and existing K3s data must not be
-//! ignored.
+//! The checks before a bootstrap: the token and the networks must be usable, and existing K3s data
+//! must not be ignored.
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::server::error::RunError;
+use crate::server::host::address;
 use k3s_server_base::env::Env;
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
-use k3s_server_cluster::join::{StartPlan, start_plan};
+use k3s_server_cluster::join::{StartPlan, plan, start_plan};
 use k3s_server_cluster::token;
 use k3s_server_data::conversion::stage::{self, ConvertedState, ImportStage};
 use k3s_server_data::import::bootstrap_guard;
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, HostFacts, Problems, is_global};
 
-/// Fails if the token cannot bootstrap a cluster, or if the new cluster would be empty although K3s
-/// has a datastore on this host.
+/// The time to wait for the IPv6 address that the cluster's networks need.
+const IPV6_TIMEOUT: Duration = Duration::from_secs(15);
+const IPV6_POLL: Duration = Duration::from_millis(250);
+
+/// Fails if the token or the networks cannot bootstrap a cluster, or if the new cluster would be
+/// empty although K3s has a datastore on this host.
 pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
     check_token(config, env).await?;
-    Ok(bootstrap_guard::may_bootstrap(config, env, path)?)
+    bootstrap_guard::may_bootstrap(config, env, path)?;
+    Ok(plan::check_networks(&network_errors(config, env).await)?)
+}
+
+/// Returns the reasons why the networks cannot work. A host that detects its address may have had
+/// none when the configuration was loaded, and may get its IPv6 address after its IPv4 address.
+async fn network_errors(config: &Config, env: &Env) -> Problems {
+    if !address::is_found(config) {
+        return config.network_errors().clone();
+    }
+    let needs_ipv6 = config.network.cluster_cidrs.iter().any(|it| it.address().is_ipv6());
+    let deadline = env.clock.now() + Timings::of_process().pause(IPV6_TIMEOUT);
+    loop {
+        let (address, interfaces) = (config.node_ips.first().copied(), address::of_interfaces());
+        let has_ipv6 = interfaces.values().flatten().any(|it| it.is_ipv6() && is_global(it));
+        if !needs_ipv6 || has_ipv6 || deadline <= env.clock.now() {
+            let host = HostFacts { address, interfaces, ..HostFacts::default() };
+            return config.network_errors_on(&host);
+        }
+        env.clock.sleep(IPV6_POLL).await;
+    }
 }
 
 /// Fails a first start while K3s still has the datastore open that is to be imported.

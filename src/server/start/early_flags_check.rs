@@ -6,20 +6,28 @@
 //! | matches, or does not exist | continue; the flags are compared with the cluster later |
 //! | differs, and there are no other members | compare with the record in the datastore |
 //! | differs, and there are other members | query them, because the record may be old; continue if none responds |
+//! | differs, and K3s has stored nothing | continue; the record is corrected later |
 //!
 //! After a power cut, no peer may be reachable yet, and the local record may predate a change that
 //! the peers know of.
 
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::join::flags::seen;
+use k3s_server_cluster::join::stored_data;
 use k3s_server_data::data_dir;
 use k3s_server_settings::config::Config;
-use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
+use k3s_server_settings::critical_flags::{
+    Correction, CriticalFlags, FlagsError, StoredData, correction, matching,
+};
+
+/// The time that one server has to report what K3s has stored.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fails if the critical flags would certainly be rejected later. Writes nothing.
 pub(crate) async fn refuse_differing_flags(
@@ -39,7 +47,32 @@ pub(crate) async fn refuse_differing_flags(
         response.map(|reply| reply.record)
     };
     let Some(record) = record.filter(|record| differs(own, record)) else { return Ok(()) };
+    if predict_correction(config, &record, &cluster.client_urls).await.is_some() {
+        return Ok(());
+    }
     matching::start(own, &record).map(drop).inspect_err(FlagsError::announce)
+}
+
+/// Returns the correction that a start would make to this record. What K3s has stored comes from
+/// the first of `servers` that responds, or else from this server's disk.
+pub(crate) async fn predict_correction(
+    config: &Config,
+    record: &[u8],
+    servers: &[String],
+) -> Option<Correction> {
+    let own = CriticalFlags::of(config);
+    let correct = |stored| correction(&own, record, stored, UNIX_EPOCH);
+    // Reading the disk copies the state, so that is done only for a flag that was edited.
+    correct(StoredData::Nothing)?;
+    for server in servers {
+        let target = ClientTarget::of(config).to(std::slice::from_ref(server));
+        let query = async { stored_data::fetch(target.open().await.ok()?).await.ok() };
+        if let Ok(Some(stored)) = tokio::time::timeout(QUERY_TIMEOUT, query).await {
+            return correct(stored);
+        }
+    }
+    let dir = config.db_dir.clone();
+    correct(tokio::task::spawn_blocking(move || data_dir::stored_data(&dir)).await.ok()?.ok()?)
 }
 
 /// Reads the record from a copy of the datastore.

@@ -1,16 +1,18 @@
 //! Finds the additional addresses at which this server accepts joining servers and workers.
 //!
-//! K3s listens on all addresses, so operators name it by a Tailscale address or by the virtual
-//! address of kube-vip. The peer port listens only on `node-ip`. It therefore also accepts joins at
-//! those two addresses while the host has them. Raft traffic stays on `node-ip`, as etcd's does.
+//! K3s listens on all addresses, so operators name it by a Tailscale address, by the virtual
+//! address of kube-vip, or by the Ethernet port of a board that is the cluster's router. The peer
+//! port listens only on `node-ip`. It therefore also accepts joins at those addresses while the host
+//! has them. Raft traffic stays on `node-ip`, as etcd's does.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::server::host::address;
 use k3s_server_base::env::Env;
-use k3s_server_settings::config::{Config, Interfaces, address_of_interface};
+use k3s_server_settings::config::{Config, Interfaces, address_of_interface, is_lan_interface};
 
 /// K3s brings Tailscale up after the datastore has started, and a virtual address moves.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,33 +20,56 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The settings that name an address under which other boards know this server.
 const PUBLISHED_KEYS: [&str; 3] = ["node-external-ip", "advertise-address", "tls-san"];
 
-/// Returns this host's Tailscale address and the first published address that the host has, unless
-/// they are among the addresses that are `served` already.
-fn select(interfaces: &Interfaces, published: &[IpAddr], served: &[IpAddr]) -> [Option<IpAddr>; 2] {
-    let is_new = |address: &IpAddr| !served.contains(address) && !address.is_loopback();
-    let tailscale = address_of_interface(interfaces, "tailscale0").filter(is_new);
-    let is_present = |address: &IpAddr| interfaces.values().any(|all| all.contains(address));
-    let mut others = published.iter().copied().filter(|address| Some(*address) != tailscale);
-    [tailscale, others.find(|address| is_new(address) && is_present(address))]
+/// The maximum number of additional addresses.
+const SLOTS: usize = 8;
+
+/// Returns the additional addresses that this host has now, the most important first. With
+/// `is_detected`, the operator has not chosen an address, and the host's other private ones count.
+fn select(interfaces: &Interfaces, published: &[IpAddr], is_detected: bool) -> Vec<IpAddr> {
+    let is_present = |address: &&IpAddr| interfaces.values().any(|all| all.contains(address));
+    let is_private = |address: &&IpAddr| match address {
+        IpAddr::V4(four) => four.is_private(),
+        IpAddr::V6(_) => false,
+    };
+    let lan = interfaces.iter().filter(|(name, _)| is_detected && is_lan_interface(name));
+    let lan = lan.flat_map(|(_, addresses)| addresses).filter(is_private);
+    let others = published.iter().filter(is_present).chain(lan).copied();
+    address_of_interface(interfaces, "tailscale0").into_iter().chain(others).collect()
 }
 
-/// Follows both addresses until the receivers are dropped.
+/// Gives each wanted address a slot. An address keeps its slot, so its listener stays open.
+fn assign(slots: &mut [Option<IpAddr>], wanted: &[IpAddr]) {
+    slots.iter_mut().for_each(|slot| *slot = slot.filter(|address| wanted.contains(address)));
+    for address in wanted {
+        if !slots.contains(&Some(*address))
+            && let Some(free) = slots.iter_mut().find(|slot| slot.is_none())
+        {
+            *free = Some(*address);
+        }
+    }
+}
+
+/// Follows the addresses until the receivers are dropped.
 pub(super) fn follow(
     config: &Config,
     env: &Env,
     interfaces: fn() -> Interfaces,
     cluster_address: watch::Receiver<Option<IpAddr>>,
-) -> [watch::Receiver<Option<IpAddr>>; 2] {
+) -> [watch::Receiver<Option<IpAddr>>; SLOTS] {
     let published = PUBLISHED_KEYS.iter().flat_map(|key| config.texts(key));
     let published: Vec<IpAddr> = published.filter_map(|text| text.parse().ok()).collect();
     let mut served = config.node_ips.clone();
     served.extend(config.cluster_address.map(IpAddr::from));
-    let (senders, env) = ([(); 2].map(|()| watch::Sender::new(None)), env.clone());
+    let (senders, env) = ([(); SLOTS].map(|()| watch::Sender::new(None)), env.clone());
     let receivers = senders.each_ref().map(watch::Sender::subscribe);
+    let (is_detected, mut slots) = (address::is_found(config), [None; SLOTS]);
     tokio::spawn(async move {
         while !senders[0].is_closed() {
             let served: Vec<_> = served.iter().copied().chain(*cluster_address.borrow()).collect();
-            for (sender, now) in senders.iter().zip(select(&interfaces(), &published, &served)) {
+            let mut wanted = select(&interfaces(), &published, is_detected);
+            wanted.retain(|address| !served.contains(address) && !address.is_loopback());
+            assign(&mut slots, &wanted);
+            for (sender, now) in senders.iter().zip(slots) {
                 sender.send_if_modified(|before| std::mem::replace(before, now) != now);
             }
             env.clock.sleep(POLL_INTERVAL).await;
@@ -63,13 +88,29 @@ mod tests {
             ["192.168.1.5", "192.168.1.50", "100.64.0.1", "203.0.113.7"]
                 .map(|it| it.parse().unwrap());
         let mut interfaces = Interfaces::from([("eth0".to_owned(), vec![lan])]);
-        let published = [public, lan, tailscale, virtual_ip];
-        assert_eq!(select(&interfaces, &published, &[lan]), [None, None]);
+        let published = [public, virtual_ip];
+        assert!(select(&interfaces, &published, false).is_empty());
 
         interfaces.insert("tailscale0".to_owned(), vec![tailscale]);
         interfaces.insert("eth0".to_owned(), vec![lan, virtual_ip]);
-        assert_eq!(select(&interfaces, &published, &[lan]), [Some(tailscale), Some(virtual_ip)]);
-        assert_eq!(select(&interfaces, &[], &[lan]), [Some(tailscale), None]);
-        assert_eq!(select(&interfaces, &published, &[lan, tailscale, virtual_ip]), [None, None]);
+        assert_eq!(select(&interfaces, &published, false), [tailscale, virtual_ip]);
+        assert_eq!(select(&interfaces, &[], false), [tailscale]);
+    }
+
+    #[test]
+    fn router_without_node_ip_is_joined_at_its_private_addresses() {
+        let interfaces = [("eth0", "10.9.0.1"), ("cni0", "10.42.0.1"), ("wlan0", "203.0.113.7")];
+        let interfaces = interfaces.map(|(name, ip)| (name.to_owned(), vec![ip.parse().unwrap()]));
+        assert_eq!(select(&interfaces.into(), &[], true), [IpAddr::from([10, 9, 0, 1])]);
+    }
+
+    #[test]
+    fn address_keeps_its_slot_when_another_one_goes() {
+        let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
+        let mut slots = [None; 2];
+        assign(&mut slots, &[a, a, b, c]);
+        assert_eq!(slots, [Some(a), Some(b)]);
+        assign(&mut slots, &[b, c]);
+        assert_eq!(slots, [Some(c), Some(b)]);
     }
 }

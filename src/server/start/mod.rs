@@ -9,11 +9,11 @@
 
 pub(super) mod admission;
 pub(super) mod before_raft;
+pub(super) mod early_flags_check;
 pub(super) mod ready;
 
 mod bootstrap_checks;
 mod bootstrap_or_join;
-mod early_flags_check;
 mod join_addresses;
 mod member;
 mod missing_peers;

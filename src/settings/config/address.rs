@@ -17,12 +17,22 @@ pub const fn needs_scope(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(six) if six.is_unicast_link_local())
 }
 
+/// Returns whether K3s would consider an address for its node.
+pub const fn is_global(address: &IpAddr) -> bool {
+    let is_link_local = matches!(address, IpAddr::V4(four) if four.is_link_local());
+    !(is_link_local || needs_scope(address) || address.is_loopback())
+}
+
+/// Returns whether an interface has the name of an Ethernet, Wi-Fi or USB link, or of a bridge or
+/// bond of those. Tunnels and the interfaces of containers have other names.
+pub fn is_lan_interface(name: &str) -> bool {
+    // Docker calls its bridges `br-ID`.
+    ["en", "eth", "wl", "usb", "br", "bond"].iter().any(|prefix| name.starts_with(prefix))
+        && !name.starts_with("br-")
+}
+
 /// Returns the addresses of an interface that K3s would consider, IPv4 first.
 pub fn global_addresses(interfaces: &Interfaces, name: &str) -> Vec<IpAddr> {
-    let is_global = |address: &IpAddr| {
-        let is_link_local = matches!(address, IpAddr::V4(four) if four.is_link_local());
-        !(is_link_local || needs_scope(address) || address.is_loopback())
-    };
     let mut global: Vec<IpAddr> =
         interfaces.get(name).into_iter().flatten().copied().filter(is_global).collect();
     global.sort_by_key(IpAddr::is_ipv6);
@@ -85,8 +95,7 @@ impl Validator<'_> {
             }
             [first, second @ IpAddr::V4(_), ..] => Problem::warning(
                 origin,
-                "flannel-iface has several IPv4 addresses; this server uses the first, but \
-                     K3s will not start",
+                "flannel-iface has several IPv4 addresses; this server uses the first",
             )
             .found(format!("{first} and {second}"))
             .fix(format!("write `node-ip: {first}`, or the other one")),
@@ -167,9 +176,7 @@ mod tests {
             ("flannel-iface: absent", "", &[Warning]),
             ("node-ip: 192.0.2.10,fe80::10", "192.0.2.10", &[Note]),
             ("node-ip: 192.0.2.10,fd08::1", "192.0.2.10,fd08::1", &[]),
-            // The warning arises because the default networks are then IPv6, but the usable address
-            // is not.
-            ("node-ip: fe80::10,192.0.2.10", "", &[Error, Warning]),
+            ("node-ip: fe80::10,192.0.2.10", "", &[Error]),
         ] {
             assert_eq!(chosen(file), (addresses.to_owned(), message.to_vec()), "{file}");
         }

@@ -36,6 +36,7 @@ mod layer;
 mod merge;
 mod misspelled_roles;
 mod network;
+mod node_labels;
 mod non_fatal;
 mod origin;
 mod primitives;
@@ -52,6 +53,7 @@ mod text;
 mod unknown;
 mod upgrades;
 mod url;
+mod usable_networks;
 mod validate;
 mod values;
 mod yaml;
@@ -61,7 +63,9 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
 
-pub use address::{Interfaces, address_of_interface, global_addresses, needs_scope};
+pub use address::{
+    Interfaces, address_of_interface, global_addresses, is_global, is_lan_interface, needs_scope,
+};
 pub use backups::{BackupSettings, is_file_name};
 pub use cidr::{Cidr, IpFamily, default_dns};
 pub use cluster_address::usable_as_cluster_address;
@@ -70,6 +74,7 @@ pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
 pub use key::{ConfigKey, HelpSection, KeyRole, RepeatMode, ValueKind};
 pub use layer::{Assignment, ConfigItem, ConfigLayer, read as read_layer};
 pub use merge::{CommandLineArgument, EnvVariables, MergedSettings};
+pub use node_labels::{refused_labels, refused_taints};
 pub use origin::{TextPosition, ValueOrigin};
 pub use problem::{Problem, ProblemSeverity, Problems};
 pub use receivers::{MessageFormat, NotificationReceiver};
@@ -82,6 +87,7 @@ pub use suspicious_text::{first_misleading_character, is_unfilled};
 pub use text::{NoText, decode as decode_text};
 pub use upgrades::UpgradeWindow;
 pub use url::{PEER_PORT, ServerUrl};
+pub use usable_networks::divides_pod_network;
 pub use values::{
     ClusterNetworks, ConfigValues, DatastoreArgument, ListenAddresses, Passthrough, StartMode,
     StorageMedium, TokenSource,
@@ -132,6 +138,7 @@ pub struct Config {
     settings: MergedSettings,
     files: Vec<String>,
     first_start_errors: Problems,
+    network_errors: Problems,
     unread: Vec<&'static str>,
 }
 
@@ -225,6 +232,18 @@ impl Config {
         &self.first_start_errors
     }
 
+    /// Returns the reasons why a new cluster cannot work with these networks. For an existing
+    /// cluster they are only warnings.
+    pub const fn network_errors(&self) -> &Problems {
+        &self.network_errors
+    }
+
+    /// Returns the [`Self::network_errors`] for a host whose addresses may have changed since the
+    /// configuration was loaded.
+    pub fn network_errors_on(&self, host: &HostFacts) -> Problems {
+        network_errors(&self.settings, &self.values, host)
+    }
+
     /// Returns the keys that [`load_to_run`] ignored because their values are invalid.
     pub fn unread(&self) -> &[&'static str] {
         &self.unread
@@ -234,6 +253,13 @@ impl Config {
     pub fn files(&self) -> &[String] {
         &self.files
     }
+}
+
+fn network_errors(settings: &MergedSettings, values: &ConfigValues, host: &HostFacts) -> Problems {
+    let found = usable_networks::problems(settings, &values.network, host);
+    let mut errors = Problems::default();
+    errors.extend(found.into_iter().map(|problem| problem.at(ProblemSeverity::Error)));
+    errors
 }
 
 /// The instructions shown on a server that has no configuration.
@@ -348,7 +374,9 @@ fn resolve_with_non_fatal(
     let files = sources.iter().map(|source| source.name.clone()).collect();
     match values {
         Some(values) if !problems.has_errors() => {
-            let config = Config { values, settings, files, first_start_errors, unread };
+            let network_errors = network_errors(&settings, &values, &request.host);
+            let config =
+                Config { values, settings, files, first_start_errors, network_errors, unread };
             Ok(LoadedConfig { config, problems, request: request.clone() })
         }
         _ => Err(problems),

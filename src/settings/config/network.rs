@@ -2,6 +2,7 @@
 //!
 //! K3s uses the networks; this daemon only ensures that all servers agree on them. Anything that
 //! K3s starts with is therefore accepted, with a warning if K3s would have trouble later.
+//! [`usable_networks`] has the rules that prevent a bootstrap.
 
 use std::net::IpAddr;
 
@@ -10,12 +11,11 @@ use super::cidr::{Cidr, IpFamily, default_dns};
 use super::origin::ValueOrigin;
 use super::problem::Problem;
 use super::values::ClusterNetworks;
-use super::{HostFacts, kinds};
+use super::{HostFacts, kinds, usable_networks};
 
 impl Validator<'_> {
     /// Fills in the default networks and validates the networks against each other.
     pub(super) fn network(&mut self, host: &HostFacts) -> ClusterNetworks {
-        let first = self.node_ips(host).first().copied();
         let six = self.addresses("node-ip").first().is_some_and(IpAddr::is_ipv6);
         self.networks_of_ipv6_host(host);
         let (cluster_default, service_default) =
@@ -27,16 +27,18 @@ impl Validator<'_> {
         let networks_right =
             !self.wrong.contains("cluster-cidr") && !self.wrong.contains("service-cidr");
         if networks_right {
-            self.same_families(&cluster_cidrs, &service_cidrs);
             self.no_overlap(&cluster_cidrs, &service_cidrs);
-            self.node_family(first, &cluster_cidrs);
         }
         let cluster_dns = if networks_right {
             self.cluster_dns(&service_cidrs)
         } else {
             self.addresses("cluster-dns")
         };
-        ClusterNetworks { cluster_cidrs, service_cidrs, cluster_dns }
+        let networks = ClusterNetworks { cluster_cidrs, service_cidrs, cluster_dns };
+        if networks_right {
+            self.problems.extend(usable_networks::problems(self.settings, &networks, host));
+        }
+        networks
     }
 
     /// Warns if the host has only an IPv6 address, where K3s would default to IPv6 networks. Here
@@ -91,31 +93,6 @@ impl Validator<'_> {
         }
     }
 
-    fn same_families(&mut self, cluster: &[Cidr], service: &[Cidr]) {
-        let families =
-            |networks: &[Cidr]| networks.iter().map(|n| n.family()).collect::<Vec<IpFamily>>();
-        let (pods, services) = (families(cluster), families(service));
-        if pods == services {
-            return;
-        }
-        let name = |families: &[IpFamily]| {
-            families.iter().map(ToString::to_string).collect::<Vec<_>>().join(" then ")
-        };
-        let what = if pods.len() == services.len()
-            && pods.iter().all(|family| services.contains(family))
-        {
-            "service-cidr and cluster-cidr name the IP families in different order"
-        } else {
-            "service-cidr and cluster-cidr are of different IP families"
-        };
-        self.problems.push(
-            Problem::warning(self.written_network(), what)
-                .found(format!("{} for services", name(&services)))
-                .expected(format!("{}, as in cluster-cidr", name(&pods)))
-                .fix("write both lists with the same families in the same order"),
-        );
-    }
-
     /// Warns if the pod and service networks overlap. Kubernetes gives no node a pod range that
     /// services use, so such a cluster works until it grows large. For years, K3s' own instructions
     /// put the service network inside the pod network.
@@ -142,25 +119,6 @@ impl Validator<'_> {
     fn written_network(&self) -> ValueOrigin {
         let is_default = self.settings.items("service-cidr").is_empty();
         self.settings.origin(if is_default { "cluster-cidr" } else { "service-cidr" })
-    }
-
-    fn node_family(&mut self, first: Option<IpAddr>, cluster: &[Cidr]) {
-        if self.settings.items("node-ip").is_empty() {
-            return;
-        }
-        if let (Some(address), Some(network)) = (first, cluster.first())
-            && IpFamily::of(address) != network.family()
-        {
-            self.problems.push(
-                Problem::warning(
-                    self.settings.origin("cluster-cidr"),
-                    "cluster-cidr begins with a different IP family than node-ip",
-                )
-                .found(format!("{network} for pods and {address} for the node"))
-                .expected(format!("an {} network first", IpFamily::of(address)))
-                .fix("change the order of `cluster-cidr` and `service-cidr`, or of `node-ip`"),
-            );
-        }
     }
 
     /// Returns the DNS addresses, and validates them unless CoreDNS is disabled. Only the packaged

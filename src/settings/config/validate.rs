@@ -27,7 +27,7 @@ use super::url::{CLIENT_PORT, ServerUrl};
 use super::values::{
     ConfigValues, ListenAddresses, Passthrough, StartMode, StorageMedium, TokenSource,
 };
-use super::{HostFacts, etcd_args};
+use super::{HostFacts, etcd_args, node_labels};
 
 /// The longest `wal-linger` that is accepted. Earlier releases allowed it, so it is only capped.
 const LINGER_MAX: Duration = Duration::from_secs(1);
@@ -41,6 +41,7 @@ const WORKER_KEYS: [&str; 10] = [
     "config",
     "db-dir",
     "debug",
+    "default-local-storage-path",
     "k3s-mirror",
     "pod-shutdown-timeout",
     "renew-certificates",
@@ -62,6 +63,7 @@ pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigVa
     check.combinations();
     check.receivers();
     check.worker_keys();
+    check.labels_and_taints();
     let backups = check.backups();
     check.own_address(host);
     check.absent_addresses(host);
@@ -101,17 +103,25 @@ pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigVa
 
 pub(super) fn passthrough(settings: &MergedSettings) -> Passthrough {
     let theirs = |role| matches!(role, KeyRole::Both | KeyRole::Upstream);
-    let texts = |items: &[ConfigItem]| items.iter().map(|item| item.text.clone()).collect();
+    let texts = |key: &ConfigKey, items: &[ConfigItem]| {
+        let texts = items.iter().map(|item| item.text.clone());
+        texts.filter(|text| key.name != "node-label" || node_labels::is_accepted(text)).collect()
+    };
     Passthrough(
         settings
             .set()
             .filter(|(key, _)| theirs(key.role))
-            .map(|(key, items)| (key, texts(items)))
+            .map(|(key, items)| (key, texts(key, items)))
             .collect(),
     )
 }
 
 impl Validator<'_> {
+    fn labels_and_taints(&mut self) {
+        let labels = node_labels::refused_labels(self.settings, "so K3s does not get it");
+        self.problems.extend(labels.into_iter().chain(node_labels::refused_taints(self.settings)));
+    }
+
     fn worker_keys(&mut self) {
         if !self.boolean("agent") {
             return;

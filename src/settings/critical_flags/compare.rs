@@ -20,6 +20,9 @@ pub struct MatchedFlags(());
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CriticalFlags {
     entries: BTreeMap<Flag, (FlagValue, ValueOrigin)>,
+    /// The `set_by` of a flag that this server's file corrects, or `None` if the file has networks
+    /// that must not be recorded.
+    pub(super) author: Option<String>,
 }
 
 /// One flag in the cluster's record.
@@ -133,7 +136,9 @@ impl CriticalFlags {
     /// Extracts the critical flags from a configuration, with defaults filled in.
     pub fn of(config: &Config) -> Self {
         let entry = |flag: Flag| (flag, (FlagValue::of(flag, config), config.origin(flag.name())));
-        Self { entries: Flag::ALL.into_iter().map(entry).collect() }
+        let author =
+            config.network_errors().is_empty().then(|| format!("{}'s file", config.node_name));
+        Self { entries: Flag::ALL.into_iter().map(entry).collect(), author }
     }
 
     /// Returns the value of a flag.
@@ -210,7 +215,7 @@ impl ClusterFlags {
     }
 
     /// Returns whether a flag had this value before an operator changed it.
-    fn had(&self, flag: Flag, value: &FlagValue) -> bool {
+    pub(super) fn had(&self, flag: Flag, value: &FlagValue) -> bool {
         let previous = self.previous.get(&flag).filter(|previous| self.is_known(flag, previous));
         previous.is_some_and(|previous| previous.values.contains(value))
     }

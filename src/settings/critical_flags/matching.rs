@@ -9,7 +9,8 @@
 //!
 //! A member that still has a value from before an operator changed the flag starts with a warning
 //! ([`start`]), because the power may fail before every configuration is updated. A joining server
-//! needs the current values.
+//! needs the current values. A member's edited flags replace the record's while K3s has stored
+//! nothing ([`super::correction()`]).
 //!
 //! This module performs no I/O. Its callers treat a record as opaque bytes.
 //!

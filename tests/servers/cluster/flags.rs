@@ -132,6 +132,7 @@ fn joiner_with_a_differing_flag_is_refused() {
 fn member_is_refused_when_its_configuration_has_changed() {
     let mut cluster = Cluster::of(3, "");
     let follower = cluster.followers()[0];
+    cluster.any().put("/registry/namespaces/default", "stored by K3s");
     let began = Instant::now();
     let before = cluster.any().json(&["endpoint", "status"]).to_string();
     cluster.machines[follower].stop();
@@ -172,6 +173,7 @@ fn single_server_is_refused_before_it_starts_raft() {
 #[test]
 fn flags_set_causes_a_warning_until_the_file_is_updated() {
     let mut cluster = Cluster::of(3, "");
+    cluster.any().put("/registry/namespaces/default", "stored by K3s");
     let at = cluster.followers()[0];
     let output = cluster.machines[at].run(&["flags", "set", "disable", "traefik,servicelb"]);
     assert_mentions(&output, &["disable", "servicelb, traefik"]);
@@ -215,6 +217,7 @@ fn flags_set_causes_a_warning_until_the_file_is_updated() {
 #[test]
 fn member_that_was_down_accepts_the_changed_flag() {
     let mut cluster = Cluster::of(3, "");
+    cluster.any().put("/registry/namespaces/default", "stored by K3s");
     let away = cluster.followers()[0];
     cluster.machines[away].stop();
     cluster.any().run(&["flags", "set", "flannel-backend", "host-gw"]);
@@ -225,4 +228,60 @@ fn member_that_was_down_accepts_the_changed_flag() {
     cluster.machines[away].configure("flannel-backend: none\n");
     let output = cluster.machines[away].refused();
     assert!(output.contains("host-gw"), "{output}");
+}
+
+/// Returns the cluster's value of a flag.
+fn recorded(machine: &Machine, flag: &str) -> serde_json::Value {
+    let shown = machine.cli(&["flags", "show", "-o", "json"]).json();
+    shown["flags"].as_array().unwrap().iter().find(|row| row["flag"] == flag).unwrap()["cluster"]
+        .clone()
+}
+
+#[test]
+fn bootstrap_with_half_a_dual_stack_is_refused_before_it_writes() {
+    let mut server = Machine::configured("pi-1", "cluster-cidr: 10.42.0.0/16,fd00:42::/56\n");
+    assert_eq!(server.cli(&["check"]).status, CONFIGURATION);
+    assert_mentions(&server.refused(), &["service-cidr", "fix: "]);
+    assert_untouched(server.db_dir());
+
+    server.configure(&format!("{DUAL}\n"));
+    server.up();
+}
+
+#[test]
+fn every_flag_is_corrected_by_editing_the_file_while_nothing_is_stored() {
+    let mut server = Machine::configured("pi-1", "").started();
+    let first = |name| MISMATCHES.iter().find(|it| it.flag == name).unwrap().lines;
+    let edited = Flag::NAMES.map(first).join("\n").replace("10.43.0.11", "10.45.0.11") + "\n";
+    // The second edit returns to the first values.
+    for lines in [&edited, ""] {
+        server.configure(lines);
+        assert_eq!(server.cli(&["check", "-o", "json"]).json()["flags"]["corrects"], true);
+        server.stop();
+        assert_eq!(server.cli(&["check", "-o", "json"]).json()["flags"]["corrects"], true);
+        server.up();
+        assert_eq!(server.cli(&["check", "-o", "json"]).json()["flags"]["equal"], true);
+        assert_eq!(server.logged(EventId::FlagsOutdated), [""; 0]);
+    }
+}
+
+#[test]
+fn one_member_corrects_a_network_for_all_until_k3s_stores_an_object() {
+    let mut cluster = Cluster::of(3, "");
+    cluster.any().put("/bootstrap/0917b13a9091", "the CAs of K3s");
+    let [editor, other, _] = &mut cluster.machines[..] else { unreachable!() };
+    editor.stop();
+    editor.configure("service-cidr: 10.99.0.0/16\n");
+    editor.up();
+
+    other.wait_for_with(EventId::FlagsOutdated, &["value_cluster=10.99.0.0/16"]);
+    other.stop();
+    other.up();
+    assert_eq!(recorded(other, "service-cidr"), "10.99.0.0/16");
+    assert_eq!(recorded(other, "cluster-dns"), "10.99.0.10");
+
+    other.put("/registry/namespaces/default", "stored by K3s");
+    editor.stop();
+    editor.configure("service-cidr: 10.98.0.0/16\n");
+    assert_mentions(&editor.refused(), &["service-cidr: 10.99.0.0/16"]);
 }

@@ -16,6 +16,7 @@ use crate::support::events::{
 };
 use crate::support::fixes::expect_fix;
 use crate::support::init::Init;
+use crate::support::lan::{self, Lan};
 use crate::support::machine::{Machine, until};
 use crate::support::seed;
 
@@ -272,4 +273,55 @@ fn server_joins_through_a_load_balancer_that_forwards_port_2380() {
     balance(TcpListener::bind((balancer, 2380)).unwrap(), (first, 2380).into());
     joiner.up();
     until("two voters", || members(&cluster.machines[0]).len() == 2);
+}
+
+/// Returns the peer URL of a cluster's only member.
+fn listed_address(machine: &Machine) -> String {
+    members(machine)[0]["peerURLs"][0].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn as_root_server_keeps_its_address_when_others_come_before_it() {
+    let lan = Lan::new(1);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 1);
+    let (machine, own) = (&mut cluster.machines[0], lan.address(0));
+    machine.wait_until("has saved its address", |it| it.db_dir().join("contacts").exists());
+    machine.stop();
+    // The first address is that of kube-vip, and the second one is a permanent alias.
+    let addresses = format!("10.77.1.200/32 10.77.1.7/24 {own}/24");
+    let line = format!(
+        "ip -4 addr flush dev eth0; for it in {addresses}; do ip addr add $it dev eth0; done; \
+         ip route replace default via 10.77.1.254"
+    );
+    lan::run(lan.place(0).own, &line);
+
+    machine.up();
+
+    assert_eq!(listed_address(machine), format!("https://{own}:2380"));
+}
+
+#[test]
+fn as_root_server_joins_at_the_ethernet_port_of_the_clusters_router() {
+    let lan = Lan::new(2);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 1);
+    let place = lan.place(0);
+    lan::run(
+        place.own,
+        "ip link add wlan0 type veth peer name air; ip link set air up; ip link set wlan0 up; \
+         ip addr add 192.168.77.1/24 dev wlan0; ip route replace default via 192.168.77.254; \
+         ip route add 10.77.0.0/16 via 10.77.1.254",
+    );
+    lan::run(place.router, &format!("ip route add 192.168.77.1 via {}", lan.address(0)));
+    let (router, ethernet) = (&mut cluster.machines[0], lan.address(0));
+    router.stop();
+    router.up();
+    let token = router.token();
+
+    let joiner = cluster.add();
+    (joiner.address, joiner.place) = (lan.address(1), Some(lan.place(1)));
+    joiner.configure(&format!("server: https://{ethernet}:6443\ntoken: {token}\n"));
+    joiner.up();
+
+    let listed = members(joiner);
+    assert!(listed.iter().any(|it| it["peerURLs"][0] == "https://192.168.77.1:2380"), "{listed:?}");
 }

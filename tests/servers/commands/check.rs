@@ -21,6 +21,7 @@ fn check_of_an_empty_disk_writes_nothing() {
 #[test]
 fn check_compares_flags_with_a_stopped_servers_disk_without_writing() {
     let mut server = Machine::configured("pi-1", "cluster-init: true\n").started();
+    server.put("/registry/namespaces/default", "stored by K3s");
     server.stop();
     let before = server.contents();
     let good = passed_check(&server, &[]);

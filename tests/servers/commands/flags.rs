@@ -28,6 +28,7 @@ fn flags_are_recorded_at_bootstrap_with_time_and_author() {
 #[test]
 fn changed_flag_accepts_only_the_old_or_the_new_value() {
     let mut server = Machine::configured("pi-1", FLAGS).started();
+    server.put("/registry/namespaces/default", "stored by K3s");
     let changed = server.cli(&["flags", "set", "disable", "servicelb,traefik"]).done();
     assert_mentions(&changed, &["servicelb, traefik", "disable: [servicelb, traefik]\n"]);
     server.wait_for_with(EventId::FlagsOutdated, &["flag=disable", "value_here=traefik"]);
@@ -84,6 +85,7 @@ fn server_that_was_down_learns_of_a_changed_flag() {
     for server in [&mut *first, second, third] {
         server.wait_until("has seen the flags", |server| has_seen(server, "traefik"));
     }
+    third.put("/registry/namespaces/default", "stored by K3s");
     third.stop();
     first.cli(&["flags", "set", "disable", "runtimes"]).done();
     first.wait_until("has seen the change", |server| has_seen(server, "runtimes"));

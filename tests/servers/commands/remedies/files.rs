@@ -92,7 +92,7 @@ const WITHOUT_DATA: &[Edit] = &[
     ("debug: true\ncluster-init=true\n", &["debug: true\ncluster-init: true\n"]),
     ("cluster-init:true\ndebug: true\n", &["cluster-init: true\ndebug: true\n"]),
     ("cluster-init true\n", &["cluster-init: true\n"]),
-    ("node-label: \"a=\\d\"\n", &["node-label: 'a=\\d'\n", "node-label: \"a=\\\\d\"\n"]),
+    ("kubelet-arg: \"a=\\d\"\n", &["kubelet-arg: 'a=\\d'\n", "kubelet-arg: \"a=\\\\d\"\n"]),
     (
         "node-name: \"pi-1\ndebug: true\n",
         &["node-name: \"pi-1\"\ndebug: true\n", "node-name: pi-1\ndebug: true\n"],
@@ -100,7 +100,7 @@ const WITHOUT_DATA: &[Edit] = &[
     ("tls-san: [a, b\ndebug: true\n", &["tls-san: [a, b]\ndebug: true\n"]),
     ("tls-san: *.example.net\n", &["tls-san: \"*.example.net\"\n"]),
     ("tls-san: *other\n", &["tls-san: other\n"]),
-    ("node-label: a=b: c\n", &["node-label: \"a=b: c\"\n"]),
+    ("kubelet-arg: a=b: c\n", &["kubelet-arg: \"a=b: c\"\n"]),
     ("? [a, b]\n: c\n", &["debug: true\n"]),
     ("tls-san:\n- a\nb: c\n- d\n", &["tls-san:\n- a\n- d\n"]),
     ("node-ip: 127.0.0.1\n127.0.0.2\ndebug: true\n", &["node-ip: 127.0.0.1\ndebug: true\n"]),
@@ -176,6 +176,9 @@ const WITHOUT_DATA: &[Edit] = &[
     ("node-name: ${NAME}\n", &["node-name: pi-1\n"]),
     ("agent-token: “a-long-random-text-1”\n", &["agent-token: a-long-random-text-1\n"]),
     ("node-label: =x\n", &["node-label: a=x\n"]),
+    ("node-label: node-role.kubernetes.io/worker=true\n", &[""]),
+    ("node-label: model=Pi 4\n", &["node-label: model=Pi-4\n"]),
+    ("node-taint: a=b\n", &["node-taint: a=b:NoSchedule\n"]),
     ("token: \"a-long-random\\n-text-1\"\n", &["token: \"a-long-random-text-1\"\n"]),
     ("disable: network-policy\n", &["disable-network-policy: true\n"]),
     ("disable: kube-proxy\n", &["disable-kube-proxy: true\n"]),
@@ -207,13 +210,15 @@ const WITHOUT_DATA: &[Edit] = &[
     ),
     (
         "cluster-cidr: 10.42.0.0/16,fd00:42::/56\n",
-        &["cluster-cidr: 10.42.0.0/16,fd00:42::/56\nservice-cidr: 10.43.0.0/16,fd00:43::/112\n"],
+        &[
+            "node-ip: 127.0.0.1\ncluster-cidr: 10.42.0.0/16,fd00:42::/56\nservice-cidr: 10.43.0.0/16,fd00:43::/112\n",
+        ],
     ),
     (
         "cluster-cidr: 10.0.0.0/8\n",
         &[
             "cluster-cidr: 10.44.0.0/16\n",
-            "cluster-cidr: 10.0.0.0/8\nservice-cidr: 172.20.0.0/16\n",
+            "node-ip: 127.0.0.1\ncluster-cidr: 10.0.0.0/8\nservice-cidr: 172.20.0.0/16\n",
         ],
     ),
     (
@@ -222,6 +227,14 @@ const WITHOUT_DATA: &[Edit] = &[
             "node-ip: 127.0.0.1\ncluster-cidr: 10.42.0.0/16,fd00:42::/56\nservice-cidr: 10.43.0.0/16,fd00:43::/112\n",
         ],
     ),
+    (
+        "cluster-cidr: 10.42.0.0/26\n",
+        &[
+            "cluster-cidr: 10.42.0.0/16\n",
+            "cluster-cidr: 10.42.0.0/26\nkube-controller-manager-arg: node-cidr-mask-size-ipv4=28\n",
+        ],
+    ),
+    ("service-cidr: 10.43.0.0/30\n", &["service-cidr: 10.43.0.0/16\n"]),
     ("cluster-dns: 10.44.0.10\n", &[""]),
     (
         "cluster-dns: 10.43.0.10,10.43.0.11\n",

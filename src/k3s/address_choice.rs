@@ -1,0 +1,343 @@
+//! Chooses the address of a board that has no `node-ip`, for both the datastore and K3s.
+//!
+//! K3s takes the first address of `flannel-iface`, or of the interface with the first default route.
+//! That address may not last, so the choice here differs in four ways:
+//!
+//! - A temporary or deprecated IPv6 address comes last, because the kernel drops it within days.
+//! - An address with a full-length prefix comes after one with a subnet. kube-vip and keepalived add
+//!   their virtual addresses that way.
+//! - A cable comes before Wi-Fi in the same subnet, whichever came up first.
+//! - Among addresses that are equally good, the one that is in use stays.
+//!
+//! [`HostNetwork::read`] does the I/O, and the other methods decide.
+
+use std::fs;
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
+
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
+
+use k3s_server_settings::config::{Interfaces, IpFamily, is_global, is_lan_interface};
+
+/// The flags in `/proc/net/if_inet6` of an address that is temporary, duplicate or deprecated.
+const SHORT_LIVED: u32 = 0x01 | 0x08 | 0x20;
+
+/// One address of an interface that is up.
+#[derive(Clone, Debug)]
+struct HostAddress {
+    interface: String,
+    ip: IpAddr,
+    prefix: u32,
+    has_carrier: bool,
+    is_wireless: bool,
+    is_short_lived: bool,
+}
+
+fn bits(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(four) => u128::from(four.to_bits()) << 96,
+        IpAddr::V6(six) => six.to_bits(),
+    }
+}
+
+impl HostAddress {
+    /// Returns how likely the board is to lose this address; lower is better.
+    fn risk(&self) -> (bool, bool) {
+        (self.is_short_lived, self.prefix == u32::from(IpFamily::of(self.ip).bits()))
+    }
+
+    fn is_in_subnet_of(&self, other: &Self) -> bool {
+        self.ip.is_ipv4() == other.ip.is_ipv4()
+            && other.prefix <= (bits(self.ip) ^ bits(other.ip)).leading_zeros()
+    }
+}
+
+/// The addresses and default routes of this host at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct HostNetwork {
+    /// The addresses, in the kernel's order.
+    addresses: Vec<HostAddress>,
+    /// The interface and family of each default route: IPv4 first, and then by metric.
+    routes: Vec<(String, IpFamily)>,
+    /// The interfaces that are up, each with whether it is a cable that is plugged in.
+    links: Vec<(String, bool)>,
+}
+
+fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+    let four = address.as_sockaddr_in().map(|four| IpAddr::V4(four.ip()));
+    four.or_else(|| address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip())))
+}
+
+/// Returns the default routes in the kernel's main tables. VPN clients use a separate table.
+fn default_routes(four: &str, six: &str) -> Vec<(String, IpFamily)> {
+    let is_zero = |number: &str| number.bytes().all(|digit| digit == b'0');
+    let route = |line| match str::split_whitespace(line).collect::<Vec<_>>()[..] {
+        [name, _, _, _, _, _, _, mask, _, _, _] if is_zero(mask) => {
+            Some((name.to_owned(), IpFamily::V4))
+        }
+        [_, "00", _, _, gateway, _, _, _, _, name] if !is_zero(gateway) => {
+            Some((name.to_owned(), IpFamily::V6))
+        }
+        _ => None,
+    };
+    four.lines().chain(six.lines()).filter_map(route).collect()
+}
+
+/// Returns the short-lived addresses in the text of `/proc/net/if_inet6`.
+fn short_lived(table: &str) -> Vec<IpAddr> {
+    let address = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let address = Ipv6Addr::from_bits(u128::from_str_radix(fields.next()?, 16).ok()?);
+        let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
+        (flags & SHORT_LIVED != 0).then_some(address.into())
+    };
+    table.lines().filter_map(address).collect()
+}
+
+impl HostNetwork {
+    /// Reads the current state. What cannot be read counts as absent.
+    pub fn read() -> Self {
+        let table = |name| {
+            fs::read_to_string(Path::new("/proc/thread-self/net").join(name)).unwrap_or_default()
+        };
+        let short_lived = short_lived(&table("if_inet6"));
+        let routes = default_routes(&table("route"), &table("ipv6_route"));
+        let mut network = Self { routes, ..Self::default() };
+        let is_up = |one: &InterfaceAddress| one.flags.contains(InterfaceFlags::IFF_UP);
+        for one in getifaddrs().into_iter().flatten().filter(is_up) {
+            // The kernel and udev both give every Wi-Fi interface this prefix.
+            let is_wireless = one.interface_name.starts_with("wl");
+            let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
+            let is_cable = has_carrier && !is_wireless && is_lan_interface(&one.interface_name);
+            network.links.push((one.interface_name.clone(), is_cable));
+            let Some(address) = one.address.as_ref().and_then(ip) else { continue };
+            network.addresses.push(HostAddress {
+                interface: one.interface_name,
+                ip: address,
+                prefix: one.netmask.as_ref().and_then(ip).map_or(0, |it| bits(it).count_ones()),
+                has_carrier,
+                is_wireless,
+                is_short_lived: short_lived.contains(&address),
+            });
+        }
+        network
+    }
+
+    /// Returns the addresses of each interface that is up, with those that will last first.
+    pub fn interfaces(&self) -> Interfaces {
+        let mut all: Interfaces =
+            self.links.iter().map(|(name, _)| (name.clone(), Vec::new())).collect();
+        let mut addresses: Vec<_> = self.addresses.iter().collect();
+        addresses.sort_by_key(|address| address.risk());
+        for address in addresses {
+            all.entry(address.interface.clone()).or_default().push(address.ip);
+        }
+        all
+    }
+
+    /// Returns the addresses of one family that K3s would consider, in K3s' order. `interface` is
+    /// the value of `flannel-iface`, which may be empty.
+    fn candidates(&self, interface: &str, family: IpFamily) -> Vec<&HostAddress> {
+        let routed = self.routes.iter().filter(|(_, of_route)| *of_route == family);
+        let names: Vec<&str> = match interface {
+            "" => routed.map(|(name, _)| name.as_str()).collect(),
+            name => vec![name],
+        };
+        let usable = self.addresses.iter().filter(|it| IpFamily::of(it.ip) == family);
+        let usable: Vec<_> = usable.filter(|it| is_global(&it.ip)).collect();
+        let of_interface = |name| usable.iter().copied().filter(move |it| it.interface == name);
+        names.into_iter().flat_map(of_interface).collect()
+    }
+
+    /// Returns whether an address is on Wi-Fi, while a cable with a default route is in its subnet.
+    fn has_cable_beside(&self, ip: IpAddr) -> bool {
+        let cables = self.candidates("", IpFamily::of(ip));
+        let mut cables = cables.into_iter().filter(|it| !it.is_wireless && it.has_carrier);
+        let wireless = self.addresses.iter().find(|it| it.ip == ip && it.is_wireless);
+        wireless.is_some_and(|wireless| {
+            cables.any(|cable| cable.is_in_subnet_of(wireless) && cable.risk() <= wireless.risk())
+        })
+    }
+
+    /// Returns whether the board should leave an address although it still has it: for a cable, or
+    /// for an address of the same interface that will last.
+    pub fn is_superseded(&self, ip: IpAddr) -> bool {
+        let has_better = |own: &HostAddress| {
+            let all = self.candidates(&own.interface, IpFamily::of(ip));
+            all.iter().any(|other| other.risk() < own.risk())
+        };
+        self.has_cable_beside(ip)
+            || self.addresses.iter().find(|it| it.ip == ip).is_some_and(has_better)
+    }
+
+    /// Returns whether an address is on Wi-Fi, while a cable is plugged in and has no IPv4 address
+    /// yet.
+    pub fn awaits_cable(&self, ip: IpAddr) -> bool {
+        let is_bare = |name: &str| self.candidates(name, IpFamily::V4).is_empty();
+        self.addresses.iter().any(|it| it.ip == ip && it.is_wireless)
+            && self.links.iter().any(|(name, is_cable)| *is_cable && is_bare(name))
+    }
+
+    fn best(&self, interface: &str, family: IpFamily, in_use: Option<IpAddr>) -> Option<IpAddr> {
+        let mut all = self.candidates(interface, family);
+        all.retain(|it| !(interface.is_empty() && self.has_cable_beside(it.ip)));
+        // The order of the routes decides between the interfaces, and a tunnel or a rented server
+        // may have only an address with a full-length prefix.
+        let first = all.iter().find(|it| it.has_carrier).or(all.first())?;
+        let best = all.iter().filter(|it| it.interface == first.interface);
+        let best = best.min_by_key(|it| it.risk())?;
+        let stays = |it: &&&HostAddress| {
+            Some(it.ip) == in_use
+                && it.risk() <= best.risk()
+                && it.has_carrier
+                && (best.is_wireless || !it.is_wireless)
+        };
+        Some(all.iter().find(stays).unwrap_or(best).ip)
+    }
+
+    /// Returns the board's address, which is IPv4 if there is one. `interface` is the value of
+    /// `flannel-iface`, and `in_use` the address that the board has used so far.
+    pub fn choose(&self, interface: &str, in_use: Option<IpAddr>) -> Option<IpAddr> {
+        let best = |family| self.best(interface, family, in_use);
+        best(IpFamily::V4).or_else(|| best(IpFamily::V6))
+    }
+
+    /// Returns the `node-ip` that makes K3s use the chosen addresses, or nothing if K3s finds them
+    /// by itself. `families` are those of the cluster's networks, in their order.
+    pub fn node_ips_for_k3s(
+        &self,
+        interface: &str,
+        in_use: Option<IpAddr>,
+        families: &[IpFamily],
+    ) -> Vec<IpAddr> {
+        let both = [IpFamily::V4, IpFamily::V6].map(|family| self.best(interface, family, in_use));
+        let mut chosen: Vec<IpAddr> = both.into_iter().flatten().collect();
+        let differs = |(index, ip): (usize, &IpAddr)| {
+            let all = self.candidates(interface, IpFamily::of(*ip));
+            // K3s exits if `flannel-iface` has several IPv4 addresses.
+            let is_ambiguous = !interface.is_empty() && ip.is_ipv4() && 1 < all.len();
+            let is_used = index == 0 || families.contains(&IpFamily::of(*ip));
+            is_used && (is_ambiguous || all.first().is_some_and(|first| first.ip != *ip))
+        };
+        if !chosen.iter().enumerate().any(differs) {
+            return Vec::new();
+        }
+        // The API server advertises the first address, which must be of the first family.
+        chosen.sort_by_key(|ip| Some(&IpFamily::of(*ip)) != families.first());
+        chosen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a network from the interfaces with default routes, and from lines such as
+    /// `eth0 10.0.0.5/24`, which may end in `temporary` or `unplugged`.
+    fn network(routes: &[&str], lines: &[&str]) -> HostNetwork {
+        let address = |line: &&str| {
+            let words: Vec<_> = line.split([' ', '/']).collect();
+            HostAddress {
+                interface: words[0].to_owned(),
+                ip: words[1].parse().unwrap(),
+                prefix: words[2].parse().unwrap(),
+                has_carrier: !words.contains(&"unplugged"),
+                is_wireless: line.starts_with("wl"),
+                is_short_lived: words.contains(&"temporary"),
+            }
+        };
+        let of_family = |family| routes.iter().map(move |name| ((*name).to_owned(), family));
+        HostNetwork {
+            addresses: lines.iter().map(address).collect(),
+            routes: of_family(IpFamily::V4).chain(of_family(IpFamily::V6)).collect(),
+            links: Vec::new(),
+        }
+    }
+
+    const CABLE: &str = "eth0 10.0.0.5/24";
+    const WIFI: &str = "wlan0 10.0.0.6/24";
+    const VIRTUAL: &str = "eth0 10.0.0.200/32";
+    const TEMPORARY: &str = "eth0 fd00::77/64 temporary";
+    const STABLE: &str = "eth0 fd00::5/64";
+
+    #[test]
+    fn address_that_will_last_is_chosen() {
+        let (wifi_first, cable_first) = (&["wlan0", "eth0"][..], &["eth0", "wlan0"][..]);
+        for (routes, lines, in_use, expected) in [
+            (&["eth0"][..], &[STABLE, CABLE, "eth0 10.0.0.7/24"][..], "", "10.0.0.5"),
+            (&["eth0"], &["eth0 10.0.0.7/24", CABLE], "10.0.0.5", "10.0.0.5"),
+            (&["eth0"], &[CABLE], "10.0.0.9", "10.0.0.5"),
+            (&["eth0"], &[CABLE, "tailscale0 100.64.0.1/32"], "100.64.0.1", "10.0.0.5"),
+            (&["eth1", "eth0"], &["eth1 169.254.0.1/16", CABLE], "", "10.0.0.5"),
+            (&["eth0"], &[VIRTUAL, CABLE], "", "10.0.0.5"),
+            (&["eth0"], &[VIRTUAL, CABLE], "10.0.0.200", "10.0.0.5"),
+            (&["eth0", "eth1"], &[VIRTUAL, "eth1 10.1.0.5/24"], "", "10.0.0.200"),
+            (&["eth0"], &[TEMPORARY, STABLE], "fd00::77", "fd00::5"),
+            (wifi_first, &[WIFI, CABLE], "10.0.0.6", "10.0.0.5"),
+            (cable_first, &[WIFI, "eth0 10.0.0.5/24 unplugged"], "10.0.0.5", "10.0.0.6"),
+            (wifi_first, &[WIFI, "eth0 10.9.0.1/24"], "", "10.0.0.6"),
+            (cable_first, &[WIFI, "eth0 10.9.0.1/24"], "10.0.0.6", "10.9.0.1"),
+            (&["wlan0"], &[WIFI, "eth0 10.9.0.1/24"], "", "10.0.0.6"),
+            (&[], &[CABLE], "", ""),
+        ] {
+            let chosen = network(routes, lines).choose("", in_use.parse().ok());
+            assert_eq!(chosen, expected.parse().ok(), "{routes:?} {lines:?} {in_use}");
+        }
+        let named = network(wifi_first, &[WIFI, CABLE]).choose("wlan0", None);
+        assert_eq!(named, "10.0.0.6".parse().ok());
+    }
+
+    #[test]
+    fn k3s_gets_node_ip_only_if_it_would_choose_another_address() {
+        use IpFamily::{V4, V6};
+        for (interface, lines, families, expected) in [
+            ("", &[CABLE, VIRTUAL, TEMPORARY, STABLE][..], &[V4][..], ""),
+            ("", &[VIRTUAL, CABLE], &[V4], "10.0.0.5"),
+            ("", &[WIFI, CABLE, STABLE], &[V4], "10.0.0.5 fd00::5"),
+            ("", &[CABLE, TEMPORARY, STABLE], &[V6, V4], "fd00::5 10.0.0.5"),
+            ("eth0", &[CABLE, VIRTUAL], &[V4], "10.0.0.5"),
+            ("wlan0", &[WIFI, CABLE], &[V4], ""),
+        ] {
+            let given =
+                network(&["wlan0", "eth0"], lines).node_ips_for_k3s(interface, None, families);
+            let given: Vec<_> = given.iter().map(ToString::to_string).collect();
+            assert_eq!(given.join(" "), expected, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn only_an_address_that_will_not_last_is_left_while_the_board_has_it() {
+        let lines = [VIRTUAL, CABLE, "eth0 10.0.0.7/24", WIFI, TEMPORARY, STABLE];
+        let network = network(&["eth0", "wlan0"], &lines);
+        let left = network.addresses.iter().filter(|it| network.is_superseded(it.ip));
+        let left: Vec<_> = left.map(|it| it.ip.to_string()).collect();
+        assert_eq!(left, ["10.0.0.200", "10.0.0.6", "fd00::77"]);
+    }
+
+    #[test]
+    fn cable_is_awaited_only_while_it_is_plugged_in_and_has_no_address() {
+        let awaits = |lines: &[&str], is_plugged| {
+            let links = vec![("eth0".to_owned(), is_plugged)];
+            HostNetwork { links, ..network(&["wlan0"], lines) }.awaits_cable([10, 0, 0, 6].into())
+        };
+        assert!(awaits(&[WIFI], true));
+        assert!(!awaits(&[WIFI], false) && !awaits(&[WIFI, CABLE], true));
+    }
+
+    #[test]
+    fn kernel_tables_yield_default_routes_and_short_lived_addresses() {
+        let four =
+            |name, mask| format!("{name}\t00000000\t0101A8C0\t0003\t0\t0\t0\t{mask}\t0\t0\t0\n");
+        let six = |name, gateway: &str| format!("0 00 0 00 {gateway:0<32} 400 1 0 3 {name}\n");
+        let routes = default_routes(
+            &(four("vpn", "00000080") + &four("eth0", "00000000")),
+            &(six("vpn", "0") + &six("eth1", "fe80")),
+        );
+        assert_eq!(routes, [("eth0".to_owned(), IpFamily::V4), ("eth1".to_owned(), IpFamily::V6)]);
+        let table = "fd000000000000000000000000000077 02 40 00 01     eth0\n\
+                     fd000000000000000000000000000005 02 40 00 80     eth0\n";
+        assert_eq!(short_lived(table), ["fd00::77".parse::<IpAddr>().unwrap()]);
+    }
+}
