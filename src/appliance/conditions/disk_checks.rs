@@ -69,7 +69,7 @@ mod tests {
             (low("/mnt/films"), false, None),
             (outer, false, None),
             (card.clone(), false, None),
-            (card, true, Some("system / is")),
+            (card, true, Some("system /, with the volume home/a")),
         ] {
             let state = Some(BoardState { low_file_systems: vec![low], ..BoardState::default() });
             let board =
