@@ -37,15 +37,16 @@ use k3s_server_base::env::threads::blocking;
 const MAGIC: &[u8; 8] = b"k3sstate";
 const STREAM_VERSION: u32 = 1;
 
-/// The bytes of records that are collected into one chunk; a larger record makes a larger chunk. It
-/// is small because the runtime's only thread encrypts and sends the chunk, and writes wait
-/// meanwhile.
-const CHUNK_BYTES: usize = 32 << 10;
+/// The bytes of records that are collected into one chunk; a larger record makes a larger chunk.
+/// Each chunk costs both sides a wakeup and two changes of thread, however small it is. But writes
+/// wait while the runtime's only thread encrypts it, and the allocator maps every buffer of 128 KiB
+/// anew.
+const CHUNK_BYTES: usize = 96 << 10;
 /// The largest accepted chunk: a full chunk plus the largest possible record, with a margin.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
 /// The bytes that a receiver collects between commits. It is small, so that no commit occupies a
 /// core for long.
-const COMMIT_BYTES: usize = 128 << 10;
+const COMMIT_BYTES: usize = 512 << 10;
 
 const KIND_RECORDS: u8 = 1;
 const KIND_END: u8 = 2;
