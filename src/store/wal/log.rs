@@ -94,6 +94,10 @@ pub(super) struct View {
     truncations: u64,
 }
 
+/// The memory that a cached entry needs beside its payload, which is half as much again for a small
+/// write: its place in the queue, its reference count and the allocator's headers.
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<Cached>() + 64;
+
 #[derive(Debug)]
 struct Cached {
     entry: LogEntry,
@@ -162,7 +166,7 @@ impl View {
 
     /// Drops the oldest durable entries until the cache is small enough.
     pub(super) fn evict(&mut self, durable: WriteSeq, bytes_max: u64) {
-        while bytes_max < self.cache_bytes as u64
+        while bytes_max < (self.cache_bytes + self.cache.len() * ENTRY_OVERHEAD_BYTES) as u64
             && self.cache.front().is_some_and(|c| c.seq <= durable)
         {
             self.forget_front();
@@ -392,7 +396,7 @@ mod tests {
         }
         view.evict(WriteSeq::new(2), 0);
         assert_eq!(view.cached_from(), Some(LogIndex::new(3)));
-        view.evict(WriteSeq::new(5), 25);
+        view.evict(WriteSeq::new(5), 25 + 2 * ENTRY_OVERHEAD_BYTES as u64);
         assert_eq!(view.cached_from(), Some(LogIndex::new(4)));
         assert_eq!(view.cached(LogIndex::new(3)), None);
         assert_eq!(view.cached(LogIndex::new(5)).map(|entry| entry.id), Some(id(5)));
