@@ -74,14 +74,10 @@ pub const CONCURRENT_STREAMS_MAX: u32 = 4_096;
 
 /// The memory budget, across all connections, for responses that are being built or are waiting for
 /// their clients.
-///
-/// A Pi has 1 to 4 GiB, which it shares with Kubernetes. The unit's `MemoryHigh` is 256 MiB, and
-/// the caches, the log and the watchers need about the rest of that. One response that exceeds a
-/// connection's share may be in memory in addition (`etcd::budget`).
 pub const RESPONSE_MEMORY_MAX: u64 = 64 * MIB;
 
-/// The share of the response memory that one connection may hold: enough to encode a list of 8 MiB,
-/// or a dozen of etcd's largest values.
+/// The share of the response memory that one connection may hold: enough for ten of etcd's largest
+/// values. A larger list is sent while it is read (`etcd::large_response`).
 pub const RESPONSE_MEMORY_PER_CONNECTION_MAX: u64 = 16 * MIB;
 
 /// The response memory guaranteed to each connection, enough for a few ordinary objects. All
@@ -93,9 +89,19 @@ pub const RESPONSE_MEMORY_PER_CONNECTION_MIN: u64 = 16 * KIB;
 /// connections then write each frame separately.
 pub const GATHERING_CONNECTIONS_MAX: usize = 64;
 
-/// The memory limit for building a single response, whose message is about half as large. gRPC's
-/// own limit is 2 GiB, but one transaction can request the whole store 128 times.
-pub const RESPONSE_MEMORY_SINGLE_MAX: u64 = 1024 * MIB;
+/// The memory for the one response at a time that exceeds a connection's share (`etcd::budget`),
+/// such as the keys of a large list while they are sorted.
+pub const RESPONSE_MEMORY_SINGLE_MAX: u64 = 24 * MIB;
+
+/// The memory for the events of one revision. Only a bulk delete has more, and its watchers read
+/// the events from the store while they send them.
+pub const REVISION_EVENTS_BYTES_MAX: u64 = 4 * MIB;
+
+/// The size of the cache of recent events, for watchers that are slightly behind.
+pub const WATCH_CACHE_BYTES: u64 = 4 * MIB;
+
+/// The size of the events that are queued for all watchers together.
+pub const WATCH_QUEUES_BYTES_MAX: u64 = 16 * MIB;
 
 /// The size up to which a request bypasses the request budget. This covers renewals, watches and
 /// most reads, whose call overhead is larger than the request.
@@ -296,7 +302,34 @@ pub const WRITE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// restarts it.
 pub const CARD_HUNG_EXIT: Duration = Duration::from_secs(30);
 
+/// The unit's `MemoryMax`, at which the kernel kills the server. A Pi has 1 to 4 GiB, which it
+/// shares with Kubernetes.
+///
+/// The unit has no `MemoryHigh`. Without swap, the kernel cannot reclaim a heap above that limit,
+/// and throttles the process instead, which would stall Raft on a leader that still looks alive.
+pub const MEMORY_MAX: u64 = 384 * MIB;
+
+/// The memory that the server needs if all its caches and budgets are full at the same time.
+/// Nothing else grows with the size of the data or of a response.
+pub const MEMORY_BUDGETED: u64 = {
+    let program_and_threads = 40 * MIB;
+    // Each 4 KiB of the state file take 12 bytes, and the file may have four times the quota's
+    // size.
+    let block_map = 4 * QUOTA_BACKEND_BYTES / (4 * KIB) * 12;
+    let state = (STATE_CACHE_BYTES_MAX + STATE_HELD_BYTES_MAX) as u64 + block_map;
+    // A leader holds unsynced entries, and a follower may instead fill a second state file.
+    let log = WAL_CACHE_BYTES + HAND_OVER_BYTES;
+    let requests = 3 * (ORDINARY_BYTES_MAX + BULK_BYTES_MAX);
+    let write_buffers = GATHERING_CONNECTIONS_MAX as u64 * 64 * KIB;
+    let responses = RESPONSE_MEMORY_MAX + RESPONSE_MEMORY_SINGLE_MAX + write_buffers;
+    let watchers = WATCH_CACHE_BYTES + WATCH_QUEUES_BYTES_MAX + REVISION_EVENTS_BYTES_MAX;
+    program_and_threads + state + log + requests + responses + watchers
+};
+
 const _: () = {
+    assert!(MEMORY_BUDGETED <= MEMORY_MAX);
+    assert!(RESPONSE_MEMORY_PER_CONNECTION_MAX < RESPONSE_MEMORY_SINGLE_MAX);
+    assert!(WAL_RECORD_BYTES_MAX < REVISION_EVENTS_BYTES_MAX);
     // A leader may stall for 2.7 s, starting anywhere in its heartbeat interval, without causing an
     // election.
     let silence = ELECTION_MIN.as_millis() + election_max(ELECTION_MIN).as_millis();

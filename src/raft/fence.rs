@@ -108,6 +108,9 @@ fn stored(store: &Store) -> Result<BTreeSet<NodeId>, StoreError> {
 
 impl StoreObserver for Fences {
     fn applied(&self, batch: &AppliedBatch) {
+        if batch.events.iter().any(|revision| revision.are_omitted()) {
+            return self.restored(batch.revision);
+        }
         for event in batch.events.iter().flat_map(|revision| &revision.events) {
             let Some(member) = event.kv.as_ref().and_then(|kv| member_of(&kv.key)) else {
                 continue;

@@ -11,6 +11,7 @@ use super::live::LiveNode;
 use super::start::before_raft::CheckedNode;
 use super::tasks::Tasks;
 use super::upkeep::{certificates, contacts, failures, lost_peers, space};
+use super::wiring::defragment;
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
@@ -170,6 +171,8 @@ impl TaskInputs<'_> {
             "monitor free space",
             space::maintain_space_alarm(self.node(), self.settings.quota_bytes),
         );
+        tasks.spawn("free unused space", defragment::free_unused_space(self.node()));
+        tasks.spawn("resume writes", etcd::resume_writes(self.api.clone()));
         tasks.spawn("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
         tasks.spawn(
             "detect storage failures",

@@ -11,3 +11,5 @@ pub mod wal;
 pub mod watch;
 
 pub mod apply;
+
+pub mod streamed;

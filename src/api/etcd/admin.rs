@@ -233,7 +233,7 @@ impl Admin for AdminService {
             applied: status.applied.get(),
             checkpoint: node_status.raft.checkpoint_index.get(),
             revision: stored.revision.get(),
-            store_bytes: stored.size.total,
+            store_bytes: stored.size.in_use,
             quota_bytes: parts.settings.quota_bytes.unwrap_or(0),
             barriers: node_status.log.fsync_latency_micros.count,
             barrier_p50: node_status.fsync_latency_micros(0.5),

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
@@ -15,7 +16,6 @@ use super::error::{EtcdError, store_failed};
 use super::intake::Intake;
 use super::response_body::Meter;
 use super::timeout::client_timeout;
-use super::validate::Cost;
 use super::{ApiParts, ApiSettings};
 use k3s_server_base::env::io_priority;
 use k3s_server_base::limits;
@@ -54,6 +54,7 @@ pub struct Api {
     intake: Intake,
     counts: Arc<Counts>,
     compacting: Arc<Mutex<()>>,
+    quota_exceeded: Arc<AtomicBool>,
 }
 
 /// The deadlines and the memory account of one client request.
@@ -87,6 +88,42 @@ pub(super) enum Extent {
     ManyKeys,
 }
 
+impl Extent {
+    pub(super) const fn of(request: &pb::RangeRequest) -> Self {
+        if request.range_end.is_empty() { Self::FewKeys } else { Self::ManyKeys }
+    }
+}
+
+/// The sizes above which a read gives up building its result in memory.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SizeLimit {
+    /// The limit while memory is free.
+    pub(super) built: u64,
+    /// The largest reservation for which the read waits.
+    awaited: u64,
+}
+
+impl SizeLimit {
+    /// The limit of a result that can only be built in memory.
+    const MEMORY: Self = Self {
+        built: limits::RESPONSE_MEMORY_SINGLE_MAX,
+        awaited: limits::RESPONSE_MEMORY_SINGLE_MAX,
+    };
+
+    /// The limit of a result that can be streamed instead. It does not wait for a connection's
+    /// whole share, which is never free while another response is streamed.
+    pub(super) const STREAMABLE: Self = Self {
+        built: limits::RESPONSE_MEMORY_PER_CONNECTION_MAX,
+        awaited: limits::RESPONSE_MEMORY_PER_CONNECTION_MAX / 2,
+    };
+
+    /// The limit of a write's response, which the leader sends to a follower in one message.
+    pub(super) const RELAYED: Self = {
+        let bytes = raft::transport::MESSAGE_BYTES_MAX as u64 / 4 * 3;
+        Self { built: bytes, awaited: bytes }
+    };
+}
+
 /// The result of a read, its revision, and the permit for its memory.
 pub(super) type Read<T> = (T, Revision, Permit);
 
@@ -116,9 +153,18 @@ impl Api {
         let intake = Intake::new(&parts.env.clock);
         let [scans, lookups, backups] =
             [SCANS_MAX, LOOKUPS_MAX, BACKUPS_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        let (counts, compacting) = <(Arc<Counts>, Arc<Mutex<()>>)>::default();
-        let parts = Arc::new(parts);
-        Self { parts, status, scans, lookups, backups, budget, intake, counts, compacting }
+        Self {
+            parts: Arc::new(parts),
+            status,
+            scans,
+            lookups,
+            backups,
+            budget,
+            intake,
+            counts: Arc::default(),
+            compacting: Arc::default(),
+            quota_exceeded: Arc::default(),
+        }
     }
 
     /// Ends all current and future operations that have no end of their own: watches, lease
@@ -150,6 +196,11 @@ impl Api {
     /// Returns the lock that is held while this server runs a compaction.
     pub(super) fn compacting(&self) -> &Mutex<()> {
         &self.compacting
+    }
+
+    /// Returns the flag that is set while the quota is the reason for this member's NOSPACE alarm.
+    pub(super) fn quota_exceeded(&self) -> &AtomicBool {
+        &self.quota_exceeded
     }
 
     /// Returns the deadlines and the memory account of a request. A request that did not arrive on
@@ -274,9 +325,7 @@ impl Api {
         self.parts.node.store().read().map_err(|error| store_failed(&error))
     }
 
-    /// Runs a read whose result may be large, once memory for it is reserved. If the reservation
-    /// cannot grow enough, the partial result is dropped and the read is repeated with a larger
-    /// one, so that no call waits for memory while holding some.
+    /// Runs a read whose result must fit into memory.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         call: &Call,
@@ -287,13 +336,32 @@ impl Api {
         + Send
         + 'static,
     ) -> Result<Read<T>, Status> {
+        let found = self.read_within(call, freshness, extent, SizeLimit::MEMORY, read).await?;
+        found.ok_or_else(|| response_too_large(SizeLimit::MEMORY.built))
+    }
+
+    /// Runs a read whose result may be large, once memory for it is reserved. If the reservation
+    /// cannot grow enough, the partial result is dropped and the read is repeated with a larger
+    /// one, so that no call waits for memory while holding some. Returns `None` if the result
+    /// exceeds `limit`.
+    pub(super) async fn read_within<T: Send + 'static>(
+        &self,
+        call: &Call,
+        freshness: &Freshness,
+        extent: Extent,
+        limit: SizeLimit,
+        read: impl Fn(&ReadTxn, &Meter) -> Result<Result<T, Refusal>, QueryError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<Option<Read<T>>, Status> {
         let mut bytes = match extent {
             Extent::FewKeys => FIRST_BYTES_ONE_KEY,
             Extent::ManyKeys => FIRST_BYTES_MANY_KEYS,
         };
         loop {
             let permit = call.account.reserve(bytes, Some(call.deadline)).await?;
-            let meter = Meter::new(permit, bytes);
+            let meter = Meter::new(permit, bytes, limit.built);
             // Open the view as late as possible. It then satisfies the read barrier all the same,
             // and pins fewer old pages.
             let (found, revision, meter) = match extent {
@@ -312,13 +380,13 @@ impl Api {
             match found {
                 Ok(found) => {
                     let found = found.map_err(EtcdError::from)?;
-                    return Ok((found, revision, meter.into_permit()));
+                    return Ok(Some((found, revision, meter.into_permit())));
                 }
                 Err(QueryError::Store(error)) => return Err(store_failed(&error)),
-                Err(QueryError::OverBudget) if meter.exceeds_limit() => {
-                    return Err(response_too_large());
+                Err(QueryError::OverBudget) if limit.awaited < meter.used() => return Ok(None),
+                Err(QueryError::OverBudget) => {
+                    bytes = (2 * meter.used().max(bytes)).min(limit.awaited);
                 }
-                Err(QueryError::OverBudget) => bytes = 2 * meter.used().max(bytes),
             }
         }
     }
@@ -366,37 +434,6 @@ impl Api {
             raft::Role::Leader | raft::Role::Follower | raft::Role::Candidate => Ok(()),
         }
     }
-
-    /// Rejects a request that would exceed the quota or the free space. Exceeding the quota also
-    /// raises the NOSPACE alarm, unless it is already active.
-    pub(super) async fn check_quota(&self, request: &impl Cost) -> Result<(), Status> {
-        let cost = request.cost();
-        // The alarm has the same effect, but only after it has been replicated. Until then, puts
-        // would wait for a card that cannot store them.
-        if 0 < cost && self.parts.node.is_short_of_space() {
-            return Err(EtcdError::NoSpace.into());
-        }
-        let Some(quota) = self.settings().quota_bytes.filter(|_| 0 < cost) else { return Ok(()) };
-        let size = self.parts.node.store().size().map_err(|error| store_failed(&error))?;
-        if size.total.saturating_add(cost) < quota {
-            return Ok(());
-        }
-        let member = self.status().node;
-        let no_space = pb::AlarmType::Nospace;
-        let alarms = self.local_view()?.alarms().map_err(|error| store_failed(&error))?;
-        if !alarms.contains(&(member, no_space.into())) {
-            let alarm = pb::AlarmRequest {
-                action: pb::alarm_request::AlarmAction::Activate.into(),
-                member_id: member.get(),
-                alarm: no_space.into(),
-            };
-            // As in etcd, the response is the same whether or not the alarm could be raised.
-            if let Err(status) = self.propose(Command::Alarm(alarm), self.own_deadline()).await {
-                tracing::warn!(reason = status.message(), "failed to raise the NOSPACE alarm");
-            }
-        }
-        Err(EtcdError::NoSpace.into())
-    }
 }
 
 /// A permit to run one scan of many keys, which counts against the connection's limit and the
@@ -408,8 +445,7 @@ pub(super) struct ScanSlot {
 }
 
 /// Returns grpc-go's error for a message above its size limit.
-fn response_too_large() -> Status {
-    let max = limits::RESPONSE_MEMORY_SINGLE_MAX / 2;
+pub(super) fn response_too_large(max: u64) -> Status {
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({max})"))
 }
 

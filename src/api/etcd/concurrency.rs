@@ -234,6 +234,9 @@ pub(super) async fn next_events(
                 events.extend(parts.iter().flat_map(Part::events).cloned());
             }
             Body::Compacted(_) => return Err(EtcdError::Compacted.into()),
+            // The callers watch a single key, or only puts, so a bulk delete has no events for
+            // them.
+            Body::Stored { .. } => {}
             Body::Created | Body::Refused(_) | Body::Canceled | Body::Progress => {}
         }
     }

@@ -6,19 +6,26 @@
 
 use std::sync::Arc;
 
+use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::api::{Api, Call, Extent, Freshness, Read, wrong_reply};
+use super::api::{Api, Call, Extent, Freshness, SizeLimit, response_too_large, scan, wrong_reply};
 use super::budget::Permit;
+use super::error::{EtcdError, store_failed};
+use super::large_response::LargeResponse;
 use super::list;
 use super::range_stream;
 use super::response_body::{self, MeteredResponse, NoMessages};
 use super::timeout::client_timeout;
 use super::validate::{self, Previous};
+use k3s_server_base::env::io_priority;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::kv_server::Kv;
-use k3s_server_store::apply::{self, Counting, List, Operations, Reply};
+use k3s_server_base::types::Revision;
+use k3s_server_store::apply::{self, Counting, Operations, Refusal, Reply};
 use k3s_server_store::command::Command;
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
+use k3s_server_store::streamed::{Streamed, outline_request};
 
 /// The gRPC service for etcd's KV API.
 #[derive(Debug)]
@@ -32,7 +39,7 @@ impl Api {
         call: &Call,
     ) -> Result<MeteredResponse<pb::RangeResponse>, Status> {
         let freshness = self.begin_range(&request, call).await?;
-        let (extent, request) = (extent(&request), Arc::new(request));
+        let (extent, request) = (Extent::of(&request), Arc::new(request));
         let read =
             move |view: &_, meter: &_| apply::range_within(view, &request, Counting::Whole, meter);
         let read = self.read(call, &freshness, extent, read).await?;
@@ -50,10 +57,23 @@ impl Api {
         let freshness = self.begin_range(&request, call).await?;
         let request = Arc::new(request);
         let counting = self.counts().counting(&request);
-        let read = self.read_list(&request, counting, usize::MAX, &freshness, call).await?;
-        let (list, revision, permit) = read;
-        self.counts().note(&request, &list, revision);
-        Ok(list::respond(self.header_at(revision), list, permit))
+        let (extent, range) = (Extent::of(&request), Arc::clone(&request));
+        let read = move |view: &_, meter: &_| {
+            apply::list_within(view, &range, counting, usize::MAX, meter)
+        };
+        let whole = self.read_within(call, &freshness, extent, SizeLimit::STREAMABLE, read).await?;
+        if let Some((list, revision, permit)) = whole {
+            self.counts().note(&request, &list, revision);
+            return Ok(list::respond(self.header_at(revision), list, permit));
+        }
+        let outline = move |api: &Self, view: &ReadTxn| {
+            let (revision, header) = (view.revision(), api.header_at(view.revision()));
+            let count = pb::RangeRequest { count_only: true, ..pb::RangeRequest::clone(&request) };
+            let outline = apply::range(view, &count)?;
+            let outline = outline.map(|outline| pb::RangeResponse { header, ..outline });
+            Ok(outline.map(|outline| Streamed::range(&request, &outline, revision)))
+        };
+        self.read_large::<pb::RangeResponse>(call, &freshness, outline).await?.respond().await
     }
 
     async fn begin_range(
@@ -70,21 +90,33 @@ impl Api {
         Ok(freshness)
     }
 
-    /// Reads a range as an encoded list without a header. The list is cut short if one half of it
-    /// would exceed `half_max` bytes.
-    pub(super) async fn read_list(
+    /// Prepares a large response to a read. `outline` runs the read without its key-values.
+    async fn read_large<T>(
         &self,
-        request: &Arc<pb::RangeRequest>,
-        counting: Counting,
-        half_max: usize,
-        freshness: &Freshness,
         call: &Call,
-    ) -> Result<Read<List>, Status> {
-        let (extent, request) = (extent(request), Arc::clone(request));
-        let read = move |view: &_, meter: &_| {
-            apply::list_within(view, &request, counting, half_max, meter)
-        };
-        self.read(call, freshness, extent, read).await
+        freshness: &Freshness,
+        outline: impl FnOnce(&Self, &ReadTxn) -> Result<Result<Streamed, Refusal>, StoreError>
+        + Send
+        + 'static,
+    ) -> Result<AnySize<T>, Status> {
+        let slot = self.scan_slot(call).await?;
+        let (api, view) = (self.clone(), self.view(freshness)?);
+        let read = move || (io_priority::for_client(|| outline(&api, &view)), view);
+        let (response, view) = scan(slot, read).await?;
+        let response = response.map_err(|error| store_failed(&error))?.map_err(EtcdError::from)?;
+        Ok(AnySize::Large(Box::new(LargeResponse::new(self, call, view, response))))
+    }
+
+    /// Prepares the large response to a write that has just succeeded.
+    async fn read_written<T>(&self, response: Streamed, call: &Call) -> Result<AnySize<T>, Status> {
+        // A follower may not have applied the write yet.
+        let view = self.view(&self.barrier(self.own_deadline()).await?)?;
+        if !response.can_read(&view) {
+            return Err(Status::aborted(
+                "etcdserver: the write succeeded, but a compaction has removed its response",
+            ));
+        }
+        Ok(AnySize::Large(Box::new(LargeResponse::new(self, call, view, response))))
     }
 
     /// Reserves memory for a write's response, which can contain the results of reads and previous
@@ -96,9 +128,9 @@ impl Api {
         &self,
         previous: Previous,
         call: &Call,
-    ) -> Result<Option<Permit>, Status> {
+    ) -> Result<Reserved, Status> {
         if previous.ranges.is_empty() {
-            return Ok(None);
+            return Ok(Reserved::default());
         }
         let ranges = Arc::new(previous.ranges);
         let few = ranges.iter().all(|range| range.range_end.is_empty()) && ranges.len() <= 4;
@@ -111,8 +143,9 @@ impl Api {
             }
             Ok(Ok(()))
         };
-        let ((), _, permit) = self.read(call, &Freshness::Serializable, extent, measure).await?;
-        Ok(Some(permit))
+        let (freshness, limit) = (Freshness::Serializable, SizeLimit::RELAYED);
+        let read = self.read_within(call, &freshness, extent, limit, measure).await?;
+        Ok(Reserved { is_too_large: read.is_none(), permit: read.map(|((), _, permit)| permit) })
     }
 
     pub(super) async fn put(
@@ -123,7 +156,7 @@ impl Api {
         self.check_quota(&request).await?;
         validate::put(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
-        let permit = self.reserve_for_response(Previous::of_put(&request), call).await?;
+        let permit = self.reserve_for_response(Previous::of_put(&request), call).await?.permit;
         match self.write(Command::Put(request), call).await? {
             (Reply::Put(mut response), revision) => {
                 response.header = self.header_at(revision);
@@ -133,42 +166,69 @@ impl Api {
         }
     }
 
+    /// Deletes a range. This is for internal callers, whose responses are small.
     pub(super) async fn delete_range(
         &self,
         request: pb::DeleteRangeRequest,
         call: &Call,
     ) -> Result<MeteredResponse<pb::DeleteRangeResponse>, Status> {
-        validate::delete_range(&request)?;
-        validate::size(&request, self.settings().request_bytes_max)?;
-        let permit = self.reserve_for_response(Previous::of_delete(&request), call).await?;
-        match self.write(Command::DeleteRange(request), call).await? {
-            (Reply::DeleteRange(mut response), revision) => {
-                response.header = self.header_at(revision);
-                Ok(MeteredResponse { payload: response, permit })
-            }
-            (other, _) => Err(wrong_reply(&other)),
-        }
+        self.delete_any(request, call).await?.into_whole()
     }
 
+    async fn delete_any(
+        &self,
+        mut request: pb::DeleteRangeRequest,
+        call: &Call,
+    ) -> Result<AnySize<pb::DeleteRangeResponse>, Status> {
+        validate::delete_range(&request)?;
+        validate::size(&request, self.settings().request_bytes_max)?;
+        let reserved = self.reserve_for_response(Previous::of_delete(&request), call).await?;
+        let large = reserved.is_too_large.then(|| request.clone());
+        request.prev_kv &= large.is_none();
+        let (reply, revision) = self.write(Command::DeleteRange(request), call).await?;
+        let Reply::DeleteRange(mut payload) = reply else { return Err(wrong_reply(&reply)) };
+        payload.header = self.header_at(revision);
+        let Some(request) = large else {
+            return Ok(AnySize::Whole(MeteredResponse { payload, permit: reserved.permit }));
+        };
+        let response = Streamed::delete_range(&request, &payload, revision);
+        self.read_written(response, call).await
+    }
+
+    /// Runs a transaction. This is for internal callers, whose responses are small.
     pub(super) async fn txn(
         &self,
         request: pb::TxnRequest,
         call: &Call,
     ) -> Result<MeteredResponse<pb::TxnResponse>, Status> {
+        self.txn_any(request, call).await?.into_whole()
+    }
+
+    async fn txn_any(
+        &self,
+        request: pb::TxnRequest,
+        call: &Call,
+    ) -> Result<AnySize<pb::TxnResponse>, Status> {
         self.check_quota(&request).await?;
         validate::txn(&request, self.settings().txn_ops_max)?;
         if apply::is_read_only(&request) {
             return self.read_txn(request, call).await;
         }
         validate::size(&request, self.settings().request_bytes_max)?;
-        let permit = self.reserve_for_response(Previous::of_txn(&request), call).await?;
-        match self.write(Command::Txn(request), call).await? {
-            (Reply::Txn(mut response), revision) => {
-                response.header = self.header_at(revision);
-                Ok(MeteredResponse { payload: response, permit })
-            }
-            (other, _) => Err(wrong_reply(&other)),
-        }
+        let reserved = self.reserve_for_response(Previous::of_txn(&request), call).await?;
+        let (proposed, large) = if reserved.is_too_large {
+            (outline_request(&request), Some(request))
+        } else {
+            (request, None)
+        };
+        let (reply, revision) = self.write(Command::Txn(proposed), call).await?;
+        let Reply::Txn(mut payload) = reply else { return Err(wrong_reply(&reply)) };
+        payload.header = self.header_at(revision);
+        let Some(request) = large else {
+            return Ok(AnySize::Whole(MeteredResponse { payload, permit: reserved.permit }));
+        };
+        let response = Streamed::txn(&request, &payload, revision);
+        self.read_written(response, call).await
     }
 
     /// Serves a read-only transaction, which needs no log entry.
@@ -176,21 +236,65 @@ impl Api {
         &self,
         request: pb::TxnRequest,
         call: &Call,
-    ) -> Result<MeteredResponse<pb::TxnResponse>, Status> {
+    ) -> Result<AnySize<pb::TxnResponse>, Status> {
         let serializable = validate::is_serializable(&request);
         let freshness = self.freshness(serializable, call.deadline).await?;
         let request = Arc::new(request);
-        let read = move |view: &_, meter: &_| apply::read_only_txn_within(view, &request, meter);
-        let (mut response, revision, permit) =
-            self.read(call, &freshness, Extent::ManyKeys, read).await?;
+        let txn = Arc::clone(&request);
+        let read = move |view: &_, meter: &_| apply::read_only_txn_within(view, &txn, meter);
+        let whole =
+            self.read_within(call, &freshness, Extent::ManyKeys, SizeLimit::STREAMABLE, read);
+        if let Some((response, revision, permit)) = whole.await? {
+            let response = self.complete_read(response, revision);
+            return Ok(AnySize::Whole(MeteredResponse::new(response, permit)));
+        }
+        let outline = move |api: &Self, view: &ReadTxn| {
+            let revision = view.revision();
+            let outline = apply::read_only_txn(view, &outline_request(&request))?;
+            let outline = outline.map(|outline| api.complete_read(outline, revision));
+            Ok(outline.map(|outline| Streamed::txn(&request, &outline, revision)))
+        };
+        self.read_large(call, &freshness, outline).await
+    }
+
+    /// Counts the operations of a read-only transaction, and adds the header to its response.
+    fn complete_read(&self, response: pb::TxnResponse, revision: Revision) -> pb::TxnResponse {
         self.parts().node.count(Operations::of_txn(&response));
-        response.header = self.header_at(revision);
-        Ok(MeteredResponse::new(response, permit))
+        pb::TxnResponse { header: self.header_at(revision), ..response }
     }
 }
 
-fn extent(request: &pb::RangeRequest) -> Extent {
-    if request.range_end.is_empty() { Extent::FewKeys } else { Extent::ManyKeys }
+/// The memory for a write's response.
+#[derive(Debug, Default)]
+struct Reserved {
+    permit: Option<Permit>,
+    /// Whether the response must be read from the store after the write, because every member would
+    /// otherwise build it in memory.
+    is_too_large: bool,
+}
+
+/// A response of any size.
+#[derive(Debug)]
+enum AnySize<T> {
+    Whole(MeteredResponse<T>),
+    Large(Box<LargeResponse>),
+}
+
+impl<T: Message + Default> AnySize<T> {
+    fn into_whole(self) -> Result<MeteredResponse<T>, Status> {
+        match self {
+            Self::Whole(response) => Ok(response),
+            Self::Large(_) => Err(response_too_large(SizeLimit::STREAMABLE.built)),
+        }
+    }
+
+    async fn respond(self) -> Result<Response<T>, Status> {
+        match self {
+            Self::Whole(response) => Ok(response.respond()),
+            // The rare case must not enlarge the future of every call.
+            Self::Large(response) => Box::pin(response.respond()).await,
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -227,7 +331,7 @@ impl Kv for KvService {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let call = self.0.call(&request);
-        Ok(self.0.delete_range(request.into_inner(), &call).await?.respond())
+        self.0.delete_any(request.into_inner(), &call).await?.respond().await
     }
 
     async fn txn(
@@ -235,7 +339,7 @@ impl Kv for KvService {
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let call = self.0.call(&request);
-        Ok(self.0.txn(request.into_inner(), &call).await?.respond())
+        self.0.txn_any(request.into_inner(), &call).await?.respond().await
     }
 
     async fn compact(

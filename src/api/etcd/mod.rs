@@ -11,7 +11,7 @@
 //! - [`serve`] runs the services on connections, behind `gate`, which passes requests other than
 //!   gRPC to the server's HTTP endpoints.
 //! - `budget` limits the memory of responses, and `response_body` ties each reservation to the
-//!   response's bytes.
+//!   response's bytes. `large_response` sends what does not fit into memory.
 //! - [`Leases`] runs the lease timers. The apply path must update it, like
 //!   [`k3s_server_store::watch::Hub`].
 //!
@@ -41,10 +41,12 @@ mod expiry;
 mod gate;
 mod intake;
 mod kv;
+mod large_response;
 mod lease;
 mod list;
 mod lock;
 mod maintenance;
+mod quota;
 mod range_stream;
 mod response_body;
 mod retention;
@@ -72,6 +74,7 @@ use k3s_server_store::watch::Hub;
 pub use api::Api;
 pub use compaction::COMPACTION_STEP;
 pub use expiry::{LeaseStatistics, Leases};
+pub use quota::resume_writes;
 pub use retention::{Retention, keep as keep_history};
 pub use server::{ServeError, serve};
 
@@ -93,8 +96,8 @@ pub struct ApiSettings {
     /// The interval between progress notifications to idle watchers
     /// (`watch-progress-notify-interval`).
     pub progress_interval: Duration,
-    /// The maximum size of the store (`quota-backend-bytes`). `None` means no quota, which is a
-    /// negative value in etcd.
+    /// The maximum number of bytes in use in the store (`quota-backend-bytes`). `None` means no
+    /// quota, which is a negative value in etcd.
     pub quota_bytes: Option<u64>,
     /// The election timeout (`election-timeout`). A value above 5 s also extends the request
     /// timeout.

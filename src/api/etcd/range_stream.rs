@@ -19,17 +19,21 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use tonic::Status;
 
-use super::api::{Api, Call, Freshness};
+use super::api::{Api, Call, Extent, Freshness};
 use super::budget::Permit;
 use super::list::{self, Within};
 use super::validate;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::range_request::SortTarget;
 use k3s_server_base::types::Revision;
-use k3s_server_store::apply::{Counting, List, Operations, has_filters, has_natural_order};
+use k3s_server_store::apply::{self, Counting, List, Operations, has_filters, has_natural_order};
 
 /// The number of keys in the first chunk, which is read before their sizes are known.
 const FIRST_KEYS: i64 = 10;
+
+/// The maximum number of keys in a chunk. A short key takes ten times its size while it is
+/// selected.
+const KEYS_MAX: i64 = 10_000;
 
 /// The timeout for reading one chunk. The call's own deadline applies only to the start of the
 /// stream. After that, the client may read slowly or be delayed by its other streams, and it
@@ -100,8 +104,10 @@ impl Cursor {
             None => self.api.counts().counting(&request),
             Some(_) => Counting::Skipped,
         };
-        let half_max = self.pieces.bytes_max;
-        let read = self.api.read_list(&request, counting, half_max, &self.freshness, &call).await?;
+        let (range, half_max) = (Arc::clone(&request), self.pieces.bytes_max);
+        let read =
+            move |view: &_, meter: &_| apply::list_within(view, &range, counting, half_max, meter);
+        let read = self.api.read(&call, &self.freshness, Extent::of(&request), read).await?;
         let (mut list, revision, permit) = read;
 
         let begun = *self.begun.get_or_insert_with(|| {
@@ -167,7 +173,7 @@ impl Pieces {
     fn sent(&mut self, keys: usize, bytes: usize) {
         let per_key = (bytes / keys.max(1)).max(1);
         let fit = i64::try_from(self.bytes_max / per_key).unwrap_or(i64::MAX);
-        self.keys = fit.clamp(1, self.keys.saturating_mul(2));
+        self.keys = fit.clamp(1, self.keys.saturating_mul(2).min(KEYS_MAX));
     }
 }
 

@@ -49,24 +49,19 @@ pub(super) struct Meter {
     /// causes that lock to be taken.
     granted: AtomicU64,
     used: AtomicU64,
+    limit: u64,
 }
 
 impl Meter {
-    /// Creates a meter for a permit that was reserved for `granted` bytes.
-    pub(super) const fn new(permit: Permit, granted: u64) -> Self {
+    /// Creates a meter for a permit that was reserved for `granted` bytes, and may grow to `limit`.
+    pub(super) const fn new(permit: Permit, granted: u64, limit: u64) -> Self {
         let (granted, used) = (AtomicU64::new(granted), AtomicU64::new(0));
-        Self { permit: Mutex::new(permit), granted, used }
+        Self { permit: Mutex::new(permit), granted, used, limit }
     }
 
     /// Returns the number of bytes requested, whether or not they were granted.
     pub(super) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the response exceeds the absolute size limit. No client would accept it, and
-    /// a small machine could not hold it.
-    pub(super) fn exceeds_limit(&self) -> bool {
-        limits::RESPONSE_MEMORY_SINGLE_MAX < self.used()
     }
 
     pub(super) fn into_permit(self) -> Permit {
@@ -81,7 +76,7 @@ impl ResponseBudget for Meter {
         if used <= self.granted.load(Ordering::Relaxed) {
             return true;
         }
-        if self.exceeds_limit() {
+        if self.limit < used {
             return false;
         }
         let mut permit = self.permit.lock().unwrap_or_else(PoisonError::into_inner);
@@ -380,7 +375,7 @@ mod tests {
         let budget = budget();
         let account = budget.open();
         let reserve = |bytes| account.reserve(bytes, None).now_or_never();
-        let meter = Meter::new(reserve(1_000).unwrap().unwrap(), 1_000);
+        let meter = Meter::new(reserve(1_000).unwrap().unwrap(), 1_000, u64::MAX);
         assert!(meter.keep(1_000));
         assert_eq!(budget.used(), 1_000);
         assert!(meter.keep(1));
@@ -391,7 +386,7 @@ mod tests {
         assert!(meter.keep(share - 2_000));
         assert_eq!(budget.used(), share as u64);
 
-        let second = Meter::new(reserve(0).unwrap().unwrap(), 0);
+        let second = Meter::new(reserve(0).unwrap().unwrap(), 0, u64::MAX);
         assert!(!second.keep(1));
         assert!(meter.keep(2_000), "the first large response gets the slot");
         assert!(second.keep(share - 1), "the large slot releases its share");
@@ -403,9 +398,9 @@ mod tests {
     #[test]
     fn response_above_the_absolute_limit_is_refused_even_with_free_memory() {
         let budget = budget();
-        let meter = Meter::new(permit(&budget, 1), 1);
+        let meter = Meter::new(permit(&budget, 1), 1, limits::RESPONSE_MEMORY_SINGLE_MAX);
         let most = usize::try_from(limits::RESPONSE_MEMORY_SINGLE_MAX).unwrap();
-        assert!(meter.keep(most) && !meter.exceeds_limit());
-        assert!(!meter.keep(usize::MAX / 2) && meter.exceeds_limit());
+        assert!(meter.keep(most));
+        assert!(!meter.keep(1));
     }
 }

@@ -9,10 +9,10 @@
 //! - A stream that requires a leader ends with "no leader" after three election timeouts without
 //!   one.
 
+use std::collections::VecDeque;
 use std::future;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt as _;
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -20,16 +20,18 @@ use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::api::{Api, Call, scan};
+use super::api::{Api, Call, Freshness, scan};
 use super::budget::{Account, Permit};
 use super::error::{EtcdError, store_failed};
 use super::gate;
+use super::large_response::{LargeResponse, Outbox};
 use super::response_body::{self, NoMessages};
-use k3s_server_base::limits::GRPC_OVERHEAD_BYTES;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::watch_request::RequestUnion;
 use k3s_server_base::proto::etcdserverpb::watch_server::Watch;
+use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{Store, StoreError};
+use k3s_server_store::streamed::Streamed;
 use k3s_server_store::watch::{
     Body, Create, WatchError, WatchMessage, WatchStream, fragments, response,
 };
@@ -42,7 +44,11 @@ const BACKLOG_BYTES_MAX: u64 = 256 << 10;
 
 /// The maximum number of previous versions that are looked up in the stream's own task. More are
 /// looked up on a blocking thread.
-const INLINE_LOOKUPS_MAX: usize = 8;
+const INLINE_LOOKUPS_MAX: u64 = 8;
+
+/// The maximum size of the previous values in the responses that are built together. A small delete
+/// event can have a previous value of a megabyte.
+const PREVIOUS_BYTES_MAX: usize = 3 << 20;
 
 /// The timeout for reserving more memory when `prev_kv` makes a message larger than estimated. It
 /// is short, because the stream holds memory while it waits. After the timeout, the stream ends and
@@ -101,7 +107,7 @@ struct Session {
     call: Call,
     store: Store,
     stream: WatchStream<Store>,
-    outbox: mpsc::Sender<Result<Bytes, Status>>,
+    outbox: Outbox,
 }
 
 impl Session {
@@ -174,21 +180,40 @@ impl Session {
         Ok(())
     }
 
-    /// Encodes messages and queues them for the client. Returns `false` if the client has
-    /// disconnected.
+    /// Encodes as many of the messages as fit into memory, queues them for the client, and puts the
+    /// others back. Returns `false` if the client has disconnected.
     async fn send(&self, messages: Vec<WatchMessage>, mut permit: Permit) -> Result<bool, Status> {
         let mut pieces = Vec::with_capacity(messages.len());
-        for message in messages {
+        let (mut messages, mut previous_left) = (VecDeque::from(messages), PREVIOUS_BYTES_MAX);
+        while let Some(message) = messages.pop_front() {
+            if pieces.is_empty() && matches!(message.body, Body::Stored { .. }) {
+                self.stream.put_back(messages.into());
+                drop(permit);
+                return tokio::select! {
+                    sent = Box::pin(self.send_stored(message)) => sent.map(|()| true),
+                    () = self.outbox.closed() => Ok(false),
+                };
+            }
             let cut = matches!(&message.body, Body::Events { options, .. } if options.fragment);
-            let response = self.response(message).await?;
-            if cut {
-                let overhead = super::usize_from(GRPC_OVERHEAD_BYTES);
-                let max = self.api.settings().request_bytes_max.saturating_add(overhead);
-                pieces.extend(fragments(response, max));
-            } else {
-                pieces.push(response);
+            match self.encode(message, previous_left).await? {
+                Encoded::Whole(response, left) => {
+                    previous_left = left;
+                    if cut {
+                        pieces.extend(fragments(response, self.api.settings().message_bytes_max()));
+                    } else {
+                        pieces.push(response);
+                    }
+                }
+                Encoded::TooLarge(message, revision) if pieces.is_empty() => {
+                    messages = message.split(revision).into_iter().chain(messages).collect();
+                }
+                Encoded::TooLarge(message, _) => {
+                    messages.push_front(message);
+                    break;
+                }
             }
         }
+        self.stream.put_back(messages.into());
         let bytes = pieces.iter().map(|piece| piece.encoded_len() as u64).sum();
         if !permit.grow(bytes) {
             let deadline = self.api.now() + GROW_TIMEOUT;
@@ -201,50 +226,90 @@ impl Session {
         Ok(self.outbox.send(Ok(response_body::frame(pieces, permit))).await.is_ok())
     }
 
-    async fn response(&self, message: WatchMessage) -> Result<pb::WatchResponse, Status> {
+    /// Builds the response for a message, with at most `previous_max` bytes of previous values.
+    async fn encode(&self, message: WatchMessage, previous_max: usize) -> Result<Encoded, Status> {
         let header = self.api.header();
-        let lookups = lookups(&message);
+        if let Body::Stored { revision, .. } = message.body {
+            return Ok(Encoded::TooLarge(message, revision));
+        }
+        let lookups = lookups(&message.body);
         let result = if lookups == 0 {
-            with_previous(&self.store, message, header)
+            encode(&self.store, message, header, previous_max)
         } else if lookups <= INLINE_LOOKUPS_MAX {
-            self.api.look_up(|| with_previous(&self.store, message, header)).await
+            self.api.look_up(|| encode(&self.store, message, header, previous_max)).await
         } else {
             let store = self.store.clone();
             let slot = self.api.scan_slot(&self.call).await?;
-            scan(slot, move || with_previous(&store, message, header)).await?
+            scan(slot, move || encode(&store, message, header, previous_max)).await?
         };
         result.map_err(|error| store_failed(&error))
     }
-}
 
-/// Returns the maximum number of previous versions that a message needs.
-fn lookups(message: &WatchMessage) -> usize {
-    match &message.body {
-        Body::Events { parts, options } if options.prev_kv => {
-            parts.iter().map(|part| part.events().count()).sum()
+    /// Sends a [`Body::Stored`] message, whose events are read from the store meanwhile.
+    async fn send_stored(&self, message: WatchMessage) -> Result<(), Status> {
+        let Body::Stored { revision, range, options } = message.body else { return Ok(()) };
+        let view = self.api.view(&Freshness::Serializable)?;
+        if revision < view.compacted() {
+            // The client reconnects after this error, and then learns of the compaction.
+            return Err(EtcdError::TimedOut.into());
         }
-        Body::Events { .. }
-        | Body::Created
-        | Body::Refused(_)
-        | Body::Canceled
-        | Body::Compacted(_)
-        | Body::Progress => 0,
+        let header = self.api.header_at(message.revision);
+        let outline = pb::WatchResponse { header, watch_id: message.id, ..Default::default() };
+        let large = |outline: &pb::WatchResponse| {
+            let events = Streamed::events(outline, revision, range, options);
+            LargeResponse::new(&self.api, &self.call, view, events)
+        };
+        if options.fragment {
+            large(&pb::WatchResponse::default()).send_fragments(outline, &self.outbox).await
+        } else {
+            large(&outline).send(&self.outbox).await
+        }
     }
 }
 
-fn with_previous(
+/// The result of building a message's response.
+enum Encoded {
+    /// The response, and the bytes of previous values that further responses may have.
+    Whole(pb::WatchResponse, usize),
+    /// The message, which became too large for memory at this revision.
+    TooLarge(WatchMessage, Revision),
+}
+
+/// The reason why a lookup of previous values ends early.
+enum Stop {
+    Failed(StoreError),
+    TooLarge(Revision),
+}
+
+/// Returns the maximum number of previous versions that a message needs.
+fn lookups(body: &Body) -> u64 {
+    let has_previous = matches!(body, Body::Events { options, .. } if options.prev_kv);
+    if has_previous { body.event_count() } else { 0 }
+}
+
+fn encode(
     store: &Store,
     message: WatchMessage,
     header: pb::ResponseHeader,
-) -> Result<pb::WatchResponse, StoreError> {
+    mut previous_left: usize,
+) -> Result<Encoded, StoreError> {
     let mut view = None;
-    response(message, header, |kv| {
+    let built = response(&message, header, |kv| {
         let view = match &view {
             Some(view) => view,
-            None => view.insert(store.read()?),
+            None => view.insert(store.read().map_err(Stop::Failed)?),
         };
-        view.previous(&kv.key, k3s_server_base::types::Revision::new(kv.mod_revision))
-    })
+        let revision = Revision::new(kv.mod_revision);
+        let previous = view.previous(&kv.key, revision).map_err(Stop::Failed)?;
+        let bytes = previous.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+        previous_left = previous_left.checked_sub(bytes).ok_or(Stop::TooLarge(revision))?;
+        Ok(previous)
+    });
+    match built {
+        Ok(response) => Ok(Encoded::Whole(response, previous_left)),
+        Err(Stop::TooLarge(revision)) => Ok(Encoded::TooLarge(message, revision)),
+        Err(Stop::Failed(error)) => Err(error),
+    }
 }
 
 fn stream_failed(error: &WatchError) -> Status {

@@ -2,6 +2,7 @@
 //! snapshot save`.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
@@ -22,11 +23,7 @@ use k3s_server_cluster::pki::Pki;
 use k3s_server_cluster::token::rotation::{self, Current};
 use k3s_server_cluster::token::{Password, sealed};
 use k3s_server_raft::{Member, Node};
-use k3s_server_store::mvcc::{ReadTxn, StoreError};
-
-/// The amount of history read from the store at a time. A write may have to wait for the CPU during
-/// one chunk.
-const CHUNK_BYTES: usize = 64 << 10;
+use k3s_server_store::mvcc::{ReadTxn, RevisionPosition, StoreError};
 
 /// A point-in-time view of the store, with the other data that an etcd file needs.
 struct StoreSnapshot {
@@ -58,32 +55,27 @@ impl RevisionSource for StoreSnapshot {
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
-        let mut from = Revision::new(0);
-        while from <= self.view.revision() {
-            if *self.stopping.borrow() {
-                return Err(WriteError::Io(stopping_error()));
+        let (mut last, mut result) = ((0, 0), Ok(()));
+        // One revision may have more changes than fit into memory.
+        let walked = self.view.changes(RevisionPosition::default(), &mut |change| {
+            let sub = if change.at.main == last.0 { last.1 + 1 } else { 0 };
+            last = (change.at.main, sub);
+            let tombstone = change.kind() == EventType::Delete;
+            let mut kv = change.event().kv.unwrap_or_default();
+            if tombstone {
+                // etcd stores only the key for a deletion.
+                kv = KeyValue { key: kv.key, ..KeyValue::default() };
             }
-            let (chunk, looked_at) = self.view.events(from, None, CHUNK_BYTES).map_err(io_error)?;
-            for revision in chunk {
-                for (event, sub) in revision.events.iter().zip(0_i64..) {
-                    let tombstone = event.r#type() == EventType::Delete;
-                    let mut kv = event.kv.clone().unwrap_or_default();
-                    if tombstone {
-                        // etcd stores only the key for a deletion.
-                        kv = KeyValue { key: kv.key, ..KeyValue::default() };
-                    }
-                    let key_value = kv.encode_to_vec();
-                    visit(RevisionRow {
-                        main: revision.revision,
-                        sub,
-                        tombstone,
-                        key_value: &key_value,
-                    })?;
-                }
-            }
-            from = looked_at.next();
-        }
-        Ok(())
+            let (main, key_value) = (Revision::new(change.at.main), kv.encode_to_vec());
+            let is_stopping = *self.stopping.borrow();
+            result = if is_stopping {
+                Err(WriteError::Io(stopping_error()))
+            } else {
+                visit(RevisionRow { main, sub, tombstone, key_value: &key_value })
+            };
+            Ok(if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        });
+        walked.map_err(io_error).and(result)
     }
 }
 

@@ -58,7 +58,7 @@ pub struct ConversionSummary {
     pub orphans: u64,
     /// The number of entries that the source had only in its log.
     pub from_log: u64,
-    /// The size of the new state file.
+    /// The bytes in use in the new state, which count against the quota.
     pub bytes: u64,
     /// The names of the source's members, if it has any.
     pub members: Vec<String>,
@@ -349,7 +349,7 @@ fn summary(
         leases: used.len() as u64,
         orphans: orphans.sum(),
         from_log,
-        bytes: store.size()?.total,
+        bytes: store.size()?.in_use,
         members,
         ..ConversionSummary::default()
     })

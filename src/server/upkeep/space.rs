@@ -7,8 +7,7 @@
 //!
 //! # Invariants
 //!
-//! - An alarm that the quota raised while this process is running stays until an operator clears
-//!   it, as in etcd.
+//! - An alarm that the quota raised is left to `etcd::quota`.
 //! - Any other alarm of this node is cleared when there is space, whichever process raised it and
 //!   however late its log entry is applied.
 //! - The leader clears the alarms of members that were removed or are down.
@@ -135,7 +134,7 @@ async fn inherited(node: &Node, quota_bytes: Option<u64>) -> Alarm {
     }
     // An alarm raised by the quota must stay while the quota is exceeded.
     let is_over =
-        quota_bytes.is_some_and(|quota| node.store().size().is_ok_and(|size| quota <= size.total));
+        quota_bytes.is_some_and(|quota| node.store().size().is_ok_and(|size| quota <= size.in_use));
     if !is_over && alarmed(node).contains(&node.status().node) {
         Alarm::Raised
     } else {

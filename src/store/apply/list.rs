@@ -14,7 +14,7 @@ use super::{Counting, ResponseBudget, Step, Stop};
 
 /// The approximate size of the pieces of a response. Each piece is freed as soon as it has been
 /// sent.
-const PIECE_BYTES: usize = 96 << 10;
+pub(crate) const PIECE_BYTES: usize = 96 << 10;
 
 /// The maximum number of keys handled by one thread. Below this, a second thread costs more than it
 /// saves.

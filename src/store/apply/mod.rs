@@ -32,7 +32,7 @@ mod kv;
 mod lease;
 mod list;
 mod operations;
-mod range;
+pub(crate) mod range;
 mod txn;
 
 #[cfg(test)]
@@ -50,6 +50,7 @@ pub use budget::{ResponseBudget, Unbounded};
 pub use cluster::{flags, format, node, nodes, nodes_in, resets, resets_in};
 pub use known_nodes::KnownNodes;
 pub use list::List;
+pub(crate) use list::PIECE_BYTES;
 pub use operations::Operations;
 pub use range::{Counted, Counting, has_filters, has_natural_order};
 

@@ -41,11 +41,22 @@ pub struct Counted {
 const KEYS_PER_CHANGE: usize = 4;
 
 /// A key that was selected for the response.
-pub(super) struct SelectedKey {
-    pub(super) key: Bytes,
-    pub(super) entry: KeyEntry,
+#[derive(Debug)]
+pub(crate) struct SelectedKey {
+    pub(crate) key: Bytes,
+    pub(crate) entry: KeyEntry,
     /// The value, which is loaded at this stage only if the request sorts by value.
     value: Bytes,
+}
+
+impl SelectedKey {
+    pub(crate) fn new(key: &[u8], entry: &KeyEntry, value: Bytes) -> Self {
+        Self { key: Bytes::copy_from_slice(key), entry: *entry, value }
+    }
+
+    pub(crate) const fn memory_bytes(&self) -> u64 {
+        (size_of::<Self>() + self.key.len() + self.value.len()) as u64
+    }
 }
 
 /// Returns the number of keys in the range, if it can be found without a full scan.
@@ -97,7 +108,9 @@ pub(super) fn choose(
     let at = view.resolve(request.revision)?;
     let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
     let (mut found, count) = collect(view, request, &keys, at, known, budget)?;
-    sort(request, &mut found);
+    if sort_target(request).is_some() {
+        found.sort_by(|a, b| order(request, a, b));
+    }
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let more = 0 < limit && limit < found.len();
     if more {
@@ -127,7 +140,7 @@ fn collect(
         if found.len() < most && passes(request, entry) {
             let value = if by_value { view.load(key, entry)?.value } else { Bytes::new() };
             full = !budget.keep(KEY_BYTES + 2 * key.len() + value.len());
-            found.push(SelectedKey { key: Bytes::copy_from_slice(key), entry: *entry, value });
+            found.push(SelectedKey::new(key, entry, value));
         }
         let enough = known.is_some() && found.len() == most;
         Ok(if full || enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -138,7 +151,7 @@ fn collect(
 /// Returns the number of keys to fetch. That is one more than the limit, to detect further keys, or
 /// all keys if the request has a sort order or a filter. A sort target without an order does not
 /// count, because etcd then sorts only the keys within the limit.
-fn fetched_max(request: &pb::RangeRequest) -> usize {
+pub(crate) fn fetched_max(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
         Ok(limit) if 0 < limit && has_natural_order(request) && !has_filters(request) => {
             limit.saturating_add(1)
@@ -162,7 +175,7 @@ pub const fn has_filters(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-const fn passes(request: &pb::RangeRequest, entry: &KeyEntry) -> bool {
+pub(crate) const fn passes(request: &pb::RangeRequest, entry: &KeyEntry) -> bool {
     within(entry.at.main, request.min_mod_revision, request.max_mod_revision)
         && within(entry.create, request.min_create_revision, request.max_create_revision)
 }
@@ -174,7 +187,7 @@ const fn within(revision: i64, min: i64, max: i64) -> bool {
 
 /// Returns the field to sort by, unless the keys are already in the requested order. Unknown enum
 /// values cause no sorting.
-fn sort_target(request: &pb::RangeRequest) -> Option<SortTarget> {
+pub(crate) fn sort_target(request: &pb::RangeRequest) -> Option<SortTarget> {
     let target = SortTarget::try_from(request.sort_target).ok()?;
     match SortOrder::try_from(request.sort_order).ok()? {
         SortOrder::None | SortOrder::Ascend if target == SortTarget::Key => None,
@@ -182,24 +195,16 @@ fn sort_target(request: &pb::RangeRequest) -> Option<SortTarget> {
     }
 }
 
-fn sort(request: &pb::RangeRequest, found: &mut [SelectedKey]) {
-    let Some(target) = sort_target(request) else {
-        return;
+/// Compares two keys by the field and in the direction that the request asks for.
+pub(crate) fn order(request: &pb::RangeRequest, a: &SelectedKey, b: &SelectedKey) -> Ordering {
+    let ascending = match sort_target(request) {
+        None | Some(SortTarget::Key) => a.key.cmp(&b.key),
+        Some(SortTarget::Version) => a.entry.version.cmp(&b.entry.version),
+        Some(SortTarget::Create) => a.entry.create.cmp(&b.entry.create),
+        Some(SortTarget::Mod) => a.entry.at.main.cmp(&b.entry.at.main),
+        Some(SortTarget::Value) => a.value.cmp(&b.value),
     };
-    let compare = |a: &SelectedKey, b: &SelectedKey| -> Ordering {
-        match target {
-            SortTarget::Key => a.key.cmp(&b.key),
-            SortTarget::Version => a.entry.version.cmp(&b.entry.version),
-            SortTarget::Create => a.entry.create.cmp(&b.entry.create),
-            SortTarget::Mod => a.entry.at.main.cmp(&b.entry.at.main),
-            SortTarget::Value => a.value.cmp(&b.value),
-        }
-    };
-    if request.sort_order == SortOrder::Descend as i32 {
-        found.sort_by(|a, b| compare(b, a));
-    } else {
-        found.sort_by(compare);
-    }
+    if request.sort_order == SortOrder::Descend as i32 { ascending.reverse() } else { ascending }
 }
 
 fn load_key_value(

@@ -6,18 +6,16 @@
 //!
 //! | table | key | payload |
 //! |---|---|---|
-//! | `rev` | main u64, sub u32 | flags u8, previous main i64, previous sub u32, create i64, version i64, lease i64, key length u32, key, value |
-//! | `cur` | the key | flags u8, main i64, sub u32, create i64, version i64, lease i64 |
-//! | `lease` | id u64 | ttl i64, remaining i64 |
-//! | `lease_key` | id u64, the key | nothing |
-//! | `meta` | `head` | flags u8, term u64, leader u64, index u64, cluster u64, revision i64, compacted i64, bytes u64 |
-//! | `meta` | `format` | version u32 |
-//! | `meta` | `membership` | opaque |
-//! | `meta` | `record/` name | opaque |
-//! | `meta` | `alarm` member u64, kind i32 | nothing |
-//! | `meta` | `mark` row modulo 4096 u64 | row u64, base revision i64, known u64, made u64: see `marks` |
+//! | `rev` | main u64, sub u32 | flags u8, previous main i64, previous sub u32, create i64, version
+//! i64, lease i64, key length u32, key, value | | `cur` | the key | flags u8, main i64, sub u32,
+//! create i64, version i64, lease i64 | | `lease` | id u64 | ttl i64, remaining i64 | | `lease_key`
+//! | id u64, the key | nothing | | `meta` | `head` | flags u8, term u64, leader u64, index u64,
+//! cluster u64, revision i64, compacted i64, bytes u64 | | `meta` | `format` | version u32 | |
+//! `meta` | `membership` | opaque | | `meta` | `record/` name | opaque | | `meta` | `alarm` member
+//! u64, kind i32 | nothing | | `meta` | `mark` row modulo 4096 u64 | row u64, base revision i64,
+//! known u64, made u64: see `marks` |
 
-use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Term};
+use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Revision, Term};
 
 use super::StoreError;
 
@@ -88,6 +86,11 @@ pub(super) const POSITION_BYTES: usize = 12;
 impl RevisionPosition {
     pub(super) const fn new(main: i64, sub: u32) -> Self {
         Self { main, sub }
+    }
+
+    /// Returns a position that follows every change of `revision`.
+    pub(super) const fn after(revision: Revision) -> Self {
+        Self::new(revision.get(), u32::MAX)
     }
 
     pub(super) fn to_key(self) -> [u8; POSITION_BYTES] {

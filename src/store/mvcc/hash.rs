@@ -57,6 +57,10 @@ const ETCD_SEPARATOR: u8 = b'_';
 /// The name of etcd's bucket, with which its hash begins.
 const ETCD_BUCKET: &[u8] = b"key";
 
+/// The number of keys that are hashed after one scan, which takes up to 16 MiB for their positions.
+/// It is small in tests, so that they need several scans.
+const SORTED_MAX: usize = if cfg!(test) { 4 } else { 1 << 19 };
+
 impl ReadTxn {
     /// Computes etcd's HashKV over the keys that existed at revision `at`, or at the newest
     /// revision for `None`, using the last change of each key up to then.
@@ -80,26 +84,46 @@ impl ReadTxn {
             Ok(upto) => upto,
             Err(error) => return Ok(Err(error)),
         };
-        // etcd hashes keys in revision order. Sorting them takes 16 bytes of memory per key.
+        let (mut crc, mut buffer, mut last) = (crc32c::crc32c(ETCD_BUCKET), Vec::new(), None);
+        loop {
+            let live = self.next_live(upto, last)?;
+            for position in &live {
+                let bytes = self.rev.get(&position.to_key())?;
+                let bytes = bytes.ok_or_else(|| {
+                    let RevisionPosition { main, sub } = position;
+                    let what = format!("revision {main}.{sub} is missing");
+                    StoreError::damaged(Table::Rev.name(), what)
+                })?;
+                let record = RevRecord::decode(*position, bytes.value())?;
+                etcd_bytes(*position, &record, &mut buffer);
+                crc = crc32c::crc32c_append(crc, &buffer);
+            }
+            if live.len() < SORTED_MAX {
+                return Ok(Ok((crc, Revision::new(self.compacted_raw()), upto)));
+            }
+            last = live.last().copied();
+        }
+    }
+
+    /// Returns the first [`SORTED_MAX`] positions after `last` of the keys that existed at `upto`.
+    /// etcd hashes the keys in this order.
+    fn next_live(
+        &self,
+        upto: Revision,
+        last: Option<RevisionPosition>,
+    ) -> Result<Vec<RevisionPosition>, StoreError> {
         let mut live = Vec::new();
         self.visit(&KeyRange::From(Bytes::new()), upto, &mut |_, entry| {
-            live.push(entry.at);
+            if live.len() == 2 * SORTED_MAX {
+                live.select_nth_unstable(SORTED_MAX);
+                live.truncate(SORTED_MAX);
+            }
+            live.extend(Some(entry.at).filter(|at| last < Some(*at)));
             Ok(ControlFlow::Continue(()))
         })?;
         live.sort_unstable();
-        let mut crc = crc32c::crc32c(ETCD_BUCKET);
-        let mut buffer = Vec::new();
-        for position in live {
-            let bytes = self.rev.get(&position.to_key())?;
-            let bytes = bytes.ok_or_else(|| {
-                let RevisionPosition { main, sub } = position;
-                StoreError::damaged(Table::Rev.name(), format!("revision {main}.{sub} is missing"))
-            })?;
-            let record = RevRecord::decode(position, bytes.value())?;
-            etcd_bytes(position, &record, &mut buffer);
-            crc = crc32c::crc32c_append(crc, &buffer);
-        }
-        Ok(Ok((crc, Revision::new(self.compacted_raw()), upto)))
+        live.truncate(SORTED_MAX);
+        Ok(live)
     }
 
     /// Hashes every record of every table, and verifies each one.

@@ -73,7 +73,7 @@ pub use error::StoreError;
 pub use format::RevisionPosition;
 pub use hash::{KvHash, StateHash};
 pub use history::{HistoryImporter, KeyChange, WrittenValue};
-pub use read::ReadTxn;
+pub use read::{Change, ReadTxn};
 pub use store::{Checkpoint, Received, Receiving, SCRUB_BLOCKS, Store};
 pub use stored::StoredValue;
 pub use view::{KeyEntry, KeyVisitor, StoreView};
@@ -113,8 +113,31 @@ pub struct Scan {
 pub struct RevisionEvents {
     /// The revision that produced the events.
     pub revision: Revision,
-    /// The events, without `prev_kv`.
+    /// The events, without `prev_kv`. See [`RevisionEvents::are_omitted`].
     pub events: Vec<Event>,
+}
+
+impl RevisionEvents {
+    /// Returns whether the revision changed too many keys to keep their events in memory, so that
+    /// they must be read from the store.
+    pub const fn are_omitted(&self) -> bool {
+        self.events.is_empty()
+    }
+
+    /// Appends an event to a list of revisions in ascending order.
+    pub fn append(all: &mut Vec<Self>, revision: Revision, event: Event) {
+        match all.last_mut() {
+            Some(last) if last.revision == revision => last.events.push(event),
+            Some(_) | None => all.push(Self { revision, events: vec![event] }),
+        }
+    }
+}
+
+/// Estimates the memory that an event uses, including its share of the lists that hold it.
+pub fn event_bytes(event: &Event) -> u64 {
+    const LISTS_BYTES: usize = 128;
+    let payload = event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+    (size_of::<Event>() + LISTS_BYTES + payload) as u64
 }
 
 /// The replicated state of a lease.
@@ -128,14 +151,14 @@ pub struct LeaseRecord {
     pub remaining_secs: i64,
 }
 
-/// The sizes of the store for `Status` and the quota, with the same meaning as in etcd.
+/// The sizes of the store, which `Status` reports as `dbSize` and `dbSizeInUse`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSize {
     /// The size of all pages that were ever filled, before compression. Pages that compaction frees
     /// are reused first, and count until a defragmentation.
     pub total: u64,
     /// The size of the keys, values and records, without free pages. It is the same on every
-    /// member.
+    /// member, and it is what the quota limits.
     pub in_use: u64,
 }
 

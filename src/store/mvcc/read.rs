@@ -1,5 +1,6 @@
 //! Serves reads from a consistent view of the store.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -120,39 +121,54 @@ impl ReadTxn {
         range: Option<&KeyRange>,
         bytes_max: usize,
     ) -> Result<(Vec<RevisionEvents>, Revision), StoreError> {
-        self.checked(|| self.read_events(from, range, bytes_max))
+        let mut found: Vec<RevisionEvents> = Vec::new();
+        let (mut bytes_read, mut last_read, mut looked_at) = (0_usize, None, self.revision());
+        self.changes(RevisionPosition::new(from.get().max(0), 0), &mut |change| {
+            let revision = Revision::new(change.at.main);
+            if let Some(last) = last_read.filter(|last| *last < revision && bytes_max <= bytes_read)
+            {
+                looked_at = last;
+                return Ok(ControlFlow::Break(()));
+            }
+            last_read = Some(revision);
+            bytes_read = bytes_read.saturating_add(change.stored_bytes());
+            if range.is_none_or(|range| range.contains(change.key())) {
+                RevisionEvents::append(&mut found, revision, change.event());
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok((found, looked_at))
     }
 
-    fn read_events(
+    /// Calls `visit` with every change from the position `from` on, oldest first, until it breaks.
+    /// Compacted changes are silently missing.
+    pub fn changes(
         &self,
-        from: Revision,
-        range: Option<&KeyRange>,
-        bytes_max: usize,
-    ) -> Result<(Vec<RevisionEvents>, Revision), StoreError> {
-        let start = RevisionPosition::new(from.get().max(0), 0).to_key();
-        let mut found: Vec<RevisionEvents> = Vec::new();
-        let (mut bytes_read, mut looked_at) = (0_usize, None);
-        for item in self.rev.range::<&[u8; POSITION_BYTES]>(&start..)? {
-            let (key, bytes) = item?;
-            let at = RevisionPosition::from_key(key.value());
-            if looked_at.is_some_and(|main| main < at.main) && bytes_max <= bytes_read {
-                return Ok((found, Revision::new(looked_at.unwrap_or(at.main))));
-            }
-            looked_at = Some(at.main);
-            bytes_read = bytes_read.saturating_add(bytes.value().len());
-            let record = RevRecord::decode(at, bytes.value())?;
-            if range.is_none_or(|range| range.contains(record.key)) {
-                let event = event(at, &record);
-                match found.last_mut() {
-                    Some(last) if last.revision.get() == at.main => last.events.push(event),
-                    Some(_) | None => found.push(RevisionEvents {
-                        revision: Revision::new(at.main),
-                        events: vec![event],
-                    }),
+        from: RevisionPosition,
+        visit: &mut dyn FnMut(&Change<'_>) -> Result<ControlFlow<()>, StoreError>,
+    ) -> Result<(), StoreError> {
+        self.checked(|| {
+            for item in self.rev.range::<&[u8; POSITION_BYTES]>(&from.to_key()..)? {
+                let (key, bytes) = item?;
+                let at = RevisionPosition::from_key(key.value());
+                if visit(&Change { at, record: RevRecord::decode(at, bytes.value())? })?.is_break()
+                {
+                    break;
                 }
             }
-        }
-        Ok((found, self.revision()))
+            Ok(())
+        })
+    }
+
+    /// Works like [`StoreView::visit`], but sees only the changes before the position `before`,
+    /// which may be in the middle of a revision.
+    pub fn visit_before(
+        &self,
+        range: &KeyRange,
+        before: RevisionPosition,
+        visit: &mut KeyVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        self.checked(|| self.keys().visit(range, before, visit))
     }
 
     /// Returns the lease with this id, if it exists.
@@ -259,7 +275,7 @@ impl StoreView for ReadTxn {
         at: Revision,
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
-        self.checked(|| self.keys().visit(range, at, visit))
+        self.visit_before(range, RevisionPosition::after(at), visit)
     }
 
     fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError> {
@@ -271,8 +287,33 @@ impl StoreView for ReadTxn {
     }
 }
 
-/// Converts a record into a watch event. A deletion has only its key and revision.
-pub(super) fn event(at: RevisionPosition, record: &RevRecord<'_>) -> Event {
-    let kind = if record.tombstone { EventType::Delete } else { EventType::Put };
-    Event { r#type: kind.into(), kv: Some(view::key_value(at.main, record)), prev_kv: None }
+/// One change of one key, borrowed from its page.
+#[derive(Debug)]
+pub struct Change<'a> {
+    /// The position of the change in the history.
+    pub at: RevisionPosition,
+    record: RevRecord<'a>,
+}
+
+impl Change<'_> {
+    /// Returns the key that was changed.
+    pub const fn key(&self) -> &[u8] {
+        self.record.key
+    }
+
+    /// Returns whether the key was written or deleted.
+    pub const fn kind(&self) -> EventType {
+        if self.record.tombstone { EventType::Delete } else { EventType::Put }
+    }
+
+    /// Returns the size of the change in the store.
+    pub const fn stored_bytes(&self) -> usize {
+        self.record.encoded_len()
+    }
+
+    /// Copies the change into a watch event. A deletion has only its key and revision.
+    pub fn event(&self) -> Event {
+        let kv = view::key_value(self.at.main, &self.record);
+        Event { r#type: self.kind().into(), kv: Some(kv), prev_kv: None }
+    }
 }

@@ -24,6 +24,10 @@ use super::{KeyRange, LeaseRecord, RevisionError, Scan, StoreError};
 pub(super) type RevKey = &'static [u8; POSITION_BYTES];
 pub(super) type Slice = &'static [u8];
 
+/// The number of a revision's changes that are searched for a key. In a larger revision, the key is
+/// followed back from its newest change, or the searches for all keys would take quadratic time.
+const CHANGES_SEARCHED_MAX: usize = if cfg!(test) { 2 } else { 16 };
+
 /// The metadata of a key at some revision, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
@@ -129,20 +133,28 @@ where
     }
 
     pub(super) fn entry(&self, key: &[u8], at: Revision) -> Result<Option<KeyEntry>, StoreError> {
+        self.entry_before(key, RevisionPosition::after(at))
+    }
+
+    fn entry_before(
+        &self,
+        key: &[u8],
+        before: RevisionPosition,
+    ) -> Result<Option<KeyEntry>, StoreError> {
         match self.newest(key)? {
-            Some(newest) => self.back_to(key, &newest, at),
+            Some(newest) => self.back_to(key, &newest, before),
             None => Ok(None),
         }
     }
 
-    /// Follows a key back from its newest change to what it was at `at`.
+    /// Follows a key back from its newest change to what it was before the change at `before`.
     fn back_to(
         &self,
         key: &[u8],
         newest: &CurRecord,
-        at: Revision,
+        before: RevisionPosition,
     ) -> Result<Option<KeyEntry>, StoreError> {
-        if newest.at.main <= at.get() {
+        if newest.at < before {
             return Ok((!newest.tombstone).then_some(KeyEntry {
                 at: newest.at,
                 create: newest.create,
@@ -168,7 +180,7 @@ where
                 }
                 return Err(missing(key, previous));
             };
-            if previous.main <= at.get() {
+            if previous < before {
                 return Ok((!older.tombstone).then_some(older.entry));
             }
             newer = older;
@@ -178,12 +190,12 @@ where
     pub(super) fn visit(
         &self,
         range: &KeyRange,
-        at: Revision,
+        before: RevisionPosition,
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
         let bounds: (Bound<&[u8]>, Bound<&[u8]>) = match range {
             KeyRange::One(key) => {
-                return match self.entry(key, at)? {
+                return match self.entry_before(key, before)? {
                     Some(entry) => visit(key, &entry).map(|_| ()),
                     None => Ok(()),
                 };
@@ -195,7 +207,7 @@ where
         for item in self.cur.range::<&[u8]>(bounds)? {
             let (key, bytes) = item?;
             let newest = CurRecord::decode(key.value(), bytes.value())?;
-            if let Some(entry) = self.back_to(key.value(), &newest, at)?
+            if let Some(entry) = self.back_to(key.value(), &newest, before)?
                 && visit(key.value(), &entry)?.is_break()
             {
                 break;
@@ -262,7 +274,12 @@ where
         let main = revision.get();
         let bounds = RevisionPosition::new(main, 0).to_key()
             ..=RevisionPosition::new(main, u32::MAX).to_key();
-        for item in self.rev.range::<&[u8; POSITION_BYTES]>(&bounds.start()..=&bounds.end())? {
+        let changes = self.rev.range::<&[u8; POSITION_BYTES]>(&bounds.start()..=&bounds.end())?;
+        for (nth, item) in changes.enumerate() {
+            if nth == CHANGES_SEARCHED_MAX {
+                let entry = self.entry_before(key, RevisionPosition::new(main, 0))?;
+                return entry.map(|entry| self.load(key, &entry)).transpose();
+            }
             let (at, bytes) = item?;
             let at = RevisionPosition::from_key(at.value());
             let record = RevRecord::decode(at, bytes.value())?;

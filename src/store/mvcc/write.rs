@@ -13,6 +13,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use redb::{Table as RedbTable, WriteTransaction};
 
+use k3s_server_base::limits::REVISION_EVENTS_BYTES_MAX;
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_base::types::{ClusterId, LeaseId, LogId, NodeId, Revision};
@@ -24,7 +25,7 @@ use super::format::{
 use super::marks::Marks;
 use super::tables::{self, CUR, LEASE, LEASE_KEY, META, REV};
 use super::view::{self, KeyEntry, KeyVisitor, Keys, RevKey, Slice, StoreView};
-use super::{KeyRange, LeaseRecord, RevisionEvents, StoreError};
+use super::{KeyRange, LeaseRecord, RevisionEvents, StoreError, event_bytes};
 
 /// The store's write transaction. Its changes become visible together when its closure succeeds,
 /// and are rolled back when it fails.
@@ -39,8 +40,40 @@ pub struct WriteTxn<'txn> {
     marks: Marks,
     /// Whether a cluster metadata record was written since the store last cleared this flag.
     pub(super) has_set_record: bool,
-    /// The events of the revision in progress.
-    changes: Vec<Event>,
+    changes: Changes,
+}
+
+/// The number of keys that a delete looks up at a time. It is small in tests, so that they reach
+/// it.
+const DELETED_KEYS_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
+
+/// The changes of the revision in progress.
+#[derive(Debug, Default)]
+struct Changes {
+    count: u32,
+    /// The events, or none at all once they exceed [`REVISION_EVENTS_BYTES_MAX`].
+    events: Vec<Event>,
+    bytes: u64,
+}
+
+impl Changes {
+    const fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    fn push(&mut self, event: Event) {
+        self.count += 1;
+        self.bytes += event_bytes(&event);
+        if REVISION_EVENTS_BYTES_MAX < self.bytes {
+            self.events = Vec::new();
+        } else if self.events.is_empty() {
+            // Most revisions have one event, and the watchers' cache keeps the vector. A push would
+            // allocate space for four.
+            self.events = vec![event];
+        } else {
+            self.events.push(event);
+        }
+    }
 }
 
 impl std::fmt::Debug for WriteTxn<'_> {
@@ -64,7 +97,7 @@ impl<'txn> WriteTxn<'txn> {
             meta,
             marks: Marks::new(head.revision),
             has_set_record: false,
-            changes: Vec::new(),
+            changes: Changes::default(),
         })
     }
 
@@ -131,15 +164,22 @@ impl<'txn> WriteTxn<'txn> {
 
     /// Deletes every key of the range, in key order, and returns their number.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StoreError> {
-        let mut matched = Vec::new();
-        StoreView::visit(self, range, StoreView::revision(self), &mut |key, _| {
-            matched.push(Bytes::copy_from_slice(key));
-            Ok(ControlFlow::Continue(()))
-        })?;
-        for key in &matched {
-            self.delete(key)?;
+        let (mut rest, before) = (range.clone(), self.changes.count);
+        loop {
+            let mut matched = Vec::new();
+            StoreView::visit(self, &rest, StoreView::revision(self), &mut |key, _| {
+                matched.push(Bytes::copy_from_slice(key));
+                let is_full = matched.len() == DELETED_KEYS_MAX;
+                Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })?;
+            for key in &matched {
+                self.delete(key)?;
+            }
+            match (matched.into_iter().nth(DELETED_KEYS_MAX - 1), &mut rest) {
+                (Some(last), KeyRange::Span(start, _) | KeyRange::From(start)) => *start = last,
+                _ => return Ok(u64::from(self.changes.count - before)),
+            }
         }
-        Ok(matched.len() as u64)
     }
 
     fn delete(&mut self, key: &Bytes) -> Result<(), StoreError> {
@@ -165,7 +205,7 @@ impl<'txn> WriteTxn<'txn> {
             return None;
         }
         self.head.revision += 1;
-        let events = std::mem::take(&mut self.changes);
+        let Changes { events, .. } = std::mem::take(&mut self.changes);
         Some(RevisionEvents { revision: Revision::new(self.head.revision), events })
     }
 
@@ -253,10 +293,7 @@ impl<'txn> WriteTxn<'txn> {
     }
 
     fn next_position(&self) -> RevisionPosition {
-        let Ok(sub) = u32::try_from(self.changes.len()) else {
-            unreachable!("a command makes far fewer than 2^32 changes")
-        };
-        RevisionPosition::new(self.head.revision + 1, sub)
+        RevisionPosition::new(self.head.revision + 1, self.changes.count)
     }
 
     /// Writes a change to the tables `rev` and `cur`.
@@ -353,7 +390,7 @@ impl StoreView for WriteTxn<'_> {
         at: Revision,
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
-        self.keys().visit(range, at, visit)
+        self.keys().visit(range, RevisionPosition::after(at), visit)
     }
 
     fn load(&self, key: &[u8], entry: &KeyEntry) -> Result<KeyValue, StoreError> {

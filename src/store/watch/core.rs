@@ -59,6 +59,7 @@ pub(super) struct Replay {
     pub(super) watcher: WatcherKey,
     pub(super) range: KeyRange,
     pub(super) from: Revision,
+    pub(super) options: WatcherOptions,
 }
 
 /// The result of reading history for a watcher.
@@ -72,6 +73,8 @@ pub struct Replayed {
     pub current: Revision,
     /// The store's compacted revision.
     pub compacted: Revision,
+    /// Whether `events` lacks the revision `looked`, because it is too large for memory.
+    pub is_last_omitted: bool,
 }
 
 /// The error for a history read that made no progress although newer revisions exist, which
@@ -302,12 +305,18 @@ impl Core {
     }
 
     /// Delivers applied revisions to the watchers. Revisions are consecutive, so a gap means that
-    /// some were missed, and the watchers must then read them from the store.
+    /// some were missed or omitted, and the watchers must then read them from the store.
     pub(super) fn publish(&mut self, batch: &[Arc<RevisionEvents>], revision: Revision) {
         let known = batch.partition_point(|events| events.revision <= self.published);
         let unpublished = batch.get(known..).unwrap_or_default();
-        for run in unpublished.chunk_by(|a, b| a.revision.next() == b.revision) {
+        let follows = |a: &Arc<RevisionEvents>, b: &Arc<RevisionEvents>| {
+            a.revision.next() == b.revision && !a.are_omitted() && !b.are_omitted()
+        };
+        for run in unpublished.chunk_by(follows) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
+            if first.are_omitted() {
+                continue;
+            }
             if self.published.next() < first.revision {
                 self.restored(Revision::new(first.revision.get() - 1));
             }
@@ -463,6 +472,18 @@ impl Core {
         messages
     }
 
+    /// Returns messages that were taken but not sent to the front of their stream's queue.
+    pub(super) fn put_back(&mut self, key: StreamKey, messages: Vec<WatchMessage>) {
+        let Some(stream) = self.streams.get_mut(&key) else { return };
+        for message in messages.into_iter().rev() {
+            let bytes = MESSAGE_BYTES + message.body.parts().iter().map(Part::bytes).sum::<u64>();
+            stream.bytes += bytes;
+            self.queued_bytes += bytes;
+            self.events_sent -= message.body.event_count();
+            stream.queue.push_front((message, bytes));
+        }
+    }
+
     /// Returns the stream's next action: send about `bytes_max` of queued messages, or else replay
     /// what its watchers missed.
     pub(super) fn step(&mut self, key: StreamKey, bytes_max: u64) -> Step {
@@ -480,8 +501,8 @@ impl Core {
             if !(known && self.replay_from_ring(watcher))
                 && let Some(state) = self.watchers.get(&watcher)
             {
-                let range = state.range.clone();
-                return Step::Replay(Replay { watcher, range, from: state.next });
+                let (range, options) = (state.range.clone(), state.options);
+                return Step::Replay(Replay { watcher, range, from: state.next, options });
             }
         }
     }
@@ -528,7 +549,12 @@ impl Core {
             .into_iter()
             .filter_map(|events| matching(&Arc::new(events), &watcher.range, watcher.options))
             .collect();
+        let (stream, id, options) = (watcher.stream, watcher.id, watcher.options);
         self.advance(replay.watcher, parts, read.looked, read.current);
+        if read.is_last_omitted {
+            let body = Body::Stored { revision: read.looked, range: replay.range.clone(), options };
+            self.push(stream, id, read.current.max(self.published), body);
+        }
         Ok(())
     }
 

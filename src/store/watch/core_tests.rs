@@ -6,10 +6,10 @@ use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 
 const SMALL: Limits = Limits {
-    ring_bytes_max: 2_000,
-    stream_bytes_max: 1_000,
+    ring_bytes_max: 8_000,
+    stream_bytes_max: 4_000,
     hub_bytes_max: 100_000,
-    replay_bytes_max: 500,
+    replay_bytes_max: 2_000,
 };
 
 fn rev(n: i64) -> Revision {
@@ -52,6 +52,7 @@ fn text(message: &WatchMessage) -> String {
         Body::Canceled => format!("{id}@{revision} canceled"),
         Body::Compacted(at) => format!("{id}@{revision} compacted {at}"),
         Body::Progress => format!("{id}@{revision} progress"),
+        Body::Stored { revision: stored, .. } => format!("{id}@{revision} stored {stored}"),
         Body::Events { parts, .. } => {
             let events: Vec<String> = parts
                 .iter()
@@ -199,7 +200,13 @@ fn past_start_is_checked_against_the_store_and_then_served_from_the_ring() {
     assert_eq!(drain(&mut core, stream), ["0@4 created"]);
     let Step::Replay(replay) = core.step(stream, 0) else { panic!("expected a replay") };
 
-    let read = Replayed { events: vec![], looked: rev(3), current: rev(5), compacted: rev(2) };
+    let read = Replayed {
+        events: vec![],
+        looked: rev(3),
+        current: rev(5),
+        compacted: rev(2),
+        is_last_omitted: false,
+    };
     core.replayed(&replay, read).unwrap();
     assert_eq!(drain(&mut core, stream), ["0@5 a:4 a:5"]);
 }
@@ -213,7 +220,13 @@ fn old_history_is_read_from_the_store_and_compaction_cancels_the_watcher() {
     let Step::Replay(replay) = core.step(stream, 0) else { panic!("expected a replay") };
     assert_eq!(replay.from, rev(3));
 
-    let read = Replayed { events: vec![], looked: rev(3), current: rev(10), compacted: rev(7) };
+    let read = Replayed {
+        events: vec![],
+        looked: rev(3),
+        current: rev(10),
+        compacted: rev(7),
+        is_last_omitted: false,
+    };
     core.replayed(&replay, read).unwrap();
     assert_eq!(drain(&mut core, stream), ["0@0 compacted 7"]);
     assert_eq!(core.watcher_count(), 0);
@@ -227,7 +240,13 @@ fn history_at_the_compacted_revision_is_delivered() {
     drain(&mut core, stream);
     let Step::Replay(replay) = core.step(stream, 0) else { panic!("expected a replay") };
     let events = vec![puts(7, &["a"]).as_ref().clone()];
-    let read = Replayed { events, looked: rev(10), current: rev(10), compacted: rev(7) };
+    let read = Replayed {
+        events,
+        looked: rev(10),
+        current: rev(10),
+        compacted: rev(7),
+        is_last_omitted: false,
+    };
     core.replayed(&replay, read).unwrap();
     publish(&mut core, 11, &["a"]);
     assert_eq!(drain(&mut core, stream), ["0@10 a:7", "0@11 a:11"]);
@@ -344,7 +363,11 @@ fn progress_never_overtakes_undelivered_events() {
             Body::Events { parts, .. } => {
                 sent = parts.iter().map(|part| part.events.revision.get()).max().unwrap();
             }
-            Body::Created | Body::Refused(_) | Body::Canceled | Body::Compacted(_) => {}
+            Body::Stored { .. }
+            | Body::Created
+            | Body::Refused(_)
+            | Body::Canceled
+            | Body::Compacted(_) => {}
         }
     }
 }
@@ -410,7 +433,13 @@ fn cancel_during_a_replay_drops_what_was_read() {
     let Step::Replay(replay) = core.step(stream, 0) else { panic!("expected a replay") };
     core.cancel(stream, 0, rev(10));
     let events = vec![puts(4, &["a"]).as_ref().clone()];
-    let read = Replayed { events, looked: rev(10), current: rev(10), compacted: rev(0) };
+    let read = Replayed {
+        events,
+        looked: rev(10),
+        current: rev(10),
+        compacted: rev(0),
+        is_last_omitted: false,
+    };
     core.replayed(&replay, read).unwrap();
     assert_eq!(drain(&mut core, stream), ["0@10 canceled"]);
 }
@@ -439,7 +468,7 @@ fn read(history: &[Arc<RevisionEvents>], dice: &mut Dice, replay: &Replay) -> Re
         .collect();
     let current = history.last().map_or(rev(1), |events| events.revision);
     let looked = events.last().map_or(current, |events| events.revision);
-    Replayed { events, looked, current, compacted: rev(0) }
+    Replayed { events, looked, current, compacted: rev(0), is_last_omitted: false }
 }
 
 /// Compares the events that each watcher received with those that it should have.

@@ -5,15 +5,17 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use super::core::{Core, Replay, Replayed, Step, StreamKey};
-use super::{Create, Limits, WatchMessage};
-use crate::mvcc::{KeyRange, RevisionEvents, Store, StoreError};
+use super::{Create, Limits, WatchMessage, WatcherOptions};
+use crate::mvcc::{KeyRange, RevisionEvents, RevisionPosition, Store, StoreError, event_bytes};
 use k3s_server_base::env::io_priority;
+use k3s_server_base::limits::REVISION_EVENTS_BYTES_MAX;
 use k3s_server_base::types::Revision;
 
 /// The maximum number of concurrent history reads, each of which uses a thread and several
@@ -23,11 +25,12 @@ const REPLAYS_MAX: usize = 8;
 /// The source from which watchers read the revisions that they missed.
 pub trait History: Clone + Send + 'static {
     /// Reads about `bytes_max` of the events in `range`, in whole revisions, starting at `from`.
-    /// This may block.
+    /// Events that `options` filter out may be left out. This may block.
     fn replay(
         &self,
         from: Revision,
         range: &KeyRange,
+        options: WatcherOptions,
         bytes_max: usize,
     ) -> Result<Replayed, StoreError>;
 }
@@ -37,15 +40,47 @@ impl History for Store {
         &self,
         from: Revision,
         range: &KeyRange,
+        options: WatcherOptions,
         bytes_max: usize,
     ) -> Result<Replayed, StoreError> {
         let view = self.read()?;
         let (current, compacted) = (view.revision(), view.compacted());
+        let (events, is_last_omitted) = (Vec::new(), false);
+        let mut read = Replayed { events, looked: from, current, compacted, is_last_omitted };
         if from < compacted {
-            return Ok(Replayed { events: Vec::new(), looked: from, current, compacted });
+            return Ok(read);
         }
-        let (events, looked) = view.events(from, Some(range), bytes_max)?;
-        Ok(Replayed { events, looked, current, compacted })
+        let (mut bytes, mut revision_bytes, mut has_ended) = (0, 0, true);
+        view.changes(RevisionPosition { main: from.get(), sub: 0 }, &mut |change| {
+            let revision = Revision::new(change.at.main);
+            if read.looked < revision {
+                has_ended = bytes < bytes_max as u64;
+                if !has_ended {
+                    return Ok(ControlFlow::Break(()));
+                }
+                (read.looked, revision_bytes) = (revision, 0);
+            }
+            if !range.contains(change.key()) || !options.wants(change.kind()) {
+                bytes += change.stored_bytes() as u64;
+                return Ok(ControlFlow::Continue(()));
+            }
+            let event = change.event();
+            bytes += event_bytes(&event);
+            revision_bytes += event_bytes(&event);
+            RevisionEvents::append(&mut read.events, revision, event);
+            read.is_last_omitted = REVISION_EVENTS_BYTES_MAX < revision_bytes;
+            Ok(if read.is_last_omitted {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            })
+        })?;
+        if read.is_last_omitted {
+            read.events.pop();
+        } else if has_ended {
+            read.looked = current;
+        }
+        Ok(read)
     }
 }
 
@@ -269,14 +304,21 @@ impl<H: History> WatchStream<H> {
         }
     }
 
+    /// Returns messages that were taken but not sent, so that they are taken again first.
+    pub fn put_back(&self, messages: Vec<WatchMessage>) {
+        if !messages.is_empty() {
+            self.hub.change(|core| core.put_back(self.key, messages));
+        }
+    }
+
     async fn replay(&self, replay: Replay) -> Result<(), WatchError> {
         let history = self.history.clone();
-        let (range, from, bytes_max) =
-            (replay.range.clone(), replay.from, self.hub.replay_bytes_max);
+        let Replay { range, from, options, .. } = replay.clone();
+        let bytes_max = self.hub.replay_bytes_max;
         let turn = Arc::clone(&self.hub.replays).acquire_owned().await;
         let read = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            io_priority::for_client(|| history.replay(from, &range, bytes_max))
+            io_priority::for_client(|| history.replay(from, &range, options, bytes_max))
         });
         let read = read.await.map_err(|_| WatchError::Stopped)??;
         self.hub
@@ -287,7 +329,7 @@ impl<H: History> WatchStream<H> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Body, WatcherOptions};
+    use super::super::Body;
     use super::*;
     use bytes::Bytes;
     use k3s_server_base::proto::mvccpb::{Event, KeyValue};
@@ -301,13 +343,20 @@ mod tests {
             &self,
             from: Revision,
             _range: &KeyRange,
+            _options: WatcherOptions,
             _bytes_max: usize,
         ) -> Result<Replayed, StoreError> {
             let events: Vec<_> =
                 self.0.iter().filter(|e| from <= e.revision).take(1).cloned().collect();
             let current = self.0.last().map_or(Revision::new(1), |e| e.revision);
             let looked = events.last().map_or(current, |e| e.revision);
-            Ok(Replayed { events, looked, current, compacted: Revision::new(0) })
+            Ok(Replayed {
+                events,
+                looked,
+                current,
+                compacted: Revision::new(0),
+                is_last_omitted: false,
+            })
         }
     }
 
@@ -339,7 +388,8 @@ mod tests {
                 .flat_map(|part| part.events())
                 .filter_map(|event| event.kv.as_ref().map(|kv| kv.mod_revision))
                 .collect(),
-            Body::Created
+            Body::Stored { .. }
+            | Body::Created
             | Body::Refused(_)
             | Body::Canceled
             | Body::Compacted(_)
@@ -436,9 +486,21 @@ mod tests {
         #[derive(Clone)]
         struct Broken;
         impl History for Broken {
-            fn replay(&self, _: Revision, _: &KeyRange, _: usize) -> Result<Replayed, StoreError> {
+            fn replay(
+                &self,
+                _: Revision,
+                _: &KeyRange,
+                _: WatcherOptions,
+                _: usize,
+            ) -> Result<Replayed, StoreError> {
                 let zero = Revision::new(0);
-                Ok(Replayed { events: vec![], looked: zero, current: zero, compacted: zero })
+                Ok(Replayed {
+                    events: vec![],
+                    looked: zero,
+                    current: zero,
+                    compacted: zero,
+                    is_last_omitted: false,
+                })
             }
         }
         let hub = Hub::new(Revision::new(9), Limits::default());

@@ -39,8 +39,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::mvcc::{KeyRange, RevisionEvents};
+use crate::mvcc::{KeyRange, RevisionEvents, event_bytes};
+use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
+use k3s_server_base::proto::mvccpb::Event;
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::Revision;
 
@@ -68,9 +70,9 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            ring_bytes_max: 4 << 20,
+            ring_bytes_max: limits::WATCH_CACHE_BYTES,
             stream_bytes_max: 1 << 20,
-            hub_bytes_max: 16 << 20,
+            hub_bytes_max: limits::WATCH_QUEUES_BYTES_MAX,
             replay_bytes_max: 3 << 20,
         }
     }
@@ -92,11 +94,18 @@ pub struct WatcherOptions {
 }
 
 impl WatcherOptions {
-    fn wants(self, kind: EventType) -> bool {
+    pub(crate) const fn wants(self, kind: EventType) -> bool {
         match kind {
             EventType::Put => !self.no_put,
             EventType::Delete => !self.no_delete,
         }
+    }
+
+    /// Returns whether the event needs the key-value that it replaced. A new key has none.
+    pub(crate) fn wants_previous(self, event: &Event) -> bool {
+        let creates = event.r#type() == EventType::Put
+            && event.kv.as_ref().is_some_and(|kv| kv.create_revision == kv.mod_revision);
+        self.prev_kv && !creates
     }
 }
 
@@ -147,6 +156,24 @@ pub struct WatchMessage {
     pub body: Body,
 }
 
+impl WatchMessage {
+    /// Divides a message whose previous values became too large for memory at `revision`. Returns
+    /// the earlier revisions and the rest. If there are no earlier ones, the first message refers
+    /// to that revision in the store instead.
+    pub fn split(self, revision: Revision) -> Vec<Self> {
+        let Body::Events { mut parts, options } = self.body else { return vec![self] };
+        let earlier = parts.partition_point(|part| part.events.revision < revision);
+        let rest = parts.split_off(earlier.max(1).min(parts.len()));
+        let first = match parts.first().filter(|_| earlier == 0).and_then(Part::range) {
+            Some(range) => Body::Stored { revision, range, options },
+            None => Body::Events { parts, options },
+        };
+        let rest = (!rest.is_empty()).then_some(Body::Events { parts: rest, options });
+        let message = |body| Self { id: self.id, revision: self.revision, body };
+        std::iter::once(first).chain(rest).map(message).collect()
+    }
+}
+
 /// The content of a watch message.
 #[derive(Clone, Debug)]
 pub enum Body {
@@ -168,18 +195,35 @@ pub enum Body {
         /// The watcher's options, which determine how the events are sent.
         options: WatcherOptions,
     },
+    /// One revision has changed more in the watcher's range than fits into memory. The events must
+    /// be read from the store while they are sent.
+    Stored {
+        /// The revision of the events.
+        revision: Revision,
+        /// The keys whose events are sent.
+        range: KeyRange,
+        /// The watcher's options, whose filters have not been applied yet.
+        options: WatcherOptions,
+    },
 }
 
 impl Body {
-    fn event_count(&self) -> u64 {
+    /// Returns the events that the message holds in memory.
+    pub fn parts(&self) -> &[Part] {
         match self {
-            Self::Events { parts, .. } => parts.iter().map(Part::count).sum(),
-            Self::Created
+            Self::Events { parts, .. } => parts,
+            Self::Stored { .. }
+            | Self::Created
             | Self::Refused(_)
             | Self::Canceled
             | Self::Compacted(_)
-            | Self::Progress => 0,
+            | Self::Progress => &[],
         }
+    }
+
+    /// Returns the number of events that the message holds in memory.
+    pub fn event_count(&self) -> u64 {
+        self.parts().iter().map(Part::count).sum()
     }
 }
 
@@ -199,13 +243,21 @@ enum Picks {
 
 impl Part {
     /// Returns the selected events, oldest first.
-    pub fn events(&self) -> impl Iterator<Item = &k3s_server_base::proto::mvccpb::Event> {
+    pub fn events(&self) -> impl Iterator<Item = &Event> {
         let all = self.events.events.as_slice();
         let (whole, some): (&[_], &[u32]) = match &self.picks {
             Picks::All => (all, &[]),
             Picks::Some(indexes) => (&[], indexes),
         };
         whole.iter().chain(some.iter().filter_map(move |index| all.get(*index as usize)))
+    }
+
+    /// Returns the smallest range that contains the keys of the selected events. It is part of the
+    /// watcher's range.
+    fn range(&self) -> Option<KeyRange> {
+        let keys = || self.events().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key);
+        let end = [keys().max()?.as_ref(), &[0]].concat();
+        Some(KeyRange::Span(keys().min()?.clone(), end.into()))
     }
 
     /// Returns the number of events.
@@ -220,11 +272,4 @@ impl Part {
     fn bytes(&self) -> u64 {
         self.events().map(event_bytes).sum()
     }
-}
-
-/// Estimates the memory that an event uses.
-fn event_bytes(event: &k3s_server_base::proto::mvccpb::Event) -> u64 {
-    const OVERHEAD: u64 = 64;
-    let payload = event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
-    OVERHEAD + payload as u64
 }

@@ -5,14 +5,13 @@ use prost::Message as _;
 
 use super::{Body, Part, WatchMessage, WatcherOptions};
 use k3s_server_base::proto::etcdserverpb::{ResponseHeader, WatchResponse};
-use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 
 /// Builds the response for a message. `header` supplies all header fields except the revision.
 /// `previous` looks up the key-value before an event, and is called only for watchers with
-/// `prev_kv`.
+/// `prev_kv`. The response for [`Body::Stored`] lacks its events.
 pub fn response<E>(
-    message: WatchMessage,
+    message: &WatchMessage,
     header: ResponseHeader,
     mut previous: impl FnMut(&KeyValue) -> Result<Option<KeyValue>, E>,
 ) -> Result<WatchResponse, E> {
@@ -21,21 +20,21 @@ pub fn response<E>(
         watch_id: message.id,
         ..WatchResponse::default()
     };
-    match message.body {
+    match &message.body {
         Body::Created => response.created = true,
         Body::Refused(reason) => {
             response.created = true;
             response.canceled = true;
-            response.cancel_reason = reason.to_owned();
+            response.cancel_reason = (*reason).to_owned();
         }
         Body::Canceled => response.canceled = true,
         Body::Compacted(revision) => {
             response.canceled = true;
             response.compact_revision = revision.get();
         }
-        Body::Progress => {}
+        Body::Progress | Body::Stored { .. } => {}
         Body::Events { parts, options } => {
-            response.events = events(&parts, options, &mut previous)?;
+            response.events = events(parts, *options, &mut previous)?;
         }
     }
     Ok(response)
@@ -51,8 +50,7 @@ fn events<E>(
     for event in parts.iter().flat_map(Part::events) {
         let mut event = event.clone();
         if let Some(kv) = &event.kv
-            && options.prev_kv
-            && !(event.r#type() == EventType::Put && kv.create_revision == kv.mod_revision)
+            && options.wants_previous(&event)
         {
             event.prev_kv = previous(kv)?;
         }
@@ -102,6 +100,7 @@ mod tests {
 
     use crate::mvcc::RevisionEvents;
     use crate::watch::Picks;
+    use k3s_server_base::proto::mvccpb::event::EventType;
     use k3s_server_base::types::Revision;
 
     fn event(key: &'static str, value_bytes: usize, create: i64, revision: i64) -> Event {
@@ -129,7 +128,7 @@ mod tests {
         let events = vec![event("a", 1, 9, 9), event("b", 1, 4, 9), delete];
         let options = WatcherOptions { prev_kv: true, ..WatcherOptions::default() };
         let mut looked_up = Vec::new();
-        let response = response(message(events, options), ResponseHeader::default(), |kv| {
+        let response = response(&message(events, options), ResponseHeader::default(), |kv| {
             looked_up.push(kv.key.clone());
             Ok::<_, Infallible>(Some(KeyValue::default()))
         })
@@ -146,7 +145,7 @@ mod tests {
         let body = Body::Compacted(Revision::new(7));
         let message = WatchMessage { id: 3, revision: Revision::new(0), body };
         let header = ResponseHeader { cluster_id: 1, ..Default::default() };
-        let response = response(message, header, |_| Ok::<_, Infallible>(None)).unwrap();
+        let response = response(&message, header, |_| Ok::<_, Infallible>(None)).unwrap();
         assert!(response.canceled && !response.created);
         assert_eq!((response.compact_revision, response.cancel_reason.as_str()), (7, ""));
         assert_eq!(response.header.map(|h| (h.cluster_id, h.revision)), Some((1, 0)));
@@ -155,7 +154,7 @@ mod tests {
     fn cut(sizes: &[usize], bytes_max: usize) -> Vec<(usize, bool)> {
         let events = sizes.iter().map(|bytes| event("k", *bytes, 9, 9)).collect();
         let header = ResponseHeader::default();
-        let whole = response(message(events, WatcherOptions::default()), header, |_| {
+        let whole = response(&message(events, WatcherOptions::default()), header, |_| {
             Ok::<_, Infallible>(None)
         })
         .unwrap();

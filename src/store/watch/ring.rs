@@ -10,8 +10,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::event_bytes;
-use crate::mvcc::RevisionEvents;
+use crate::mvcc::{RevisionEvents, event_bytes};
 use k3s_server_base::types::Revision;
 
 /// A cache of the events of the newest revisions, in ascending order.
@@ -76,7 +75,7 @@ mod tests {
 
     #[test]
     fn oldest_revisions_leave_when_the_bytes_do_not_fit() {
-        let mut ring = Ring::new(Revision::new(1), 1_000);
+        let mut ring = Ring::new(Revision::new(1), 1_500);
         for n in 2..=6 {
             ring.push(revision(n, 300));
         }

@@ -8,7 +8,7 @@ use etcd_client::{Client, DeleteOptions, Error};
 use k3s_server::testkit::Random;
 
 use crate::support::etcd::{Etcd, Release};
-use crate::support::machine::Machine;
+use crate::support::machine::{Machine, until};
 use crate::support::{Endpoint, Options};
 
 /// The writes that fill the store.
@@ -121,4 +121,40 @@ fn as_many_changes_of_few_small_keys_fit_under_a_quota_as_into_etcd() {
         keys: 100,
         writers: 16,
     });
+}
+
+/// Starts a server whose quota is used up by the history of one key, and returns the newest
+/// revision.
+async fn stopped_by_history(has_kubernetes: bool) -> (Machine, Client, i64) {
+    let settings = vec![format!("quota-backend-bytes={}", 16 << 20)];
+    let server = Machine::like_etcd(&Options { etcd_settings: settings, ..Default::default() });
+    let server = server.started();
+    let mut client = Client::connect([server.endpoint().url()], None).await.unwrap();
+    if has_kubernetes {
+        client.put("compact_rev_key", "1", None).await.unwrap();
+    }
+    fill(&client, Load { quota: 16 << 20, value_bytes: 500_000, keys: 1, writers: 1 }).await;
+    let status = client.status().await.unwrap();
+    assert!(status.errors().iter().any(|error| error.contains("NOSPACE")), "{status:?}");
+    (server, client, status.header().unwrap().revision())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_resume_after_a_compaction_without_defragmenting_or_disarming() {
+    let (server, mut client, revision) = stopped_by_history(false).await;
+
+    client.compact(revision, None).await.unwrap();
+
+    until("writes resume", || server.etcdctl(&["put", "a", "b"]).0 == 0);
+    let load = Load { quota: 16 << 20, value_bytes: 500_000, keys: 1, writers: 1 };
+    assert!(30 <= fill(&client, load).await, "the free pages count against the quota");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_that_kubernetes_can_no_longer_compact_does_not_stop_writes_for_good() {
+    let (server, mut client, _) = stopped_by_history(true).await;
+
+    until("writes resume", || server.etcdctl(&["put", "a", "b"]).0 == 0);
+
+    assert_eq!(client.get("k0", None).await.unwrap().kvs()[0].value().len(), 500_000);
 }
