@@ -36,7 +36,7 @@ pub(crate) mod range;
 mod txn;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use thiserror::Error;
 

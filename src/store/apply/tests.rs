@@ -7,7 +7,7 @@
 )]
 
 mod model;
-mod random;
+pub(crate) mod random;
 mod rules;
 
 use bytes::Bytes;
@@ -27,21 +27,21 @@ pub(super) const OPTIONS: StoreOptions =
     StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
 
 /// A store and the entries applied to it so far.
-pub(super) struct Machine {
-    pub(super) store: Store,
+pub(crate) struct Machine {
+    pub(crate) store: Store,
     pub(super) dir: TempDir,
     index: u64,
 }
 
 impl Machine {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(&host::env(), &dir.path().join("state.redb"), &OPTIONS).unwrap();
         Self { store, dir, index: 0 }
     }
 
     /// Applies commands as one batch.
-    pub(super) fn batch(&mut self, commands: &[Command]) -> Vec<Applied> {
+    pub(crate) fn batch(&mut self, commands: &[Command]) -> Vec<Applied> {
         let first = self.index;
         self.index += commands.len() as u64;
         self.store
@@ -54,7 +54,7 @@ impl Machine {
             .unwrap()
     }
 
-    pub(super) fn apply(&mut self, command: Command) -> Applied {
+    pub(crate) fn apply(&mut self, command: Command) -> Applied {
         self.batch(&[command]).remove(0)
     }
 
@@ -82,7 +82,7 @@ impl Machine {
         self.index -= entries;
     }
 
-    pub(super) fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.store.read().unwrap().revision().get()
     }
 
@@ -117,7 +117,7 @@ pub(super) fn log_id(index: u64) -> LogId {
     LogId { term: Term::new(1), leader: NodeId::new(1), index: LogIndex::new(index) }
 }
 
-pub(super) fn b(text: &str) -> Bytes {
+pub(crate) fn b(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 

@@ -23,6 +23,9 @@ mod portion;
 mod range;
 mod txn;
 
+#[cfg(test)]
+mod tests;
+
 use prost::Message;
 
 use crate::mvcc::{KeyRange, ReadTxn, RevisionPosition, StoreError, StoreView};

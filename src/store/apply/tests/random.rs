@@ -10,7 +10,7 @@ const KEYS: [&str; 9] = ["a", "ab", "abc", "b", "ba", "c", "d", "e", "f"];
 const ENDS: [&str; 7] = ["", "", "", "\0", "b", "c", "e"];
 
 /// A splitmix64 generator, which gives the same numbers on every platform.
-struct Random(u64);
+pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
     fn next(&mut self) -> u64 {
@@ -21,7 +21,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
@@ -61,7 +61,7 @@ impl Random {
         }
     }
 
-    fn range(&mut self, newest: i64) -> pb::RangeRequest {
+    pub(crate) fn range(&mut self, newest: i64) -> pb::RangeRequest {
         let mut filter =
             |percent| if self.chance(percent) { newest - self.below(30) as i64 } else { 0 };
         let (min_mod, max_mod, min_create, max_create) =
@@ -148,7 +148,7 @@ impl Random {
         pb::TxnRequest { compare, success, failure }
     }
 
-    fn command(&mut self, newest: i64) -> Command {
+    pub(crate) fn command(&mut self, newest: i64) -> Command {
         match self.below(100) {
             0..35 => Command::Put(self.put()),
             35..50 => Command::DeleteRange(self.delete()),
