@@ -107,7 +107,7 @@ fn carry_over(
 }
 
 fn not_imported(error: ImportCommandError) -> CommandFailure {
-    let remedy = error.remedy();
+    let remedy = error.fix();
     let failure = match error {
         // This conversion treats a closed pipe, as with `| head`, as success.
         ImportCommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {

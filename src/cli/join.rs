@@ -47,6 +47,6 @@ pub(super) fn run(args: &JoinArgs, call: &mut CommandContext<'_>) -> Result<(), 
     };
     recovery::join_command::run(&host::env(), config, args.yes, &refusal, &confirm, call.out)
         .map_err(|error| {
-            failed(&error).of_configuration_if(error.is_configuration()).remedied(error.remedy())
+            failed(&error).of_configuration_if(error.is_configuration()).remedied(error.fix())
         })
 }

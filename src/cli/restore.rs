@@ -3,22 +3,26 @@
 //! The root process asks for confirmation, and stops and starts the service. Two child processes
 //! read the backup. Each opens the files that it needs and then becomes the owner of the data
 //! directory. The first builds the prompt while the server still runs, and the second restores.
+//! A child writes each [`ChildMessage`] as one line of JSON, and only the parent prints.
 
 use std::fs::{self, DirBuilder};
-use std::io::Write;
+use std::io::{BufRead as _, BufReader, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use clap::{Args, ValueEnum};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
-use k3s_server_data::restore::{self, RestoreError, RestoreRequest, RestoreScope, unit};
+use k3s_server_data::restore::{
+    Restore, RestoreError, RestorePreview, RestoreRequest, RestoreScope, unit,
+};
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config, EnvVariables};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Uid, User, chown};
+use serde::{Deserialize, Serialize};
 
 use super::call::{CommandContext, confirm};
 use super::environment::CommandEnvironment;
@@ -67,10 +71,25 @@ enum Step {
     Replace,
 }
 
+/// A message from a child process to the parent.
+#[derive(Serialize, Deserialize)]
+enum ChildMessage {
+    Progress(String),
+    /// The result of [`Step::Preview`].
+    Preview(RestorePreview),
+    /// The report of [`Step::Replace`].
+    Replaced(String),
+    Failed {
+        is_configuration: bool,
+        text: String,
+        fix: Option<String>,
+    },
+}
+
 impl From<RestoreError> for CommandFailure {
     fn from(error: RestoreError) -> Self {
         let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-        Self { exit, text: error.to_string(), fix: error.remedy() }
+        Self { exit, text: error.to_string(), fix: error.fix() }
     }
 }
 
@@ -80,12 +99,12 @@ pub(super) fn not_confirmed() -> CommandFailure {
 }
 
 /// Returns whether the systemd service uses this data directory. `--config` may name another one.
-fn is_service_directory(config: &Config, world: &CommandEnvironment) -> bool {
+fn is_service_directory(config: &Config, environment: &CommandEnvironment) -> bool {
     let installed = config::load_to_run(&config::ConfigSources {
         command_line: Vec::new(),
         environment: EnvVariables::default(),
-        host: world.host.clone(),
-        paths: world.paths.clone(),
+        host: environment.host.clone(),
+        paths: environment.paths.clone(),
     });
     installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
 }
@@ -94,20 +113,25 @@ pub(super) fn run(
     arguments: &RestoreArgs,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let (config, world, out) = (&call.config()?, call.world, &mut *call.out);
+    let (config, environment, out) = (&call.config()?, call.world, &mut *call.out);
     if let Some(step) = arguments.step {
-        return as_owner(config, arguments, step, out);
+        let result = as_owner(config, arguments, step, out).unwrap_or_else(|failure| {
+            let CommandFailure { exit, text, fix } = failure;
+            ChildMessage::Failed { is_configuration: exit == Exit::Configuration, text, fix }
+        });
+        send(&result, out);
+        return Ok(());
     }
     if worker::is_worker(config) {
         return Err(CommandFailure::configuration(
             "this board is a worker (`agent`) and has no datastore",
         ));
     }
-    let (is_new, of_unit) = (!config.db_dir.exists(), is_service_directory(config, world));
+    let (is_new, of_unit) = (!config.db_dir.exists(), is_service_directory(config, environment));
     if is_new && of_unit {
         create_service_directory(&config.db_dir)?;
     }
-    let done = confirm_and_replace(arguments, of_unit, world, out);
+    let done = confirm_and_replace(arguments, of_unit, environment, out);
     if done.is_err() && is_new {
         // This removes the directory only if it is empty.
         drop(fs::remove_dir(&config.db_dir));
@@ -118,26 +142,35 @@ pub(super) fn run(
 fn confirm_and_replace(
     arguments: &RestoreArgs,
     of_unit: bool,
-    world: &CommandEnvironment,
+    environment: &CommandEnvironment,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let preview = child(world, ["--step=preview"], Stdio::piped())?;
-    let (confirmed, warning) = preview.split_once('\n').unwrap_or_default();
-    write!(out, "{warning}").and_then(|()| out.flush())?;
+    let ChildMessage::Preview(preview) = child(environment, &["--step=preview".to_owned()], out)?
+    else {
+        return Err(failed("the child process has returned no preview; nothing was changed"));
+    };
+    writeln!(out, "{}", preview.warning).and_then(|()| out.flush())?;
     if !arguments.yes && !confirm("Continue?") {
         return Err(not_confirmed());
     }
-    let flags = ["--step=replace"].into_iter().chain(confirmed.split_whitespace());
-    let replace = || child(world, flags, Stdio::inherit());
+    let mut flags = vec!["--step=replace".to_owned()];
+    flags.extend(preview.named_servers.iter().map(|one| format!("--confirmed={one}")));
+    let replace = |out: &mut dyn Write| {
+        if let ChildMessage::Replaced(report) = child(environment, &flags, out)? {
+            // The restore has succeeded even if the terminal is gone.
+            drop(writeln!(out, "{report}"));
+        }
+        Ok::<(), CommandFailure>(())
+    };
     if !of_unit {
-        replace()?;
+        replace(out)?;
         return Ok(writeln!(out, "Start k3s-server on this board to serve the restored data.")?);
     }
     // A closed terminal must not leave the service stopped.
     SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT]).thread_block().map_err(failed)?;
     let was_wanted = unit::is_wanted();
     unit::stop().map_err(failed)?;
-    if let Err(failure) = replace() {
+    if let Err(failure) = replace(out) {
         if was_wanted {
             unit::resume().map_err(failed)?;
         }
@@ -158,25 +191,38 @@ fn create_service_directory(dir: &Path) -> Result<(), CommandFailure> {
     }
 }
 
-/// Runs this command again with additional flags, and returns its output if `stdout` is a pipe. The
-/// child prints its own errors.
-fn child<'a>(
-    world: &CommandEnvironment,
-    flags: impl IntoIterator<Item = &'a str>,
-    stdout: Stdio,
-) -> Result<String, CommandFailure> {
+/// Runs this command again with additional flags, prints its progress, and returns its result.
+fn child(
+    environment: &CommandEnvironment,
+    flags: &[String],
+    out: &mut dyn Write,
+) -> Result<ChildMessage, CommandFailure> {
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    command.arg("restore").args(flags).args(world.arguments.iter().skip(2));
-    command.stdin(Stdio::null()).stdout(stdout).stderr(Stdio::inherit());
-    let Output { status, stdout, .. } = command.output().map_err(failed)?;
-    match status.code() {
-        Some(0) => Ok(String::from_utf8_lossy(&stdout).into_owned()),
-        Some(code) if code == i32::from(Exit::Configuration.status()) => {
-            Err(CommandFailure::configuration(""))
+    command.arg("restore").args(flags).args(environment.arguments.iter().skip(2));
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(failed)?;
+    let lines = child.stdout.take().into_iter().flat_map(|pipe| BufReader::new(pipe).lines());
+    let mut result = None;
+    for line in lines.map_while(Result::ok) {
+        match serde_json::from_str(&line) {
+            Ok(ChildMessage::Progress(text)) => drop(writeln!(out, "{text}")),
+            Ok(message) => result = Some(message),
+            Err(_) => drop(writeln!(out, "{line}")),
         }
-        Some(_) => Err(failed("")),
+    }
+    let status = child.wait().map_err(failed)?;
+    match result {
+        Some(ChildMessage::Failed { is_configuration, text, fix }) => {
+            Err(CommandFailure { fix, ..failed(text).of_configuration_if(is_configuration) })
+        }
+        Some(message) => Ok(message),
         None => Err(failed(format!("the restore was interrupted ({status})"))),
     }
+}
+
+/// Sends a message to the parent. A restore that has begun goes on even if the parent is gone.
+fn send(message: &ChildMessage, out: &mut dyn Write) {
+    let line = serde_json::to_string(message).unwrap_or_default();
+    drop(writeln!(out, "{line}").and_then(|()| out.flush()));
 }
 
 fn as_owner(
@@ -184,27 +230,20 @@ fn as_owner(
     RestoreArgs { backup, trial, replace_data, confirmed, .. }: &RestoreArgs,
     step: Step,
     out: &mut dyn Write,
-) -> Result<(), CommandFailure> {
-    let env = host::env();
-    let reach = if *trial {
+) -> Result<ChildMessage, CommandFailure> {
+    let env = &host::env();
+    let scope = if *trial {
         RestoreScope::Trial { replaces_data: *replace_data }
     } else {
         RestoreScope::All
     };
-    let mut request = client::block_on(RestoreRequest::open(config, &env, backup))??;
+    let mut request = client::block_on(RestoreRequest::open(config, env, backup))??;
     request.confirmed.clone_from(confirmed);
     become_owner(&config.db_dir).map_err(failed)?;
-    let report = if step == Step::Preview {
-        let (warning, named) =
-            client::block_on(restore::preview(config, &env, (&request, reach)))??;
-        // The first line has the flags for the second child.
-        let flags: Vec<String> = named.iter().map(|one| format!("--confirmed={one}")).collect();
-        format!("{}\n{warning}", flags.join(" "))
-    } else {
-        let progress = &mut |progress| drop(writeln!(out, "{progress}"));
-        client::block_on(restore::replace(config, &env, (&request, reach), progress))??
-    };
-    // The restore has succeeded even if the terminal is gone.
-    drop(writeln!(out, "{report}"));
-    Ok(())
+    let restore = Restore { config, env, request: &request, scope };
+    let progress = &mut |progress| send(&ChildMessage::Progress(format!("{progress}")), out);
+    Ok(match step {
+        Step::Preview => ChildMessage::Preview(client::block_on(restore.preview())??),
+        Step::Replace => ChildMessage::Replaced(client::block_on(restore.replace(progress))??),
+    })
 }

@@ -168,7 +168,7 @@ impl RunError {
             Self::Listen(error) => Some(error.remedy()),
             Self::Upstream { .. } => EventId::UpstreamConflict.remedy().map(str::to_owned),
             Self::Join(error) => Some(error.remedy().to_owned()),
-            Self::Import(error) => Some(error.remedy().to_owned()),
+            Self::Import(error) => Some(error.fix().to_owned()),
             Self::NotImported(refusal) => Some(refusal.fix.clone()),
             Self::Token(error) => Some(error.remedy()),
             Self::ExistingClusterToken(error) => Some(error.remedy().to_owned()),
@@ -193,8 +193,8 @@ impl RunError {
                  old data, remove {}",
                 request.display()
             )),
-            Self::Restore(error) => error.remedy(),
-            Self::ResetRefused(refused) => refused.remedy().map(str::to_owned),
+            Self::Restore(error) => error.fix(),
+            Self::ResetRefused(refused) => refused.fix().map(str::to_owned),
             Self::Incompatible(_) => Some(
                 "install a release on this server that is compatible with the other \
                      servers; upgrade one server at a time"

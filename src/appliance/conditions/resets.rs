@@ -24,30 +24,30 @@ pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server
 
 pub(super) fn split(splits: &[Split]) -> Option<Finding> {
     let sentence = splits::describe(splits)?;
-    let remedy = EventId::SplitCluster.remedy().unwrap_or_default();
-    Some(Finding::new(Kind::SplitCluster, one_line(&sentence), remedy).with(Severity::Critical))
+    let fix = EventId::SplitCluster.remedy().unwrap_or_default();
+    Some(Finding::new(Kind::SplitCluster, one_line(&sentence), fix).with(Severity::Critical))
 }
 
 /// Returns the condition of a server that holds an order and cannot find the new data.
 pub(super) fn ordered(order: &Order) -> Finding {
     let names = one_line(&orders::sources(order));
     let sentence = format!("This server was ordered to take the data of {names}, and waits for it");
-    let remedy = format!(
+    let fix = format!(
         "start k3s-server on {names}; to keep this server's data instead, delete the file `{}` in its \
          data directory and restart k3s-server",
         orders::FILE
     );
-    Finding::new(Kind::NoQuorum, sentence, &remedy).with(Severity::Critical)
+    Finding::new(Kind::NoQuorum, sentence, &fix).with(Severity::Critical)
 }
 
 pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
-    let remedy = format!(
+    let fix = format!(
         "wait if {name} was online during the restore, because it is then resyncing. Otherwise switch \
          it on, then run `k3s-server resolve-split --keep-local` on this server; if it is gone for \
          good, run `k3s-server member remove {name}`"
     );
     let sentence = format!("{name} has not rejoined since the restore or reset");
-    Finding::new(Kind::ServerAway, sentence, &remedy).on(name)
+    Finding::new(Kind::ServerAway, sentence, &fix).on(name)
 }
 
 pub(super) fn insufficient_space(name: &str, LackOfSpace { needed, free }: LackOfSpace) -> Finding {
@@ -64,9 +64,9 @@ pub(super) fn restored(facts: &SlowFacts, wall: i64) -> Option<Finding> {
         .ok()
         .filter(|at| at.abs_diff(wall) < PAST_EVENT_SHOWN_FOR.as_secs())?;
     let sentence = format!("A backup was restored on {} at {}", one_line(name), to_the_minute(at));
-    let remedy = "no action is needed if this was intended; `k3s-server quarantine list` on a server \
+    let fix = "no action is needed if this was intended; `k3s-server quarantine list` on a server \
          shows the data from before the restore";
-    Some(Finding::new(Kind::Restored, sentence, remedy).with(Severity::Notice))
+    Some(Finding::new(Kind::Restored, sentence, fix).with(Severity::Notice))
 }
 
 /// Returns the notice about recently quarantined data, unless the notice about a restore covers it.
@@ -78,7 +78,7 @@ pub(super) fn data_quarantined(name: &str, facts: &SlowFacts, now: SystemTime) -
     }
     let sentence =
         format!("{name} moved its data to {} and resynced from the leader", one_line(directory));
-    let remedy = "no action is needed unless writes are missing: `only-here.txt` in that directory lists \
+    let fix = "no action is needed unless writes are missing: `only-here.txt` in that directory lists \
          the writes that the cluster does not have";
-    Some(Finding::new(Kind::DataSetAside, sentence, remedy).with(Severity::Notice).on(name))
+    Some(Finding::new(Kind::DataSetAside, sentence, fix).with(Severity::Notice).on(name))
 }

@@ -200,7 +200,7 @@ pub(super) fn run(
     match Task::from(command) {
         Task::Verify(backup) => {
             let report = block_on(restore::verify(&call.config()?, &host::env(), &backup))?;
-            let report = report.map_err(|error| failed(&error).remedied(error.remedy()))?;
+            let report = report.map_err(|error| failed(&error).remedied(error.fix()))?;
             Ok(writeln!(call.out, "{report}")?)
         }
         Task::Request { request, target, format } => {

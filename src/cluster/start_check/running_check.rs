@@ -146,7 +146,7 @@ impl RunningCheck {
             let callers_now = self.peer_records.take_callers();
             for who in callers_now.union(&unknown_nodes) {
                 let has_called = callers_now.contains(who);
-                if let Some(finding) = self.query(node, (*who, has_called), &mut schedule).await {
+                if let Some(finding) = self.query(node, *who, has_called, &mut schedule).await {
                     return finding;
                 }
             }
@@ -262,7 +262,8 @@ impl RunningCheck {
     async fn query(
         &mut self,
         node: &Node,
-        (who, has_called): (NodeId, bool),
+        who: NodeId,
+        has_called: bool,
         schedule: &mut CallSchedule,
     ) -> Option<OutdatedData> {
         let known = self.peer_records.known(who);

@@ -90,9 +90,9 @@ impl ConversionError {
     }
 
     /// Returns the suggested fix.
-    pub const fn remedy(&self) -> &'static str {
+    pub const fn fix(&self) -> &'static str {
         match self {
-            Self::Read(error) => error.remedy(),
+            Self::Read(error) => error.fix(),
             Self::Io { .. }
             | Self::Store(_)
             | Self::Log(_)

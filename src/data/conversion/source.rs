@@ -82,7 +82,7 @@ pub enum SourceReadError {
 
 impl SourceReadError {
     /// Returns the suggested fix.
-    pub const fn remedy(&self) -> &'static str {
+    pub const fn fix(&self) -> &'static str {
         match self {
             Self::Etcd(database::DatabaseReadError::Io { .. }) => {
                 "check that the card is neither full nor read-only, and see `journalctl -k -g \

@@ -90,7 +90,7 @@ pub(super) fn give_back() -> String {
 fn refusal_of(error: ConversionError) -> ImportRefusal {
     ImportRefusal {
         why: error.to_string(),
-        fix: error.remedy().to_owned(),
+        fix: error.fix().to_owned(),
         again: error.is_transient(),
     }
 }

@@ -46,7 +46,7 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
         Ok(taken) => ChildResult::Done(taken),
         Err(error) => ChildResult::Failed(ImportRefusal {
             why: error.to_string(),
-            fix: error.remedy().to_owned(),
+            fix: error.fix().to_owned(),
             again: error.is_transient(),
         }),
     };

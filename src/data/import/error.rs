@@ -38,9 +38,9 @@ where
 
 impl ImportError {
     /// Returns the suggested fix.
-    pub(super) const fn remedy(&self) -> &'static str {
+    pub(super) const fn fix(&self) -> &'static str {
         match self {
-            Self::Conversion(error) => error.remedy(),
+            Self::Conversion(error) => error.fix(),
             Self::Pipe(_) => "start again to resume the import",
             Self::NoDatabase => {
                 "nothing was changed; import a snapshot or a copy of the datastore instead"

@@ -51,7 +51,7 @@ pub enum ImportCommandError {
 
 impl ImportCommandError {
     /// Returns the suggested fix.
-    pub fn remedy(&self) -> Option<String> {
+    pub fn fix(&self) -> Option<String> {
         match self {
             Self::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Some("run this as root".to_owned())
@@ -108,7 +108,7 @@ pub(super) fn import(
 
 fn without_database(datastore: &SourceDatastore) -> ImportCommandError {
     let error = ImportError::NoDatabase;
-    refused(format!("{}: {error}", datastore.path.display()), error.remedy(), false)
+    refused(format!("{}: {error}", datastore.path.display()), error.fix(), false)
 }
 
 fn in_use(datastore: &SourceDatastore) -> ImportCommandError {

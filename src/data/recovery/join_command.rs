@@ -50,8 +50,8 @@ impl JoinCommandError {
     }
 
     /// Returns the fix for the error.
-    pub const fn remedy(&self) -> Option<&'static str> {
-        let remedy = match self {
+    pub const fn fix(&self) -> Option<&'static str> {
+        let fix = match self {
             Self::Refused(_) => return None,
             Self::NoServer => {
                 "write `server: https://<address of a server of that cluster>:6443` and its `token` into the configuration file"
@@ -63,7 +63,7 @@ impl JoinCommandError {
                 "run this as root; if it fails again, check the data directory"
             }
         };
-        Some(remedy)
+        Some(fix)
     }
 }
 

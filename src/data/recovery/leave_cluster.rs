@@ -166,7 +166,7 @@ mod tests {
         ["wal/0.wal", "state.redb", "tls/ca.key", "tls/peer.crt", "token", "flags"];
     const STAYING: [&str; 3] = ["ballast", "token-and-backup.tar", "quarantine-b-3/state.redb"];
 
-    fn world(seed: u64) -> (FaultDisk, Env) {
+    fn fixture(seed: u64) -> (FaultDisk, Env) {
         let (disk, dir) = (FaultDisk::with_dir(Path::new(DIR)), Path::new(DIR));
         let env = testkit::env(&disk, &ManualClock::new(), seed);
         for sub in ["wal", "tls", "quarantine-b-3"] {
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn same_image_that_leaves_twice_keeps_both() {
-        let (disk, env) = world(1);
+        let (disk, env) = fixture(1);
         let dir = Path::new(DIR);
         let identity = Identity::load(&env, dir).unwrap().unwrap();
         testkit::wait(leave(&env, dir, ReplacementSource::Cluster)).unwrap();
@@ -221,7 +221,7 @@ mod tests {
         let dir = Path::new(DIR);
         for nth in 1.. {
             for seed in 0..4 {
-                let (disk, env) = world(seed);
+                let (disk, env) = fixture(seed);
                 disk.fail(Fault::power_loss(nth));
                 let left = testkit::wait(leave(&env, dir, ReplacementSource::Cluster));
                 if let Ok(quarantine_dir) = left

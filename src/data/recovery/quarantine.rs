@@ -177,7 +177,7 @@ mod tests {
         ["wal/0.wal", "wal/1.wal", "state.redb", "state.redb.sums", "tls/peer.crt", "tls/peer.key"];
     const KEPT: [&str; 5] = ["tls/ca.crt", "tls/ca.key", "token", "token.former", "ballast"];
 
-    fn world(seed: u64) -> (FaultDisk, Env, Identity) {
+    fn fixture(seed: u64) -> (FaultDisk, Env, Identity) {
         let disk = FaultDisk::with_dir(Path::new(DIR));
         let env = testkit::env(&disk, &ManualClock::new(), seed);
         for sub in ["wal", "tls"] {
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn only_the_files_of_the_old_id_are_quarantined() {
-        let (disk, env, identity) = world(1);
+        let (disk, env, identity) = fixture(1);
         let dir = Path::new(DIR);
         let next = testkit::wait(begin(&env, dir, identity, &contacts_fixture())).unwrap();
         let (next, quarantine_dir) = testkit::wait(finish(&env, dir, next)).unwrap();
@@ -244,7 +244,7 @@ mod tests {
     /// A server that has not received the data yet has only the contacts that it joined with.
     #[test]
     fn server_without_a_membership_still_finds_the_others() {
-        let (disk, env, identity) = world(1);
+        let (disk, env, identity) = fixture(1);
         let dir = Path::new(DIR);
         testkit::wait(adopt::store_contacts(&env, dir, &contacts_fixture())).unwrap();
         let contacts = || disk.content(&dir.join("contacts")).unwrap();
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_data_of_a_given_up_learner_is_kept() {
-        let (disk, env, identity) = world(2);
+        let (disk, env, identity) = fixture(2);
         let (dir, none) = (Path::new(DIR), StoredMembership::default());
         let first = testkit::wait(begin_for_abandoned_learner(&env, dir, identity, &none)).unwrap();
         let (first, quarantine_dir) = testkit::wait(finish(&env, dir, first)).unwrap();
@@ -282,7 +282,7 @@ mod tests {
         loop {
             nth += 1;
             for seed in 0..4 {
-                let (disk, env, identity) = world(seed);
+                let (disk, env, identity) = fixture(seed);
                 disk.fail(Fault::power_loss(nth));
                 let result = testkit::wait(async {
                     let next = begin(&env, dir, identity, &contacts_fixture()).await?;
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn same_image_quarantined_twice_keeps_both() {
-        let (disk, env, identity) = world(1);
+        let (disk, env, identity) = fixture(1);
         let dir = Path::new(DIR);
         for round in ["first", "second"] {
             testkit::wait(small_file::replace(&env, &dir.join(STATE), round.as_bytes())).unwrap();

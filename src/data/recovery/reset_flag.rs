@@ -52,7 +52,7 @@ pub enum ResetRefused {
 
 impl ResetRefused {
     /// Returns the fix, unless the message already contains it.
-    pub const fn remedy(&self) -> Option<&'static str> {
+    pub const fn fix(&self) -> Option<&'static str> {
         match self {
             Self::Needless { .. } => Some(
                 "start k3s-server without cluster-reset, so that it rejoins them; to keep this \

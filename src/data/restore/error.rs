@@ -119,12 +119,12 @@ impl RestoreError {
     }
 
     /// Returns the fix for the error, if there is one.
-    pub fn remedy(&self) -> Option<String> {
-        let remedy = match self {
+    pub fn fix(&self) -> Option<String> {
+        let fix = match self {
             Self::NoBackup(..) => {
                 "name a file, or a backup on this server that `k3s-server etcd-snapshot ls` lists"
             }
-            Self::Conversion(error) => error.remedy(),
+            Self::Conversion(error) => error.fix(),
             Self::OtherToken(_) | Self::TokenOfK3s(_) => {
                 "nothing was changed; run the same command with `--token=` and the token that the cluster had when the backup was made"
             }
@@ -134,7 +134,7 @@ impl RestoreError {
             }
             Self::Token(error) => return Some(error.remedy()),
             Self::DataDir(error) => return Some(error.remedy()),
-            Self::Refused(refused) => refused.remedy()?,
+            Self::Refused(refused) => refused.fix()?,
             Self::Another(_) => {
                 "let that restore finish; if it was cancelled, run this one again in a minute"
             }
@@ -154,7 +154,7 @@ impl RestoreError {
             | Self::NoQuorum(_)
             | Self::DuplicateNames(_) => return None,
         };
-        Some(remedy.to_owned())
+        Some(fix.to_owned())
     }
 
     /// Returns whether the operator must change something before a retry can succeed.

@@ -5,10 +5,10 @@
 //!
 //! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and
 //! `peer_client` queries the other servers. [`replaced_history`] collects from all three what the
-//! restored data must record, and `cluster` chooses the cluster id and CA. `run` puts these steps
-//! in order, and [`replace_files`] replaces the files. [`unit`] stops and starts the service.
-//! `from_quarantine` turns quarantined data into a backup, and [`resolve_split`] ends a split
-//! brain.
+//! restored data must record, and `cluster` chooses the cluster id and CA. `plan` runs these checks,
+//! and `report` describes the result. `run` carries the plan out, and [`replace_files`] replaces
+//! the files. [`unit`] stops and starts the service. `from_quarantine` turns quarantined data into
+//! a backup, and [`resolve_split`] ends a split brain.
 //!
 //! # Invariants
 //!
@@ -26,8 +26,10 @@ mod error;
 mod from_quarantine;
 mod local_data;
 mod peer_client;
+mod plan;
 pub mod replace_files;
 pub mod replaced_history;
+mod report;
 pub mod resolve_split;
 mod run;
 pub mod unit;
@@ -35,10 +37,7 @@ pub mod unit;
 #[cfg(test)]
 mod tests;
 
-/// The last line of every prompt that leads to replaced data.
-const UNDO: &str = "Each server quarantines its old data. To undo this, run `k3s-server restore NAME` \
-    with a name from `k3s-server quarantine list`.";
-
 pub use backup::{RestoreRequest, verify};
 pub use error::RestoreError;
-pub use run::{RestoreScope, as_reset, preview, replace};
+pub use plan::{Restore, RestoreScope};
+pub use run::{RestorePreview, as_reset};

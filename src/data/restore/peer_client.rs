@@ -24,6 +24,19 @@ pub(super) type PeerResponses = BTreeMap<NodeId, HelloReply>;
 /// A server and its response.
 pub(super) type RespondingPeer = (Member, HelloReply);
 
+/// The id of a side, as `sides::id` returns it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SideId(pub(super) u64);
+
+/// The data that an order tells a server to take.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OrderTarget {
+    /// Any data that has gone through the restore `id`, which begins the side `side`.
+    Restore { id: u64, side: SideId },
+    /// The data of this side.
+    Side(SideId),
+}
+
 /// Returns the names and addresses of servers, for the operator.
 pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let name = |one: &Member| format!("{} ({})", one.name, one.peer_urls.join(", "));
@@ -114,14 +127,18 @@ impl PeerClient {
         Ok(())
     }
 
-    /// Orders each recipient to take the data `target` from `sources`, which form the side `side`.
+    /// Orders each recipient to take the data `target` from `sources`.
     /// Returns the servers that have not accepted the order.
     pub(super) async fn order(
         &self,
         recipients: &[RespondingPeer],
-        (target, side): (u64, u64),
+        target: OrderTarget,
         sources: &[Member],
     ) -> Vec<Member> {
+        let (target, SideId(side)) = match target {
+            OrderTarget::Restore { id, side } => (id, side),
+            OrderTarget::Side(side) => (side.0, side),
+        };
         let send = async |(server, reply): &RespondingPeer| {
             let servers = sources.iter().map(raft::wire_member).collect();
             let order = Order { node: server.id.get(), nonce: reply.nonce, target, servers };

@@ -41,12 +41,14 @@ pub fn remove_scratch(dir: &Path) -> Result<(), ConversionError> {
     }
 }
 
-/// Runs steps 1 and 2, after [`scratch`]. `path` is the origin of the backup.
+/// Runs steps 1 and 2, after [`scratch`]. `origin` is the path of the backup.
 pub async fn prepare(
     env: &Env,
     dir: &Path,
-    (path, source): (&Path, &mut dyn ConversionSource),
-    (node, credentials): (&TargetNode<'_>, RestoredCredentials),
+    origin: &Path,
+    source: &mut dyn ConversionSource,
+    node: &TargetNode<'_>,
+    credentials: RestoredCredentials,
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionSummary, ConversionError> {
     let (made, staged) = (dir.join(RESTORING).join(STATE), stage::new_state(dir));
@@ -57,7 +59,7 @@ pub async fn prepare(
     env.disk.rename(&made, &staged).map_err(ConversionError::io(&staged))?;
     let offer = SourceDescription {
         kind: DatastoreKind::Snapshot,
-        origin: path.to_owned(),
+        origin: origin.to_owned(),
         chosen: true,
         name: node.name.to_owned(),
         files: Vec::new(),

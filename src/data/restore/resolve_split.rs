@@ -13,7 +13,7 @@ use k3s_server_settings::config::Config;
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{PeerClient, RespondingPeer, names};
+use super::peer_client::{OrderTarget, PeerClient, RespondingPeer, SideId, names};
 
 /// The operator's choice of the data to keep.
 #[derive(Clone, Copy, Debug)]
@@ -60,12 +60,12 @@ pub async fn resolve(
             "WARNING: This replaces the data on {} with the data from {}, and restarts K3s there.\n{}",
             names(&members(&replaced)),
             names(&kept),
-            super::UNDO
+            super::report::UNDO
         );
         if !confirm(&warning) {
             return Ok(None);
         }
-        match others.order(&replaced, (target, target), &kept).await {
+        match others.order(&replaced, OrderTarget::Side(SideId(target)), &kept).await {
             refused if refused.is_empty() => Ok(Some(format!(
                 "Now resyncing: {}. `k3s-server status` shows the progress.",
                 names(&members(&replaced))

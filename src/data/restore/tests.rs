@@ -14,7 +14,7 @@ use k3s_server_store::apply;
 use k3s_server_store::mvcc::{DrainOn, Store, StoreOptions};
 
 use super::replace_files;
-use super::{RestoreRequest, RestoreScope, replace};
+use super::{Restore, RestoreRequest, RestoreScope};
 use crate::etcd_file::snapshot::tests::with_sum;
 use crate::import::tests::{database, ending_after};
 
@@ -33,7 +33,8 @@ fn config(directory: &Path) -> Config {
 /// Runs a restore, and returns whether it completed.
 async fn restores(config: &Config, env: &Env, backup: &Path) -> bool {
     let request = RestoreRequest::open(config, &host::env(), backup).await.unwrap();
-    replace(config, env, (&request, RestoreScope::All), &mut |_| {}).await.is_ok()
+    let restore = Restore { config, env, request: &request, scope: RestoreScope::All };
+    restore.replace(&mut |_| {}).await.is_ok()
 }
 
 /// Does what the next start does, and returns the number of restores in the data.

@@ -115,7 +115,7 @@ impl MissingPeers {
                 splits,
                 order,
             });
-            let (sentence, remedy) = (outage.sentence(&**clock), outage.remedy());
+            let (sentence, fix) = (outage.sentence(&**clock), outage.remedy());
             shown.set(ConditionView::waiting(&context.monitor));
             let split = splits::describe(splits);
             if let Some(split) = split.as_ref().filter(|_| split != logged_split) {
@@ -132,11 +132,11 @@ impl MissingPeers {
             }
             if last_logged != sentence {
                 context.notifier.status(&sentence);
-                context.phases.set(StartupPhase::Meeting, format!("{sentence}; {remedy}"));
+                context.phases.set(StartupPhase::Meeting, format!("{sentence}; {fix}"));
                 last_logged.clone_from(&sentence);
             }
             if missed.as_ref() != Some(&silent) {
-                announce!(EventId::LeaderLost, fix: remedy, "no quorum: {sentence}");
+                announce!(EventId::LeaderLost, fix: fix, "no quorum: {sentence}");
                 missed = Some(silent);
             }
         }
@@ -146,8 +146,8 @@ impl MissingPeers {
 /// Describes the order or the split brain that keeps this server waiting, together with the fix.
 fn describe_blocker(order: Option<&Order>, split: Option<&str>) -> Option<String> {
     let Some(order) = order else {
-        let remedy = EventId::SplitCluster.remedy().unwrap_or_default();
-        return Some(format!("{} (split-cluster, critical); {remedy}", split?));
+        let fix = EventId::SplitCluster.remedy().unwrap_or_default();
+        return Some(format!("{} (split-cluster, critical); {fix}", split?));
     };
     Some(format!(
         "waiting for the data of {}, as ordered; to keep this server's data instead, delete the \

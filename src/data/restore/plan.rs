@@ -1,0 +1,239 @@
+//! Runs every check that can refuse a restore, and determines the servers that get an order. The
+//! prompt and the restore itself both start from this plan.
+
+use std::path::Path;
+
+use k3s_server_base::env::Env;
+use k3s_server_base::layout::TLS;
+use k3s_server_base::proto::node::Credentials;
+use k3s_server_base::types::{ClusterId, NodeId};
+use k3s_server_cluster::identity::{self, Identity};
+use k3s_server_cluster::pki::{CertificateOwner, Names, Pki};
+use k3s_server_cluster::start_check;
+use k3s_server_raft::Member;
+use k3s_server_settings::config::{Config, StartMode};
+
+use super::backup::{BackupSecrets, LoadedBackup, RestoreRequest};
+use super::cluster::{self, ClusterIdentitySource};
+use super::error::RestoreError;
+use super::local_data::LocalData;
+use super::peer_client::{PeerClient, PeerResponses, RespondingPeer, names};
+use super::replaced_history::ReplacedHistory;
+use crate::conversion::ConversionError;
+use crate::recovery::reset_flag;
+
+/// The space that a node needs for its log and ballast, in addition to its state.
+pub(super) const LOG_AND_BALLAST_BYTES: u64 = 96 << 20;
+
+/// The servers that a restore applies to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreScope {
+    /// Only this server, as with K3s' flags.
+    Alone,
+    /// This server and the servers that `k3s-server restore` reaches.
+    All,
+    /// Only this server, as a new cluster that is unrelated to the backup's.
+    Trial {
+        /// Whether the operator allows the trial to replace the data of a cluster.
+        replaces_data: bool,
+    },
+}
+
+/// The part of a restore that a plan is made for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The prompt. This server may still be running.
+    Preview,
+    /// The replacement of the data. This server is stopped.
+    Replace,
+}
+
+/// The inputs of a restore.
+#[derive(Clone, Copy, Debug)]
+pub struct Restore<'a> {
+    /// This server's configuration.
+    pub config: &'a Config,
+    /// The disk, clock and source of randomness.
+    pub env: &'a Env,
+    /// The backup, and the operator's answers.
+    pub request: &'a RestoreRequest,
+    /// The servers that the restore applies to.
+    pub scope: RestoreScope,
+}
+
+/// A restore that has passed all checks.
+pub(super) struct RestorePlan {
+    pub(super) backup: LoadedBackup,
+    /// The CA of the restored cluster.
+    pub(super) authority: Credentials,
+    pub(super) history: ReplacedHistory,
+    /// This server, with the id that it has after the restore.
+    pub(super) server: Member,
+    pub(super) others: PeerClient,
+    /// The servers that get an order. They are reserved for this restore.
+    pub(super) recipients: Vec<RespondingPeer>,
+}
+
+impl Restore<'_> {
+    /// Checks the backup, this server and the other servers. Writes only to `scratch`.
+    pub(super) async fn plan(
+        &self,
+        step: Step,
+        here: &LocalData,
+        scratch: &Path,
+    ) -> Result<RestorePlan, RestoreError> {
+        let Self { config, env, request, scope } = *self;
+        let backup = LoadedBackup::read(config, env, request, scratch).await?;
+        let is_new = here.identity.is_none() && request.given.is_some();
+        backup.check(config, scope != RestoreScope::Alone || is_new)?;
+        check_space(env, &config.db_dir, &backup)?;
+        let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
+        let (authority, mut history) =
+            choose_authority(config, here, &backup, &server(config, node), scope)?;
+        let authority = match authority {
+            Some(authority) => authority,
+            None => new_authority(env, scratch).await?,
+        };
+        // The preview calls under a random id, because this server is running and is queried too.
+        let caller = if step == Step::Preview { identity::random_node(env) } else { node };
+        let others = PeerClient::new(env, scratch, caller, &authority).await?;
+        let responses = others.query(&mut history).await;
+        if scope == RestoreScope::Alone {
+            self.refuse_if_others_have_quorum(here, scratch, node, &authority, &responses).await?;
+        }
+        // Always a new id: a copy of this card from before the restore has the old one.
+        let server = server(config, identity::random_node(env));
+        let mut recipients = find_recipients(&history, &server, responses);
+        recipients.retain(|(one, reply)| match step {
+            // A server on another side may be the real cluster, and this one a spare board.
+            Step::Preview => history.is_on_same_side(one.id),
+            Step::Replace => request.confirmed.contains(&reply.incarnation),
+        });
+        others.reserve(&server.name, &recipients).await?;
+        Ok(RestorePlan { backup, authority, history, server, others, recipients })
+    }
+
+    /// Refuses a restore with K3s' flags while the other servers have a quorum, because they would
+    /// continue as a second cluster.
+    async fn refuse_if_others_have_quorum(
+        &self,
+        here: &LocalData,
+        scratch: &Path,
+        node: NodeId,
+        authority: &Credentials,
+        responses: &PeerResponses,
+    ) -> Result<(), RestoreError> {
+        let check = |members: &[Member], responses: &PeerResponses| {
+            reset_flag::check_others(node, members, &responses.keys().copied().collect())
+        };
+        let own = here.identity.map(|identity| identity.cluster.get());
+        if own == Some(authority.cluster) && !here.members.is_empty() {
+            return Ok(check(&here.members, responses)?);
+        }
+        for membership in responses.values().filter_map(|response| response.membership.as_ref()) {
+            check(&start_check::members(membership), responses)?;
+        }
+        // Also check the cluster that this server leaves for the backup's.
+        if let Some(own) = here.authority.as_ref().filter(|own| own.cluster != authority.cluster) {
+            let mut history = here.history.clone();
+            let responses =
+                PeerClient::new(self.env, scratch, node, own).await?.query(&mut history).await;
+            check(&here.members, &responses)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the other servers that have responded and can take an order, sorted by id.
+fn find_recipients(
+    history: &ReplacedHistory,
+    server: &Member,
+    mut all: PeerResponses,
+) -> Vec<RespondingPeer> {
+    let mut left = history.left(server);
+    left.sort_by_key(|one| one.id);
+    let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
+    // Release 0.2.0 does not report `self_`, and takes no orders.
+    responders.filter(|(_, reply)| reply.self_.is_some()).collect()
+}
+
+fn server(config: &Config, id: NodeId) -> Member {
+    Member { id, name: config.node_name.clone(), ..Member::default() }
+}
+
+fn check_space(env: &Env, dir: &Path, backup: &LoadedBackup) -> Result<(), RestoreError> {
+    let needed = backup.bytes.saturating_mul(2) + LOG_AND_BALLAST_BYTES;
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let free = env.disk.free_bytes(existing).map_err(RestoreError::io(dir))?;
+    if free < needed {
+        return Err(
+            ConversionError::InsufficientSpace { path: dir.to_owned(), needed, free }.into()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the CA to keep, unless a new one is needed, and the locally known history of its
+/// cluster.
+fn choose_authority(
+    config: &Config,
+    here: &LocalData,
+    backup: &LoadedBackup,
+    server: &Member,
+    scope: RestoreScope,
+) -> Result<(Option<Credentials>, ReplacedHistory), RestoreError> {
+    if let RestoreScope::Trial { replaces_data } = scope {
+        check_spare(config, here, server)?;
+        if here.identity.is_some() && !replaces_data {
+            return Err(RestoreError::TrialOverData(server.name.clone()));
+        }
+        return Ok((None, here.history.revision_only()));
+    }
+    let origin = backup.database.origin();
+    let of_backup = match &backup.secrets {
+        BackupSecrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
+        BackupSecrets::None | BackupSecrets::OfK3s(_) => None,
+    };
+    let id = |authority: &Option<Credentials>| Some(ClusterId::new(authority.as_ref()?.cluster));
+    // A damaged card may have lost the CA that the backup contains.
+    let own = here.identity.map(|identity| identity.cluster);
+    let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
+    let has_followers = scope == RestoreScope::All && !here.history.left(server).is_empty();
+    let (authority, mut history) = match cluster::choose(own, id(&of_backup), has_followers) {
+        ClusterIdentitySource::Both => (of_backup, here.history.clone()),
+        ClusterIdentitySource::Own => (here.authority.clone(), here.history.clone()),
+        ClusterIdentitySource::OfBackup => (of_backup, here.history.revision_only()),
+        ClusterIdentitySource::New => (None, here.history.revision_only()),
+    };
+    if let Some(origin) = origin.filter(|origin| Some(origin.cluster) == id(&authority)) {
+        history.add_backup(backup.database.members(), &origin.records)?;
+    }
+    history.own = here.identity.map(|identity| identity.node);
+    Ok((authority, history))
+}
+
+fn check_spare(config: &Config, here: &LocalData, server: &Member) -> Result<(), RestoreError> {
+    let peers = here.members.iter().filter(|one| one.id != server.id);
+    let found = match (names(peers), &config.start) {
+        (peers, _) if !peers.is_empty() => format!("this server is in a cluster with {peers}"),
+        (_, StartMode::Join(_)) => "this server's configuration has `server`".to_owned(),
+        _ if config.cluster_address.is_some() => {
+            "this server's configuration has `cluster-address`".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(RestoreError::NoSpare(found))
+}
+
+async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, RestoreError> {
+    let Identity { cluster, node, .. } = Identity::random(env);
+    let (tls, names) = (scratch.join(TLS), Names::loopback());
+    let (pki, _issued) =
+        Pki::establish(env, &tls, CertificateOwner { cluster, node }, &names).await?;
+    Ok(Credentials {
+        cluster: cluster.get(),
+        authority_pem: pki.authority_pem().to_owned().into(),
+        authority_key_pem: pki.authority_key_pem()?.unwrap_or_default().into(),
+        ..Credentials::default()
+    })
+}

@@ -1,0 +1,84 @@
+//! Builds the texts of a restore: the warning before the question, and the report afterwards.
+
+use std::path::Path;
+
+use k3s_server_cluster::token::Password;
+use k3s_server_raft::Member;
+
+use super::backup::{BackupSecrets, LoadedBackup};
+use super::local_data::LocalData;
+use super::peer_client::names;
+use super::plan::{LOG_AND_BALLAST_BYTES, RestorePlan, RestoreScope};
+use crate::conversion::convert::ConversionSummary;
+
+/// The last line of every prompt that leads to replaced data.
+pub const UNDO: &str = "Each server quarantines its old data. To undo this, run `k3s-server restore NAME` \
+    with a name from `k3s-server quarantine list`.";
+
+/// Returns the warning that the operator must confirm.
+pub(super) fn warning(plan: &RestorePlan, scope: RestoreScope) -> String {
+    let RestorePlan { backup, server, recipients, .. } = plan;
+    let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
+    let replaced = server.name.clone() + &others.collect::<String>();
+    let mut text = format!("{}: {}\n", backup.path.display(), backup.describe());
+    if matches!(scope, RestoreScope::Trial { .. }) {
+        text += "The backup becomes a separate cluster with a new id and CA. Its K3s runs the backup's pods and jobs.\n";
+    }
+    text + &format!(
+        "WARNING: This replaces the data on {replaced} with the backup, and restarts K3s there. Every write since the backup is lost.{}\n{UNDO}",
+        exceptions(plan),
+    )
+}
+
+/// Returns the sentence about the restored data, without a full stop.
+pub(super) fn restored(
+    backup: &LoadedBackup,
+    &ConversionSummary { keys, revision, .. }: &ConversionSummary,
+    quarantine_dir: Option<&Path>,
+) -> String {
+    let previous =
+        quarantine_dir.map(|path| format!("; the previous data is in {}", path.display()));
+    let (path, previous) = (backup.path.display(), previous.unwrap_or_default());
+    format!("Restored {keys} keys from {path} at revision {revision}{previous}")
+}
+
+/// Returns a line about the servers that get no order, and one for each recipient that lacks space.
+pub(super) fn exceptions(plan: &RestorePlan) -> String {
+    let RestorePlan { backup, history, server, recipients, .. } = plan;
+    let needed = backup.bytes + LOG_AND_BALLAST_BYTES;
+    let full = recipients.iter().filter(|(_, reply)| reply.free_bytes < needed);
+    let full = full.map(|(Member { name, .. }, _)| {
+        format!("\n{name} resyncs only when it has {} MiB of free space.", needed >> 20)
+    });
+    let mut missed = history.left(server);
+    missed.retain(|one| recipients.iter().all(|(other, _)| other.id != one.id));
+    not_ordered(&missed) + &full.collect::<String>()
+}
+
+/// Returns the line about servers without an order, or an empty string if there are none.
+pub(super) fn not_ordered(servers: &[Member]) -> String {
+    if servers.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\nThese servers were not reached or cannot take part, and keep their data: {}. When they \
+         are online, run `k3s-server resolve-split --keep-local` on this server to resync them.",
+        names(servers)
+    )
+}
+
+/// Returns a note about the token that continues [`restored`], or an empty string.
+pub(super) fn token_note(
+    here: &LocalData,
+    backup: &LoadedBackup,
+    password: &Password,
+) -> &'static str {
+    if matches!(backup.secrets, BackupSecrets::OfK3s(None)) {
+        "; K3s' data in it is encrypted with a token that is not known here, and K3s needs that \
+         token"
+    } else if here.password.as_ref().is_some_and(|before| !before.equals(password)) {
+        "; the cluster now has the token from the time of the backup"
+    } else {
+        ""
+    }
+}
