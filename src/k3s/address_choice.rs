@@ -1,11 +1,11 @@
 //! Chooses the address of a board that has no `node-ip`, for both the datastore and K3s.
 //!
-//! K3s takes the first address of `flannel-iface`, or of the interface with the first default route.
+//! K3s takes the first address of `flannel-iface`, or of the first default route's interface.
 //! That address may not last, so the choice here differs in four ways:
 //!
 //! - A temporary or deprecated IPv6 address comes last, because the kernel drops it within days.
-//! - An address with a full-length prefix comes after one with a subnet. kube-vip and keepalived add
-//!   their virtual addresses that way.
+//! - An address with a full-length prefix comes after one with a subnet. kube-vip and keepalived
+//!   add their virtual addresses that way.
 //! - A cable comes before Wi-Fi in the same subnet, whichever came up first.
 //! - Among addresses that are equally good, the one that is in use stays.
 //!

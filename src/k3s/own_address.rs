@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - K3s is not restarted while the board still has the address, or has no other address. The
-//!   exception is an address that is [superseded](HostNetwork::is_superseded), which counts as lost.
+//!   exception is a [superseded](HostNetwork::is_superseded) address, which counts as lost.
 
 use std::collections::BTreeSet;
 use std::fs::{self};

@@ -13,8 +13,8 @@ use crate::server_file;
 pub(super) const CERTIFICATE: &str = "tls/server-ca.crt";
 pub(super) const KEY: &str = "tls/server-ca.key";
 
-/// The file that marks the CA as the operator's. A K3s that exits before it has stored the CA leaves
-/// the same files as the K3s of another cluster.
+/// The file that marks the CA as the operator's. A K3s that exits before it has stored the CA
+/// leaves the same files as the K3s of another cluster.
 pub(super) const MARKER: &str = "tls/server-ca.placed";
 
 /// Returns whether K3s has created credentials in this directory.

@@ -15,8 +15,8 @@
 //!
 //! - An address that the host still has is kept, whatever other addresses it gains. A second
 //!   interface, or IPv6 addresses that change daily, do not move the server. There are two
-//!   exceptions, because the better address may come second at boot: IPv4 replaces IPv6, and the server
-//!   leaves an address that is [superseded](HostNetwork::is_superseded).
+//!   exceptions, because the better address may come second at boot: IPv4 replaces IPv6, and the
+//!   server leaves an address that is [superseded](HostNetwork::is_superseded).
 //! - A new address is used only after it has been stable for some time, which grows if addresses
 //!   flap.
 //! - If the host has no address, the server stays where it is, because the network may come back

@@ -2,8 +2,8 @@
 //!
 //! K3s listens on all addresses, so operators name it by a Tailscale address, by the virtual
 //! address of kube-vip, or by the Ethernet port of a board that is the cluster's router. The peer
-//! port listens only on `node-ip`. It therefore also accepts joins at those addresses while the host
-//! has them. Raft traffic stays on `node-ip`, as etcd's does.
+//! port listens only on `node-ip`. It therefore also accepts joins at those addresses while the
+//! host has them. Raft traffic stays on `node-ip`, as etcd's does.
 
 use std::net::IpAddr;
 use std::time::Duration;

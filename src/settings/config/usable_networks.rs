@@ -267,8 +267,8 @@ mod tests {
     use super::super::{ConfigPaths, ConfigSources, EnvVariables, Problems, SourceFile, resolve};
     use super::*;
 
-    /// Returns the errors of a bootstrap on a host with these addresses. The first address is on the
-    /// default route.
+    /// Returns the errors of a bootstrap on a host with these addresses. The first address is on
+    /// the default route.
     fn errors(file: &str, addresses: &[(&str, &str)]) -> String {
         let mut host = HostFacts { address: addresses[0].1.parse().ok(), ..HostFacts::default() };
         for (name, address) in addresses {

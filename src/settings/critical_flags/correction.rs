@@ -1,9 +1,9 @@
 //! Takes a member's edited critical flags into the cluster's record, while K3s has stored nothing
 //! that depends on them.
 //!
-//! The first start records the flags before K3s has tried them. If K3s exits with them, the operator
-//! edits the file of any member and restarts it. The other members then have outdated values, as
-//! after `flags set`, and their K3s gets the new ones.
+//! The first start records the flags before K3s has tried them. If K3s exits with them, the
+//! operator edits the file of any member and restarts it. The other members then have outdated
+//! values, as after `flags set`, and their K3s gets the new ones.
 //!
 //! # Invariants
 //!

@@ -13,9 +13,9 @@
 //! [`CriticalFlags::found`] creates the record for a new cluster, and [`CriticalFlags::matches`]
 //! compares with an existing [`ClusterFlags`]. Both return [`MatchedFlags`], the proof that
 //! bootstrap and join require. [`matching`] defines what is compared when, and [`change`](change())
-//! changes one flag in the record. [`correction`](correction()) takes an edited file into the record
-//! of a cluster without data. The module performs no I/O, and the store treats the record as opaque
-//! bytes.
+//! changes one flag in the record. [`correction`](correction()) takes an edited file into the
+//! record of a cluster without data. The module performs no I/O, and the store treats the record as
+//! opaque bytes.
 //!
 //! # Invariants
 //!

@@ -88,6 +88,27 @@ fn three_hosts_run_k3s_from_one_file_and_one_token() {
 }
 
 #[test]
+fn k3s_waits_for_the_disk_of_its_volumes_and_restarts_despite_dietpis_dropin() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.write("/etc/systemd/system/k3s.service.d/dietpi.conf", "[Service]\nRestart=on-success\n");
+    host.shell("echo 'none /mnt/ssd tmpfs nofail' >>/etc/fstab; systemctl daemon-reload");
+    let storage = "default-local-storage-path: /mnt/ssd/storage";
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}{storage}\n"));
+    host.run(&["systemctl", "start", UNIT]);
+
+    until("the handover has waited in vain", || {
+        journal(host, "k3s-server-handover.service").contains("/mnt/ssd/storage")
+    });
+    assert_eq!(property(host, K3S, "MainPID"), "0");
+    host.shell("mkdir -p /mnt/ssd && mount /mnt/ssd");
+    ready(host, K3S);
+
+    host.shell(&format!("kill -9 {}", property(host, K3S, "MainPID")));
+    until("K3s is restarted", || property(host, K3S, "NRestarts") == "1");
+}
+
+#[test]
 fn k3s_stops_with_the_datastore_but_survives_its_restarts() {
     let lab = one();
     let host = &lab.hosts[0];
