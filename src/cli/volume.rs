@@ -258,10 +258,11 @@ fn describe_policy(state: &VolumeClusterState) -> String {
     let second =
         policy.second_target.as_ref().map(|it| format!(" and {}", one_line(&it.to_string())));
     format!(
-        "Volumes are copied to another server{} every {}; {} generations are kept.",
+        "Volumes are copied to another server{} every {}; {} generations{} are kept.",
         second.unwrap_or_default(),
         span(policy.interval_seconds.into()),
-        policy.keep
+        policy.keep,
+        if policy.is_keep_explicit { "" } else { ", and daily and weekly ones," }
     )
 }
 

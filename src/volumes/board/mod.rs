@@ -35,7 +35,10 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
     let request = AgentRequest::take(daemon_directory).cannot("read the daemon's request")?;
     let client = StoreClient::connect(request, scratch)?;
     loop {
-        survey::run(&client, scratch)?;
+        // A survey that fails must not keep the board from its backups.
+        if let Err(failure) = survey::run(&client, scratch) {
+            tracing::info!("the survey of this board is postponed: {failure}");
+        }
         let Some(job) = client.next_job()? else { return Ok(()) };
         let mut results = work(&JobLink { client: &client, job: &job, scratch });
         // The operator's command ends with the result of its own volume, so that comes last.

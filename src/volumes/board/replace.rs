@@ -9,21 +9,20 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use rustix::fs::{CWD, RenameFlags};
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
 
 use super::directories;
 use super::fetch::sync;
 use super::lineage::{self, Exchange, Lineage, OWN_PREFIX, REPLACED};
 use crate::failure::{Context as _, Result};
 use crate::protocol::VolumeJob;
-use k3s_server_base::hardware;
 
 /// Returns whether the volume's directory is the top of a mount, a dataset or a subvolume.
 fn is_mount_point(job: &VolumeJob) -> bool {
-    let Ok(path) = fs::canonicalize(&job.path) else { return false };
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    device(&path) != device(&path.join(".."))
-        || hardware::host_mounts().iter().any(|mount| mount.point == path)
+    let Ok(own) = fs::metadata(&job.path) else { return false };
+    let details = rustix::fs::statx(CWD, &job.path, AtFlags::empty(), StatxFlags::empty());
+    fs::metadata(job.path.join("..")).is_ok_and(|parent| parent.dev() != own.dev())
+        || details.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// Returns the directory in which a restore is prepared. It is on the volume's file system.

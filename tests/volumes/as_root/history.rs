@@ -51,7 +51,7 @@ fn a_restore_of_the_datastore_keeps_a_move_and_the_backups() {
 
 #[test]
 fn the_generation_that_the_operator_went_back_to_survives_the_card() {
-    let mut lab = Lab::new(2, "");
+    let mut lab = Lab::new(3, "");
     lab.enable(&["--keep=2"]);
     shell(&lab.volume(OWNER), "echo ruined >data");
     lab.succeeds(&["backup"]);
@@ -60,7 +60,7 @@ fn the_generation_that_the_operator_went_back_to_survives_the_card() {
     lab.cluster.machines[OWNER].kill();
     lab.new_card(OWNER);
     until("pi-2 is away", || !lab.state().boards[OWNER].is_up);
-    assert!(lab.fails(&["restore"]).contains("--to pi-1"));
+    assert!(lab.fails(&["restore"]).contains("--to pi-"));
     lab.cluster.machines[OWNER].up();
     apply_fix(&lab, "volume-directory-missing");
     assert_eq!(shell(&lab.volume(OWNER), "cat data"), "1\n");

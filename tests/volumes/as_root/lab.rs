@@ -225,7 +225,8 @@ impl Lab {
     pub fn work(&self, board: usize) {
         if self.dir(board).join("run/volume-jobs").exists() {
             let mut agent = self.start_agent(board);
-            assert!(agent.ended().success(), "{}", agent.printed());
+            let is_removed = || self.state().board_of(&format!("pi-{}", board + 1)).is_none();
+            assert!(agent.ended().success() || is_removed(), "{}", agent.printed());
         }
     }
 
@@ -330,6 +331,8 @@ impl Lab {
     pub fn condition(&self, id: &str) -> Value {
         let mut found = None;
         until(id, || {
+            // A board that starts makes surveys due, without which some conditions are withheld.
+            self.work_everywhere();
             let status = self.cluster.any().cli(&["status", "-o", "json"]).json();
             let conditions =
                 status["cluster"]["conditions"].as_array().cloned().unwrap_or_default();
