@@ -125,7 +125,8 @@ pub(super) struct VolumeRestoreArgs {
     /// Move the volume to this node; its node must be confirmed down, or its app stopped
     #[arg(long, value_name = "NODE", requires = "claim")]
     to: Option<String>,
-    /// The generation: its number, id:ID, or a time in UTC such as "2026-03-01 14:00" [default: newest]
+    /// The generation: its number, id:ID, or a time in UTC such as "2026-03-01 14:00"
+    /// [default: newest]
     #[arg(long, value_name = "GENERATION", value_parser = parse_choice, requires = "claim")]
     at: Option<GenerationChoice>,
     /// Restore the copies of this PersistentVolume, such as that of a deleted claim

@@ -173,8 +173,8 @@ fn generations_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     record.repositories.iter().flat_map(of_repository).collect()
 }
 
-/// Returns every generation and every directory with files that the record of a volume has. Of equal
-/// states, the one that is best to use comes first.
+/// Returns every generation and every directory with files that the record of a volume has. Of
+/// equal states, the one that is best to use comes first.
 pub fn everything(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     let (record, mut all) = (state.record(name), generations_of(state, name));
     let (known, volume) = (record.generations(), state.volumes.get(name));

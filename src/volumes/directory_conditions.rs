@@ -1,4 +1,4 @@
-//! Finds the volumes whose directory is missing, is not the newest data, or has left changes behind.
+//! Finds the volumes whose directory is missing, is not the newest data, or lacks changes.
 
 use crate::choice::{self, Candidate, Choice, Source};
 use crate::failure::VolumeFailure;

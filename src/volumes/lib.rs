@@ -18,7 +18,7 @@
 //! # Invariants
 //!
 //! - A generation exists only if it is the state of all files at one instant.
-//! - Repositories and directories describe themselves. The records are a cache that surveys rebuild.
+//! - Repositories and directories describe themselves. Surveys rebuild the records from them.
 //! - A directory is backed up only if it descends from every known generation.
 //! - A restore takes the newest descendant. Anything else needs the operator's explicit choice.
 //! - A repository has one session at a time, and only the volume's node gets one that can write.
@@ -31,13 +31,13 @@ pub mod records;
 
 pub mod annotations;
 pub mod generations;
-pub mod history;
 pub mod instant;
 pub mod pod_groups;
 pub mod protocol;
-pub mod retention;
 pub mod secrets;
 
+pub mod history;
+pub mod retention;
 pub mod state;
 
 pub mod choice;
@@ -61,7 +61,7 @@ pub mod store;
 pub mod monitor;
 
 #[cfg(test)]
-mod simulation;
+mod simulation_tests;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]

@@ -169,8 +169,8 @@ pub fn plan(
     if is_move && is_up && own.is_none() && !has_last_copy {
         return step(RestoreStep::LastCopy);
     }
-    // The volume's own directory is given up if it was just copied, if the operator moves the volume
-    // off an unreachable board, or names only the claim, which asks for its last copy.
+    // The volume's own directory is given up if it was just copied, if the operator moves the
+    // volume off an unreachable board, or names only the claim, which asks for its last copy.
     let gives_up_own = match is_move {
         true => has_last_copy || !is_up,
         false => options.to.is_none() && !options.only_if_missing,

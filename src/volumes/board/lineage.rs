@@ -137,7 +137,7 @@ impl Lineage {
 }
 
 /// Stores the histories of some directories durably and atomically, and keeps those of the others
-/// that still exist. The first directory is the one that is, or is about to be, at the volume's path.
+/// that still exist. The first is the one that is, or is about to be, at the volume's path.
 pub(super) fn write(job: &VolumeJob, changed: Vec<(&Path, Lineage)>) -> Result<()> {
     create_state_directory(job)?;
     let (path, mut entries) = (file(job), Vec::new());

@@ -1,8 +1,8 @@
 //! The agent: root's part on a server or a worker. It asks a store for jobs until there are none.
 //!
-//! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox, `lineage`
-//! stores the history of each directory, `directories` describes them, `replace` renames them, and
-//! `client` calls the stores.
+//! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox,
+//! `lineage` stores the history of each directory, `directories` describes them, `replace` renames
+//! them, and `client` calls the stores.
 
 mod backup;
 mod client;
