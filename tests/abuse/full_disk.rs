@@ -196,6 +196,38 @@ async fn as_root_nearly_full_disk_refuses_writes_until_space_is_freed() {
     has_all(&card, &kept).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn as_root_full_disk_gets_the_unused_space_of_the_state_file_back() {
+    alone();
+    let card = Card::make().expect("a file system on a loop device");
+    let mut server = on(&card).started();
+    let channel = server.channel().await;
+    let mut kv = pb::kv_client::KvClient::new(channel.clone());
+    // The value does not compress, so each revision takes its size on the card.
+    let value = k3s_server::testkit::Random::new(1).noise(1_000_000).into();
+    let large = pb::PutRequest { key: "large".into(), value, ..Default::default() };
+    let mut revision = 0;
+    for _ in 0..115 {
+        revision = kv.put(large.clone()).await.unwrap().into_inner().header.unwrap().revision;
+    }
+    kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    // A stop writes all buffered pages, so that the file grows no further.
+    server.stop();
+    server.up();
+    let channel = server.channel().await;
+
+    fill(&card, 24 << 20);
+
+    let state = server.db_dir().join("state.redb");
+    server.wait_until("defragments", |_| fs::metadata(&state).unwrap().len() < 16 << 20);
+    let deadline = Instant::now() + TIMEOUT;
+    while let Err(status) = small_put(&channel).await {
+        assert!(Instant::now() < deadline, "{status}: {}", server.printed());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    server.stop();
+}
+
 /// Without a free block, acknowledged writes cannot move from the log to the state. The server may
 /// exit, but it must not lose them.
 #[tokio::test(flavor = "multi_thread")]

@@ -39,6 +39,13 @@ fn analyze(arguments: &[&str], name: &str) -> Output {
 }
 
 #[test]
+fn memory_limit_is_the_one_that_the_budgets_fit_into_and_nothing_throttles() {
+    let unit = unit();
+    assert_eq!(values(&unit, "MemoryMax"), [format!("{}M", k3s_server::limits::MEMORY_MAX >> 20)]);
+    assert_eq!(values(&unit, "MemoryHigh"), [""; 0]);
+}
+
+#[test]
 #[ignore = "needs systemd-analyze: make test-system"]
 fn systemd_finds_nothing_wrong_with_the_units() {
     for name in UNITS {
