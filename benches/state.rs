@@ -3,6 +3,8 @@
 //! `cargo bench --bench state [-- directory]`; the directory decides which card is measured.
 //! `cargo bench --bench state -- memory [directory]` measures instead how long it takes to open 100 MB of values, after
 //! a clean stop and after a crash, and what a process needs in memory to work with them.
+//! `cargo bench --bench state -- steady [millions of writes]` shows whether the file stops growing under the steady
+//! load of a small cluster.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
@@ -18,10 +20,10 @@ use bytes::Bytes;
 use k3s_server::apply;
 use k3s_server::command::Command;
 use k3s_server::env::host;
-use k3s_server::limits::STATE_CACHE_BYTES;
+use k3s_server::limits::{CHECKPOINT_LOG_BYTES, STATE_CACHE_BYTES, WAL_BLOCK_BYTES};
 use k3s_server::mvcc::{DrainOn, KeyRange, Store, StoreOptions, StoreView};
 use k3s_server::proto::etcdserverpb as pb;
-use k3s_server::testkit::wait;
+use k3s_server::testkit::{Random, wait};
 use k3s_server::types::{LogId, LogIndex, Revision};
 
 const KEYS: u64 = 20_000;
@@ -33,6 +35,8 @@ fn main() {
     match arguments.as_slice() {
         [mode, place @ ..] if mode == "memory" => memory(place.first()),
         [mode, what, path] if mode == "memory-of" => memory_of(what, Path::new(path)),
+        [mode] if mode == "steady" => steady(20),
+        [mode, millions] if mode == "steady" => steady(millions.parse().unwrap()),
         place => speed(place.first()),
     }
 }
@@ -57,6 +61,64 @@ fn speed(place: Option<&String>) {
     });
     println!("snapshot is {} bytes, the store {:?}", stream.len(), store.size().unwrap());
     report("state hash, per record", KEYS, || done(store.read().unwrap().state_hash().unwrap()));
+}
+
+/// The writes between two compactions, which Kubernetes makes every five minutes.
+const COMPACTION_WRITES: u64 = 1_000;
+
+/// The writes between two backups, and during one. A backup keeps the pages of its view from reuse.
+const BACKUP_WRITES: (u64, u64) = (150_000, 500);
+
+/// Applies the writes of a small cluster with its compactions, checkpoints and backups, and prints
+/// the sizes twenty times.
+fn steady(millions: u64) {
+    let dir = directory(None);
+    let store = open(&dir.path().join("state.redb"));
+    let (mut random, writes) = (Random::new(1), millions * 1_000_000);
+    let text = Bytes::from(random.noise(512).repeat(128));
+    let (mut compact_to, mut backup) = (0, None);
+    println!("{:>10} {:>10} {:>10} {:>10}  (KiB)", "writes", "in use", "dbSize", "file");
+    for index in 1..=writes {
+        let mut command = cluster_write(index, &mut random, &text);
+        if index.is_multiple_of(COMPACTION_WRITES) {
+            let newest = store.read().unwrap().revision().get();
+            let revision = std::mem::replace(&mut compact_to, newest);
+            command = Command::Compact(pb::CompactionRequest { revision, physical: false });
+        }
+        let id = LogId { index: LogIndex::new(index), ..Default::default() };
+        store.write_lazily(|txn| apply::apply(txn, id, &command)).unwrap();
+        // A write that shares its fsync with no other one takes a block of the log.
+        if index.is_multiple_of(CHECKPOINT_LOG_BYTES / WAL_BLOCK_BYTES) {
+            done(store.checkpoint().unwrap());
+        }
+        let is_backing_up = index % BACKUP_WRITES.0 < BACKUP_WRITES.1;
+        backup = is_backing_up.then(|| backup.unwrap_or_else(|| store.read().unwrap()));
+        if index.is_multiple_of(writes / 20) {
+            let (size, file) = (store.size().unwrap(), std::fs::metadata(store.path()).unwrap());
+            let [in_use, total, file] =
+                [size.in_use, size.total, file.len()].map(|bytes| bytes >> 10);
+            println!("{index:>10} {in_use:>10} {total:>10} {file:>10}");
+        }
+    }
+}
+
+/// Returns a write of a small cluster: mostly renewals of leases, some events that expire, and updates
+/// of a thousand objects of very different sizes.
+fn cluster_write(index: u64, random: &mut Random, text: &Bytes) -> Command {
+    let lease = i64::try_from(index / 500).unwrap() + 1;
+    let put = |key: String, bytes: usize, lease| {
+        let value = text.slice(..bytes);
+        Command::Put(pb::PutRequest { key: key.into(), value, lease, ..Default::default() })
+    };
+    let object = random.below(1_000);
+    match (index % 500, random.below(100)) {
+        (1, _) => Command::LeaseGrant(pb::LeaseGrantRequest { id: lease, ttl: 3_600 }),
+        (2, _) => Command::LeaseRevoke(pb::LeaseRevokeRequest { id: lease - 12 }),
+        (_, 0..85) => put(format!("/registry/leases/{}", object % 20), 400 + random.index(99), 0),
+        (_, 85..92) => put(format!("/registry/events/{:x}", random.next_u64()), 600, lease),
+        _ if object < 10 => put(format!("/registry/secrets/{object}"), random.index(60_000), 0),
+        _ => put(format!("/registry/pods/{object}"), 300 + random.index(4_000), 0),
+    }
 }
 
 fn directory(place: Option<&String>) -> tempfile::TempDir {
