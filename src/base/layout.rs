@@ -22,6 +22,7 @@
 //!          resets            the resets and restores that the data has gone through
 //!          yielded           changes when this server's data is replaced after a split brain
 //!          order             an operator's pending order to replace the data
+//!          last-write        the time of the log's last entry; only a hint
 //!          scrubbed          the time of the last scrub
 //!          refilled          the time of the last resync for card damage
 //!          flags             the last known critical flags; only a hint

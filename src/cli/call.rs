@@ -1,6 +1,6 @@
 //! The context of one command invocation: its environment, its configuration flags and its output.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write};
+use std::io::Write;
 
 use clap::ArgMatches;
 
@@ -91,20 +91,10 @@ impl<'a> CommandContext<'a> {
     }
 }
 
-/// Asks a yes/no question on the terminal. Returns false if standard input is not a terminal.
-pub(super) fn confirm(question: &str) -> bool {
-    let (input, mut terminal) = (io::stdin(), io::stderr());
-    if !input.is_terminal() {
-        return false;
-    }
-    let mut line = String::new();
-    let prompted = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
-    let read = prompted.and_then(|()| input.lock().read_line(&mut line));
-    read.is_ok() && matches!(line.trim(), "y" | "Y" | "yes")
-}
-
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use clap::FromArgMatches as _;
     use expect_test::expect;
 

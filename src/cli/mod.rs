@@ -30,6 +30,7 @@ mod member;
 mod notify;
 mod options;
 mod poweroff;
+mod prompt;
 mod quarantine;
 mod resolve_split;
 mod restore;

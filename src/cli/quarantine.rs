@@ -6,13 +6,20 @@ use std::path::Path;
 use clap::Subcommand;
 use serde_json::{Value as Json, json};
 
-use super::call::{CommandContext, confirm};
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TableOrJson};
+use super::prompt::confirm;
 use super::table;
-use k3s_server_appliance::conditions::formatting::{one_line, size, span, unix};
+use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute, unix};
+use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
+use k3s_server_base::proto::node::QuarantinedData;
+use k3s_server_cluster::client::block_on;
+use k3s_server_data::recovery::inventory;
 use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
+use k3s_server_data::restore::{OtherCopy, other_copies};
+use k3s_server_settings::config::Config;
 
 /// List or delete this server's quarantined data
 ///
@@ -20,7 +27,7 @@ use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 /// brings that data back. Only this command deletes it.
 #[derive(Subcommand)]
 pub(super) enum QuarantineCommand {
-    /// List the quarantine directories with their age and size
+    /// List the quarantine directories with their age, size and last write
     #[command(after_help = AFTER_HELP)]
     List {
         #[command(flatten)]
@@ -29,6 +36,8 @@ pub(super) enum QuarantineCommand {
         format: TableOrJson,
     },
     /// Delete quarantine directories permanently
+    ///
+    /// Warns if a directory is the only copy of some writes.
     #[command(after_help = AFTER_HELP)]
     Delete {
         #[command(flatten)]
@@ -46,36 +55,73 @@ pub(super) fn run(
     command: QuarantineCommand,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let dir = &call.config()?.db_dir;
+    let config = &call.config()?;
+    let dir = &config.db_dir;
+    // Root parses no file that the service can write.
+    become_owner(dir).map_err(failed)?;
     let all = match quarantined::list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         all => all.map_err(|error| failed(format!("{}: {error}", dir.display())))?,
     };
-    let format = match command {
-        QuarantineCommand::List { format, .. } => format.output,
-        QuarantineCommand::Delete { names, yes, .. } => {
-            return delete(call, dir, &all, &names, yes);
-        }
+    match command {
+        QuarantineCommand::List { format, .. } => list(call, dir, &all, format.output),
+        QuarantineCommand::Delete { names, yes, .. } => delete(call, config, &all, &names, yes),
+    }
+}
+
+fn list(
+    call: &mut CommandContext<'_>,
+    dir: &Path,
+    all: &[QuarantineDirectory],
+    format: OutputFormat,
+) -> Result<(), CommandFailure> {
+    let (env, scratch) = (host::env(), std::env::temp_dir());
+    let describe = |one: &QuarantineDirectory| {
+        block_on(inventory::describe(&env, &dir.join(&one.name), &scratch))
     };
-    let row = |one: &QuarantineDirectory| {
-        [one_line(&one.name), age(one), size(one.bytes), one.holds.to_owned()]
-    };
-    let rows: Vec<_> = all.iter().map(row).collect();
+    let ends = all.iter().map(describe).collect::<io::Result<Vec<_>>>()?;
+    let time = |end: &QuarantinedData| Some(end.last_write.cast_signed()).filter(|at| 0 < *at);
     match format {
-        OutputFormat::Json | OutputFormat::Yaml => writeln!(call.out, "{:#}", as_json(&all))?,
+        OutputFormat::Json | OutputFormat::Yaml => {
+            let mut json = as_json(all);
+            for (one, end) in json.as_array_mut().into_iter().flatten().zip(&ends) {
+                one["revision"] = json!(end.as_ref().ok().map(|end| end.revision));
+                one["last_write"] = json!(end.as_ref().ok().and_then(time));
+            }
+            writeln!(call.out, "{json:#}")?;
+        }
         OutputFormat::Text if all.is_empty() => writeln!(call.out, "no data is quarantined")?,
-        OutputFormat::Text => table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?,
+        OutputFormat::Text => {
+            let row = |one: &QuarantineDirectory| {
+                [one_line(&one.name), age(one), size(one.bytes), one.holds.to_owned()]
+            };
+            let rows: Vec<_> = all.iter().map(row).collect();
+            table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?;
+            // Two more columns would not fit beside the names.
+            for (one, end) in all.iter().zip(&ends) {
+                let end = match end {
+                    Ok(end) => format!(
+                        "last revision {}, written {}",
+                        end.revision,
+                        time(end).map_or("at an unknown time".to_owned(), to_the_minute)
+                    ),
+                    Err(why) => format!("last revision unknown: {why}"),
+                };
+                writeln!(call.out, "{}: {end}", one_line(&one.name))?;
+            }
+        }
     }
     Ok(())
 }
 
 fn delete(
     call: &mut CommandContext<'_>,
-    dir: &Path,
+    config: &Config,
     all: &[QuarantineDirectory],
     names: &[String],
     yes: bool,
 ) -> Result<(), CommandFailure> {
+    let dir = &config.db_dir;
     let is_named = |name: &String, one: &QuarantineDirectory| dir.join(name) == dir.join(&one.name);
     if let Some(name) = names.iter().find(|name| !all.iter().any(|one| is_named(name, one))) {
         let known: Vec<_> = all.iter().map(|one| one_line(&one.name)).collect();
@@ -86,6 +132,9 @@ fn delete(
     }
     let chosen: Vec<_> =
         all.iter().filter(|one| names.iter().any(|name| is_named(name, one))).collect();
+    for line in fate_of_writes(config, &chosen)? {
+        writeln!(call.out, "{line}").and_then(|()| call.out.flush())?;
+    }
     let lines: Vec<_> = chosen.iter().map(|one| sentence(one)).collect();
     let question = format!("{}\nThis cannot be undone. Delete?", lines.join("\n"));
     if !yes && !confirm(&question) {
@@ -98,6 +147,38 @@ fn delete(
         writeln!(call.out, "deleted {}, {}", one.name, size(one.bytes))?;
     }
     Ok(())
+}
+
+/// Returns a line for each directory that says where else its writes are.
+fn fate_of_writes(config: &Config, chosen: &[&QuarantineDirectory]) -> io::Result<Vec<String>> {
+    let names: Vec<&str> =
+        chosen.iter().filter(|one| one.is_complete()).map(|one| &*one.name).collect();
+    // The operator may be deleting because the card is too full for the comparison.
+    let copies = block_on(other_copies(config, &host::env(), &names))?
+        .unwrap_or_else(|error| vec![OtherCopy::Unknown(error.to_string()); names.len()]);
+    let line = |(name, copy): (String, OtherCopy)| match copy {
+        OtherCopy::InCluster => format!("The cluster has every write in {name}."),
+        OtherCopy::Quarantined { server, name: other } => format!(
+            "{} has the same data as {name}, or newer data, in {}.",
+            one_line(&server),
+            one_line(&other)
+        ),
+        OtherCopy::None { revision, not_asked } if not_asked.is_empty() => format!(
+            "WARNING: {name} is the only copy of its last writes, up to revision {revision}. No \
+             other quarantine directory has them, and the cluster is not known to have them."
+        ),
+        OtherCopy::None { revision, not_asked } => format!(
+            "WARNING: {name} may be the only copy of its last writes, up to revision {revision}. \
+             No other copy was found, but {} could not be asked.",
+            one_line(&not_asked.join(", "))
+        ),
+        OtherCopy::Unknown(why) => {
+            format!(
+                "WARNING: {name} may be the only copy of some writes; it cannot be compared: {why}"
+            )
+        }
+    };
+    Ok(names.into_iter().map(one_line).zip(copies).map(line).collect())
 }
 
 fn age(one: &QuarantineDirectory) -> String {

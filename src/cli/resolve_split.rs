@@ -1,21 +1,24 @@
 //! `k3s-server resolve-split`: ends a split brain, from either side.
 
 use clap::Args;
+use k3s_server_appliance::conditions::formatting::{size, span, to_the_minute, unix};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
-use k3s_server_data::restore::resolve_split::{self, DataToKeep};
+use k3s_server_data::restore::UNDO;
+use k3s_server_data::restore::resolve_split::{self, DataToKeep, Resolution, SideSummary};
 
-use super::call::{CommandContext, confirm};
+use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
+use super::prompt::confirm_while_connected;
 
 /// End a split brain by replacing the data of one side with the other's
 ///
 /// With --keep-local, this server's side keeps its data and the servers of the other side resync
 /// from it. Use this to bring in a server that was offline during a restore. Without the flag, this
-/// side resyncs from the other one. The command names the servers and asks first. Each server
-/// quarantines its old data; see `k3s-server quarantine list`.
+/// side resyncs from the other one. The command shows each side's servers, last write and size,
+/// and asks first. Each server quarantines its old data; see `k3s-server quarantine list`.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ResolveSplitArgs {
@@ -39,10 +42,30 @@ pub(super) fn run(
     let (config, env) = (&call.config()?, &host::env());
     become_owner(&config.db_dir).map_err(failed)?;
     let choice = DataToKeep { keep_local: args.keep_local, other: args.other.as_deref() };
-    let prompt = |warning: &str| {
+    let prompt = async |resolution: &Resolution| {
+        let warning = warning(resolution, unix(env.clock.wall()));
         writeln!(call.out, "{warning}").and_then(|()| call.out.flush()).is_ok()
-            && (args.yes || confirm("Continue?"))
+            && (args.yes || confirm_while_connected("Continue?").await)
     };
     let report = block_on(resolve_split::resolve(config, env, choice, prompt))??;
     Ok(writeln!(call.out, "{}", report.ok_or_else(super::restore::not_confirmed)?)?)
+}
+
+/// Describes the sides, and what happens to them. `now` is the time in Unix seconds.
+fn warning(Resolution { kept, replaced }: &Resolution, now: i64) -> String {
+    let line = |fate: &str, SideSummary { servers, last_write, bytes }: &SideSummary| {
+        let written = last_write.map(u64::cast_signed).map_or("unknown".to_owned(), |at| {
+            let ago = u64::try_from(now.saturating_sub(at)).unwrap_or_default();
+            format!("{} ({} ago)", to_the_minute(at), span(ago))
+        });
+        format!("{fate:9} {servers}\n{:9} last write {written}, size {}\n", "", size(*bytes))
+    };
+    let lost: String = replaced.iter().map(|side| line("Replaced:", side)).collect();
+    let servers: Vec<&str> = replaced.iter().map(|side| &*side.servers).collect();
+    format!(
+        "{}{lost}WARNING: This replaces the data on {} with the data from {}, and restarts K3s there.\n{UNDO}",
+        line("Kept:", kept),
+        servers.join(", "),
+        kept.servers
+    )
 }

@@ -24,11 +24,12 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Uid, User, chown};
 use serde::{Deserialize, Serialize};
 
-use super::call::{CommandContext, confirm};
+use super::call::CommandContext;
 use super::environment::CommandEnvironment;
 use super::failure::failed;
 use super::failure::{CommandFailure, Exit};
 use super::options::{AFTER_HELP, ConfigFlags};
+use super::prompt::confirm;
 
 /// The service's account.
 const ACCOUNT: &str = "k3s-server";
@@ -56,6 +57,9 @@ pub(super) struct RestoreArgs {
     /// Let --trial replace the data of a cluster that is already on this board
     #[arg(long, requires = "trial")]
     replace_data: bool,
+    /// Restore quarantined data although a server has quarantined newer data
+    #[arg(long)]
+    allow_older: bool,
     /// Run one step, as a child process of this command
     #[arg(long, hide = true)]
     step: Option<Step>,
@@ -227,7 +231,7 @@ fn send(message: &ChildMessage, out: &mut dyn Write) {
 
 fn as_owner(
     config: &Config,
-    RestoreArgs { backup, trial, replace_data, confirmed, .. }: &RestoreArgs,
+    RestoreArgs { backup, trial, replace_data, confirmed, allow_older, .. }: &RestoreArgs,
     step: Step,
     out: &mut dyn Write,
 ) -> Result<ChildMessage, CommandFailure> {
@@ -239,6 +243,7 @@ fn as_owner(
     };
     let mut request = client::block_on(RestoreRequest::open(config, env, backup))??;
     request.confirmed.clone_from(confirmed);
+    request.allows_older = *allow_older;
     become_owner(&config.db_dir).map_err(failed)?;
     let restore = Restore { config, env, request: &request, scope };
     let progress = &mut |progress| send(&ChildMessage::Progress(format!("{progress}")), out);

@@ -128,7 +128,7 @@ async fn order(others: &[Machine], target: u64, source: &Machine) -> Vec<Order> 
     for other in others {
         let Some(reply) = other.answer(HelloRequest::default()).await else { continue };
         let servers = vec![raft::wire_member(&source.member())];
-        let order = Order { node: other.id.get(), nonce: reply.nonce, target, servers };
+        let order = Order { node: other.id.get(), nonce: reply.nonce, target, servers, epoch: 0 };
         send(others, order.clone()).await;
         orders.push(order);
     }

@@ -7,7 +7,7 @@ use super::sections::MissingServers;
 use k3s_server_base::proto::node::{NodeRecord, Reset};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_raft::RetirementReason;
+use k3s_server_cluster::split_brain::left_behind;
 use serde::{Deserialize, Serialize};
 
 use super::formatting::one_line;
@@ -19,7 +19,7 @@ use crate::boards::record::{self, ClusterRecord, RecordError};
 pub(super) struct GivenUp(BTreeSet<u64>);
 
 impl ClusterRecord for GivenUp {
-    const NAME: &'static str = "given-up";
+    const NAME: &'static str = left_behind::GIVEN_UP_RECORD;
 }
 
 /// Returns the servers that have not rejoined since `reset`. A reset without a time was made by a
@@ -29,12 +29,8 @@ pub(super) fn missed(
     nodes: &[(NodeId, NodeRecord)],
     given_up: &GivenUp,
 ) -> Vec<MissingServers> {
-    let has_started_since = |name: &String| {
-        let is_later = |record: &NodeRecord| !RetirementReason::was_reset(&record.retired_reason);
-        nodes.iter().any(|(_, record)| record.name == *name && is_later(record))
-    };
-    let left = reset.left.iter().filter(|one| 0 < reset.at_millis && !given_up.0.contains(&one.id));
-    let left = left.filter(|one| !has_started_since(&one.name));
+    let left = left_behind::awaited(reset, nodes, &given_up.0).into_iter();
+    let left = left.filter(|_| 0 < reset.at_millis);
     left.map(|one| MissingServers { id: one.id, name: one_line(&one.name) }).collect()
 }
 
@@ -56,6 +52,7 @@ pub async fn give_up(connection: &ClientTarget, name: &str) -> Result<bool, Reco
 #[cfg(test)]
 mod tests {
     use k3s_server_base::proto::node::Member;
+    use k3s_server_raft::RetirementReason;
 
     use super::*;
 
@@ -74,7 +71,8 @@ mod tests {
         let nodes = [
             node(2, "pi-2", by_reset),
             node(13, "pi-3", String::new()),
-            node(14, "pi-4", "removed".to_owned()),
+            node(14, "pi-4", RetirementReason::Removed.as_str().to_owned()),
+            node(1, "pi-2", RetirementReason::Resyncing.as_str().to_owned()),
         ];
         let given_up = GivenUp([5].into());
         assert_eq!(

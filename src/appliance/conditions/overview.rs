@@ -69,6 +69,9 @@ impl HealthOverview {
         let fresh: Vec<_> =
             fresh.filter(|one| found.iter().all(|known| known.key() != one.key())).collect();
         found.extend(fresh);
+        // A split brain concerns the whole cluster, even if only one server reaches the other side.
+        let mut reported = reachable.iter().flat_map(|section| &section.cluster);
+        found.extend(reported.find(|one| one.is(Kind::SplitCluster)).cloned());
         for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.is_reachable())
         {
             found.extend(report.section::<TaskConditions>().unwrap_or_default().0);

@@ -6,6 +6,7 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::{Order, Reset};
 use k3s_server_cluster::split_brain::orders;
 use k3s_server_cluster::split_brain::splits::{self, Split};
+use k3s_server_cluster::split_brain::waiting::WaitingPeer;
 use k3s_server_cluster::start_check::LackOfSpace;
 
 use super::condition::{Kind, Severity};
@@ -26,6 +27,39 @@ pub(super) fn split(splits: &[Split]) -> Option<Finding> {
     let sentence = splits::describe(splits)?;
     let fix = EventId::SplitCluster.remedy().unwrap_or_default();
     Some(Finding::new(Kind::SplitCluster, one_line(&sentence), fix).with(Severity::Critical))
+}
+
+/// Corrects the findings about servers that send no reports because they hold an order.
+pub(super) fn explain_orders(found: &mut [Finding], waiting: &[WaitingPeer]) {
+    let members = waiting.iter().filter(|peer| peer.is_on_same_side);
+    let members = members.map(|peer| one_line(&peer.name)).collect::<Vec<_>>().join(", ");
+    let finish_or_cancel = format!(
+        "to finish the restore or `resolve-split`, start the server that has the new data, which \
+         `k3s-server status` on {members} names; to cancel it, delete the file `{}` in the data \
+         directory on {members}, and restart k3s-server there",
+        orders::FILE
+    );
+    for finding in found {
+        let peer = waiting.iter().find(|peer| finding.board == Some(one_line(&peer.name)));
+        if let Some(peer) = peer.filter(|_| finding.kind == Kind::ServerAway) {
+            let name = one_line(&peer.name);
+            finding.sentence = format!(
+                "{name} is running, but does not serve: it holds an order from a restore or from \
+                 `resolve-split`, and waits for the new data"
+            );
+            finding.remedy = if peer.is_on_same_side {
+                finish_or_cancel.clone()
+            } else {
+                format!(
+                    "to give {name} this cluster's data instead, run `k3s-server resolve-split \
+                     --keep-local` on this server"
+                )
+            };
+        } else if finding.kind == Kind::NoQuorum && !members.is_empty() {
+            finding.sentence += &format!("; an order to replace the data has stopped {members}");
+            finding.remedy.clone_from(&finish_or_cancel);
+        }
+    }
 }
 
 /// Returns the condition of a server that holds an order and cannot find the new data.
@@ -81,4 +115,28 @@ pub(super) fn data_quarantined(name: &str, facts: &SlowFacts, now: SystemTime) -
     let fix = "no action is needed unless writes are missing: `only-here.txt` in that directory lists \
          the writes that the cluster does not have";
     Some(Finding::new(Kind::DataSetAside, sentence, fix).with(Severity::Notice).on(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::boards::silence::UNREACHABLE;
+    use crate::conditions::HealthOverview;
+    use crate::conditions::examples::{board, condition};
+    use crate::conditions::sections::ConditionsSection;
+
+    #[test]
+    fn split_that_one_reachable_server_reports_is_shown_once_on_every_server() {
+        let cluster = vec![condition(Kind::SplitCluster, None, Severity::Critical, 7)];
+        let sees_split = ConditionsSection { cluster, ..ConditionsSection::default() };
+        let shown = |boards: &[_]| {
+            let conditions = HealthOverview::of(boards).conditions;
+            conditions.iter().filter(|one| one.is(Kind::SplitCluster)).count()
+        };
+        let mut boards = [board(1), board(2), board(3).with(&sees_split)];
+        assert_eq!(shown(&boards), 1);
+        boards[2].silent_for = UNREACHABLE;
+        assert_eq!(shown(&boards), 0);
+        assert_eq!(shown(&[board(1).with(&sees_split), board(2).with(&sees_split)]), 1);
+    }
 }

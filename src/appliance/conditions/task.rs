@@ -197,6 +197,7 @@ impl Checker {
             |one: &&MissingServers| splits.iter().all(|split| split.server.name != one.name);
         of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
         of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
+        resets::explain_orders(&mut of_all, &self.inputs.peer_records.waiting.all(now));
         let section = ConditionsSection {
             leader: status::status(node).leader.map(|leader| leader.get()),
             own: self.own.update(found, now, wall),

@@ -3,9 +3,10 @@
 use clap::Args;
 
 use super::install::{install_failure, progress};
-use crate::cli::call::{CommandContext, confirm};
+use crate::cli::call::CommandContext;
 use crate::cli::failure::CommandFailure;
 use crate::cli::options::ConfigFlags;
+use crate::cli::prompt::confirm;
 use k3s_server_base::env::host;
 use k3s_server_k3s::install::{purge, uninstall};
 

@@ -20,9 +20,9 @@ use self::node::NodeOfMember;
 use super::admin::MemberError;
 use super::admin::{AdminError, majority};
 use super::call::CommandContext;
-use super::call::confirm;
 use super::failure::CommandFailure;
 use super::options::{AFTER_HELP, OutputFormat, TableOrJson, TargetFlags};
+use super::prompt::confirm_while_connected;
 use super::rollout::BudgetsFlag;
 use super::table;
 use k3s_server_appliance::conditions::missing_servers;
@@ -463,7 +463,7 @@ async fn remove(
          member. Remove it?",
         row.name()
     );
-    if !is_certain && !confirm(&question) {
+    if !is_certain && !confirm_while_connected(&question).await {
         return Err(AdminError::NotConfirmed);
     }
     let after = roll.without(row.id());

@@ -9,8 +9,9 @@
 //!
 //! - The nonce is random, exists only in memory, and is used once. An order for a copy of this
 //!   card, or for an earlier run of this server, is therefore refused.
-//! - A server that holds an order does not serve. An order never needs to expire, because there are
-//!   no later writes that it could discard.
+//! - A server that holds an order does not serve, so there are no later writes that the order could
+//!   discard. If the server has served nevertheless, under a release that ignores the file, the
+//!   order has expired.
 //! - An order is valid only for the node id that received it.
 
 use std::io;
@@ -22,7 +23,7 @@ use k3s_server_base::announce;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::events::EventId;
 use k3s_server_base::mutants::{Mutant, is_planted};
-use k3s_server_base::proto::node::Order;
+use k3s_server_base::proto::node::{HelloRequest, Order};
 use k3s_server_base::types::NodeId;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::watch;
@@ -36,6 +37,28 @@ pub const FILE: &str = "order";
 /// against two operators at once, and has no part in the decision to replace data.
 const RESERVATION: Duration = Duration::from_secs(60);
 
+/// The time after which the reservation of a `resolve-split` ends if the command does not end it.
+/// It exceeds the time for which the command waits for its orders.
+const SPLIT_RESERVATION: Duration = Duration::from_secs(90);
+
+/// The starts of this node that decide whether a stored order is still valid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Starts {
+    /// The epoch of this start.
+    pub(crate) current: u64,
+    /// The last epoch in which the node has taken part in its cluster, according to its own data.
+    pub(crate) last_served: u64,
+}
+
+/// Returns whether the node has served in a later start than the one that stored the order. A log
+/// position could not tell, because entries that were in flight still arrive after the order.
+fn has_expired(order: &Order, starts: Starts) -> bool {
+    // A release that records no epoch restarts its node as soon as it has stored the order, so that
+    // a start without service lies between the order and this start.
+    let stored_in = if order.epoch == 0 { starts.current.saturating_sub(2) } else { order.epoch };
+    stored_in < starts.last_served
+}
+
 /// Returns the comma-separated names of the servers that have the data which an order refers to.
 pub fn sources(order: &Order) -> String {
     order.servers.iter().map(|server| &*server.name).collect::<Vec<_>>().join(", ")
@@ -46,12 +69,16 @@ pub(crate) struct Inbox {
     env: Env,
     path: PathBuf,
     node: NodeId,
+    epoch: u64,
     nonce: AtomicU64,
     /// The order that is on disk.
     held: watch::Sender<Option<Order>>,
     writing: tokio::sync::Mutex<()>,
     /// The name of the server that has announced a restore, and the end of its reservation.
     reserved: Mutex<Option<(String, Instant)>>,
+    /// The incarnation of the `resolve-split` that is sending orders, and the end of its
+    /// reservation.
+    resolver: Mutex<Option<(u64, Instant)>>,
 }
 
 impl Inbox {
@@ -60,11 +87,19 @@ impl Inbox {
         env: &Env,
         dir: &Path,
         node: NodeId,
+        starts: Starts,
         held: watch::Sender<Option<Order>>,
     ) -> io::Result<Self> {
         let path = dir.join(FILE);
         let stored = small_file::read(&*env.disk, &path)?.and_then(|bytes| decode::<Order>(&bytes));
-        let order = stored.filter(|order| order.node == node.get());
+        let mut order = stored.filter(|order| order.node == node.get());
+        if let Some(expired) = order.take_if(|order| has_expired(order, starts)) {
+            tracing::warn!(
+                "the order to take the data of {} has expired, because this server has served \
+                 since it received the order; this server keeps its data",
+                sources(&expired)
+            );
+        }
         if order.is_none() {
             small_file::remove(&*env.disk, &path)?;
         }
@@ -72,7 +107,8 @@ impl Inbox {
         let reserved = Mutex::new(order.as_ref().map(|order| (sources(order), until)));
         held.send_replace(order);
         let (nonce, writing) = (AtomicU64::new(env.entropy.next_u64()), Default::default());
-        Ok(Self { env: env.clone(), path, node, nonce, held, writing, reserved })
+        let (epoch, resolver) = (starts.current, Mutex::default());
+        Ok(Self { env: env.clone(), path, node, epoch, nonce, held, writing, reserved, resolver })
     }
 
     /// Returns the value that the next order must repeat.
@@ -89,6 +125,7 @@ impl Inbox {
             return Ok(());
         }
         self.nonce.store(self.env.entropy.next_u64(), SeqCst);
+        let order = &Order { epoch: self.epoch, ..order.clone() };
         let stored = small_file::replace(&self.env, &self.path, &encode(order)).await;
         // This server goes on serving after a failure, so the next start must not find the order.
         stored.inspect_err(|_| drop(small_file::remove(&*self.env.disk, &self.path)))?;
@@ -112,6 +149,18 @@ impl Inbox {
         }
         reserved.as_ref().map(|(holder, _)| holder.clone()).unwrap_or_default()
     }
+
+    /// Takes or ends the reservation of a `resolve-split` as the request asks, unless another
+    /// command has it. Returns the incarnation of the command that has it, or 0.
+    pub(crate) fn reserve_for_split(&self, request: &HelloRequest) -> u64 {
+        let (now, caller) = (self.env.clock.now(), request.incarnation);
+        let mut resolver = self.resolver.lock().unwrap_or_else(PoisonError::into_inner);
+        resolver.take_if(|(holder, until)| *until <= now || *holder == caller && request.releases);
+        if request.reserves {
+            resolver.get_or_insert((caller, now + SPLIT_RESERVATION));
+        }
+        resolver.map_or(0, |(holder, _)| holder)
+    }
 }
 
 #[cfg(test)]
@@ -123,13 +172,18 @@ mod tests {
 
     const NODE: NodeId = NodeId::new(7);
 
+    const FIFTH_START: Starts = Starts { current: 5, last_served: 5 };
+
     fn open(disk: &FaultDisk, node: NodeId, seed: u64) -> Inbox {
-        let env = testkit::env(disk, &ManualClock::new(), seed);
-        Inbox::open(&env, Path::new("db"), node, watch::Sender::default()).unwrap()
+        open_at(&testkit::env(disk, &ManualClock::new(), seed), node, FIFTH_START)
+    }
+
+    fn open_at(env: &Env, node: NodeId, starts: Starts) -> Inbox {
+        Inbox::open(env, Path::new("db"), node, starts, watch::Sender::default()).unwrap()
     }
 
     fn order_for(inbox: &Inbox, target: u64) -> Order {
-        Order { node: NODE.get(), nonce: inbox.nonce(), target, servers: Vec::new() }
+        Order { node: NODE.get(), nonce: inbox.nonce(), target, ..Order::default() }
     }
 
     fn held(inbox: &Inbox) -> Option<u64> {
@@ -185,10 +239,52 @@ mod tests {
     }
 
     #[test]
+    fn order_expires_once_the_server_has_served_in_a_later_start() {
+        let disk = FaultDisk::with_dir(Path::new("db"));
+        let inbox = open(&disk, NODE, 1);
+        send(&inbox, &order_for(&inbox, 10));
+        let env = testkit::env(&disk, &ManualClock::new(), 2);
+
+        assert_eq!(held(&open_at(&env, NODE, Starts { current: 9, last_served: 5 })), Some(10));
+        assert_eq!(held(&open_at(&env, NODE, Starts { current: 10, last_served: 6 })), None);
+        assert!(disk.files().is_empty());
+    }
+
+    #[test]
+    fn order_without_an_epoch_is_read_and_expires_if_the_previous_start_has_served() {
+        // The fields `node` = 7, `nonce` = 1 and `target` = 10.
+        let fields = [(0x09, 7u64), (0x11, 1), (0x19, 10)];
+        let message =
+            fields.map(|(tag, value)| [&[tag][..], &value.to_le_bytes()].concat()).concat();
+        let file = [&[1][..], &crc32c::crc32c(&message).to_le_bytes(), &message].concat();
+        for (last_served, expected) in [(5, Some(10)), (6, None)] {
+            let disk = FaultDisk::with_dir(Path::new("db"));
+            let env = testkit::env(&disk, &ManualClock::new(), 1);
+            testkit::wait(small_file::replace(&env, Path::new("db/order"), &file)).unwrap();
+            assert_eq!(held(&open_at(&env, NODE, Starts { current: 7, last_served })), expected);
+        }
+    }
+
+    #[test]
+    fn one_resolve_split_has_the_reservation_until_it_releases_it_or_it_expires() {
+        let (disk, clock) = (FaultDisk::with_dir(Path::new("db")), ManualClock::new());
+        let inbox = open_at(&testkit::env(&disk, &clock, 1), NODE, FIFTH_START);
+        let call = |(incarnation, reserves): (u64, bool)| {
+            let releases = !reserves;
+            let request = HelloRequest { incarnation, reserves, releases, ..Default::default() };
+            inbox.reserve_for_split(&request)
+        };
+        let calls = [(1, true), (2, true), (2, false), (1, false), (2, true), (1, true)];
+        assert_eq!(calls.map(call), [1, 1, 1, 0, 2, 2]);
+        clock.advance(SPLIT_RESERVATION);
+        assert_eq!(call((1, true)), 1);
+    }
+
+    #[test]
     fn one_server_has_the_reservation_until_it_expires() {
         let (disk, clock) = (FaultDisk::with_dir(Path::new("db")), ManualClock::new());
         let env = testkit::env(&disk, &clock, 1);
-        let inbox = Inbox::open(&env, Path::new("db"), NODE, watch::Sender::default()).unwrap();
+        let inbox = open_at(&env, NODE, FIFTH_START);
         assert_eq!(["", "pi-1", "pi-2"].map(|name| inbox.reserve(name)), ["", "pi-1", "pi-1"]);
         clock.advance(RESERVATION);
         assert_eq!(inbox.reserve("pi-2"), "pi-2");

@@ -78,8 +78,12 @@ pub fn serves(reply: &HelloReply) -> bool {
 
 /// Returns whether a peer serves the data that an order's `target` names: a side, or a restore.
 pub(crate) fn serves_target(reply: &HelloReply, target: u64) -> bool {
-    let has_data = id(reply) == target || resets(reply).iter().any(|one| one.id == target);
-    has_data && serves(reply) && !is_planted(Mutant::RestoreNotFollowed)
+    is_target(resets(reply), target) && serves(reply) && !is_planted(Mutant::RestoreNotFollowed)
+}
+
+/// Returns whether data with these resets on record is what an order's `target` names.
+pub(super) fn is_target(resets: &[Reset], target: u64) -> bool {
+    id_of(resets) == target || resets.iter().any(|one| one.id == target)
 }
 
 /// Returns whether a peer needs an order to change sides. A new server that is still empty has no

@@ -13,7 +13,7 @@ use k3s_server_raft::{self as raft, Member};
 use super::sides::{self, Side};
 
 /// The time without a response after which a server is dropped from the list.
-const EXPIRY: Duration = Duration::from_secs(45);
+pub(super) const EXPIRY: Duration = Duration::from_secs(45);
 
 /// A server whose data has diverged from this node's through a reset or restore.
 #[derive(Clone, Debug, PartialEq)]

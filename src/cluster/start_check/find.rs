@@ -9,18 +9,42 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use tokio::time::Instant;
 
 use super::wire;
-use k3s_server_base::proto::node::{HelloReply, HelloRequest, Order};
+use k3s_server_base::proto::node::{HelloReply, HelloRequest, Inventory, InventoryRequest, Order};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_raft::Member;
-use k3s_server_raft::transport::{Method, Transport};
+use k3s_server_raft::transport::{CallError, Method, Transport};
 
 /// The timeout for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for an order, which the server writes to an SD card that may stall.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
+const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The timeout for an inventory, for which the server may read the logs of all its quarantined
+/// data.
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The pause before a command repeats a request, in which a closed connection is opened again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The result of sending an order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OrderResult {
+    /// The server has stored the order.
+    Accepted,
+    /// The server has not stored the order, and will not.
+    NotAccepted,
+    /// The server may have received the order, but has not responded.
+    Unknown,
+}
+
+/// The failure of every attempt to send a request.
+struct NoResponse {
+    may_have_arrived: bool,
+}
 
 /// A client for single requests to other servers.
 #[derive(Clone)]
@@ -66,14 +90,72 @@ impl ProbeClient {
             .await
     }
 
-    /// Sends an order to replace a server's data, and returns whether the server has accepted it. A
-    /// server whose release predates orders instead joins the side with the id `side`, if it finds
-    /// that side within a minute.
-    pub async fn order(&self, to: &Member, order: Order, side: u64) -> bool {
+    /// Reserves the server `to` for this process's `resolve-split`, and returns its response.
+    pub async fn reserve_for_split(&self, to: &Member) -> Option<HelloReply> {
+        let request = HelloRequest { reserves: true, ..self.request() };
+        self.call_with_retries(to, &request, RESPONSE_TIMEOUT * 5).await.ok()
+    }
+
+    /// Ends the reservation of [`ProbeClient::reserve_for_split`]. If this fails, it expires.
+    pub async fn release(&self, to: &Member) {
+        self.call(to, HelloRequest { releases: true, ..self.request() }, RESPONSE_TIMEOUT).await;
+    }
+
+    /// Returns the server's inventory, or `None` if it does not respond or its release has none.
+    pub async fn inventory(&self, to: &Member, wanted: InventoryRequest) -> Option<Inventory> {
+        let timeout = if wanted.quarantined { INVENTORY_TIMEOUT } else { RESPONSE_TIMEOUT * 5 };
+        let request = HelloRequest { inventory: Some(wanted), ..self.request() };
+        self.call_with_retries(to, &request, timeout).await.ok()?.inventory
+    }
+
+    /// Sends an order to replace a server's data. A server whose release predates orders instead
+    /// joins the side with the id `side`, if it finds that side within a minute.
+    pub async fn order(&self, to: &Member, order: Order, side: u64) -> OrderResult {
         let target = order.target;
         let request = HelloRequest { order: Some(order), yield_to: side, ..self.request() };
-        let reply = self.call(to, request, ORDER_TIMEOUT).await.unwrap_or_default();
-        reply.ordered_to == target || reply.nonce == 0 && reply.yields
+        // A repeated order changes nothing, and its response shows the result of the first one.
+        match self.call_with_retries(to, &request, ORDER_TIMEOUT).await {
+            Ok(reply) if reply.ordered_to == target || reply.nonce == 0 && reply.yields => {
+                OrderResult::Accepted
+            }
+            Ok(_) | Err(NoResponse { may_have_arrived: false }) => OrderResult::NotAccepted,
+            Err(NoResponse { may_have_arrived: true }) => OrderResult::Unknown,
+        }
+    }
+
+    /// Sends a request that may be repeated. The servers close the connections of a command that
+    /// has been busy for ten seconds, so the first attempt may fail although the server runs.
+    async fn call_with_retries(
+        &self,
+        to: &Member,
+        request: &HelloRequest,
+        timeout: Duration,
+    ) -> Result<HelloReply, NoResponse> {
+        let (deadline, mut may_have_arrived) = (Instant::now() + timeout, false);
+        for attempt in 0..Self::ATTEMPTS {
+            if 0 < attempt {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                break;
+            }
+            let request = request.encode_to_vec().into();
+            match self
+                .transport
+                .call(to, Method::Hello, request, left)
+                .await
+                .map(HelloReply::decode)
+            {
+                Ok(Ok(reply)) => return Ok(reply),
+                Err(CallError::Unreachable(_)) => {}
+                // A server that cannot read its state refuses after it has stored an order.
+                Ok(Err(_)) | Err(CallError::Interrupted(_) | CallError::Refused(_)) => {
+                    may_have_arrived = true;
+                }
+            }
+        }
+        Err(NoResponse { may_have_arrived })
     }
 
     pub(super) async fn probe(&self, to: &Member) -> Option<HelloReply> {
@@ -95,3 +177,7 @@ impl ProbeClient {
         HelloReply::decode(result.ok()?).ok()
     }
 }
+
+#[cfg(test)]
+#[path = "find_tests.rs"]
+mod tests;

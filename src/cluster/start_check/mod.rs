@@ -38,7 +38,7 @@ mod wire;
 mod tests;
 
 pub use decision::{LocalState, LostState, Restored, StartupDecision};
-pub use find::ProbeClient;
+pub use find::{OrderResult, ProbeClient};
 pub use history::Voters;
 pub use peer_records::{LackOfSpace, PeerRecords};
 pub use recorder::RecordingTransport;

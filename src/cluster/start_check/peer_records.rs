@@ -4,16 +4,19 @@
 //! the state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Instant;
 
 use tokio::sync::watch;
 
 use super::decision::later;
 use super::wire;
+use crate::split_brain::inventory::DataInspector;
+use crate::split_brain::sides::Side;
 use crate::split_brain::splits::Splits;
+use crate::split_brain::waiting::WaitingPeers;
 use crate::start_check::discovery_request::PreviousMember;
-use k3s_server_base::proto::node::{Order, StoredMembership};
+use k3s_server_base::proto::node::{HelloReply, Order, Reset, StoredMembership};
 use k3s_server_base::types::{LogId, NodeId, Vote};
 use k3s_server_raft::{Member, Node, QuorumLoss, Status};
 
@@ -66,6 +69,10 @@ pub struct PeerRecords {
     former: watch::Sender<Option<PreviousMember>>,
     /// The servers on other sides of a reset or restore.
     pub splits: Splits,
+    /// The peers that do not serve because they hold an order.
+    pub waiting: WaitingPeers,
+    /// The source of the inventory of this node's data.
+    pub(super) inspector: OnceLock<Arc<dyn DataInspector>>,
     /// The order that this node holds on its disk.
     pub(super) order: watch::Sender<Option<Order>>,
     /// The shortage of space that keeps this node from joining.
@@ -160,6 +167,24 @@ impl PeerRecords {
     /// Subscribes to the reason for this node's removal.
     pub fn removed(&self) -> watch::Receiver<Option<String>> {
         self.removed.subscribe()
+    }
+
+    /// Records the side of a peer that has responded. `own` are this node's resets.
+    pub(super) fn note_side(
+        &self,
+        peer: &Member,
+        reply: &HelloReply,
+        side: &Side,
+        own: &[Reset],
+        now: Instant,
+    ) {
+        self.splits.record(peer, reply, side, now);
+        self.waiting.record(peer, reply, side, own, now);
+    }
+
+    /// Sets the source of the inventory of this node's data.
+    pub fn set_inspector(&self, inspector: Arc<dyn DataInspector>) {
+        self.inspector.get_or_init(|| inspector);
     }
 
     /// Returns the stored order to replace this node's data, if there is one.

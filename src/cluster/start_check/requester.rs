@@ -424,7 +424,8 @@ impl StartupCheck {
         let is_known = self.others.iter().any(|known| known.id == other.id);
         let has_called = || self.peer_records.seen().iter().any(|seen| seen.id == other.id);
         let side = sides::compare(self.own.side(self.own.joining), other.id, reply);
-        self.peer_records.splits.record(other, reply, &side, self.env.clock.now());
+        let (resets, now) = (&self.own.reset_history.resets, self.env.clock.now());
+        self.peer_records.note_side(other, reply, &side, resets, now);
         match side {
             Side::Same if is_known || has_called() => Some(self.take(other, reply)),
             Side::Retired(reason) => {

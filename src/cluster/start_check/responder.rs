@@ -18,13 +18,16 @@ use prost::Message;
 
 use super::peer_records::{Incarnation, PeerRecord, PeerRecords};
 use super::wire;
-use crate::split_brain::orders::Inbox;
+use crate::split_brain::left_behind;
+use crate::split_brain::orders::{Inbox, Starts};
 use k3s_server_base::announce;
+use k3s_server_base::env::threads::blocking;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{
-    self, FollowingRequest, HelloReply, HelloRequest, Reset, Resets, StoredMembership,
+    self, FollowingRequest, HelloReply, HelloRequest, Inventory, InventoryRequest, Reset, Resets,
+    StoredMembership,
 };
 use k3s_server_base::types::{ClusterId, NodeId, Vote, unix_millis};
 use k3s_server_base::versions;
@@ -94,9 +97,13 @@ impl CheckResponder {
         let ResponderParts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
         let ResponderParts { peer_records, transport, env, leader_silent_max, .. } = parts;
         let dir = store.path().parent().unwrap_or(Path::new("."));
-        let inbox = Inbox::open(&env, dir, node, peer_records.order.clone()).map_err(|error| {
-            format!("cannot read the file `order` in {}: {error}", dir.display())
-        })?;
+        let recorded = apply::node(&view, node).map_err(|error| error.to_string())?;
+        let last_served = epochs.get(&node).copied().max(recorded.map(|record| record.epoch));
+        let starts = Starts { current: epoch, last_served: last_served.unwrap_or_default() };
+        let inbox =
+            Inbox::open(&env, dir, node, starts, peer_records.order.clone()).map_err(|error| {
+                format!("cannot read the file `order` in {}: {error}", dir.display())
+            })?;
         Ok(Self {
             inbox,
             cluster,
@@ -183,11 +190,17 @@ impl CheckResponder {
         {
             tracing::warn!(%error, "cannot store the order to replace this server's data");
         }
+        let inventory = match &request.inventory {
+            Some(wanted) => Some(self.inventory(wanted).await),
+            None => None,
+        };
         let reply = self.describe(from, &known, duplicate.unwrap_or_default());
         let order = self.peer_records.order();
         let reply = HelloReply {
             expects_restore: self.inbox.reserve(&request.restores),
             other_sides: self.peer_records.splits.sides(self.env.clock.now()),
+            inventory,
+            reserved_by: self.inbox.reserve_for_split(request),
             yields: order.is_some(),
             nonce: self.inbox.nonce(),
             ordered_to: order.map_or(0, |order| order.target),
@@ -207,6 +220,26 @@ impl CheckResponder {
             self.peer_records.note_incarnation(from, request.epoch, incarnation);
         }
         Ok(reply)
+    }
+
+    /// Collects the requested parts of the inventory. A part that cannot be read is left out.
+    async fn inventory(&self, wanted: &InventoryRequest) -> Inventory {
+        let inspector = self.peer_records.inspector.get();
+        let mut inventory = Inventory::default();
+        if let Some(inspector) = inspector.filter(|_| wanted.quarantined) {
+            inventory.quarantined = inspector.quarantined().await;
+        }
+        blocking(|| {
+            let Ok(view) = self.store.read() else { return };
+            if let Some(inspector) = inspector.filter(|_| wanted.last_write) {
+                let end = stored::end(&view, &self.wal);
+                inventory.last_write = inspector.last_write(end).unwrap_or_default();
+            }
+            if wanted.former_members {
+                inventory.former_members = left_behind::former_members(&view).ok();
+            }
+        });
+        inventory
     }
 
     /// Returns the name and address of another running incarnation of the caller, if there is one.

@@ -130,12 +130,15 @@ impl RunningCheck {
         loop {
             let now = status.borrow_and_update().clone();
             let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
-            if now.leader.is_some() && (leader != now.leader || all_again <= clock.now()) {
+            if now.leader.is_some() && leader != now.leader || all_again <= clock.now() {
                 leader = now.leader;
                 self.refresh_reset_history(node);
                 unchecked = members.iter().copied().filter(|id| *id != self.own.node).collect();
                 next = clock.now();
-                all_again = next + timings.pause(MEMBER_POLL_INTERVAL);
+                // Without a quorum, the operator needs to know soon whether members hold orders.
+                let serves = self.peer_records.serves();
+                let interval = if serves { MEMBER_POLL_INTERVAL } else { RETRY_INTERVAL };
+                all_again = next + timings.pause(interval);
             }
             // A new server replays memberships from before it joined. It accepts every node until
             // it finds its own id, because its leader may have joined later than those memberships.
@@ -225,7 +228,8 @@ impl RunningCheck {
     fn side(&self, node: &Node, announced: &Member, reply: &HelloReply) -> Side {
         let joining = self.own.joining && node.status().member(self.own.node).is_none();
         let side = sides::compare(self.own.side(joining), announced.id, reply);
-        self.peer_records.splits.record(announced, reply, &side, node.env().clock.now());
+        let (resets, now) = (&self.own.reset_history.resets, node.env().clock.now());
+        self.peer_records.note_side(announced, reply, &side, resets, now);
         side
     }
 

@@ -37,7 +37,7 @@ pub const REQUEST: &str = "leaving";
 
 /// The small files that belong to a cluster; see `layout`. Everything else stays in place, such as
 /// backups, earlier quarantine directories and the operator's own files.
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     identity::FILE,
     TOKEN,
     FORMER_TOKENS,
@@ -45,6 +45,7 @@ const FILES: [&str; 14] = [
     known_resets::FILE,
     known_resets::YIELDED,
     orders::FILE,
+    super::last_write::FILE,
     "served",
     "contacts",
     "joining",

@@ -19,7 +19,8 @@
 //! # Quarantined data
 //!
 //! [`quarantined`] lists the quarantine directories, and [`diverged_writes`] finds the writes that
-//! only one of them holds.
+//! only one of them holds. [`inventory`] describes where their data ends, and [`last_write`] when
+//! it was written. `replayed` reads such data through `copy_on_write`, without changing it.
 //!
 //! # Invariants
 //!
@@ -28,16 +29,20 @@
 
 pub mod configured_server;
 pub mod copied_card;
+mod copy_on_write;
 pub mod damaged;
 pub mod diverged_writes;
 pub mod former_cluster;
 pub mod instance_end;
+pub mod inventory;
 pub mod join_command;
+pub mod last_write;
 pub mod leave_cluster;
 pub mod quarantine;
 pub mod quarantined;
 pub mod rejoin;
 pub mod removal;
+pub(crate) mod replayed;
 pub mod reset_flag;
 pub mod restored;
 pub mod resync;

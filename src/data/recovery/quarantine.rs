@@ -117,7 +117,9 @@ fn move_old_files(env: &Env, dir: &Path, quarantine_dir: &Path) -> Result<(), Ad
     disk.create_dir_all(quarantine_dir).map_err(failed(quarantine_dir))?;
     disk.sync_dir(dir).map_err(failed(dir))?;
     let wal = dir.join(LOG);
-    let state = |name: &OsStr| name.to_str().is_some_and(|name| name.starts_with(STATE));
+    let state = |name: &OsStr| {
+        name == super::last_write::FILE || name.to_str().is_some_and(|name| name.starts_with(STATE))
+    };
     let leaves: Vec<String> = CertificateRole::ALL
         .iter()
         .flat_map(|role| [format!("{role}.crt"), format!("{role}.key")])

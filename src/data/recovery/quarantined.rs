@@ -37,6 +37,12 @@ impl QuarantineDirectory {
         self.name.starts_with(QUARANTINE)
     }
 
+    /// Returns whether the directory holds the whole data of a server, which may be the only copy
+    /// of some writes.
+    pub fn is_complete(&self) -> bool {
+        self.is_quarantine() || self.name.starts_with(FORMER)
+    }
+
     /// Returns the time since the data was quarantined.
     pub fn age(&self, now: SystemTime) -> Duration {
         now.duration_since(self.since).unwrap_or_default()

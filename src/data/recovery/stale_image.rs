@@ -9,13 +9,16 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::watch;
 
-use super::diverged_writes;
+use super::diverged_writes::{self, OnlyHere, Reference};
 use super::instance_end::RecoveryError;
 use super::instance_end::{AfterInstance, stopped};
+use super::last_write;
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
+use k3s_server_base::env::threads::blocking;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::start_check::{DataProblem, OutdatedData, RunningCheck};
 use k3s_server_raft::Node;
 use k3s_server_store::mvcc::Store;
@@ -40,12 +43,14 @@ pub async fn leave_when_outdated(
 ) -> Result<AfterInstance, RecoveryError> {
     let StaleImageCheck { node, running_check, rejoin } = stale_image_check;
     let finding = tokio::select! {
-        finding = running_check.run(&node) => finding,
-        () = stopped(stopping) => return Ok(AfterInstance::Stop),
+        finding = running_check.run(&node) => Some(finding),
+        () = stopped(stopping) => None,
     };
+    last_write::save_before_close(&node, &rejoin.path).await;
     match finding {
-        DataProblem::Ordered => Ok(AfterInstance::Restart),
-        DataProblem::Outdated(OutdatedData { what, who, membership }) => {
+        None => Ok(AfterInstance::Stop),
+        Some(DataProblem::Ordered) => Ok(AfterInstance::Restart),
+        Some(DataProblem::Outdated(OutdatedData { what, who, membership })) => {
             announce!(
                 EventId::Quarantined,
                 { fields::PEER } = %who,
@@ -57,37 +62,51 @@ pub async fn leave_when_outdated(
     }
 }
 
-/// Compares each new quarantine directory with the cluster's data, and logs the writes that the
-/// cluster lacks.
+/// Compares each quarantine directory with the cluster's data unless that has been done, and logs
+/// the writes that the cluster lacks.
 pub async fn log_diverged_writes(env: Env, path: PathBuf, store: Store) {
-    let reported = async {
-        for quarantine_dir in diverged_writes::not_compared(&env, &path)? {
-            let (reading, from, store) = (env.clone(), quarantine_dir.clone(), store.clone());
-            let compared = tokio::task::spawn_blocking(move || {
-                diverged_writes::compare(&reading, &from, &store)
-            });
-            // The process is stopping, and the next start repeats the comparison.
-            let Ok(found) = compared.await else { return Ok(()) };
-            let found = found?;
-            let report = diverged_writes::report(&env, &quarantine_dir, &found).await?;
-            log_result(&quarantine_dir, &report, &found);
+    // A read error is ignored, because the store reports it and stops the node.
+    let Ok(reference) = blocking(|| Reference::of(&store)) else { return };
+    let all = blocking(|| diverged_writes::not_compared(&env, &path, reference));
+    for one in all.unwrap_or_default() {
+        let quarantine_dir = path.join(&one.name);
+        // The operator who has restored a backup expects to lose writes, and has been warned.
+        let is_news = one.is_quarantine() && !diverged_writes::has_report(&env, &quarantine_dir);
+        let (env, from, store) = (env.clone(), quarantine_dir.clone(), store.clone());
+        let work = async move {
+            let found = diverged_writes::compare(&env, &from, &store).await?;
+            let report = diverged_writes::report(&env, &from, reference, &found).await;
+            Ok::<_, String>((report.map_err(|error| error.to_string())?, found))
+        };
+        // The process is stopping, and the next start repeats the comparison.
+        let Ok(Ok(compared)) = tokio::task::spawn_blocking(|| block_on(work)).await else { return };
+        match compared {
+            Ok((report, found)) => log_result(&quarantine_dir, &report, &found, is_news),
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot read {} to check whether it has writes that the cluster lacks",
+                quarantine_dir.display()
+            ),
         }
-        Ok::<_, diverged_writes::CompareError>(())
-    };
-    if let Err(error) = reported.await {
-        tracing::warn!(
-            %error,
-            "cannot read the quarantined data to check whether it has writes that the cluster \
-             lacks; every acknowledged write is on a majority of the servers"
-        );
     }
 }
 
-fn log_result(quarantine_dir: &Path, report: &Path, found: &diverged_writes::OnlyHere) {
+fn log_result(quarantine_dir: &Path, report: &Path, found: &OnlyHere, is_news: bool) {
     let quarantine_dir = quarantine_dir.display();
-    if found.writes == 0 {
+    if let Some(error) = &found.log_error {
+        tracing::warn!(
+            %error,
+            "the log in {quarantine_dir} is damaged, so its last writes were not compared with the \
+             cluster's data"
+        );
+    } else if found.writes == 0 {
         tracing::info!("the cluster has every write of the data in {quarantine_dir}");
+    }
+    if found.writes == 0 {
         return;
+    } else if !is_news {
+        let (writes, report) = (found.writes, report.display());
+        return tracing::info!("{report} lists {writes} writes that the cluster does not have");
     }
     let keys: Vec<&str> = found.lines.iter().take(KEYS_NAMED).map(|(_, key)| &**key).collect();
     announce!(

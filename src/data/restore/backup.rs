@@ -31,13 +31,15 @@ pub struct RestoreRequest {
     /// The open file, or `None` if the backup may be in S3.
     file: Option<(PathBuf, Arc<dyn DiskFile>)>,
     /// A quarantine directory to restore instead of a file.
-    quarantine_dir: Option<PathBuf>,
+    pub(super) quarantine_dir: Option<PathBuf>,
     /// The token from the configuration or the command line.
     pub(super) given: Option<Password>,
     /// The token that K3s on this board has.
     of_k3s: Option<Secret>,
     /// The incarnations of the servers that the prompt has named. No other server gets an order.
     pub confirmed: Vec<u64>,
+    /// Whether quarantined data may be restored although a server has newer data of its kind.
+    pub allows_older: bool,
 }
 
 impl RestoreRequest {
@@ -73,6 +75,7 @@ impl RestoreRequest {
             given,
             of_k3s,
             confirmed: Vec::new(),
+            allows_older: false,
         })
     }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::recovery::reset_flag::ResetRefused;
+use k3s_server_base::proto::node::QuarantinedData;
 use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::pki::PkiError;
 use k3s_server_cluster::token::ObtainError;
@@ -41,6 +42,30 @@ pub enum RestoreError {
     /// A restore on the named server is in progress. A second one would cause a split brain.
     #[error("a restore was started on {0} within the last minute; nothing was changed here")]
     Another(String),
+    /// Another `resolve-split` has reserved the named server.
+    #[error("another `resolve-split` is sending its orders to {0}; this one has changed nothing")]
+    AnotherResolution(String),
+    /// The side to keep has received orders or lost its quorum since the question.
+    #[error(
+        "{0} has stopped serving since the question, perhaps because another command replaces that \
+         side's data; this one has changed nothing"
+    )]
+    KeptSideChanged(String),
+    /// Another quarantine directory continues the one that is to be restored.
+    #[error(
+        "{name} ends at revision {revision} and lacks later writes: {server} has newer data, up to \
+         revision {}; nothing was changed", newer.revision
+    )]
+    NewerData {
+        /// The directory that is to be restored.
+        name: String,
+        /// The last revision in that directory.
+        revision: i64,
+        /// The name of the server that has the newest data.
+        server: String,
+        /// The newest data. Its name is empty if that server has not quarantined it yet.
+        newer: Box<QuarantinedData>,
+    },
     /// A trial would disturb a cluster.
     #[error("a trial needs a spare board, but {0}; nothing was changed")]
     NoSpare(String),
@@ -53,6 +78,9 @@ pub enum RestoreError {
     /// There is no split brain to resolve.
     #[error("no server with different data responds; nothing was changed")]
     NoSplit,
+    /// Only the named servers are in contact with the other side.
+    #[error("the other side responds only to {0}, and not to this server; nothing was changed")]
+    SplitSeenElsewhere(String),
     /// The operator's choice does not select one other side.
     #[error("expected the name of one of these servers, to select its side: {0}")]
     WhichSide(String),
@@ -69,6 +97,9 @@ pub enum RestoreError {
     /// These servers have restarted, have a full card, or run a release without orders.
     #[error("{0} did not accept the order to resync")]
     OrderRefused(String),
+    /// These servers did not respond to their orders.
+    #[error("{0} did not confirm the order to resync, but may have stored it")]
+    OrderUnconfirmed(String),
     /// Quarantined data cannot be read.
     #[error("{}: {why}", path.display())]
     Quarantine {
@@ -144,7 +175,27 @@ impl RestoreError {
             }
             Self::TrialOverData(_) => "use a spare board, or add `--replace-data`",
             Self::OrderRefused(_) => {
-                "run this command again; on a server of release 0.2.0, run `k3s-server join` instead"
+                "run this command again; if it fails again, check that those servers have free \
+                 space and run the same release as this one"
+            }
+            Self::OrderUnconfirmed(_) => {
+                "run `k3s-server status` there; if `split-cluster` remains, run this command again"
+            }
+            Self::AnotherResolution(_) | Self::KeptSideChanged(_) => {
+                "see `k3s-server status`; if `split-cluster` remains after two minutes, run this \
+                 command again"
+            }
+            Self::SplitSeenElsewhere(names) => return Some(format!("run this command on {names}")),
+            Self::NewerData { server, newer, .. } => {
+                let step = if newer.name.is_empty() {
+                    format!(
+                        "start k3s-server on this board, wait until {server} has resynced, and run \
+                         this command again"
+                    )
+                } else {
+                    format!("run `k3s-server restore {}` on {server}", newer.name)
+                };
+                return Some(format!("{step}; to restore the older data, add `--allow-older`"));
             }
             Self::S3(_)
             | Self::Quarantine { .. }
@@ -175,6 +226,11 @@ impl RestoreError {
             Self::Refused(refused) => !matches!(refused, ResetRefused::Io { .. }),
             Self::S3(_)
             | Self::Another(_)
+            | Self::AnotherResolution(_)
+            | Self::KeptSideChanged(_)
+            | Self::NewerData { .. }
+            | Self::SplitSeenElsewhere(_)
+            | Self::OrderUnconfirmed(_)
             | Self::Quarantine { .. }
             | Self::NotRunning
             | Self::NoSplit

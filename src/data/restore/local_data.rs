@@ -15,7 +15,7 @@ use k3s_server_settings::config::Config;
 use super::error::RestoreError;
 use super::replaced_history::ReplacedHistory;
 use crate::data_dir::{LockedDataDir, medium_of, tuning};
-use crate::recovery::damaged;
+use crate::recovery::{damaged, last_write};
 use k3s_server_k3s::token::take;
 
 /// The contents of this server's data directory before a restore. The default describes a new card.
@@ -58,11 +58,13 @@ impl LocalData {
         // A joining node has nothing beyond its small files.
         let Some(identity) = identity.filter(|one| !one.phase.joins()) else { return Ok(here) };
         let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
+        let log_modified = last_write::log_modified(env, &path);
         let dir = match locked.open(env, identity, &tuning).await {
             Ok(dir) => dir,
             Err(error) if damaged::is_damage(&error) => return Ok(here),
             Err(error) => return Err(error.into()),
         };
+        last_write::save_after_open(env, &dir, log_modified).await;
         let view = dir.store.read().ok();
         let read = view.and_then(|view| ReplacedHistory::of_data(&view, &dir.wal).ok());
         // Nothing was written, so a failure to close loses nothing.

@@ -5,10 +5,11 @@
 //!
 //! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and
 //! `peer_client` queries the other servers. [`replaced_history`] collects from all three what the
-//! restored data must record, and `cluster` chooses the cluster id and CA. `plan` runs these checks,
-//! and `report` describes the result. `run` carries the plan out, and [`replace_files`] replaces
-//! the files. [`unit`] stops and starts the service. `from_quarantine` turns quarantined data into
-//! a backup, and [`resolve_split`] ends a split brain.
+//! restored data must record, and `cluster` chooses the cluster id and CA. `plan` runs these
+//! checks, and `report` describes the result. `run` carries the plan out, and [`replace_files`]
+//! replaces the files. [`unit`] stops and starts the service. `from_quarantine` turns quarantined
+//! data into a backup, `copies` compares it with that of the other servers, and [`resolve_split`]
+//! ends a split brain.
 //!
 //! # Invariants
 //!
@@ -22,6 +23,7 @@
 
 mod backup;
 mod cluster;
+mod copies;
 mod error;
 mod from_quarantine;
 mod local_data;
@@ -38,6 +40,8 @@ pub mod unit;
 mod tests;
 
 pub use backup::{RestoreRequest, verify};
+pub use copies::{OtherCopy, other_copies};
 pub use error::RestoreError;
 pub use plan::{Restore, RestoreScope};
+pub use report::UNDO;
 pub use run::{RestorePreview, as_reset};

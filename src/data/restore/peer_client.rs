@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use k3s_server_base::env::Env;
-use k3s_server_base::proto::node::{Credentials, HelloReply, Order};
+use k3s_server_base::proto::node::{Credentials, HelloReply, Inventory, InventoryRequest, Order};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{CallMetadata, Peers};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, PkiError};
-use k3s_server_cluster::start_check::ProbeClient;
+use k3s_server_cluster::start_check::{OrderResult, ProbeClient};
 use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
@@ -41,6 +41,15 @@ pub(super) enum OrderTarget {
 pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let name = |one: &Member| format!("{} ({})", one.name, one.peer_urls.join(", "));
     members.into_iter().map(name).collect::<Vec<_>>().join(", ")
+}
+
+/// The servers that have not confirmed an order.
+#[derive(Debug, Default)]
+pub(super) struct FailedOrders {
+    /// The servers that have not stored the order.
+    pub(super) not_accepted: Vec<Member>,
+    /// The servers that may have stored it.
+    pub(super) unknown: Vec<Member>,
 }
 
 /// A command's connections to the other servers.
@@ -110,6 +119,59 @@ impl PeerClient {
         }
     }
 
+    /// Returns the inventories of the servers that send one.
+    pub(super) async fn inventories(
+        &self,
+        servers: impl IntoIterator<Item = &Member>,
+        wanted: InventoryRequest,
+    ) -> BTreeMap<NodeId, Inventory> {
+        let request =
+            async |server: &Member| Some((server.id, self.finder.inventory(server, wanted).await?));
+        join_all(servers.into_iter().map(request)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the inventories of the servers that have responded, and adds the former members in
+    /// them to `history`. Another side may be a rehearsal, so its removals do not count.
+    pub(super) async fn add_inventories(
+        &self,
+        history: &mut ReplacedHistory,
+        responses: &PeerResponses,
+        wanted: InventoryRequest,
+    ) -> BTreeMap<NodeId, Inventory> {
+        let responding = history.members().filter(|one| responses.contains_key(&one.id));
+        let mut inventories = self.inventories(responding, wanted).await;
+        for (server, inventory) in &mut inventories {
+            let former = inventory.former_members.take();
+            if let Some(former) = former.filter(|_| history.is_on_same_side(*server)) {
+                history.add_former_members(former);
+            }
+        }
+        inventories
+    }
+
+    /// Reserves the servers for a `resolve-split`, and returns their present responses. Every
+    /// command asks in the order of the ids, so the first server that two commands both reach
+    /// decides which of them goes ahead.
+    pub(super) async fn reserve_for_split(
+        &self,
+        servers: &[Member],
+    ) -> Result<PeerResponses, RestoreError> {
+        let mut responses = PeerResponses::new();
+        for server in BTreeMap::from_iter(servers.iter().map(|one| (one.id, one))).into_values() {
+            let Some(reply) = self.finder.reserve_for_split(server).await else { continue };
+            if ![0, self.finder.incarnation].contains(&reply.reserved_by) {
+                return Err(RestoreError::AnotherResolution(server.name.clone()));
+            }
+            responses.insert(server.id, reply);
+        }
+        Ok(responses)
+    }
+
+    /// Ends the reservations of [`PeerClient::reserve_for_split`].
+    pub(super) async fn release(&self, servers: &[Member]) {
+        join_all(servers.iter().map(|server| self.finder.release(server))).await;
+    }
+
     /// Reserves the servers for a restore on the server `on`. Every command asks in the same order,
     /// so the first server decides which of two concurrent restores goes ahead.
     pub(super) async fn reserve(
@@ -128,22 +190,30 @@ impl PeerClient {
     }
 
     /// Orders each recipient to take the data `target` from `sources`.
-    /// Returns the servers that have not accepted the order.
     pub(super) async fn order(
         &self,
         recipients: &[RespondingPeer],
         target: OrderTarget,
         sources: &[Member],
-    ) -> Vec<Member> {
+    ) -> FailedOrders {
         let (target, SideId(side)) = match target {
             OrderTarget::Restore { id, side } => (id, side),
             OrderTarget::Side(side) => (side.0, side),
         };
         let send = async |(server, reply): &RespondingPeer| {
             let servers = sources.iter().map(raft::wire_member).collect();
-            let order = Order { node: server.id.get(), nonce: reply.nonce, target, servers };
-            (!self.finder.order(server, order, side).await).then(|| server.clone())
+            let order =
+                Order { node: server.id.get(), nonce: reply.nonce, target, servers, epoch: 0 };
+            (server.clone(), self.finder.order(server, order, side).await)
         };
-        join_all(recipients.iter().map(send)).await.into_iter().flatten().collect()
+        let mut failed = FailedOrders::default();
+        for (server, result) in join_all(recipients.iter().map(send)).await {
+            match result {
+                OrderResult::Accepted => {}
+                OrderResult::NotAccepted => failed.not_accepted.push(server),
+                OrderResult::Unknown => failed.unknown.push(server),
+            }
+        }
+        failed
     }
 }

@@ -5,22 +5,24 @@ use std::path::Path;
 
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::TLS;
-use k3s_server_base::proto::node::Credentials;
+use k3s_server_base::proto::node::{Credentials, InventoryRequest};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::identity::{self, Identity};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki};
+use k3s_server_cluster::split_brain::left_behind;
 use k3s_server_cluster::start_check;
 use k3s_server_raft::Member;
 use k3s_server_settings::config::{Config, StartMode};
 
 use super::backup::{BackupSecrets, LoadedBackup, RestoreRequest};
 use super::cluster::{self, ClusterIdentitySource};
+use super::copies::Copies;
 use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{PeerClient, PeerResponses, RespondingPeer, names};
 use super::replaced_history::ReplacedHistory;
 use crate::conversion::ConversionError;
-use crate::recovery::reset_flag;
+use crate::recovery::{inventory, replayed, reset_flag};
 
 /// The space that a node needs for its log and ballast, in addition to its state.
 pub(super) const LOG_AND_BALLAST_BYTES: u64 = 96 << 20;
@@ -72,6 +74,8 @@ pub(super) struct RestorePlan {
     pub(super) others: PeerClient,
     /// The servers that get an order. They are reserved for this restore.
     pub(super) recipients: Vec<RespondingPeer>,
+    /// The names of the servers that may have quarantined newer data than that to be restored.
+    pub(super) not_asked: Vec<String>,
 }
 
 impl Restore<'_> {
@@ -103,6 +107,26 @@ impl Restore<'_> {
         }
         // Always a new id: a copy of this card from before the restore has the old one.
         let server = server(config, identity::random_node(env));
+        // The prompt runs the comparison of quarantined data, while this server still serves.
+        let compared = request.quarantine_dir.as_deref();
+        let compared = compared.filter(|_| step == Step::Preview && !request.allows_older);
+        let quarantined = compared.is_some();
+        let wanted = InventoryRequest { former_members: true, quarantined, last_write: false };
+        let inventories = others.add_inventories(&mut history, &responses, wanted).await;
+        let keeps_cluster = here.identity.is_some_and(|own| own.cluster.get() == authority.cluster);
+        if keeps_cluster && !responses.contains_key(&node) {
+            self.add_local_former_members(&mut history, scratch).await;
+        }
+        let mut not_asked = Vec::new();
+        if let Some(path) = compared {
+            let data = inventory::describe(env, path, scratch).await;
+            let data = data.map_err(|why| RestoreError::Quarantine { path: path.into(), why })?;
+            let left = history.left(&server);
+            let mut copies = Copies::collect(config, env, scratch, &left, inventories).await;
+            copies.add_waiting(&data, &left, &responses);
+            copies.refuse_if_older(&data)?;
+            not_asked = copies.not_asked;
+        }
         let mut recipients = find_recipients(&history, &server, responses);
         recipients.retain(|(one, reply)| match step {
             // A server on another side may be the real cluster, and this one a spare board.
@@ -110,7 +134,16 @@ impl Restore<'_> {
             Step::Replace => request.confirmed.contains(&reply.incarnation),
         });
         others.reserve(&server.name, &recipients).await?;
-        Ok(RestorePlan { backup, authority, history, server, others, recipients })
+        Ok(RestorePlan { backup, authority, history, server, others, recipients, not_asked })
+    }
+
+    /// Adds the former members that this server's data knows, for a server that does not respond.
+    /// Damaged data is skipped.
+    async fn add_local_former_members(&self, history: &mut ReplacedHistory, scratch: &Path) {
+        let read = replayed::read(self.env, &self.config.db_dir, scratch, |data| {
+            left_behind::former_members(&data.view).map_err(|error| error.to_string())
+        });
+        history.add_former_members(read.await.unwrap_or_default());
     }
 
     /// Refuses a restore with K3s' flags while the other servers have a quorum, because they would
@@ -153,7 +186,7 @@ fn find_recipients(
     let mut left = history.left(server);
     left.sort_by_key(|one| one.id);
     let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
-    // Release 0.2.0 does not report `self_`, and takes no orders.
+    // A release that does not report `self_` takes no orders.
     responders.filter(|(_, reply)| reply.self_.is_some()).collect()
 }
 

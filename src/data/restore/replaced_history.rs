@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use k3s_server_base::mutants::{Mutant, is_planted};
-use k3s_server_base::proto::node::{HelloReply, NodeRecord, Reset};
+use k3s_server_base::proto::node::{FormerMembers, HelloReply, NodeRecord, Reset};
 use k3s_server_base::types::{NodeId, Revision, Term};
 use k3s_server_cluster::split_brain::sides;
 use k3s_server_cluster::start_check;
@@ -34,6 +34,10 @@ pub struct ReplacedHistory {
     own_resets: BTreeSet<u64>,
     /// The servers that have responded from this server's side, or hold an order to join it.
     same_side: BTreeSet<NodeId>,
+    /// The servers that have responded from any side.
+    responding: BTreeSet<NodeId>,
+    /// The nodes that an earlier reset has left behind, and that are no longer awaited.
+    not_awaited: BTreeSet<NodeId>,
     /// The id that this server had before the restore.
     pub(super) own: Option<NodeId>,
 }
@@ -105,10 +109,23 @@ impl ReplacedHistory {
         Ok(())
     }
 
+    /// Adds what this side's data knows of nodes that have left. A backup, and the small files of
+    /// this server, still name such nodes.
+    pub(super) fn add_former_members(&mut self, former: FormerMembers) {
+        self.not_awaited.extend(former.not_awaited.into_iter().map(NodeId::new));
+        let removed = former.removed.into_iter().map(|one| {
+            let record =
+                NodeRecord { retired: true, retired_reason: one.reason, ..NodeRecord::default() };
+            (NodeId::new(one.node), record)
+        });
+        self.add(&[], Vec::new(), removed.collect());
+    }
+
     /// Adds the response of the server `who` to the node `own`.
     pub fn add_response(&mut self, own: NodeId, who: NodeId, reply: &HelloReply) {
         let mut members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
         let resets = sides::resets(reply).to_vec();
+        self.responding.insert(who);
         // If the peer lacks one of this server's resets, this server may be a rehearsal and the
         // peer the real cluster.
         let knows = |id: &u64| resets.iter().any(|one| one.id == *id);
@@ -155,6 +172,8 @@ impl ReplacedHistory {
         let mut names = BTreeSet::from([&server.name]);
         let mut others: Vec<_> =
             self.members().filter(|one| one.id != server.id && Some(one.id) != self.own).collect();
+        others
+            .retain(|one| !self.not_awaited.contains(&one.id) || self.responding.contains(&one.id));
         others.sort_by_key(|member| !self.is_on_same_side(member.id));
         others.into_iter().filter(|member| names.insert(&member.name)).cloned().collect()
     }

@@ -7,7 +7,7 @@ use k3s_server_raft::Member;
 
 use super::backup::{BackupSecrets, LoadedBackup};
 use super::local_data::LocalData;
-use super::peer_client::names;
+use super::peer_client::{FailedOrders, names};
 use super::plan::{LOG_AND_BALLAST_BYTES, RestorePlan, RestoreScope};
 use crate::conversion::convert::ConversionSummary;
 
@@ -17,12 +17,18 @@ pub const UNDO: &str = "Each server quarantines its old data. To undo this, run 
 
 /// Returns the warning that the operator must confirm.
 pub(super) fn warning(plan: &RestorePlan, scope: RestoreScope) -> String {
-    let RestorePlan { backup, server, recipients, .. } = plan;
+    let RestorePlan { backup, server, recipients, not_asked, .. } = plan;
     let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
     let replaced = server.name.clone() + &others.collect::<String>();
     let mut text = format!("{}: {}\n", backup.path.display(), backup.describe());
     if matches!(scope, RestoreScope::Trial { .. }) {
         text += "The backup becomes a separate cluster with a new id and CA. Its K3s runs the backup's pods and jobs.\n";
+    }
+    if !not_asked.is_empty() {
+        text += &format!(
+            "These servers could not be asked whether they have quarantined newer data: {}.\n",
+            not_asked.join(", ")
+        );
     }
     text + &format!(
         "WARNING: This replaces the data on {replaced} with the backup, and restarts K3s there. Every write since the backup is lost.{}\n{UNDO}",
@@ -55,14 +61,29 @@ pub(super) fn exceptions(plan: &RestorePlan) -> String {
     not_ordered(&missed) + &full.collect::<String>()
 }
 
+/// Returns the lines about the servers that have not confirmed their orders.
+pub(super) fn failed_orders(FailedOrders { not_accepted, unknown }: &FailedOrders) -> String {
+    let mut text = not_ordered(not_accepted);
+    if !unknown.is_empty() {
+        text += &format!(
+            "\nThese servers did not confirm the order, so it is unknown whether they replace their \
+             data: {}. If `k3s-server status` later reports `split-cluster`, run `k3s-server \
+             resolve-split --keep-local` on this server to resync them.",
+            names(unknown)
+        );
+    }
+    text
+}
+
 /// Returns the line about servers without an order, or an empty string if there are none.
-pub(super) fn not_ordered(servers: &[Member]) -> String {
+fn not_ordered(servers: &[Member]) -> String {
     if servers.is_empty() {
         return String::new();
     }
     format!(
-        "\nThese servers were not reached or cannot take part, and keep their data: {}. When they \
-         are online, run `k3s-server resolve-split --keep-local` on this server to resync them.",
+        "\nThese servers were not reached or cannot take part, and get no order from this restore: \
+         {}. When they are online, run `k3s-server resolve-split --keep-local` on this server to \
+         resync them.",
         names(servers)
     )
 }

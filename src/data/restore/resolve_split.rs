@@ -2,9 +2,11 @@
 //!
 //! Only the peer port is used, so this also works on and for servers that wait for a quorum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k3s_server_base::env::Env;
+use k3s_server_base::proto::node::{Inventory, InventoryRequest};
+use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::split_brain::sides;
 use k3s_server_raft::{self as raft, Member};
@@ -13,7 +15,7 @@ use k3s_server_settings::config::Config;
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{OrderTarget, PeerClient, RespondingPeer, SideId, names};
+use super::peer_client::{OrderTarget, PeerClient, PeerResponses, RespondingPeer, SideId, names};
 
 /// The operator's choice of the data to keep.
 #[derive(Clone, Copy, Debug)]
@@ -24,13 +26,33 @@ pub struct DataToKeep<'a> {
     pub other: Option<&'a str>,
 }
 
-/// Sends the orders if `confirm` accepts the warning. Returns the report for the operator, or
+/// The facts about one side that help the operator to choose.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SideSummary {
+    /// The names and addresses of the side's servers.
+    pub servers: String,
+    /// The time of the last write, in seconds since 1970, if a server has reported it.
+    pub last_write: Option<u64>,
+    /// The size of the state.
+    pub bytes: u64,
+}
+
+/// The choice that the operator must confirm.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Resolution {
+    /// The side that keeps its data.
+    pub kept: SideSummary,
+    /// The sides whose data is replaced.
+    pub replaced: Vec<SideSummary>,
+}
+
+/// Sends the orders if `confirm` accepts the choice. Returns the report for the operator, or
 /// `None` if the operator declined.
 pub async fn resolve(
     config: &Config,
     env: &Env,
     choice: DataToKeep<'_>,
-    confirm: impl FnOnce(&str) -> bool,
+    confirm: impl AsyncFnOnce(&Resolution) -> bool,
 ) -> Result<Option<String>, RestoreError> {
     let LocalData { identity, authority, mut history, .. } =
         LocalData::from_small_files(env, &config.db_dir)?;
@@ -48,32 +70,86 @@ pub async fn resolve(
         let responses = others.query(&mut history).await;
         // A copy of this card may respond under the same id.
         let local = responses.get(&own.node).filter(|reply| reply.epoch == own.epoch);
-        let local = sides::id(local.ok_or(RestoreError::NotRunning)?);
+        let local = local.ok_or(RestoreError::NotRunning)?;
+        let (local, lists_split) = (sides::id(local), !local.other_sides.is_empty());
         let all = history.members().filter_map(|one| {
             let reply = responses.get(&one.id)?.clone();
             let current = reply.self_.clone().filter(|current| !current.peer_urls.is_empty());
             Some((current.map_or_else(|| one.clone(), raft::member_from_wire), reply))
         });
-        let (kept, replaced) = divide(all.collect(), local, choice)?;
-        let (target, kept) = (sides::id(&kept[0].1), members(&kept));
-        let warning = format!(
-            "WARNING: This replaces the data on {} with the data from {}, and restarts K3s there.\n{}",
-            names(&members(&replaced)),
-            names(&kept),
-            super::report::UNDO
-        );
-        if !confirm(&warning) {
+        let (kept, replaced) = match divide(all.collect(), local, choice) {
+            // This server lists the other side for a while after its last response.
+            Err(RestoreError::SplitSeenElsewhere(_)) if lists_split => Err(RestoreError::NoSplit),
+            divided => divided,
+        }?;
+        let servers = [members(&kept), members(&replaced)].concat();
+        let wanted = InventoryRequest { last_write: true, ..InventoryRequest::default() };
+        let inventories = others.inventories(&servers, wanted).await;
+        let resolution = Resolution {
+            kept: summaries(&kept, &inventories).remove(0),
+            replaced: summaries(&replaced, &inventories),
+        };
+        if !confirm(&resolution).await {
             return Ok(None);
         }
-        match others.order(&replaced, OrderTarget::Side(SideId(target)), &kept).await {
-            refused if refused.is_empty() => Ok(Some(format!(
-                "Now resyncing: {}. `k3s-server status` shows the progress.",
-                names(&members(&replaced))
-            ))),
-            refused => Err(RestoreError::OrderRefused(names(&refused))),
+        let sent = send_orders(&others, &servers, &kept, &replaced).await;
+        // A server that is still storing its order must not count as serving for another command.
+        if !matches!(sent, Err(RestoreError::OrderUnconfirmed(_))) {
+            others.release(&servers).await;
         }
+        sent?;
+        let replaced = names(&members(&replaced));
+        Ok(Some(format!("Now resyncing: {replaced}. `k3s-server status` shows the progress.")))
     })
     .await
+}
+
+/// Sends the orders, unless another command is doing so or has done so since the question. Two
+/// opposite commands would otherwise leave no server that serves.
+async fn send_orders(
+    others: &PeerClient,
+    servers: &[Member],
+    kept: &[RespondingPeer],
+    replaced: &[RespondingPeer],
+) -> Result<(), RestoreError> {
+    if !still_serves(kept, &others.reserve_for_split(servers).await?) {
+        return Err(RestoreError::KeptSideChanged(names(&members(kept))));
+    }
+    let target = OrderTarget::Side(SideId(sides::id(&kept[0].1)));
+    let failed = others.order(replaced, target, &members(kept)).await;
+    if !failed.unknown.is_empty() {
+        let all = failed.unknown.iter().chain(&failed.not_accepted);
+        Err(RestoreError::OrderUnconfirmed(names(all)))
+    } else if !failed.not_accepted.is_empty() {
+        Err(RestoreError::OrderRefused(names(&failed.not_accepted)))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether a server of the kept side still serves, and none has received a new order.
+fn still_serves(kept: &[RespondingPeer], now: &PeerResponses) -> bool {
+    let both = || kept.iter().filter_map(|(one, before)| Some((before, now.get(&one.id)?)));
+    both().any(|(_, now)| sides::serves(now))
+        && both().all(|(before, now)| before.ordered_to == now.ordered_to || !now.yields)
+}
+
+/// Describes each side among these servers.
+fn summaries(
+    servers: &[RespondingPeer],
+    inventories: &BTreeMap<NodeId, Inventory>,
+) -> Vec<SideSummary> {
+    let ids: BTreeSet<u64> = servers.iter().map(|(_, reply)| sides::id(reply)).collect();
+    let summary = |id: u64| {
+        let side = || servers.iter().filter(move |(_, reply)| sides::id(reply) == id);
+        let times = side().filter_map(|(one, _)| Some(inventories.get(&one.id)?.last_write));
+        SideSummary {
+            servers: names(side().map(|(one, _)| one)),
+            last_write: times.max().filter(|time| 0 < *time),
+            bytes: side().map(|(_, reply)| reply.state_bytes).max().unwrap_or_default(),
+        }
+    };
+    ids.into_iter().map(summary).collect()
 }
 
 fn members(responders: &[RespondingPeer]) -> Vec<Member> {
@@ -92,7 +168,12 @@ fn divide(
     let named = there.iter().filter(|(one, _)| other.is_none_or(|name| one.name == name));
     let chosen: BTreeSet<u64> = named.map(|(_, reply)| sides::id(reply)).collect();
     if there.is_empty() {
-        return Err(RestoreError::NoSplit);
+        let in_contact = here.iter().filter(|(_, reply)| !reply.other_sides.is_empty());
+        let in_contact: Vec<&str> = in_contact.map(|(one, _)| &*one.name).collect();
+        return Err(match in_contact.join(" or ") {
+            names if names.is_empty() => RestoreError::NoSplit,
+            names => RestoreError::SplitSeenElsewhere(names),
+        });
     } else if chosen.is_empty() || 1 < chosen.len() && !keep_local {
         return Err(RestoreError::WhichSide(names(&members(&there))));
     }

@@ -121,12 +121,12 @@ impl Restore<'_> {
         let quarantine_dir = replace_files::replace(env, dir).await?;
         // Last, so that a restore which fails or is interrupted leaves no order behind.
         let sources = std::slice::from_ref(&plan.server);
-        let refused = plan.others.order(&plan.recipients, target, sources).await;
+        let failed = plan.others.order(&plan.recipients, target, sources).await;
         Ok(Outcome {
             restored: report::restored(&plan.backup, &summary, quarantine_dir.as_deref())
                 + report::token_note(&here, &plan.backup, &password),
             left: plan.history.left(&plan.server),
-            exceptions: report::exceptions(&plan) + &report::not_ordered(&refused),
+            exceptions: report::exceptions(&plan) + &report::failed_orders(&failed),
         })
     }
 

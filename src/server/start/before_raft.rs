@@ -50,8 +50,9 @@ use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
 use k3s_server_data::data_dir::{BatchTuning, DataDir, LockedDataDir, medium_of, tuning};
 use k3s_server_data::recovery::copied_card::{self, CopiedCardCheck};
-use k3s_server_data::recovery::damaged;
 use k3s_server_data::recovery::instance_end::AfterInstance;
+use k3s_server_data::recovery::inventory::Inspector;
+use k3s_server_data::recovery::{damaged, last_write};
 use k3s_server_data::restore;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
@@ -166,6 +167,7 @@ pub(crate) async fn enter(
     };
     let path = locked.path.clone();
     let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
+    let log_modified = last_write::log_modified(env, &path);
     let dir = match locked.open(env, identity, &tuning).await {
         Ok(dir) => dir,
         Err(error) => {
@@ -173,6 +175,7 @@ pub(crate) async fn enter(
         }
     };
     dir.announce();
+    last_write::save_after_open(env, &dir, log_modified).await;
     let hardware_id = HardwareId::of(Path::new("/"), &path);
     hardware_id.log_if_moved(env, &path);
     let store = dir.store.clone();
@@ -215,6 +218,7 @@ async fn connect_and_check(
         links.refuse_needless_reset(&dir).await?;
         return reset(env, &dir, &member).await.map(ControlFlow::Break);
     }
+    links.peer_records.set_inspector(Arc::new(Inspector::new(env, &dir.path)));
     let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, joiners: pki.accept(Port::Join)? };
     let incoming =
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());

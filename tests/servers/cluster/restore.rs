@@ -2,6 +2,8 @@
 
 mod orders;
 mod other_servers;
+mod prompts;
+mod undo;
 
 use std::fs;
 

@@ -10,7 +10,7 @@ use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::{expect_fix, quoted};
 use crate::support::machine::{CONFIGURATION, Machine, copy_dir, until};
 
-fn quarantined(machine: &Machine) -> Vec<String> {
+pub(super) fn quarantined(machine: &Machine) -> Vec<String> {
     let all = machine.cli(&["quarantine", "list", "-o", "json"]).json();
     all.as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap().to_owned()).collect()
 }
@@ -20,7 +20,7 @@ fn cluster_id(machine: &Machine) -> String {
 }
 
 /// Waits for the critical condition `split-cluster`, and returns the command that it names.
-fn split_command(machine: &Machine) -> String {
+pub(super) fn split_command(machine: &Machine) -> String {
     let condition = wait_for_condition(machine, "split-cluster", None);
     assert_eq!(condition["severity"], "critical");
     quoted(condition["remedy"].as_str().unwrap(), "k3s-server ").to_owned()
@@ -35,7 +35,7 @@ fn wait_for_critical(machine: &Machine, id: &str) {
     });
 }
 
-fn run_confirmed(machine: &Machine, command: &str) {
+pub(super) fn run_confirmed(machine: &Machine, command: &str) {
     machine.run(&command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>());
 }
 
@@ -147,6 +147,61 @@ fn ordered_server_waits_with_its_data_across_a_power_cut_and_the_order_can_be_ca
     }
     cluster.machines[1..].iter_mut().for_each(Machine::start);
     wait_for_value(&cluster.machines[1], "declined", "still serving");
+}
+
+#[test]
+fn order_expires_when_its_server_has_served_since() {
+    let (mut cluster, backup) = three();
+    cluster.machines[0].stop();
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    let rename = |machine: &mut Machine, from: &str, to: &str| {
+        machine.kill();
+        fs::rename(machine.db_dir().join(from), machine.db_dir().join(to)).unwrap();
+        machine.start();
+    };
+    // With the file hidden, the servers behave like a release that ignores it.
+    cluster.machines[1..].iter_mut().for_each(|machine| rename(machine, "order", "hidden"));
+    cluster.machines[1..].iter_mut().for_each(|machine| _ = machine.ready());
+    cluster.machines[1].put("after", "acknowledged");
+    wait_for_value(&cluster.machines[2], "after", "acknowledged");
+
+    cluster.machines[0].up();
+    cluster.machines[1..].iter_mut().for_each(|machine| rename(machine, "hidden", "order"));
+
+    for machine in &cluster.machines[1..] {
+        wait_for_value(machine, "after", "acknowledged");
+        assert!(quarantined(machine).is_empty() && !machine.db_dir().join("order").exists());
+    }
+    split_command(&cluster.machines[0]);
+}
+
+#[test]
+fn servers_that_wait_with_an_order_are_reported_with_the_way_to_cancel_it() {
+    let (mut cluster, backup) = three();
+    let image = cluster.dir().join("image");
+    let first = &mut cluster.machines[0];
+    first.stop();
+    copy_dir(first.db_dir(), &image);
+    first.run(&["restore", &backup, "--yes"]);
+    fs::remove_dir_all(first.db_dir()).unwrap();
+    fs::rename(image, first.db_dir()).unwrap();
+
+    first.start();
+
+    for (id, board) in
+        [("no-quorum", None), ("server-away", Some("pi-2")), ("server-away", Some("pi-3"))]
+    {
+        until(&format!("the fix of {id} names the file"), || {
+            let condition = listed(first, id, board).unwrap_or_default();
+            condition["remedy"].as_str().is_some_and(|fix| fix.contains("`order`"))
+        });
+    }
+    for machine in &mut cluster.machines[1..] {
+        fs::remove_file(machine.db_dir().join("order")).unwrap();
+        machine.stop();
+        machine.start();
+    }
+    cluster.machines.iter().for_each(|machine| wait_for_value(machine, "kept", "since"));
 }
 
 #[test]

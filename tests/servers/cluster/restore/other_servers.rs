@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use crate::cluster::conditions::{listed, wait_for_condition};
 use crate::support::cluster::Cluster;
 use crate::support::events::{EventId, assert_logged, assert_mentions};
 use crate::support::fixes::expect_fix;
@@ -104,6 +105,35 @@ fn server_that_was_removed_before_a_restore_stays_removed() {
     assert_logged(&output, EventId::NodeRetired);
     cluster.settled(2);
     cluster.all_have("after", "acknowledged");
+}
+
+#[test]
+fn restore_names_no_server_that_was_removed_after_the_backup() {
+    let (mut cluster, backup) = three();
+    let restore = |cluster: &mut Cluster| {
+        cluster.machines[0].stop();
+        let output = cluster.machines[0].run(&["restore", &backup, "--yes"]);
+        cluster.machines[0].up();
+        cluster.machines[0].put("kept", "again");
+        wait_for_value(&cluster.machines[1], "kept", "again");
+        output
+    };
+    // The backup and the record of this restore then know pi-3 under an earlier id.
+    restore(&mut cluster);
+    wait_for_value(&cluster.machines[2], "kept", "again");
+    cluster.settled(3);
+    cluster.machines[2].stop();
+    until("it is removed", || {
+        cluster.machines[0].command(&["member", "remove", "pi-3", "--yes"]).0 == 0
+    });
+
+    for _ in 0..2 {
+        let output = restore(&mut cluster);
+        assert!(output.contains("pi-2") && !output.contains("pi-3"), "{output}");
+        cluster.settled(2);
+        wait_for_condition(&cluster.machines[0], "restored", None);
+        assert_eq!(listed(&cluster.machines[0], "server-away", Some("pi-3")), None);
+    }
 }
 
 #[test]
