@@ -135,9 +135,9 @@ bench-k3s: setup
 	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
 		columns=$(STORES) ours=target/$${PROFILE:-dist}/k3s-server
 
-# Measures volume backups on emulated cards; see bench/volumes.py. Needs root, and about an hour. APP=postgres (needs
-# Debian's postgresql), SCALE=0.1 and TRIALS=20 change the app, the size of its data and the number of copies. With
-# K3S=/path/to/k3s, the latency of writes is measured through Kubernetes.
+# Measures volume backups on emulated cards; see bench/volumes.py. Needs root, Debian's postgresql, mariadb-server and
+# prometheus, and about three hours. APP=postgres,etcd, SCALE=0.1 and TRIALS=5 change the apps, the size of their data and the
+# number of copies. With K3S=/path/to/k3s, the latency of writes is measured through Kubernetes.
 bench-volumes: setup
 	cargo build --workspace --release --bins --examples
 	target/release/examples/bench-sd on-cards typical-a1 target/release/k3s-server \

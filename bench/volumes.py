@@ -1,22 +1,30 @@
 #!/usr/bin/env python3
 """Measures the backups of volumes on three real servers, whose data is in three directories.
 
-    bench/volumes.py [app=sqlite|postgres] [scale=1] [trials=200] [day=4] [ours=PROGRAM] [k3s=PROGRAM] DIR DIR DIR
+    bench/volumes.py [app=NAME,...] [scale=1] [trials=20] [day=4] [cores=0.25] [ours=PROGRAM] [k3s=PROGRAM] DIR DIR DIR
 
-`make bench-volumes` runs it on emulated cards. The volume is on pi-1. At scale 1 it holds a SQLite database of 300 MB
-in WAL mode and 5,000 small files, and an app commits five times a second. Above scale 1, the database is padded with
-random data. The first `day` backups each follow six hours' worth of changes, and `trials` more follow back to back. Each
-of them is restored with plain restic, as docs/volumes.md describes, and checked by the database. With `k3s`, the writes
-whose latency is measured go through a real K3s; otherwise they go directly to the datastore. It needs root.
+`make bench-volumes` runs it on emulated cards. The volume is on pi-1, and an app of volume_apps.py commits five times a
+second in the cgroup of a pod. The agent gets `cores` of a processor. After the first backup, `day` backups each follow six
+hours' worth of changes, and `trials` more follow back to back. Each of them is restored with plain restic, as
+docs/volumes.md describes, and checked by the app. With `k3s`, the writes whose latency is measured go through a real K3s;
+otherwise they go directly to the datastore. It needs root.
 """
-import asyncio, concurrent.futures, glob, http.client, json, os, random, shutil, sqlite3, ssl, struct, subprocess, sys, tempfile, threading, time
+import asyncio, concurrent.futures, contextlib, glob, http.client, json, os, random, re, shutil, ssl, struct, subprocess, sys, tempfile, threading, time
 
-OPTIONS = dict(app="sqlite", scale="1", trials="200", day="4", ours="target/debug/k3s-server", k3s="")
+sys.dont_write_bytecode = True
+import volume_apps
+
+OPTIONS = dict(app=",".join(volume_apps.APPS), scale="1", trials="20", day="4", cores="0.25", ours="target/debug/k3s-server", k3s="")
 OPTIONS.update(argument.split("=", 1) for argument in sys.argv[1:-3] if not argument.endswith("="))
 CARDS, SCALE, PROGRAM = sys.argv[-3:], float(OPTIONS["scale"]), os.path.abspath(OPTIONS["ours"])
 WORK = tempfile.mkdtemp(prefix="bench-volumes-", dir="/var/tmp")
-VOLUME = f"{CARDS[0]}/storage/pvc-1"
+VOLUME = f"{WORK}/card/storage/pvc-1"  # The agent refuses a path below /run, where the cards are.
 BACKGROUND = ["nice", "-n10", "ionice", "-c3"]  # as in the units
+UID = os.environ.get("BENCH_POD_UID") or f"{random.getrandbits(64):x}"
+IS_V2 = os.path.exists("/sys/fs/cgroup/cgroup.controllers")
+POD_CGROUP = f"/sys/fs/cgroup{'' if IS_V2 else '/freezer'}/kubepods-pod{UID}.slice"
+AGENT_CGROUP = f"/sys/fs/cgroup{'' if IS_V2 else '/cpu'}/bench-volumes-{UID}"
+NAMES = ["db", "store", "storage"]  # what a run creates on a card
 children = []
 
 
@@ -105,10 +113,14 @@ def start_cluster():
     annotation = field(12, field(1, "pv.kubernetes.io/provisioned-by"), field(2, "rancher.io/local-path"))
     affinity = field(9, field(1, field(1, field(1, field(1, "kubernetes.io/hostname"), field(2, "In"), field(3, "pi-1")))))
     spec = field(1, field(1, "storage"), field(2, field(1, "1Gi"))) + field(2, field(20, field(1, VOLUME)))
-    spec += field(3, "ReadWriteOnce") + affinity
+    spec += field(3, "ReadWriteOnce") + field(4, field(2, "bench"), field(3, "data")) + affinity
     kind = field(1, field(1, "v1"), field(2, "PersistentVolume"))
     volume = b"k8s\0" + kind + field(2, field(1, field(1, "pvc-1"), annotation), field(2, spec))
-    asyncio.run(put([("/registry/persistentvolumes/pvc-1", volume)], 30))
+    spec = field(1, field(1, "data"), field(2, field(10, field(1, "data")))) + field(10, "pi-1")
+    spec += field(2, field(1, "app"), field(9, field(1, "data")))
+    pod = field(1, field(1, "app"), field(3, "bench"), field(5, UID)) + field(2, spec) + field(3, field(1, "Running"))
+    pod = b"k8s\0" + field(1, field(1, "v1"), field(2, "Pod")) + field(2, pod)
+    asyncio.run(put([("/registry/pods/bench/app", pod), ("/registry/persistentvolumes/pvc-1", volume)], 30))
     return stores
 
 
@@ -125,6 +137,7 @@ class Kubernetes:
         self.server = start(
             program, "server", "--config=/dev/null", "--token=a-long-random-text", f"--data-dir={WORK}/k3s",
             f"--https-listen-port={self.PORT}", "--disable-agent", "--disable-cloud-controller", "--egress-selector-mode=disabled",
+            "--kube-controller-manager-arg=controllers=*,-podgc",  # The app's pod has no Node.
             "--disable=coredns,servicelb,traefik,local-storage,metrics-server", "--datastore-endpoint=https://127.0.0.3:2379",
             f"--datastore-cafile={tls}/ca.crt", f"--datastore-certfile={tls}/client.crt", f"--datastore-keyfile={tls}/client.key",
             env={"PATH": os.environ["PATH"]})
@@ -164,93 +177,11 @@ class Kubernetes:
             return [write.result() for write in writes]
 
 
-class Sqlite:
-    """A history of 300 sensors with four indexes, as Home Assistant keeps it."""
-    ADD = """with recursive new(id) as (select coalesce(max(id), 0) + 1 from states union all select id + 1 from new limit ?)
-        insert into states select id, abs(random() % 300) * abs(random() % 300) / 300, id * 0.2, abs(random() % 4000) / 100.0,
-        id - abs(random() % 300), printf('%06x', id) || randomblob(10),
-        printf('{"unit":"C","class":"measurement","n":%d}', abs(random() % 999)) from new"""
-
-    def __init__(self):
-        self.db = sqlite3.connect(f"{VOLUME}/app.db", isolation_level=None, check_same_thread=False)
-        self.db.executescript("""pragma cache_size=-400000; pragma journal_mode=off; pragma synchronous=off;
-            create table states(id integer primary key, sensor, at, state, former, context, attributes); create table padding(a);""")
-        self.db.execute(self.ADD, [int(1_800_000 * min(SCALE, 1))])
-        for _ in range(int(300 * max(SCALE - 1, 0))):
-            self.db.execute("insert into padding values (randomblob(1000000))")
-        self.db.executescript("""create index a on states(sensor, at); create index b on states(at); create index c on states(former);
-            create index d on states(context); pragma journal_mode=wal; pragma synchronous=normal;""")
-        self.write_files(range(int(5000 * SCALE)))
-
-    def write_files(self, numbers):
-        for number in numbers:
-            os.makedirs(f"{VOLUME}/files/{number % 50}", exist_ok=True)
-            with open(f"{VOLUME}/files/{number % 50}/{number}", "w") as file:
-                file.write(random.randbytes(random.randrange(200, 4000)).hex())
-
-    def commit(self):
-        self.db.execute(self.ADD, [1])
-        return self.db.execute("select max(id) from states").fetchone()[0]
-
-    def six_hours(self):
-        """Adds the rows of six hours, and purges as many of the oldest."""
-        for _ in range(6):
-            self.db.execute(self.ADD, [int(18_000 * min(SCALE, 1))])
-            self.db.execute("delete from states where id < (select min(id) from states) + ?", [int(18_000 * min(SCALE, 1))])
-        self.write_files(random.sample(range(int(5000 * SCALE)), int(420 * min(SCALE, 1))))
-
-    def newest_if_sound(self, directory):
-        db = sqlite3.connect(f"{directory}/app.db")
-        db.execute("pragma cache_size=-400000")
-        return db.execute("pragma integrity_check(1)").fetchone()[0] == "ok" and db.execute("select max(id) from states").fetchone()[0]
-
-
-class Postgres:
-    """Transfers between accounts, whose sum must stay 0, with a checkpoint about every ten seconds."""
-    BIN = max(glob.glob("/usr/lib/postgresql/*/bin"), default="")
-
-    def tool(self, name, *arguments, **options):
-        return subprocess.Popen(["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig", "KILL",
-                                 f"{self.BIN}/{name}", *arguments], cwd="/", text=True, **options)
-
-    def serve(self, directory, port):
-        server = self.tool("postgres", "-D", directory, "-p", port, "-k", "", "-h", "127.0.0.1", stderr=open(f"{WORK}/log", "a"))
-        children.append(server)
-        wait_for(lambda: server.poll() is not None or self.tool("pg_isready", "-qh", "127.0.0.1", "-p", port).wait() == 0)
-        return server, self.tool("psql", "-qAt", "-h", "127.0.0.1", "-p", port, "postgres", stdin=-1, stdout=-1, bufsize=1)
-
-    def __init__(self):
-        os.chown(VOLUME, 65534, 65534), os.chmod(WORK, 0o755)
-        assert self.tool("initdb", "--no-sync", "-D", VOLUME, stdout=subprocess.DEVNULL).wait() == 0
-        _, self.session = self.serve(VOLUME, "5432")
-        print("""create extension amcheck; create table accounts as select generate_series(0, 99999) id, 0 balance;
-            create unique index on accounts(id); create table history(id serial primary key);""", file=self.session.stdin)
-
-    def commit(self):
-        one, other = random.sample(range(100_000), 2)
-        print(f"""{'checkpoint;' if random.random() < 0.02 else ''} begin; update accounts set balance = balance + 1 where id = {one};
-            update accounts set balance = balance - 1 where id = {other}; insert into history default values; commit;
-            select max(id) from history;""", file=self.session.stdin)
-        return int(self.session.stdout.readline())
-
-    def six_hours(self):
-        pass
-
-    def newest_if_sound(self, directory):
-        # The file names a process that still runs on this machine. In a new container it names none.
-        os.remove(f"{directory}/postmaster.pid")
-        server, session = self.serve(directory, "5433")
-        answer, _ = session.communicate("""select count(bt_index_parent_check(indexrelid, true)) > 0 from pg_index;
-            select count(*) from verify_heapam('accounts'); select count(*), sum(balance) from accounts; select max(id) from history;""")
-        server.terminate(), server.wait()
-        return answer.split()[:3] == ["t", "0", "100000|0"] and int(answer.split()[3])
-
-
 def resident(pid):
     """Returns the resident bytes of a process and its descendants, and those in restic's /tmp."""
     try:
         own = int(open(f"/proc/{pid}/statm").read().split()[1]) * os.sysconf("SC_PAGESIZE")
-        own += shutil.disk_usage(f"/proc/{pid}/root/tmp").used if open(f"/proc/{pid}/comm").read() == "restic\n" else 0
+        own += shutil.disk_usage(f"/proc/{pid}/root/tmp").used if open(f"/proc/{pid}/cmdline").read().startswith("/restic\0") else 0
         return own + sum(resident(child) for tasks in glob.glob(f"/proc/{pid}/task/*/children") for child in open(tasks).read().split())
     except OSError:
         return 0
@@ -263,7 +194,7 @@ def run(*arguments):
         if agent and agent.poll() is None:
             peak = max(peak, resident(agent.pid) + shutil.disk_usage(f"{WORK}/scratch").used)
         elif os.path.exists(f"{WORK}/run-1/volume-jobs"):
-            agent = start(*BACKGROUND, PROGRAM, "volume", "agent", f"{WORK}/run-1", f"{WORK}/scratch",
+            agent = start(*volume_apps.within(AGENT_CGROUP), *BACKGROUND, PROGRAM, "volume", "agent", f"{WORK}/run-1", f"{WORK}/scratch",
                           env={"MALLOC_MMAP_THRESHOLD_": "131072", "PATH": os.environ["PATH"]})
         time.sleep(0.1)
     return operator.returncode == 0, operator.stdout.read(), peak
@@ -275,21 +206,24 @@ def restore_by_hand():
     script = manual[manual.index("changes=$(restic"):].split("```")[0]
     shutil.rmtree(f"{WORK}/restored", ignore_errors=True), os.mkdir(f"{WORK}/restored")
     variables = dict(RESTIC_REPOSITORY=f"{store}/pvc-1", RESTIC_PASSWORD_FILE=f"{store}/PASSWORD", RESTIC_CACHE_DIR=f"{WORK}/cache")
-    subprocess.run(["sh", "-ec", script], cwd=f"{WORK}/restored", env=os.environ | variables, check=True, capture_output=True)
+    subprocess.run(["sh", "-ec", script], cwd=f"{WORK}/restored", env=os.environ | variables, check=True, stdout=subprocess.DEVNULL)
     return f"{WORK}/restored/volume"
 
 
-def written():
-    """Returns the bytes that the receiving cards have taken."""
-    subprocess.run(["sync", "-f", *CARDS[1:]], check=True)
-    devices = {os.stat(card).st_dev for card in CARDS[1:]}
+def written(cards):
+    """Returns the bytes that these cards have taken."""
+    subprocess.run(["sync", "-f", *cards], check=True)
+    devices = {os.stat(card).st_dev for card in cards}
     return sum(int(open(f"/sys/dev/block/{os.major(it)}:{os.minor(it)}/stat").read().split()[6]) * 512 for it in devices)
 
 
 def measure():
+    os.mkdir(f"{WORK}/card")
+    subprocess.run(["mount", "--bind", CARDS[0], f"{WORK}/card"], check=True)
     os.makedirs(VOLUME), os.mkdir(f"{WORK}/scratch")
     subprocess.run(["mount", "-t", "tmpfs", "scratch", f"{WORK}/scratch"], check=True)
-    app = {"sqlite": Sqlite, "postgres": Postgres}[OPTIONS["app"]]()
+    os.chmod(WORK, 0o755)
+    app = volume_apps.APPS[OPTIONS["app"]](volume_apps.Place(VOLUME, POD_CGROUP, WORK, SCALE))
     subprocess.run(["sync", "-f", VOLUME], check=True)
     stores, turn, commits = start_cluster(), threading.Lock(), []
     send = Kubernetes(os.path.abspath(OPTIONS["k3s"])).write if OPTIONS["k3s"] else lambda *load: asyncio.run(put(*load))
@@ -304,6 +238,7 @@ def measure():
     threading.Thread(target=write, daemon=True).start()
     wait_for(lambda: commits)
     day, trials, good, corrupt, peak, wear, latencies = int(OPTIONS["day"]), int(OPTIONS["trials"]), 0, 0, 0, [], []
+    staging, pauses = [], []
     for number in range(1 + day + trials):
         if 0 < number <= day:
             with turn:
@@ -312,7 +247,7 @@ def measure():
         # The load's own writes would count as the backup's, so it runs beside the first copy and the first trials.
         has_load, is_running = number == 0 or day < number <= day + 3, True
         pairs = iter(lambda: is_running and (f"/registry/bench/{random.randrange(99)}", random.randbytes(400)), False)
-        before, oldest, began = written(), commits[-1][0], time.monotonic()
+        before, own, oldest, began = written(CARDS[1:]), written(CARDS[:1]), commits[-1][0], time.monotonic()
         with concurrent.futures.ThreadPoolExecutor(1) as thread:
             load = thread.submit(send, pairs if has_load else [], 30)
             try:
@@ -320,13 +255,13 @@ def measure():
             finally:
                 is_running, seconds = False, time.monotonic() - began
         latencies += load.result()
-        wear.append(written() - before)
-        try:
-            is_sound = not is_done or oldest <= app.newest_if_sound(restore_by_hand())
-        except sqlite3.DatabaseError:
-            is_sound = False
+        wear.append(written(CARDS[1:]) - before)
+        staging.append(written(CARDS[:1]) - own)
+        is_done = is_done and "unverified" not in output
+        pauses += [int(it) for found in re.findall(r"paused for ([^;\n]*)", output) for it in re.findall(r"\d+", found)]
+        is_sound = not is_done or oldest <= app.newest_if_sound(restore_by_hand())
         good, corrupt, peak = good + is_done, corrupt + (not is_sound), max(peak, memory)
-        print(f"{number}: {seconds:.0f} s, {memory / 1e6:.0f} MB of memory, {wear[-1] / 1e6:.0f} MB written,",
+        print(f"{number}: {seconds:.0f} s, {memory / 1e6:.0f} MB of memory, {wear[-1] / 1e6:.0f} and {staging[-1] / 1e6:.0f} MB written,",
               "sound;" if is_sound else "CORRUPT;", output.splitlines()[-1], file=sys.stderr, flush=True)
     turn.acquire()
     began = time.monotonic()
@@ -338,7 +273,9 @@ def measure():
     print(f"""| {OPTIONS['app']} at scale {SCALE:g}, {subprocess.check_output(['restic', 'version'], text=True).split()[1]} | |\n|---|---|
 | corrupt copies | {corrupt} of {good} |
 | attempts with a consistent copy | {good} of {1 + day + trials}, with {open(f'{WORK}/log').read().count('is repeated')} repeated passes |
-| written by the first copy, and by each after six hours' changes | {', '.join(f'{it / 1e6:.0f}' for it in wear[:1 + day])} MB |
+| pauses, and the longest | {len(pauses)}, {max(pauses, default=0)} ms |
+| written to the receiver by the first copy, and by each after six hours' changes | {', '.join(f'{it / 1e6:.0f}' for it in wear[:1 + day])} MB |
+| written to the app's card during the same copies, with the app's own writes | {', '.join(f'{it / 1e6:.0f}' for it in staging[:1 + day])} MB |
 | memory of a backup, of a restore, and of a store | {peak / 1e6:.0f}, {memory / 1e6:.0f} and {store_peak / 1e3:.0f} MB |
 | p50 and p99 of {len(latencies)} writes to {'Kubernetes' if OPTIONS['k3s'] else 'the datastore'} during copies | {', '.join(f'{latencies[len(latencies) * it // 100] * 1e3:.0f}' for it in (50, 99))} ms |
 | the longest of the app's {len(commits)} commits | {max(seconds for _, seconds in commits) * 1e3:.0f} ms |
@@ -346,16 +283,37 @@ def measure():
     return corrupt
 
 
+def measure_each_app():
+    """Gives each app empty cards and a network of its own. Every process and mount ends with its run."""
+    os.rmdir(WORK)
+    assert not any(os.path.exists(f"{card}/{name}") for card in CARDS for name in NAMES), f"the directories must not have {NAMES}"
+    os.mkdir(POD_CGROUP), os.mkdir(AGENT_CGROUP)
+    try:
+        with open(f"{AGENT_CGROUP}/{'cpu.max' if IS_V2 else 'cpu.cfs_quota_us'}", "w") as quota:
+            quota.write(str(int(float(OPTIONS["cores"]) * 100_000)))
+        isolate = ["unshare", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c",
+                   'ip link set lo up && mount -t tmpfs shm /dev/shm && "$@"', "sh"]
+        statuses = []
+        for app in OPTIONS["app"].split(","):
+            arguments = [*sys.argv[:-3], f"app={app}", *CARDS]
+            statuses.append(subprocess.run([*isolate, sys.executable, *arguments], env=os.environ | {"BENCH_POD_UID": UID}).returncode)
+            for card in CARDS:
+                for name in NAMES:
+                    shutil.rmtree(f"{card}/{name}", ignore_errors=True)
+        return any(statuses)
+    finally:
+        for cgroup in POD_CGROUP, AGENT_CGROUP:
+            with contextlib.suppress(OSError):
+                os.rmdir(cgroup)
+
+
 if __name__ == "__main__":
-    if "BENCH_IS_ISOLATED" not in os.environ:
-        # The servers get a network of their own, and every process and mount ends with this one.
-        os.rmdir(WORK)
-        isolate = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", 'ip link set lo up && "$@"', "sh"]
-        os.execvpe("unshare", [*isolate, sys.executable, *sys.argv], os.environ | {"BENCH_IS_ISOLATED": "1"})
+    if "BENCH_POD_UID" not in os.environ:
+        sys.exit(measure_each_app())
     try:
         sys.exit(1 if measure() else 0)
     finally:
         for child in children:
             child.kill()
-        subprocess.run(["umount", "-l", f"{WORK}/scratch"], check=False)
+        subprocess.run(["umount", "-l", f"{WORK}/scratch", f"{WORK}/card"], check=False)
         shutil.rmtree(WORK, ignore_errors=True)
