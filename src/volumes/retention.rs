@@ -41,7 +41,8 @@ fn kept_of(series: &[&Generation], retention: Retention) -> BTreeSet<u64> {
             kept.extend(newest_first().filter(is_last).take(count));
         }
     }
-    // A volume that shrinks all the time keeps only two: the latest, and the one with the most data.
+    // A volume that shrinks all the time keeps only two: the latest, and the one with the most
+    // data.
     let now = series.last().map_or(0, |newest| newest.time);
     let before_shrink = series.windows(2).filter(|pair| {
         let (before, after) = (pair[0], pair[1]);
@@ -54,8 +55,8 @@ fn kept_of(series: &[&Generation], retention: Retention) -> BTreeSet<u64> {
     kept.iter().map(|generation| generation.number).collect()
 }
 
-/// Returns the numbers of the generations to keep. The unverified ones are a series of their own, so
-/// they displace no consistent one, and they are kept only until a consistent one follows.
+/// Returns the numbers of the generations to keep. The unverified ones are a series of their own,
+/// so they displace no consistent one, and they are kept only until a consistent one follows.
 fn kept(all: &[&Generation], retention: Retention) -> BTreeSet<u64> {
     let consistent: Vec<_> = all.iter().copied().filter(|it| !it.is_unverified).collect();
     let later = all.iter().rposition(|it| !it.is_unverified).map_or(0, |index| index + 1);
@@ -81,8 +82,8 @@ mod tests {
     const DEFAULT: Retention = Retention { keep: 8, has_calendar: true };
     const TWO: Retention = Retention { keep: 2, has_calendar: false };
 
-    /// Makes a backup every six hours from a Monday on, and prunes after each. A backup is its size,
-    /// and whether it is unverified.
+    /// Makes a backup every six hours from a Monday on, and prunes after each. A backup is its
+    /// size, and whether it is unverified.
     fn after(backups: &[(u64, bool)], retention: Retention) -> Vec<u64> {
         let mut all: Vec<Generation> = Vec::new();
         for (index, &(bytes, is_unverified)) in (0..).zip(backups) {

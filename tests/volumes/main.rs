@@ -14,11 +14,13 @@ mod s3;
 
 mod as_root {
     mod backups;
+    mod copies;
     mod discovery;
     mod history;
     mod lab;
     mod port;
     mod power;
     mod restores;
+    mod round_trip;
     mod secrets;
 }

@@ -93,8 +93,8 @@ pub(super) struct Copied {
     pub(super) unverified_ctimes: Option<(i64, i64)>,
 }
 
-/// Copies volumes, and returns one result for each. `describe` receives the index of a volume before
-/// its copy is committed, and returns the tags that make the copy a generation.
+/// Copies volumes, and returns one result for each. `describe` receives the index of a volume
+/// before its copy is committed, and returns the tags that make the copy a generation.
 pub(super) fn run(
     volumes: &mut [VolumeCopy<'_>],
     describe: &mut dyn FnMut(usize, &Copied) -> Result<Vec<String>>,

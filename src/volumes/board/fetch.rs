@@ -76,8 +76,8 @@ pub(super) fn fetch(
     sync(staging)
 }
 
-/// Returns what a base needs if it has no holes, and the patterns of its devices. The sandbox cannot
-/// create those, and restic would count each one as an error.
+/// Returns what a base needs if it has no holes, and the patterns of its devices. The sandbox
+/// cannot create those, and restic would count each one as an error.
 fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<(Needs, Vec<String>)> {
     let block = FreeSpace::of(staging).cannot("read the free space")?.block;
     let (mut needs, mut devices, mut large) = (Needs::default(), Vec::new(), BTreeSet::new());

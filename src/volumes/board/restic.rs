@@ -189,7 +189,8 @@ impl Restic {
         let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot];
         arguments.extend(options.iter().map(String::as_str));
         let command = self.command(SandboxAccess::Write(target), &[], &arguments)?;
-        // restic 0.17 cannot skip an attribute, and counts each one that it may not set as an error.
+        // restic 0.17 cannot skip an attribute, and counts each one that it may not set as an
+        // error.
         let (mut refused, mut has_only_those) = (0, false);
         let ended = self.supervise(command, &mut |line| {
             if let Some(Line::Error(text)) = line {

@@ -99,7 +99,8 @@ impl Entry {
     /// Gives a staged entry the metadata of this one.
     fn apply(&self, path: &Path) -> io::Result<()> {
         let Self { metadata, attributes, .. } = self;
-        // A kept copy has the attributes of the last backup, and a new one may have inherited an ACL.
+        // A kept copy has the attributes of the last backup, and a new one may have inherited an
+        // ACL.
         for name in attribute_names(path).iter().filter(|name| is_restored(name)) {
             rustix::fs::lremovexattr(path, &name[..])?;
         }

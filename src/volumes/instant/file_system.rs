@@ -32,10 +32,11 @@ fn in_sysfs(device: u64) -> PathBuf {
     format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)).into()
 }
 
-/// Returns a text that changes at each boot, and whenever the file system of a path is mounted anew.
+/// Returns a text that changes at each boot, and whenever the file system of a path is mounted
+/// anew.
 ///
-/// Stamps can be compared only while it stays the same: a file system that was not unmounted cleanly
-/// may have stored a file's new content without its new ctime, above all with `lazytime`.
+/// Stamps can be compared only while it stays the same: a file system that was not unmounted
+/// cleanly may have stored a file's new content without its new ctime, above all with `lazytime`.
 pub fn mount_identity(path: &Path) -> Result<String> {
     let boot = fs::read("/proc/sys/kernel/random/boot_id").cannot("read the boot id")?;
     let device = fs::metadata(path).cannot(format!("inspect {}", path.display()))?.dev();

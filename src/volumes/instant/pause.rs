@@ -1,8 +1,8 @@
 //! Freezes the cgroups of an app's pods for a moment.
 //!
-//! The agent never freezes anything itself. `guard.sh` does, in a process and a systemd scope of its
-//! own, and thaws when the agent closes its input, dies or takes too long. The agent thaws if the
-//! guard dies, and the unit's `ExecStopPost=` if both do.
+//! The agent never freezes anything itself. `guard.sh` does, in a process and a systemd scope of
+//! its own, and thaws when the agent closes its input, dies or takes too long. The agent thaws if
+//! the guard dies, and the unit's `ExecStopPost=` if both do.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -99,7 +99,7 @@ impl Pods<'_> {
         if cgroups.is_empty() {
             return Err(refusal("no running pod of the claim was found that could be paused"));
         }
-        // A pod that someone else has frozen must stay frozen.
+        // A pod that another program has frozen must stay frozen.
         let is_taken = |it: &PathBuf| {
             read(it, "cgroup.freeze") == "1\n" || read(it, "freezer.self_freezing") == "1\n"
         };

@@ -6,7 +6,8 @@
 //! | `tree/` | the snapshot of changes, with hard links to those copies |
 //! | `kept` | the mount's identity and the volume's path; exists only between two backups |
 //!
-//! Nothing here is trusted in a later backup: a kept copy is compared byte by byte before it is used.
+//! Nothing here is trusted in a later backup: a kept copy is compared byte by byte before it is
+//! used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -124,8 +125,8 @@ pub(super) fn copy_path(stage: &Path, (device, inode): FileId) -> PathBuf {
     stage.join(format!("files/{device}-{inode}"))
 }
 
-/// Removes the staging directories that an interrupted backup or an earlier boot has left, and those
-/// of volumes that are gone or no longer backed up. No backup may be running.
+/// Removes the staging directories that an interrupted backup or an earlier boot has left, and
+/// those of volumes that are gone or no longer backed up. No backup may be running.
 pub fn remove_abandoned_stages(state_directory: &Path) -> Result<()> {
     let now = unix(host::env().clock.wall());
     for entry in fs::read_dir(state_directory).into_iter().flatten().flatten() {

@@ -8,6 +8,7 @@ mod jobs;
 mod rollouts;
 mod volume_annotations;
 mod stopping;
+mod volume_pauses;
 mod volumes;
 
 use crate::scene::Scene;
@@ -80,6 +81,7 @@ pub const EVENTS: &[Event] = &[
     ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
+    ours("volume-pause", "a backup pauses an app; the agent stalls", volume_pauses::pause),
     ours("volume-dead-card", "a card dies; `volume restore`", volumes::dead_card),
     ours(
         "volume-move",

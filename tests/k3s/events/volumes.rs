@@ -125,7 +125,7 @@ impl Notes {
 }
 
 /// Creates the volume as local-path-provisioner does, in a lab that lacks its image.
-fn provision(scene: &Scene<'_>, app: &str, at: usize) {
+pub(super) fn provision(scene: &Scene<'_>, app: &str, at: usize) {
     let path = format!("/var/lib/rancher/k3s/storage/{app}_default_{app}");
     scene.host(at).shell(&format!("mkdir -m 777 -p {path}; chmod 700 {path}/.."));
     let node = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [BOARDS[at]] });

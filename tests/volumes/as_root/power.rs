@@ -70,8 +70,8 @@ fn a_restore_resumes_after_a_power_cut_and_never_shows_a_partial_directory() {
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
     let (volume, copied) = (lab.volume(OWNER), fingerprint(&lab.volume(OWNER)));
-    // The runs are: snapshots, a listing, the base, the list of removals, rm, and the changes.
-    for (count, step) in (1..).zip([3, 5, 6]) {
+    // The runs are: snapshots twice, a listing, the base, the list of removals, rm, and the changes.
+    for (count, step) in (1..).zip([4, 6, 7]) {
         shell(&volume, &format!("echo {step} >data; sync -f ."));
         let current = fingerprint(&volume);
         lab.pause_after(step);
@@ -102,4 +102,21 @@ fn a_restore_whose_result_was_lost_is_not_repeated_over_the_apps_new_data() {
     });
     assert_eq!(shell(&lab.volume(OWNER), "cat data"), "newer\n");
     assert_eq!(lab.replaced(OWNER).len(), 1);
+}
+
+/// With `lazytime`, `fdatasync` stores the new content of a file without its new ctime.
+#[test]
+fn a_file_whose_ctime_was_lost_in_a_power_cut_is_read_again() {
+    let mut lab = Lab::new(2, "");
+    shell(&lab.card(OWNER), "mount -o remount,lazytime .");
+    lab.enable(&[]);
+    let (volume, ctime) = (lab.volume(OWNER), "stat -c %z data");
+    let before = shell(&volume, ctime);
+    shell(&volume, "printf 2 | dd of=data conv=notrunc,fdatasync");
+    lab.cut_power(OWNER, || ());
+    assert_eq!((shell(&volume, ctime), shell(&volume, "cat data")), (before, "2\n".to_owned()));
+    lab.succeeds(&["backup"]);
+    lab.new_card(OWNER);
+    lab.succeeds(&["restore"]);
+    assert_eq!(shell(&volume, "cat data"), "2\n");
 }
