@@ -281,7 +281,7 @@ impl VolumeClusterState {
         Ok(())
     }
 
-    /// Sets each volume's pods and companions, and forbids the pause if any claim of those pods does.
+    /// Sets each volume's pods and companions, and forbids the pause if any of their claims does.
     pub fn add_pods(&mut self, users: &[ClaimUser]) {
         let bound = || self.volumes.values().filter(|volume| !volume.is_released);
         let by_claim: BTreeMap<_, _> = bound().map(|it| (it.claim.clone(), it.clone())).collect();

@@ -1,4 +1,4 @@
-//! Reports file systems that are nearly full, and that the logs, K3s or the volumes of a board need.
+//! Reports nearly full file systems that the logs, K3s or the volumes of a board need.
 
 use std::path::Path;
 

@@ -4,8 +4,8 @@
 //!
 //! Kubernetes stores an object as four magic bytes and a protobuf envelope around the object, and
 //! may compress that (`compression`). Its field numbers never change. [`schema`] declares the
-//! fields that are read. [`node`], [`pod`], [`volume`], [`lease`] and [`secret`] interpret them, and
-//! make changes with `wire`. This file looks up objects, in the local store or through a client
+//! fields that are read. [`node`], [`pod`], [`volume`], [`lease`] and [`secret`] interpret them,
+//! and make changes with `wire`. This file looks up objects, in the local store or through a client
 //! connection.
 //!
 //! # Invariants

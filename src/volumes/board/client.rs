@@ -1,8 +1,8 @@
 //! Calls the stores on behalf of one board.
 //!
 //! The cluster's CA and a store's address do not identify a store: K3s signs a certificate for any
-//! address with the same CA, for every node that requests one. Only the certificates of servers have
-//! an identity URI. So a store's certificate is verified first, and is then the only one that this
+//! address with the same CA, for every node that requests one. Only a server's certificate has an
+//! identity URI. So a store's certificate is verified first, and is then the only one that this
 //! client and restic trust.
 
 use std::fs;

@@ -50,7 +50,7 @@ pub(super) async fn run(service: Arc<StoreService>) {
     }
 }
 
-/// Does the next step. Returns the time after which another is due even if the keyring is unchanged.
+/// Does the next step. Returns the time until another is due even if the keyring is unchanged.
 async fn round(service: &StoreService) -> Result<Option<Duration>> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
     let (key, local) = (ClusterKey::beside(&service.datastore)?, read_files(&service.directory));

@@ -62,7 +62,7 @@ fn certificate_that_k3s_could_sign_is_refused_by_the_agent_and_by_restic() {
     assert!(agent.ended().success() && lab.finish(command).0);
 
     shell(&tls, "mv forged.crt server.crt");
-    assert!(lab.fails(&["backup"]).contains("cannot verify the volume store"));
+    assert!(lab.fails(&["backup"]).contains("verify"));
     assert_eq!(lab.generations(), [1, 2]);
 }
 

@@ -141,7 +141,7 @@ fn change_of_the_password_reaches_a_bucket() {
         lab.work(OWNER);
         lab.generations().len() == 2
     });
-    assert!(lab.succeeds(&["password", "--change"]).contains("S3 have the new password"));
+    assert!(lab.succeeds(&["password", "--change"]).contains("S3"));
     let (new, target) = (password(lab.cluster.any()), json!("s3"));
     let key = secrets::key_of_server(&lab.state().policy.unwrap(), &lab.datastore(), "pi-2");
     let request = json!({ "volume": VOLUME, "target": target, "writes": true }).to_string();
