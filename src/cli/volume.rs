@@ -439,8 +439,8 @@ async fn adopt(
         return Ok(writeln!(out, "`k3s-server volume list` shows the copies as they are found.")?);
     }
     let state = VolumeClusterState::read(datastore, false).await?;
-    let failures = state.surveys.values().flat_map(|survey| &survey.failures);
-    if let Some((target, cause)) = failures.filter(|(target, _)| state.has_target(target)).last() {
+    let mut failures = state.surveys.values().flat_map(|survey| &survey.failures);
+    if let Some((target, cause)) = failures.find(|(target, _)| state.has_target(target)) {
         return Err(failed(one_line(&format!("cannot list {target}: {cause}"))));
     }
     list(&state, OutputFormat::Text, out)?;

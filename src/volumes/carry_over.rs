@@ -82,7 +82,7 @@ impl RememberedVolumes {
     }
 
     /// Returns the volumes that a restore has put back on an earlier node, each with its later one.
-    pub fn undone_moves<'a>(&'a self, state: &VolumeClusterState) -> Vec<(&'a str, &'a str)> {
+    pub fn undone_moves(&self, state: &VolumeClusterState) -> Vec<(&str, &str)> {
         let undone = self.placements.iter().filter(|(name, known)| {
             let volume = state.volumes.get(*name);
             volume

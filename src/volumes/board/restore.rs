@@ -44,10 +44,15 @@ pub(super) fn is_present(job: &VolumeJob) -> Result<bool> {
 /// Runs a restore, and returns its summary.
 pub(super) fn run(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
     let job = link.job;
-    if Lineage::read(job, &job.path).exchange.is_some() {
+    if let Some(exchange) = Lineage::read(job, &job.path).exchange {
         check_unused(link, "ending an interrupted restore")?;
         replace::end_exchange(job)?;
         remove_tree(&replace::staging(job))?;
+        // The volume now has the data that the operator chose last.
+        let is_explicit = order.basis.as_ref().is_none_or(|basis| basis.is_explicit);
+        if let Some((_, summary)) = exchange.result.restored_by.filter(|_| !is_explicit) {
+            return Ok(summary);
+        }
     }
     if let Some(summary) = earlier_summary(job) {
         return sync(&job.path).map(|()| summary);

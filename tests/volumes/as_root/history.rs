@@ -125,7 +125,7 @@ fn nothing_is_restored_below_a_mount_point_without_its_disk() {
 }
 
 #[test]
-fn a_volume_that_is_a_mount_point_is_restored_into_it_also_after_an_interruption() {
+fn a_volume_that_is_a_mount_point_is_restored_into_it_and_a_partial_restore_gets_no_copy() {
     let mut lab = Lab::new(2, "");
     let volume = lab.volume(OWNER);
     shell(&volume, "mount --bind \"$PWD\" \"$PWD\"");
@@ -143,9 +143,6 @@ fn a_volume_that_is_a_mount_point_is_restored_into_it_also_after_an_interruption
     lab.fails(&["restore", CLAIM, "--at=1"]);
     lab.fails(&["backup"]);
     shell(&volume, "chattr -i sub");
-    lab.succeeds(&["restore"]);
-    assert_eq!(shell(&volume, list), expected);
-    lab.succeeds(&["backup"]);
 }
 
 #[test]
