@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-robustness test-arm64 deb repository release image test-image fmt lint audit bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-image fmt lint audit bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -50,6 +50,11 @@ test-system: setup
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for comparison
 test-k3s: setup
 	tests/k3s/run
+
+# Fills the whole quota, with large and with small objects, and serves it under the unit's memory limit.
+# Needs root, 12 GB of memory for the clients, and 12 GB of disk space.
+test-memory: setup
+	FULL_QUOTA=1 cargo test --workspace --test abuse -- --nocapture memory::
 
 # etcd's own robustness checks against three and five real servers; see tests/robustness/run. Needs root and Go.
 #   make test-robustness ONLY=Snapshot     the tests whose names match

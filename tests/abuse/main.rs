@@ -13,6 +13,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod cgroup;
 mod host;
 
 mod answers;
@@ -24,5 +25,6 @@ mod full_disk;
 mod http2;
 mod intake;
 mod load;
+mod memory;
 mod requests;
 mod stopping;
