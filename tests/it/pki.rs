@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use k3s_server::env::{BoxFuture, Clock, Disk, Entropy, Env, host};
-use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
+use k3s_server::pki::validity::{AUTHORITY_LIFE, LEAF_LIFE, RELEASED};
 use k3s_server::pki::{
     CertificateIdentity, CertificateOwner, CertificateRole, ClientPaths, IssueReason,
     IssuedCertificate, Names, Pki, PkiError, Port,
 };
 use k3s_server::testkit::disk::{DiskOperation, Fate};
 use k3s_server::testkit::{FaultDisk, WatchedDisk};
+use k3s_server::token::AuthorityHash;
 use k3s_server::types::{ClusterId, NodeId};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -358,7 +359,7 @@ async fn changed_address_issues_the_servers_certificates_and_not_the_clients() {
 
 /// On a Raspberry Pi the clock jumps from 1970 to today some time after the start.
 #[tokio::test(start_paused = true)]
-async fn clock_that_jumps_forward_renews_within_the_hour() {
+async fn clock_that_jumps_forward_renews_at_once() {
     let node = Node::new(OWNER, 0);
     let pki = node.pki().await;
     let (issued, mut renewals) = tokio::sync::mpsc::unbounded_channel();
@@ -373,7 +374,7 @@ async fn clock_that_jumps_forward_renews_within_the_hour() {
     let started = tokio::time::Instant::now();
     node.clock.0.store(RELEASED + 2 * LEAF_LIFE, Ordering::Relaxed);
     assert_eq!(renewals.recv().await.unwrap().reason, IssueReason::Ends { days_left: 0 });
-    assert!(started.elapsed() <= Duration::from_secs(3600));
+    assert!(started.elapsed() <= Duration::from_secs(2));
     renewals.recv().await.unwrap();
     renewals.recv().await.unwrap();
 
@@ -645,4 +646,74 @@ async fn power_cut_at_any_moment_of_renewal_leaves_usable_pairs() {
     )
     .await;
     assert_eq!(cuts, 3 * 4, "three certificates, four changes each; the keys stay");
+}
+
+/// Unlike rustls, OpenSSL and Go reject a certificate whose CA has expired.
+fn openssl_verifies(authority: &Path, certificate: &Path, at: i64) -> bool {
+    let mut command = std::process::Command::new("openssl");
+    command.args(["verify", "-attime", &at.to_string(), "-CAfile"]).args([authority, certificate]);
+    command.output().unwrap().status.success()
+}
+
+#[tokio::test]
+#[ignore = "needs openssl: make test-system"]
+async fn openssl_accepts_the_renewed_ca_and_a_copy_of_the_old_one_until_it_expires() {
+    let (node, pki) = bootstrapped().await;
+    let (current, copy) = (node.tls().join("ca.crt"), node.dir.path().join("copy.crt"));
+    fs::copy(&current, &copy).unwrap();
+    let end = RELEASED + DAY + AUTHORITY_LIFE;
+    node.clock.0.store(end - 100 * DAY, Ordering::Relaxed);
+    pki.renew(&Names::loopback()).await.unwrap();
+
+    let server = node.tls().join("server.crt");
+    let verified = [(&copy, end - DAY), (&copy, end + DAY), (&current, end + DAY)]
+        .map(|(authority, at)| openssl_verifies(authority, &server, at));
+    assert_eq!(verified, [true, false, true]);
+}
+
+#[tokio::test]
+async fn ca_is_renewed_in_its_last_year_and_keeps_its_hash() {
+    let (node, pki) = bootstrapped().await;
+    let file = || fs::read(node.tls().join("ca.crt")).unwrap();
+    let (original, mut end) = (file(), RELEASED + DAY + AUTHORITY_LIFE);
+    for _decade in 0..3 {
+        let before = file();
+        node.clock.0.store(end - 366 * DAY, Ordering::Relaxed);
+        pki.renew(&Names::loopback()).await.unwrap();
+        assert_eq!(file(), before);
+        node.clock.0.store(end - 364 * DAY, Ordering::Relaxed);
+        pki.renew(&Names::loopback()).await.unwrap();
+        assert_ne!(file(), before);
+        assert_eq!(AuthorityHash::of(&file()), AuthorityHash::of(&original));
+        assert_eq!(node.pki().await.authority_pem().as_bytes(), original);
+        end += AUTHORITY_LIFE - 364 * DAY;
+    }
+    // A restore takes the file of a quarantined datastore as it is.
+    let (other, key) = (Node::new(OWNER, end), fs::read(node.tls().join("ca.key")).unwrap());
+    Pki::adopt(&other.env, &other.tls(), OWNER.cluster, &file(), &key).await.unwrap();
+    assert_eq!(other.pki().await.authority_pem().as_bytes(), original);
+}
+
+#[tokio::test]
+async fn power_cut_at_any_moment_of_renewing_an_expired_ca_keeps_the_identity() {
+    let (later, dir) = (RELEASED + 2 * AUTHORITY_LIFE, Path::new("/tls"));
+    let (good, names) = (FaultDisk::with_dir(dir), Names::loopback());
+    Pki::establish(&env_on(good.clone(), RELEASED), dir, OWNER, &names).await.unwrap();
+    let original = good.content(&dir.join("ca.crt")).unwrap();
+    let cuts = cut_power_everywhere(
+        || good.fork(),
+        |disk| {
+            let names = names.clone();
+            async move { Pki::establish(&env_on(disk, later), dir, OWNER, &names).await }
+        },
+        async |disk, dir| {
+            let env = env_on(disk.clone(), later);
+            let (pki, _) = Pki::establish(&env, &dir, OWNER, &Names::loopback()).await.unwrap();
+            assert_eq!(pki.authority_pem().as_bytes(), original);
+            let (accept, call) = (pki.accept(Port::Peers), pki.call_peer(OWNER.node));
+            handshake(accept.unwrap(), call.unwrap()).await.unwrap();
+        },
+    )
+    .await;
+    assert_eq!(cuts, 4 * 4, "the CA and three certificates, four changes each");
 }

@@ -602,10 +602,10 @@ fn invalid_ca_is_not_adopted() {
         assert!(testkit::wait(adopt).is_err(), "{what}");
         assert_eq!(disk.files(), Vec::<std::path::PathBuf>::new(), "{what}");
     }
-    // The CA has expired after ten years and a day.
+    // An expired CA is adopted, because the next start renews it.
     clock.set_wall(
         std::time::UNIX_EPOCH + Duration::from_secs(60 * 365 * 24 * 3_600 + 40 * 365 * 24 * 3_600),
     );
     let adopt = Pki::adopt(&env, Path::new(TLS), cluster, good.as_bytes(), &one.key_pem);
-    assert!(matches!(testkit::wait(adopt), Err(crate::pki::PkiError::Expired { .. })));
+    testkit::wait(adopt).unwrap();
 }

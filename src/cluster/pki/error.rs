@@ -150,9 +150,9 @@ impl PkiError {
                     .to_owned()
             }
             Self::Expired { path, .. } => format!(
-                "check the clock with `timedatectl`; if it is correct, rejoin this node to get \
-                 a new {}",
-                path.display()
+                "check the clock with `timedatectl`; if it is correct, copy {} from another \
+                 server of the cluster, because this node needs that key to renew certificates",
+                path.with_file_name("ca.key").display()
             ),
             Self::AuthorityMissing { path } | Self::AuthorityKeyMissing { path, .. } => {
                 authority(path)

@@ -12,6 +12,7 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use k3s_server_base::env::Entropy;
 use k3s_server_base::types::ClusterId;
 
 use super::identity::authority_uri;
@@ -23,9 +24,15 @@ use super::{CertificateIdentity, CertificateRole, Names};
 pub(super) struct Serial(pub(super) [u8; 16]);
 
 impl Serial {
+    pub(super) fn random(entropy: &dyn Entropy) -> Self {
+        let mut bytes = [0; 16];
+        entropy.fill(&mut bytes);
+        Self(bytes)
+    }
+
     /// Returns a serial number that is positive and has its full length in DER, whatever the random
     /// bytes are.
-    fn number(self) -> SerialNumber {
+    pub(super) fn number(self) -> SerialNumber {
         let mut bytes = self.0;
         bytes[0] = bytes[0] & 0x3f | 0x40;
         SerialNumber::from_slice(&bytes)
@@ -103,7 +110,7 @@ fn params(common_name: &str, serial: Serial, not_after: i64) -> CertificateParam
 }
 
 /// Converts Unix time to a date, capped at the last date that X.509 can represent.
-fn date(seconds: i64) -> OffsetDateTime {
+pub(super) fn date(seconds: i64) -> OffsetDateTime {
     let last = rcgen::date_time_ymd(9999, 12, 31);
     OffsetDateTime::from_unix_timestamp(seconds).map_or(last, |date| date.min(last))
 }

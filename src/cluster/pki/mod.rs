@@ -7,7 +7,7 @@
 //!
 //! | file | purpose | used by |
 //! |---|---|---|
-//! | `ca.crt`, `ca.key` | the cluster's CA, ten years; every server has the key | clients trust `ca.crt`; its hash is in the join token |
+//! | `ca.crt`, `ca.key` | the cluster's CA, renewed after nine years; every server has the key | clients trust `ca.crt`; its hash is in the join token |
 //! | `server.crt`, `server.key` | port 2379 | this daemon |
 //! | `peer.crt`, `peer.key` | port 2380, both directions | this daemon |
 //! | `client.crt`, `client.key` | client authentication on port 2379 | etcdctl, K3s, k3s-server's commands |
@@ -25,6 +25,7 @@
 //!   certificate is issued, and renewal keeps the key and replaces one file by rename.
 //! - The CA is created once. If `ca.crt` is missing and any other certificate exists, the start
 //!   fails, because a second CA would invalidate the existing tokens and certificates.
+//! - The CA keeps its key and its hash in the token when it is renewed: see [`renewal`].
 //! - Server, peer and client certificates are refused on each other's ports, in the handshake.
 //! - No certificate is refused because this board has no clock: see [`validity`].
 //! - Private keys never leave the directory, are never logged, and are refused when others can read
@@ -43,6 +44,7 @@ mod first_contact;
 mod identity;
 mod issue;
 mod names;
+pub mod renewal;
 mod store;
 mod tls;
 pub mod validity;

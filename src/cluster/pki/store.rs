@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use rcgen::KeyPair;
 use rustls::pki_types::pem::PemObject;
@@ -10,7 +11,9 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, Error as TlsError, InconsistentKeys, ServerConfig};
 use tokio::sync::{Mutex, watch};
 
+use k3s_server_base::announce;
 use k3s_server_base::env::Env;
+use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::types::{ClusterId, NodeId};
 
 use super::identity::{authority_uri, uris};
@@ -19,6 +22,7 @@ use super::tls::{LiveCertificate, Port, Tls};
 use super::validity::{self, CertificateClock, CertificateFacts, IssueReason};
 use super::{
     CertificateIdentity, CertificateOwner, CertificateRole, Names, PkiError, WrongIdentity, files,
+    renewal,
 };
 use k3s_server_base::task_health;
 
@@ -78,6 +82,10 @@ impl Pki {
         let dir = Dir { env: env.clone(), path: dir.to_owned(), owner };
         files::prepare(&*env.disk, &dir.path)?;
         let authority = dir.establish_authority().await?;
+        // An earlier renewal is left to `renew`, whose failure does not prevent the start.
+        if authority.ends() <= dir.now() {
+            dir.renew_authority(&authority).await?;
+        }
         let mut live = Vec::new();
         let (mut pairs, mut all_issued) = (Vec::new(), Vec::new());
         for role in CertificateRole::ALL {
@@ -101,8 +109,8 @@ impl Pki {
     /// issue this node's certificates. Replaces any existing CA; `join::adopt` ensures that this is
     /// safe.
     ///
-    /// Nothing is written unless the PEM holds exactly one unexpired certificate of this cluster,
-    /// and the key can sign certificates that verify against it.
+    /// Nothing is written unless the PEM holds exactly one CA of this cluster, and the key can
+    /// sign certificates that verify against it. The CA may have expired, as in an old backup.
     pub async fn adopt(
         env: &Env,
         dir: &Path,
@@ -130,18 +138,22 @@ impl Pki {
         files::sync(&*env.disk, &dir.path)
     }
 
-    /// Reissues the certificates that expire soon or whose names differ from `names`. New
-    /// handshakes use them immediately. Does nothing on a node without the CA's key.
+    /// Renews the CA in its last year, and reissues the certificates that expire soon or whose
+    /// names differ from `names`. New handshakes use them immediately. A node without the CA's key
+    /// renews nothing.
     pub async fn renew(&self, names: &Names) -> Result<Vec<IssuedCertificate>, PkiError> {
         let Inner { dir, authority, pairs, .. } = &*self.0;
         let mut pairs = pairs.lock().await;
         let mut all_issued = Vec::new();
+        if authority.ends().saturating_sub(dir.now()) < validity::AUTHORITY_RENEWAL_WINDOW {
+            dir.renew_authority(authority).await?;
+        }
         if !authority.can_sign {
             return Ok(all_issued);
         }
         for pair in pairs.iter_mut() {
             let wanted = wanted(pair.role, names);
-            let Some(reason) = validity::due(&pair.facts, &wanted, authority.ends, dir.now())
+            let Some(reason) = validity::due(&pair.facts, &wanted, authority.ends(), dir.now())
             else {
                 continue;
             };
@@ -154,21 +166,33 @@ impl Pki {
         Ok(all_issued)
     }
 
-    /// Renews certificates every hour and whenever the names change. Never returns. `report`
-    /// receives each issued certificate and each error. A failed renewal is retried an hour later.
+    /// Renews certificates every hour, when the clock is stepped, and when the names change. Never
+    /// returns. `report` receives each issued certificate and each error. A failed renewal is
+    /// retried an hour later.
     pub async fn renew_periodically(
         &self,
         mut names: watch::Receiver<Names>,
         report: impl Fn(Result<IssuedCertificate, PkiError>),
     ) {
-        let mut names_may_change = true;
+        let (clock, mut names_may_change) = (&*self.0.dir.env.clock, true);
         loop {
+            let (began, wall) = (clock.now(), clock.wall());
             let wanted = names.borrow_and_update().clone();
             match self.renew(&wanted).await {
                 Ok(issued) => issued.into_iter().for_each(|one| report(Ok(one))),
                 Err(error) => report(Err(error)),
             }
-            let hour = task_health::rest(&*self.0.dir.env.clock, validity::CHECK_INTERVAL);
+            let hour = task_health::idle(async {
+                loop {
+                    clock.sleep(task_health::align_to_tick(validity::STEP_POLL)).await;
+                    let passed = clock.now().saturating_duration_since(began);
+                    if validity::CHECK_INTERVAL <= passed
+                        || validity::was_stepped(wall + passed, clock.wall())
+                    {
+                        break;
+                    }
+                }
+            });
             if names_may_change {
                 tokio::select! {
                     changed = names.changed() => names_may_change = changed.is_ok(),
@@ -185,7 +209,7 @@ impl Pki {
         self.0.dir.owner.identity(role)
     }
 
-    /// Returns the contents of `ca.crt`.
+    /// Returns the CA that identifies the cluster, which is `ca.crt` as it was before any renewal.
     pub fn authority_pem(&self) -> &str {
         &self.0.authority.pem
     }
@@ -247,10 +271,18 @@ fn certified(
 /// The cluster's CA, as loaded from this node's directory.
 #[derive(Debug)]
 struct Authority {
+    /// The original file. rustls ignores the validity of a CA, so a renewal changes only `ends`.
     pem: String,
     certificate: CertificateDer<'static>,
-    ends: i64,
+    /// The expiry of the current certificate, in Unix time.
+    ends: AtomicI64,
     can_sign: bool,
+}
+
+impl Authority {
+    fn ends(&self) -> i64 {
+        self.ends.load(Relaxed)
+    }
 }
 
 /// The certificate directory of one node.
@@ -283,9 +315,7 @@ impl Dir {
     }
 
     fn serial(&self) -> Serial {
-        let mut bytes = [0; 16];
-        self.env.entropy.fill(&mut bytes);
-        Serial(bytes)
+        Serial::random(&*self.env.entropy)
     }
 
     fn issued(&self, role: CertificateRole, reason: IssueReason) -> IssuedCertificate {
@@ -311,10 +341,31 @@ impl Dir {
         self.check_authority(pem, certificate)
     }
 
+    /// Replaces `ca.crt` by a renewed certificate that is followed by the original.
+    async fn renew_authority(&self, authority: &Authority) -> Result<(), PkiError> {
+        let (path, key_path) = (self.authority_certificate(), self.authority_key());
+        let Some(key) = files::read_secret(&*self.env.disk, &key_path)? else {
+            return Err(PkiError::AuthorityKeyMissing { path: key_path, certificate: path });
+        };
+        let (original, now) = (&authority.pem, self.now());
+        let new = renewal::renewed(original.as_bytes(), &key, &*self.env.entropy, now).map_err(
+            |found| PkiError::CertificateDamaged { path: path.clone(), found: found.into() },
+        )?;
+        files::write(&*self.env.disk, &path, format!("{new}{original}").as_bytes()).await?;
+        authority.ends.store(now.saturating_add(validity::AUTHORITY_LIFE), Relaxed);
+        announce!(
+            EventId::CertificateRenewed,
+            { fields::ROLE } = "authority",
+            "renewed the CA {} for ten years; its key and the token are unchanged",
+            path.display()
+        );
+        Ok(())
+    }
+
     /// Checks that the PEM data is the CA certificate of this cluster, and its matching key.
     fn check_offered(&self, certificate_pem: &[u8], key_pem: &[u8]) -> Result<(), PkiError> {
         let (path, key_path) = (self.authority_certificate(), self.authority_key());
-        let count = CertificateDer::pem_slice_iter(certificate_pem).count();
+        let count = CertificateDer::pem_slice_iter(renewal::original(certificate_pem)).count();
         if count != 1 {
             let found = format!("found {count} certificates, expected one");
             return Err(PkiError::CertificateDamaged { path, found });
@@ -352,11 +403,20 @@ impl Dir {
             rcgen::Issuer::from_ca_cert_der(&certificate, key)
                 .map_err(|error| PkiError::CertificateDamaged { path, found: error.to_string() })?;
         }
-        Ok(Authority { pem, certificate, ends, can_sign: key.is_some() })
+        let (path, now) = (self.authority_certificate(), self.now());
+        if key.is_none() && ends < now {
+            return Err(PkiError::Expired { path, not_after: ends, now });
+        }
+        let original = renewal::original(pem.as_bytes());
+        Ok(Authority {
+            pem: String::from_utf8_lossy(original).into_owned(),
+            certificate: parse_certificate(&path, original)?,
+            ends: ends.into(),
+            can_sign: key.is_some(),
+        })
     }
 
-    /// Checks that a certificate is this cluster's CA and has not expired. Returns its expiry in
-    /// Unix time.
+    /// Checks that a certificate is this cluster's CA. Returns its expiry in Unix time.
     fn check_certificate(
         &self,
         path: &Path,
@@ -370,11 +430,7 @@ impl Dir {
             let found = format!("found {found:?}, expected {expected}");
             return Err(wrong(WrongIdentity::Unnamed(found)));
         }
-        let ends = self.facts_of(&path, certificate)?.not_after;
-        if ends < self.now() {
-            return Err(PkiError::Expired { path, not_after: ends, now: self.now() });
-        }
-        Ok(ends)
+        Ok(self.facts_of(&path, certificate)?.not_after)
     }
 
     async fn establish_pair(
@@ -422,7 +478,7 @@ impl Dir {
     ) -> Result<Option<IssueReason>, PkiError> {
         let now = self.now();
         if authority.can_sign {
-            return Ok(validity::due(facts, wanted, authority.ends, now));
+            return Ok(validity::due(facts, wanted, authority.ends(), now));
         }
         if facts.not_after < now {
             let path = path.to_owned();
@@ -446,7 +502,7 @@ impl Dir {
         let signer = Signer {
             certificate: &authority.certificate,
             key: authority_key,
-            ends: authority.ends,
+            ends: authority.ends(),
         };
         let owner = self.owner.identity(role);
         let pem = issue::leaf(signer, owner, names, key, self.serial(), self.now())?;

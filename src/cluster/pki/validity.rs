@@ -10,7 +10,7 @@
 //!   While the clock is unset, an expired certificate may be accepted, provided that its key and CA
 //!   are right. This lets a cluster start after a power cut, and ends when the clock is set.
 //! - A certificate that is issued while the clock is unset counts from the release date. Renewal
-//!   runs every hour, so it is replaced soon after the clock jumps forward.
+//!   runs whenever the clock is stepped, so the certificate is replaced at once if necessary.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,8 +41,18 @@ pub const LEAF_LIFE: i64 = 365 * DAY;
 /// The remaining validity, in seconds, below which a certificate is renewed.
 pub const RENEWAL_WINDOW: i64 = 120 * DAY;
 
-/// The interval between renewal checks. An unset clock may jump forward at any time.
+/// The remaining validity, in seconds, below which the CA is renewed. Clients read the CA when they
+/// start, and K3s restarts at least once in this time to renew its own certificates.
+pub const AUTHORITY_RENEWAL_WINDOW: i64 = 365 * DAY;
+
+/// The interval between renewal checks while the clock is not stepped.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+
+/// The interval at which the wall clock is compared with the monotonic clock.
+pub(super) const STEP_POLL: Duration = Duration::from_secs(1);
+
+/// The difference between the two clocks above which the wall clock counts as stepped.
+const STEP_MIN: Duration = Duration::from_secs(60);
 
 const _: () = {
     assert!(NOT_BEFORE < RELEASED);
@@ -57,6 +67,11 @@ pub fn certificate_time(wall: SystemTime) -> i64 {
 /// Returns whether the wall clock is before the release date, and so certainly wrong.
 pub fn clock_is_unset(wall: SystemTime) -> bool {
     seconds(wall) < RELEASED
+}
+
+/// Returns whether the wall clock, which should show `expected`, was stepped in either direction.
+pub(super) fn was_stepped(expected: SystemTime, found: SystemTime) -> bool {
+    STEP_MIN < found.duration_since(expected).unwrap_or_else(|behind| behind.duration())
 }
 
 fn seconds(wall: SystemTime) -> i64 {

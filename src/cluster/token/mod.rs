@@ -54,9 +54,9 @@ const FILE_LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub struct AuthorityHash([u8; 32]);
 
 impl AuthorityHash {
-    /// Computes the hash of the contents of a CA's certificate file.
+    /// Computes the hash of the contents of a CA's certificate file. A renewal does not change it.
     pub fn of(authority_pem: &[u8]) -> Self {
-        Self(Sha256::digest(authority_pem).into())
+        Self(Sha256::digest(crate::pki::renewal::original(authority_pem)).into())
     }
 
     pub(crate) const fn bytes(&self) -> &[u8; 32] {

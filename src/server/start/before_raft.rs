@@ -229,8 +229,8 @@ async fn connect_and_check(
     context.metrics_server.add_peer_metrics(&links.peers);
     let activity = "checking with the other servers that this one has lost no data";
     context.phases.set(StartupPhase::Meeting, activity);
-    let checked =
-        links.run_startup_check(context, follower, &dir, &member, contacts.clone()).await?;
+    let check = links.run_startup_check(context, follower, &dir, &member, contacts.clone());
+    let checked = certificates::renew_during(&pki, &names, check).await?;
     let own = match links.check_for_existing_cluster(config, context, &dir.path, checked).await? {
         ControlFlow::Continue(own) => own,
         ControlFlow::Break(next) => {

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_cluster::pki::{CertificateRole, IssuedCertificate, Names, Pki};
+use k3s_server_cluster::pki::{CertificateRole, IssuedCertificate, Names, Pki, PkiError};
 
 /// Renews the certificates before they expire, when `names` is notified, and when the cluster
 /// address changes.
@@ -16,12 +16,7 @@ pub(crate) async fn renew_certificates(
     mut address: watch::Receiver<Option<IpAddr>>,
 ) {
     let all = watch::Sender::new(with_address(names.borrow().clone(), *address.borrow()));
-    let renews = pki.renew_periodically(all.subscribe(), |renewed| match renewed {
-        Ok(issued) => announce_issued(&issued),
-        Err(error) => {
-            announce!(EventId::CertificateProblem, { fields::REASON } = %error, "{error}");
-        }
-    });
+    let renews = pki.renew_periodically(all.subscribe(), announce_result);
     let follows = async {
         loop {
             tokio::select! {
@@ -33,6 +28,28 @@ pub(crate) async fn renew_certificates(
         }
     };
     tokio::join!(renews, follows);
+}
+
+/// Keeps the certificates valid until `work` ends. A server that waits for its peers at startup
+/// needs this, because they reject its certificates once a time server has moved the clocks ahead.
+pub(crate) async fn renew_during<T>(pki: &Pki, names: &Names, work: impl Future<Output = T>) -> T {
+    let names = watch::Sender::new(names.clone());
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = pki.renew_periodically(names.subscribe(), announce_result) => {
+            unreachable!("the periodic renewal never returns")
+        }
+    }
+}
+
+fn announce_result(renewed: Result<IssuedCertificate, PkiError>) {
+    match renewed {
+        Ok(issued) => announce_issued(&issued),
+        Err(error) => {
+            announce!(EventId::CertificateProblem, { fields::REASON } = %error, "{error}");
+        }
+    }
 }
 
 /// Adds the cluster address to the certificate names, or logs an error if the certificate has no

@@ -147,13 +147,15 @@ async fn board_years_ahead_is_isolated_until_its_clock_is_corrected() {
     assert!(ahead.reaches(&first).await && first.reaches(&ahead).await);
 }
 
-/// The CA is valid for ten years, whatever the clock shows.
 #[tokio::test]
-async fn clock_beyond_the_lifetime_of_the_ca_is_an_error() {
+async fn boards_that_renew_an_expired_ca_independently_accept_each_other() {
     let dir = tempfile::tempdir().unwrap();
-    let _first = Board::new(dir.path(), 1, day(0)).await.unwrap();
-    let refused = Board::new(dir.path(), 2, day(3_653 + 1)).await.err();
-    assert!(matches!(refused, Some(PkiError::Expired { .. })), "{refused:?}");
+    let first = Board::new(dir.path(), 1, day(0)).await.unwrap();
+    let second = Board::new(dir.path(), 2, day(3_653 + 1)).await.unwrap();
+    first.clock.set_wall(day(3_653 + 2));
+    assert_eq!(first.renew().await, CertificateRole::ALL.len());
+    assert!(first.reaches(&second).await && second.reaches(&first).await);
+    assert_eq!(first.pki.authority_pem(), second.pki.authority_pem());
 }
 
 #[tokio::test]
