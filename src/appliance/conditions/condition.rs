@@ -65,6 +65,8 @@ kinds! {
     SplitCluster = "split-cluster",
     /// An etcd alarm is active, so the datastore rejects writes.
     DatastoreAlarm = "datastore-alarm",
+    /// The datastore is close to its quota, or grows fast towards it.
+    DatastoreNearlyFull = "datastore-nearly-full",
     /// A server is not responding.
     ServerAway = "server-away",
     /// A worker that runs k3s-server is not responding.

@@ -17,7 +17,9 @@ use tokio::sync::watch;
 
 use super::disk_checks;
 use super::missing_servers::{self, GivenUp};
+use super::quota::QuotaUsage;
 use super::sections::MissingServers;
+use super::space_by_kind::QuotaWatch;
 use crate::boards::ReportRegistry;
 use crate::boards::{api_address, record};
 use crate::cluster_address;
@@ -58,6 +60,7 @@ pub struct IoCheckInputs {
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
+    pub(super) quota: Option<QuotaUsage>,
     pub(super) last_reset: Option<Reset>,
     pub(super) left_behind: Vec<MissingServers>,
     pub(super) last_resync: Option<(String, SystemTime)>,
@@ -76,10 +79,12 @@ pub struct IoCheckResults(pub(super) watch::Sender<Option<SlowFacts>>);
 /// Repeats the I/O checks for as long as the node runs.
 pub async fn run_io_checks(watched: IoCheckInputs) {
     let IoCheckInputs { node, path, io_results, .. } = &watched;
+    let mut quota = QuotaWatch::default();
     loop {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
         match blocking(|| stored(&watched)) {
-            Ok(facts) => {
+            Ok(mut facts) => {
+                facts.quota = quota.check(node, &watched.config);
                 let last_resync = blocking(|| (watched.last_resync)(path));
                 let refuses_at = refuses_at(&watched).await;
                 io_results.0.send_replace(Some(SlowFacts { last_resync, refuses_at, ..facts }));

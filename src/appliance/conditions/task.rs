@@ -186,6 +186,7 @@ impl Checker {
         );
         let view = RolloutView::of(&reports);
         of_all.extend(cluster_feature_checks::waiting(&view));
+        of_all.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
         of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
