@@ -8,9 +8,10 @@ use crate::system::rollouts::{cluster, wait_until_healthy};
 
 const POWEROFF: &str = "k3s-server-poweroff.service";
 
-/// A fake container, which records the state of K3s and the network two seconds after SIGTERM.
-const CONTAINER: &str =
-    "trap 'sleep 2; systemctl is-active k3s network.target >/stopped; exit' TERM
+/// A fake container, which records the state of K3s and of the unit that stops the pods at SIGTERM,
+/// and that of the network two seconds later.
+const CONTAINER: &str = "state() { systemctl is-active $@ >>/stopped; }
+trap 'state k3s k3s-server-pods; sleep 2; state network.target; exit' TERM
 touch /run/started
 while :; do sleep 1 & wait; done";
 
@@ -34,9 +35,10 @@ fn reboot_stops_containers_after_k3s_and_before_the_network() {
     host.write("/run/container", CONTAINER);
     host.write(
         "/run/shim",
-        "exec -a containerd-shim bash -c 'sh /run/container; :' -address /run/k3s/containerd/",
+        "exec -a containerd-shim bash -c 'systemd-run --scope --slice=kubepods-pod1 \
+         -p DefaultDependencies=no sh /run/container; :' -address /run/k3s/containerd/",
     );
-    // Like a real container, it is in a unit without dependencies.
+    // A real shim outlives K3s' unit, and starts its container in a scope in the pod's slice.
     host.shell(
         "systemd-run --quiet -p Wants=network.target -p Before=network.target sleep infinity
          systemd-run --quiet -p DefaultDependencies=no bash /run/shim",
@@ -46,7 +48,7 @@ fn reboot_stops_containers_after_k3s_and_before_the_network() {
 
     host.reboot();
 
-    assert_eq!(host.shell("cat /stopped"), "inactive\nactive\n");
+    assert_eq!(host.shell("cat /stopped"), "inactive\ndeactivating\nactive\n");
 }
 
 #[test]
