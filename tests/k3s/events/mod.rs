@@ -6,8 +6,8 @@ mod false_alarms;
 mod house;
 mod jobs;
 mod rollouts;
-mod volume_annotations;
 mod stopping;
+mod volume_annotations;
 mod volume_pauses;
 mod volumes;
 
