@@ -6,6 +6,8 @@
 pub mod boards;
 pub mod doctor;
 
+pub mod k3s_version;
+
 pub mod cluster_address;
 pub mod rollout;
 

@@ -14,6 +14,7 @@ use super::options::{ConfigFlags, OutputFormat, TextOrJson};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
+use k3s_server_cluster::pki::renewal;
 use k3s_server_k3s::node_sync::new_board::NewBoard;
 use k3s_server_k3s::owner_file::problems_of;
 use k3s_server_k3s::server_file;
@@ -99,9 +100,10 @@ fn new_board(
         client::block_on(async { flags::fetch_known_flags(connection.open().await?).await })?;
     let known = known.map_err(|error| failed(&error))?;
     // A K3s that existed before this datastore has its own CA, which is not the one that the token
-    // pins.
+    // pins. The same is true after a renewal of K3s' CA.
     let theirs = std::fs::read(server_file(&config.data_dir, "tls/server-ca.crt"));
-    let is_other = args.worker && theirs.is_ok_and(|found| found != taken.authority);
+    let is_other =
+        args.worker && theirs.is_ok_and(|found| found != renewal::original(&taken.authority));
     let token = if is_other { taken.password.text() } else { taken.token };
     let server = server_url(config, args)?;
     let flags = (!args.worker).then_some(&known.record);

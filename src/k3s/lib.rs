@@ -17,6 +17,8 @@
 //!   stays in place.
 
 pub mod address_choice;
+pub mod authorities;
+pub mod certificates;
 pub mod detect;
 pub mod disks;
 pub mod empty_keys;
@@ -31,6 +33,7 @@ pub mod own_address;
 pub mod owner_file;
 pub mod pod_stop;
 pub mod program;
+pub mod reported;
 pub mod runs;
 pub mod token;
 pub mod units;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 
+use super::certificate_dates::{CRITICAL_EXPIRY_SECONDS, authority_ending};
 use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
@@ -14,9 +15,6 @@ use crate::boards::ReportedBoard;
 use crate::cluster_address;
 use crate::rollout::certificates::{day, is_overdue};
 use crate::rollout::{Rollout, RolloutState, RolloutView, stopped_remedy};
-
-/// The remaining lifetime, in seconds, below which an expiring certificate is critical.
-const CRITICAL_EXPIRY_SECONDS: i64 = 7 * 86_400;
 
 /// The grace period for problems with the cluster address: a booting server has neither a network
 /// link nor the address unit for a while.
@@ -118,11 +116,7 @@ impl ClusterOverview {
                 ending(&format!("K3s' certificates on {name}"), *end, clock(Some(name)), remedy);
             found.extend(finding.map(|one| Finding { board: Some(name.clone()), ..one }));
         }
-        let remedy =
-            "rotate them with `k3s certificate rotate-ca`, as described in the K3s documentation";
-        found.extend(
-            self.authority_end.and_then(|end| ending("K3s' CAs", end, clock(None), remedy)),
-        );
+        found.extend(self.authority_end.and_then(|end| authority_ending(end, clock(None))));
         found
     }
 }

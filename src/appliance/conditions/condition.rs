@@ -93,6 +93,8 @@ kinds! {
     PodsWaiting = "pods-waiting",
     /// systemd keeps restarting K3s.
     K3sRestarting = "k3s-restarting",
+    /// A board's K3s has another minor version than the cluster, outside a rollout.
+    K3sVersionsMixed = "k3s-versions-mixed",
     /// The scheduled backup is hours overdue.
     BackupOld = "backup-old",
     /// A server's last attempt to make or upload a backup failed.
@@ -121,6 +123,8 @@ kinds! {
     VolumeDirectoryLeftBehind = "volume-directory-left-behind",
     /// K3s' certificates on a node expire soon or have expired.
     CertificateEnding = "certificate-ending",
+    /// K3s' certificates on a node are not valid yet, according to its clock.
+    CertificateNotYetValid = "certificate-not-yet-valid",
     /// A rollout has stopped because a step failed.
     RolloutStopped = "rollout-stopped",
     /// A rollout is paused, is waiting for a node, or is stuck in one step.

@@ -18,6 +18,7 @@
 //! - Nothing here needs a quorum, and nothing is written to a card.
 //! - No description contains a secret, because the status page has no authentication.
 
+mod certificate_dates;
 mod cluster_checks;
 mod cluster_feature_checks;
 mod condition;
@@ -25,6 +26,7 @@ mod disk_checks;
 pub mod formatting;
 mod history;
 mod io_checks;
+mod k3s_versions;
 mod kubernetes;
 mod local_checks;
 mod metrics;

@@ -187,6 +187,9 @@ impl Checker {
         let view = RolloutView::of(&reports);
         of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
+        of_all.extend(super::k3s_versions::evaluate(&reports, &view));
+        let clock_of = |board: &str| clock(&overview, Some(board), wall);
+        of_all.extend(super::certificate_dates::not_yet_valid(&view.boards, clock_of));
         of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));

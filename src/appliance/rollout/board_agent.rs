@@ -31,6 +31,14 @@ pub(super) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
 /// they do not restart together.
 const ALONE_AFTER_SECONDS: u32 = 60 * 60;
 
+/// The interval between restarts of a K3s whose certificates stay invalid.
+const REPAIR_INTERVAL: Duration = Duration::from_hours(1);
+
+/// The time that the root unit gets to refresh its facts, and the age up to which they can justify
+/// such a restart.
+const FACTS_DELAY: Duration = Duration::from_secs(10);
+const FACTS_AGE_MAX: Duration = Duration::from_mins(5);
+
 /// The interval between checks that the package's units and files exist.
 const INVENTORY: Duration = Duration::from_secs(20);
 
@@ -45,6 +53,10 @@ pub struct BoardAgent {
     /// The time at which K3s will be restarted outside a rollout, unless its certificates are
     /// renewed first.
     renews_alone: Option<Instant>,
+    /// The time at which K3s was last restarted because its certificates were invalid.
+    repaired: Option<Instant>,
+    /// Returns whether a K3s process exists, which is false if the operator has stopped it.
+    runs_k3s: fn() -> bool,
     inventory: Option<BoardInventory>,
     /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
@@ -61,6 +73,11 @@ impl BoardAgent {
             renews,
             facts_requested,
             renews_alone,
+            repaired: None,
+            runs_k3s: || {
+                let run = run_dir::of_handover().and_then(|it| runs::current(&it).ok());
+                run.is_some_and(|id| !id.is_empty())
+            },
             inventory,
             missing,
             space: None,
@@ -74,12 +91,13 @@ impl BoardAgent {
         Self { inventory, space, ..Self::new(env, Arc::new(mailbox), renews) }
     }
 
-    /// Returns the node's current state. Asks the root unit to refresh its facts daily and whenever
-    /// K3s has become ready.
+    /// Returns the node's current state. Asks the root unit to refresh its facts daily, whenever
+    /// K3s has become ready, and every few minutes while K3s is down, as they may show the cause.
     pub(super) fn state(&mut self, k3s: K3sState) -> BoardState {
         let (now, is_ready) = (self.env.clock.now(), k3s == K3sState::Ready);
+        let age_max = if k3s == K3sState::Down { FACTS_AGE_MAX } else { DAILY };
         let known = self.facts_requested.filter(|(at, was_ready)| {
-            now.saturating_duration_since(*at) < DAILY && (*was_ready || !is_ready)
+            now.saturating_duration_since(*at) < age_max && (*was_ready || !is_ready)
         });
         if known.is_none()
             && let Err(error) = self.mailbox.request_facts()
@@ -139,10 +157,37 @@ impl BoardAgent {
         }
     }
 
-    /// Restarts K3s outside a rollout if its certificates expire within days. The datastore keeps
-    /// running.
+    /// Orders a restart of K3s outside a rollout, unless K3s is stopped.
+    pub(super) fn restart_k3s(&self) {
+        if (self.runs_k3s)() {
+            let task = JobTask::Act(RolloutAction::RestartK3s);
+            self.order(&JobOrder::new(self.env.entropy.next_u64(), task));
+        }
+    }
+
+    /// Restarts K3s outside a rollout if its certificates expire within days, and at once if they
+    /// are invalid, as after a step of the clock. The datastore keeps running.
     pub(super) fn renew_if_urgent(&mut self, name: &str, state: &BoardState) {
         let (now, today) = (self.env.clock.now(), certificate_time(self.env.clock.wall()));
+        let is_synchronized = self.env.clock.is_synchronized() == Some(true);
+        if self.renews && certificates::are_invalid(&state.facts, today, is_synchronized) {
+            // The facts may be older than K3s' last start, which has renewed the certificates.
+            let is_stale = |(at, _): (Instant, bool)| at + FACTS_AGE_MAX <= now;
+            if self.facts_requested.is_some_and(is_stale) {
+                self.facts_requested = None;
+                return;
+            }
+            let has_settled = |(at, _): (Instant, bool)| at + FACTS_DELAY <= now;
+            if self.facts_requested.is_some_and(has_settled)
+                && self.repaired.is_none_or(|at| at + REPAIR_INTERVAL <= now)
+                && state.working().is_none()
+                && (self.runs_k3s)()
+            {
+                self.repaired = Some(now);
+                self.restart_k3s();
+            }
+            return;
+        }
         if !state.facts.certificates_end.is_some_and(|end| certificates::is_urgent(end, today)) {
             self.renews_alone = None;
             return;
@@ -187,6 +232,29 @@ mod tests {
 
         fn request_facts(&self) -> std::io::Result<()> {
             Ok(())
+        }
+    }
+
+    #[test]
+    fn k3s_whose_certificates_a_clock_step_has_expired_is_restarted_unless_it_is_stopped() {
+        for (runs_k3s, expected) in [((|| true) as fn() -> bool, [0, 1, 1, 2]), (|| false, [0; 4])]
+        {
+            let (clock, root) =
+                (Arc::new(ManualClock::new()), Arc::new(ExpiringCertificates(0.into())));
+            let wall = RELEASED.unsigned_abs() + 400 * 86_400;
+            clock.set_wall(SystemTime::UNIX_EPOCH + Duration::from_secs(wall));
+            let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..host::env() };
+            let local = BoardAgent::new(&env, Arc::<ExpiringCertificates>::clone(&root), true);
+            let mut local = BoardAgent { runs_k3s, ..local };
+            let orders = [5, 10, 3_500, 200].map(|seconds| {
+                for _ in 0..seconds {
+                    clock.advance(Duration::from_secs(1));
+                    let state = local.state(K3sState::Down);
+                    local.renew_if_urgent("pi-1", &state);
+                }
+                root.0.load(Relaxed)
+            });
+            assert_eq!(orders, expected);
         }
     }
 

@@ -1,44 +1,26 @@
-//! Reads the expiry dates of K3s' certificates, and decides when K3s must be restarted to renew
-//! them.
+//! Decides when K3s must be restarted to renew its certificates.
 //!
 //! The certificates are valid for 365 days. K3s renews them only when it starts, and only if they
-//! have less than 120 days left.
-
-use std::fs;
-use std::path::Path;
-
-use x509_parser::pem::parse_x509_pem;
+//! have less than 120 days left. `k3s before-start` renews the CAs at the same moment.
 
 use super::action::{ActionHandler, FollowUp, JobContext};
+use super::job::RootFacts;
 use k3s_server_cluster::pki::validity::{RELEASED, certificate_time};
+use k3s_server_k3s::authorities::{AUTOMATIC_WINDOW, pinned_hash};
+use k3s_server_k3s::certificates::{CertificateDates, authorities, leaves};
 use k3s_server_settings::config::Config;
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// The server certificates to check. They are listed by name because older K3s releases leave files
-/// behind that are never renewed.
-const SERVER_CERTIFICATES: &[&str] = &[
-    "client-admin",
-    "client-auth-proxy",
-    "client-controller",
-    "client-kube-apiserver",
-    "client-scheduler",
-    "client-supervisor",
-    "serving-kube-apiserver",
-];
-const KUBELET_CERTIFICATES: &[&str] =
-    &["client-k3s-controller", "client-kube-proxy", "client-kubelet", "serving-kubelet"];
-const AUTHORITIES: &[&str] = &["client-ca", "request-header-ca", "server-ca"];
-
 /// Returns whether `end` is less than `seconds` away. `now` is a [`certificate_time`], and the
 /// result is `false` while the clock is unset.
-const fn ends_within(end: i64, now: i64, seconds: i64) -> bool {
+pub const fn ends_within(end: i64, now: i64, seconds: i64) -> bool {
     RELEASED < now && end.saturating_sub(now) < seconds
 }
 
 /// Returns whether certificates that expire at `end` should be renewed by a rollout.
 pub const fn is_due(end: i64, now: i64) -> bool {
-    ends_within(end, now, 90 * DAY)
+    ends_within(end, now, AUTOMATIC_WINDOW)
 }
 
 /// Returns whether renewal is so late that the operator should be warned.
@@ -58,32 +40,29 @@ pub fn day(seconds: i64) -> String {
     time.strftime("%Y-%m-%d").to_string()
 }
 
-/// Returns the expiry of the first certificate in a PEM file, which is the leaf; its CA may follow.
-fn end_of(path: &Path) -> Option<i64> {
-    let bytes = fs::read(path).ok()?;
-    let (_, pem) = parse_x509_pem(&bytes).ok()?;
-    Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
+/// Returns whether K3s cannot work with its certificates, and would get new ones by a restart.
+/// Without a time server, one that is not valid yet may only mean that the clock is behind.
+pub(super) fn are_invalid(facts: &RootFacts, now: i64, is_synchronized: bool) -> bool {
+    let start = facts.certificates_start.max(facts.authority_start);
+    facts.certificates_end.is_some_and(|end| ends_within(end, now, 0))
+        || (is_synchronized && start.is_some_and(|start| now < start))
 }
 
-fn first_end(dir: &Path, names: &[&str]) -> Option<i64> {
-    names.iter().filter_map(|name| end_of(&dir.join(format!("{name}.crt")))).min()
-}
-
-/// Returns the earliest expiry among the certificates that the local K3s uses. Needs root.
-pub(super) fn end(config: &Config) -> Option<i64> {
-    let of = |dir: &str, names, unless: &str| {
-        first_end(&config.data_dir.join(dir), names).filter(|_| !config.boolean(unless))
-    };
-    let ends = [
-        of("server/tls", SERVER_CERTIFICATES, "agent"),
-        of("agent", KUBELET_CERTIFICATES, "disable-agent"),
-    ];
-    ends.into_iter().flatten().min()
-}
-
-/// Returns the earliest expiry among K3s' CA certificates, or `None` on a worker.
-pub(super) fn authority_end(config: &Config) -> Option<i64> {
-    first_end(&config.data_dir.join("server/tls"), AUTHORITIES).filter(|_| !config.boolean("agent"))
+/// Returns the facts about the certificates of the local K3s. Needs root.
+pub(super) fn with_dates(config: &Config, facts: RootFacts) -> RootFacts {
+    let (leaves, mut authorities) = (leaves(config), authorities(config));
+    let (of_leaves, of_authorities) =
+        (CertificateDates::common(&leaves), CertificateDates::common(&authorities));
+    authorities.retain(|authority| authority.is_renewable_authority);
+    RootFacts {
+        certificates_start: of_leaves.map(|dates| dates.start),
+        certificates_end: CertificateDates::common(&[leaves, authorities].concat())
+            .map(|it| it.end),
+        authority_start: of_authorities.map(|dates| dates.start),
+        authority_end: of_authorities.map(|dates| dates.end),
+        authority_hash: pinned_hash(&config.data_dir).filter(|_| !config.boolean("agent")),
+        ..facts
+    }
 }
 
 /// The handler of [`RolloutAction::RenewCertificates`](super::RolloutAction::RenewCertificates).
@@ -91,7 +70,10 @@ pub(super) fn authority_end(config: &Config) -> Option<i64> {
 pub struct RenewCertificatesHandler;
 
 fn due_end(context: &JobContext<'_>) -> Option<i64> {
-    end(context.config).filter(|end| is_due(*end, certificate_time(context.env.clock.wall())))
+    let now = certificate_time(context.env.clock.wall());
+    with_dates(context.config, RootFacts::default())
+        .certificates_end
+        .filter(|end| is_due(*end, now))
 }
 
 impl ActionHandler for RenewCertificatesHandler {
@@ -124,29 +106,5 @@ mod tests {
         }
         let unset = certificate_time(std::time::UNIX_EPOCH);
         assert_eq!(state(unset + DAY, unset), (false, false, false));
-    }
-
-    #[test]
-    fn uses_the_earliest_expiry_among_the_certificates_that_k3s_renews() {
-        let dir = tempfile::tempdir().unwrap();
-        let pem = |year| {
-            let mut params = rcgen::CertificateParams::default();
-            params.not_after = rcgen::date_time_ymd(year, 3, 4);
-            params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
-        };
-        for (name, text) in [
-            ("client-admin", pem(2031) + &pem(2029)),
-            ("client-scheduler", pem(2030)),
-            ("client-controller", "no certificate".to_owned()),
-            ("client-k3s-cloud-controller", pem(2021)),
-        ] {
-            fs::write(dir.path().join(format!("{name}.crt")), text).unwrap();
-        }
-
-        assert_eq!(
-            first_end(dir.path(), SERVER_CERTIFICATES).map(day).as_deref(),
-            Some("2030-03-04")
-        );
-        assert_eq!(first_end(dir.path(), KUBELET_CERTIFICATES), None);
     }
 }

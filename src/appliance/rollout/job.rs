@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::action::{NodeName, RolloutAction};
 use crate::boards::K3sState;
 use crate::boards::disk_space::LowFileSystem;
+use k3s_server_k3s::install::release::K3sVersion;
 
 /// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,10 +114,21 @@ pub struct JobState {
 pub struct RootFacts {
     /// The name of the host's Kubernetes Node, if it runs pods.
     pub node: Option<NodeName>,
-    /// The earliest expiry of a K3s certificate, in Unix seconds.
+    /// The version of the K3s binary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub k3s: Option<K3sVersion>,
+    /// The latest start of the validity of a K3s certificate, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificates_start: Option<i64>,
+    /// The latest start of the validity of a K3s CA certificate, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority_start: Option<i64>,
+    /// The hash with which a token pins the CA of a server's K3s.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority_hash: Option<String>,
+    /// The earliest expiry of a K3s certificate that a restart renews, in Unix seconds.
     pub certificates_end: Option<i64>,
-    /// The earliest expiry of a K3s CA certificate, in Unix seconds. A restart does not renew
-    /// those.
+    /// The earliest expiry of a K3s CA certificate, in Unix seconds.
     pub authority_end: Option<i64>,
     /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,

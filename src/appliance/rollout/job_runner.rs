@@ -229,9 +229,8 @@ impl<'a> JobRunner<'a> {
                 .ok();
         RootFacts {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
-            certificates_end: certificates::end(self.config),
-            authority_end: certificates::authority_end(self.config),
-            ..of_host
+            k3s: program::version().and_then(|version| version.parse().ok()),
+            ..certificates::with_dates(self.config, of_host)
         }
     }
 

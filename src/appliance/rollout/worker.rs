@@ -24,6 +24,7 @@ use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
 use k3s_server_k3s::own_address;
+use k3s_server_k3s::reported::ReportedK3s;
 use k3s_server_k3s::worker::{MEMBERSHIP_FILE, link};
 use k3s_server_settings::config::needs_scope;
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
@@ -66,6 +67,8 @@ struct Membership {
     /// The value of `server` when this state was stored. Another value may belong to another
     /// cluster.
     configured: String,
+    /// The facts about the cluster's K3s, which root's units read.
+    k3s: ReportedK3s,
 }
 
 struct Worker<'a> {
@@ -85,7 +88,12 @@ pub async fn run(config: &Config, env: &Env) {
     let (mut k3s, mut last_error) = (K3sWatch::new(config), None::<Option<String>>);
     loop {
         let state = local.state(k3s.probe_health(env.clock.now()).await.state);
+        let before = worker.known.k3s.clone();
         let response = worker.report(&state).await;
+        // K3s' agent reads its token once, and retries forever if the hash in it is outdated.
+        if state.k3s != K3sState::Ready && worker.has_new_token(&before) {
+            local.restart_k3s();
+        }
         let error = response.as_ref().err().cloned();
         if last_error.as_ref() != Some(&error) {
             link::publish(error.as_deref());
@@ -201,7 +209,13 @@ impl<'a> Worker<'a> {
         let key = if response.key.is_empty() { &self.known.key } else { &response.key };
         let (authority, servers) = (visit.authority().to_string(), response.servers.clone());
         let configured = self.config.text("server").to_owned();
-        let known = Membership { authority, key: key.clone(), servers, configured };
+        let mut k3s = self.known.k3s.clone();
+        if authority != self.known.authority || k3s.authorities.is_empty() {
+            k3s.authorities = vec![authority.clone()];
+        }
+        k3s.version = response.k3s_version;
+        response.k3s_authority.iter().for_each(|hash| k3s.set_authority(hash));
+        let known = Membership { authority, key: key.clone(), servers, configured, k3s };
         if known != self.known {
             self.known = known;
             if let Err(error) = self.keep().await {
@@ -247,15 +261,25 @@ impl<'a> Worker<'a> {
         visit.prove(self.env, &self.token()?.password, request).await.map_err(text)
     }
 
+    /// Returns whether the last report has changed the token that K3s gets.
+    fn has_new_token(&self, before: &ReportedK3s) -> bool {
+        let differs =
+            |line: String| before.current_token(&line) != self.known.k3s.current_token(&line);
+        *before != self.known.k3s && self.token_line().is_ok_and(|line| differs(line.trim().into()))
+    }
+
     fn token(&self) -> Result<Token, String> {
-        let line = match &self.config.token {
+        Token::parse(self.token_line()?.trim()).map_err(text)
+    }
+
+    fn token_line(&self) -> Result<String, String> {
+        Ok(match &self.config.token {
             Some(TokenSource::Inline(secret)) => secret.expose().to_owned(),
             Some(TokenSource::File(path) | TokenSource::Credential(path)) => {
                 fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?
             }
             None => String::new(),
-        };
-        Token::parse(line.trim()).map_err(text)
+        })
     }
 
     fn start_volume_agent(&self) {

@@ -18,10 +18,12 @@ use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::volume_jobs::VolumeJobs;
+use crate::k3s_version;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_k3s::install::release::K3sVersion;
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
 
@@ -56,6 +58,10 @@ pub(super) struct WorkerResponse {
     /// The boards of the cluster, for a `poweroff` that is run on the worker.
     pub(super) boards: BoardList,
     pub(super) poweroff: Option<PoweroffRequest>,
+    /// The release of K3s that the servers run.
+    pub(super) k3s_version: Option<K3sVersion>,
+    /// The hash with which a token pins the CA of this server's K3s.
+    pub(super) k3s_authority: Option<String>,
 }
 
 /// The handler of workers' registrations and reports.
@@ -163,6 +169,10 @@ impl WorkerHandler for WorkerEndpoint {
             };
             let members = self.server.node.status().members;
             response.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();
+            let boards = &self.server.boards;
+            response.k3s_version = k3s_version::of_servers(&boards.all());
+            let own = boards.own::<RolloutReport>();
+            response.k3s_authority = own.and_then(|report| report.board.facts.authority_hash);
             Ok(serde_json::to_vec(&response).unwrap_or_default().into())
         })
     }

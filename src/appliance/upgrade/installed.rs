@@ -12,6 +12,7 @@ use k3s_server_base::env::Clock;
 
 use super::{k3s, keys};
 use crate::boards::{ReportRegistry, ReportSection};
+use crate::k3s_version::InstalledK3s;
 use crate::rollout::upgrade::PublicKey;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::task_health;
@@ -37,7 +38,7 @@ pub struct InstalledSoftware {
 }
 
 impl ReportSection for InstalledSoftware {
-    const NAME: &'static str = "installed";
+    const NAME: &'static str = InstalledK3s::NAME;
 }
 
 impl InstalledSoftware {

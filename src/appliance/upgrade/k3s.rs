@@ -20,6 +20,7 @@ use crate::rollout::{FollowUp, JobContext};
 use k3s_server_k3s::install::release::{K3sVersion, RELEASES};
 use k3s_server_k3s::install::{self, InstallError, InstallRequest};
 use k3s_server_k3s::program;
+use k3s_server_settings::config::Config;
 
 /// The number of download attempts. After a power cut, the step resumes before the network is up.
 const DOWNLOAD_ATTEMPTS: u32 = 6;
@@ -110,16 +111,29 @@ fn install(
     to: K3sVersion,
     file: Option<PathBuf>,
 ) -> Result<FollowUp, String> {
-    let mirror = Some(context.config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
+    install_with_retries(context.env, context.config, to, file, true).map(|()| FollowUp::RestartK3s)
+}
+
+/// Replaces any binary by this release. With `retries`, a failed download is repeated.
+pub(super) fn install_with_retries(
+    env: &Env,
+    config: &Config,
+    to: K3sVersion,
+    file: Option<PathBuf>,
+    retries: bool,
+) -> Result<(), String> {
+    let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
     let releases = mirror.unwrap_or(RELEASES).to_owned();
     let request =
         InstallRequest { file, version: Some(to), checksum: None, releases, replace: true };
     let (mut attempts, mut log) = (1, |message| tracing::info!("{message}"));
     loop {
-        let installed = block_on(install::install(context.env, &request, &mut log));
+        let installed = block_on(install::install(env, &request, &mut log));
         match installed.map_err(|error| error.to_string())? {
-            Err(InstallError::Download { .. }) if attempts < DOWNLOAD_ATTEMPTS => attempts += 1,
-            ended => return ended.map(|_| FollowUp::RestartK3s).map_err(|error| error.to_string()),
+            Err(InstallError::Download { .. }) if retries && attempts < DOWNLOAD_ATTEMPTS => {
+                attempts += 1
+            }
+            ended => return ended.map(drop).map_err(|error| error.to_string()),
         }
         std::thread::sleep(Timings::of_process().pause(DOWNLOAD_PAUSE));
     }

@@ -7,7 +7,7 @@
 //! against each server's [`InstalledSoftware`], the backup, and the hold on the data format. In
 //! each node's step, the root unit runs the `handler`, which uses [`apt`] or `k3s`. [`files`]
 //! downloads a file from the server that it was uploaded to, and [`keys`] determines whose
-//! signatures a node accepts.
+//! signatures a node accepts. [`cluster_version`] keeps the K3s of new boards in step.
 //!
 //! # Invariants
 //!
@@ -17,6 +17,7 @@
 
 pub mod apt;
 pub mod begin;
+pub mod cluster_version;
 pub mod files;
 mod handler;
 mod hold;

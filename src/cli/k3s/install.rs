@@ -42,7 +42,7 @@ pub(in crate::cli) struct InstallK3sArgs {
     #[arg(long, value_name = "HEX")]
     sha256: Option<Checksum>,
     #[arg(long, value_name = "URL", value_parser = parse_mirror, conflicts_with = "file")]
-    #[arg(help = format!("Download from URL/VERSION/FILE [default: {RELEASES}]"))]
+    #[arg(help = format!("Download from URL/VERSION/FILE [default: k3s-mirror, or {RELEASES}]"))]
     mirror: Option<String>,
     /// Allow overwriting a K3s that this command did not install, downgrading, or skipping a minor
     /// version
@@ -68,6 +68,8 @@ pub(super) fn run(
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
     let InstallK3sArgs { file, version, sha256, mirror, replace, wait, no_start } = args;
+    let configured = || Some(call.config().ok()?.text("k3s-mirror").to_owned());
+    let mirror = mirror.or_else(configured).filter(|mirror| !mirror.is_empty());
     let releases = mirror.unwrap_or_else(|| RELEASES.to_owned());
     let request = InstallRequest { file, version, checksum: sha256, releases, replace };
     let installed =

@@ -1,5 +1,7 @@
 //! `k3s …`: installs K3s, adopts or releases its configuration, and holds the units' commands.
 
+mod before_start;
+mod certificates;
 pub(super) mod install;
 mod prepare;
 mod uninstall;
@@ -13,6 +15,7 @@ use clap::Subcommand;
 use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{ConfigFlags, DirectoryArgument};
+use super::rollout::WaitFlag;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_k3s::existing_config::adopt;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
@@ -46,6 +49,17 @@ pub(super) enum K3sCommand {
     },
     Install(install::InstallK3sArgs),
     Uninstall(uninstall::UninstallArgs),
+    /// Renew K3s' certificate authorities in their last year
+    ///
+    /// Each CA keeps its key, and is valid for ten more years. A rollout then restarts K3s on one
+    /// board at a time, and pods keep running. Run it as root on a server. Without this command,
+    /// the CAs are renewed 90 days before they expire.
+    RenewCa {
+        #[command(flatten)]
+        keys: ConfigFlags,
+        #[command(flatten)]
+        wait: WaitFlag,
+    },
     /// Write K3s' configuration (run by k3s-server-handover.service)
     #[command(hide = true)]
     Prepare {
@@ -76,6 +90,9 @@ pub(super) enum K3sCommand {
     /// Make sure that K3s is completely unpacked and has no empty key files
     #[command(hide = true)]
     Unpack,
+    /// Check K3s' version and certificates; fail if the cluster does not support the version
+    #[command(hide = true)]
+    BeforeStart,
     /// Wait for the datastore's disk and create its directory (run by k3s-server.service)
     #[command(hide = true)]
     PrepareDatastore,
@@ -98,6 +115,8 @@ pub(super) fn run(
         K3sCommand::Prepare { start, .. } => return prepare::run(start, call),
         K3sCommand::StopPods => return super::poweroff::stop_pods(call),
         K3sCommand::PowerOffBoard => return super::poweroff::power_off_board(call),
+        K3sCommand::RenewCa { wait, .. } => return certificates::renew(&wait, call),
+        K3sCommand::BeforeStart => return before_start::run(call),
         K3sCommand::Locate => return units::locate(call),
         K3sCommand::Alias(args) => return units::alias(&args.directory, call),
         K3sCommand::Unpack => return units::unpack(call),

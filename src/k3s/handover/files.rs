@@ -238,6 +238,7 @@ impl Handover<'_> {
         } else {
             settings::JOIN_TOKEN_FILE
         });
+        let token = crate::reported::ReportedK3s::stored(&self.config.db_dir).current_token(&token);
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
         let mut settings = settings::agent(self.config, &file);
         self.add_node_ips(&mut settings);

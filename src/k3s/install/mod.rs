@@ -44,6 +44,8 @@ use k3s_server_settings::config::EnvVariables;
 
 const DIRECTORY: &str = "/usr/local/lib/k3s-server";
 const RECORD: &str = "/usr/local/lib/k3s-server/k3s.sha256";
+/// The file with the version that the operator has last requested by name.
+const REQUESTED: &str = "/usr/local/lib/k3s-server/k3s.requested";
 const VARIABLES: &str = "/etc/default/k3s";
 const LOCK: &str = "/run/k3s-server-install.lock";
 
@@ -136,9 +138,26 @@ pub async fn install(
     let discarded = location.discard();
     let change = change?;
     discarded?;
+    if let Some(version) = request.version.filter(|version| !was_requested(*version)) {
+        let (path, line) = (Path::new(REQUESTED), format!("{version}\n"));
+        small_file::replace(env, path, line.as_bytes()).await.map_err(InstallError::at(path))?;
+    }
     link_commands(location.program, report).map_err(InstallError::at(programs))?;
     env.disk.sync_dir(programs).map_err(InstallError::at(programs))?;
     Ok(change)
+}
+
+fn was_requested(version: K3sVersion) -> bool {
+    fs::read_to_string(REQUESTED).is_ok_and(|text| text.trim().parse() == Ok(version))
+}
+
+/// Returns whether k3s-server has installed this board's K3s, which has this version, without the
+/// operator naming that version.
+pub fn is_default(env: &Env, version: K3sVersion) -> bool {
+    let program = program::path();
+    let location = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
+    let is_ours = |checksum| location.is_ours(&checksum).unwrap_or(false);
+    !was_requested(version) && location.installed().ok().flatten().is_some_and(is_ours)
 }
 
 fn lock(env: &Env) -> Result<impl Sized, InstallError> {

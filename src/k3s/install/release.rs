@@ -58,6 +58,12 @@ impl K3sVersion {
         self.0[..2] == other.0[..2]
     }
 
+    /// Returns by how many minor versions this release is newer than `other`, or `None` if their
+    /// major versions differ.
+    pub fn minors_ahead_of(self, other: Self) -> Option<i64> {
+        (self.0[0] == other.0[0]).then(|| i64::from(self.0[1]) - i64::from(other.0[1]))
+    }
+
     /// Returns the channel of this minor version, such as `v1.36`.
     pub fn channel(self) -> String {
         format!("v{}.{}", self.0[0], self.0[1])

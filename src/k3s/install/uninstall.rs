@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::place::BinaryLocation;
-use super::{InstallError, LINKS, RECORD, lock, was_upgraded_in_place};
+use super::{InstallError, LINKS, RECORD, REQUESTED, lock, was_upgraded_in_place};
 use crate::program;
 use k3s_server_base::env::Env;
 use k3s_server_host::systemctl;
@@ -69,7 +69,7 @@ pub fn uninstall(
     let program = program::path();
     let links = LINKS.map(|name| program.with_file_name(name)).into_iter();
     let is_ours = |link: &PathBuf| fs::read_link(link).is_ok_and(|to| program.ends_with(to));
-    for path in links.filter(is_ours).chain([program.clone(), RECORD.into()]) {
+    for path in links.filter(is_ours).chain([program.clone(), REQUESTED.into(), RECORD.into()]) {
         k3s_server_base::env::small_file::withdraw(&path).map_err(InstallError::at(&path))?;
     }
     report(format!("deleted {}", program.display()));

@@ -117,6 +117,14 @@ pub struct NodeObjectStatus {
     pub conditions: Vec<ObjectCondition>,
     #[prost(message, repeated, tag = "5")]
     pub addresses: Vec<Pair>,
+    #[prost(message, required, tag = "7")]
+    pub node_info: NodeSystemInfo,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeSystemInfo {
+    #[prost(string, tag = "7")]
+    pub kubelet_version: String,
 }
 
 /// A map entry, or a `NodeAddress`.

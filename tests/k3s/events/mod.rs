@@ -77,6 +77,11 @@ pub const EVENTS: &[Event] = &[
     with_addons("local-path", "`reboot` of a node with a `local-path` volume", drains::local_path),
     ours("cordoned", "`reboot` of a node that was cordoned by hand", drains::cordoned_by_operator),
     ours("certificates", "K3s' certificates are renewed", rollouts::certificates),
+    ours(
+        "authorities",
+        "`k3s renew-ca`, with a worker whose token pins the CA",
+        rollouts::authorities,
+    ),
     ours("token", "`token rotate`", rollouts::token),
     ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value as Json, json};
 
-use crate::home::{eventually, unit, until};
+use crate::home::{WORKER, eventually, unit, until};
 use crate::scene::Scene;
 
 pub fn upgrade(scene: &mut Scene<'_>) {
@@ -47,6 +47,36 @@ pub fn certificates(scene: &mut Scene<'_>) {
         let rollout = &serde_json::from_str::<Json>(&output).unwrap_or_default()["rollout"];
         is_far(scene) && rollout["name"] == "certificates" && rollout["state"] == "done"
     });
+}
+
+/// Shortens K3s' CAs to 200 days with K3s' own command, as they are in their last year.
+pub fn authorities(scene: &mut Scene<'_>) {
+    const DROPIN: &str = "/etc/k3s/config.yaml.d/zz-pinned.yaml";
+    scene.host(0).shell(
+        "mkdir -p /root/short/tls; cd /var/lib/rancher/k3s/server/tls
+         for name in server-ca client-ca request-header-ca; do
+             openssl x509 -in $name.crt -signkey $name.key -days 200 -out /root/short/tls/$name.crt
+             cp $name.key /root/short/tls/
+         done; k3s certificate rotate-ca --force --path /root/short",
+    );
+    scene.run(&["restart"]);
+    let token = scene.host(0).shell("cat /var/lib/rancher/k3s/server/token");
+    scene.host(WORKER).write(DROPIN, format!("token: {token}"));
+    until("the CAs are reported", || {
+        scene.conditions().iter().any(|one| one["id"] == "certificate-ending")
+    });
+
+    scene.run(&["k3s", "renew-ca"]);
+
+    scene.note_duration();
+    for host in &scene.lab.hosts {
+        host.shell(
+            "for name in server-ca client-ca; do
+                 openssl x509 -checkend 300000000 -in /var/lib/rancher/k3s/agent/$name.crt || exit
+             done",
+        );
+    }
+    scene.host(WORKER).run(&["rm", DROPIN]);
 }
 
 pub fn token(scene: &mut Scene<'_>) {

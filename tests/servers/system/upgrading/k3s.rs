@@ -1,14 +1,18 @@
 //! Tests of `upgrade --k3s` from a mirror: refused version steps, and releases that never become
-//! ready.
+//! ready. Also tests boards whose K3s differs from the cluster's.
 
 use k3s_server::k3s::install::release::Architecture;
 
 use super::repository::Repository;
 use crate::support::events::contains_all;
-use crate::system::host::{Host, until};
-use crate::system::k3s::{K3S, property};
+use crate::system::fake;
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{K3S, TOKEN, journal, property, ready};
+use crate::system::lab::Lab;
 use crate::system::rollouts::{TURN, cluster, follow, set_step_timeout, succeeds};
+use crate::system::scenario::CONFIG;
 
+const AGENT: &str = "k3s-agent.service";
 const FIRST: &str = "v1.36.3+k3s1";
 pub const PATCH: &str = "v1.36.4+k3s1";
 const MINOR: &str = "v1.37.0+k3s1";
@@ -74,4 +78,42 @@ fn failed_k3s_upgrade_is_rolled_back_only_for_a_patch_release() {
     succeeds(server, &["rollout", "cancel"]);
     succeeds(server, &["k3s", "install", "--file", "/usr/local/bin/.k3s.former", "--replace"]);
     assert_eq!(in_place(server), PATCH);
+}
+
+#[test]
+fn new_boards_get_the_version_of_the_cluster_and_an_unsupported_k3s_is_not_started() {
+    const MIXED: &str = "k3s-versions-mixed";
+    let lab = Lab::boot(3);
+    let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
+    let repository = Repository::unknown_to(&lab.hosts);
+    repository.release(MINOR, &program(MINOR, true));
+    let install = |host: &Host, version: &str, flags: &str| {
+        host.write("/root/k3s", program(version, true));
+        host.shell(&format!("k3s-server k3s install --file /root/k3s --replace {flags}"));
+    };
+    let joins = format!("server: https://{}:6443\n", first.parts.address);
+    for (host, version, start) in [
+        (first, MINOR, "cluster-init: true\n".to_owned()),
+        (second, FIRST, joins.clone()),
+        (worker, FIRST, joins + "agent: true\n"),
+    ] {
+        fake::install(host, "");
+        set_step_timeout(host, UNIT, 600);
+        host.write(CONFIG, format!("{start}{TOKEN}k3s-mirror: {}\n", repository.url));
+        install(host, version, "");
+    }
+    assert_eq!([first, second, worker].map(version), [MINOR; 3]);
+
+    // The operator names these versions, so they are not replaced.
+    for (host, unit, version) in [(second, K3S, "v1.35.9+k3s1"), (worker, AGENT, "v1.38.0+k3s1")] {
+        install(host, version, &format!("--version {version} --wait 0"));
+        until("K3s is refused", || journal(host, unit).contains(version));
+        assert_eq!(host.shell("cat /run/started").trim(), MINOR);
+        host.run(&["systemctl", "start", TURN]);
+        let remedy = || Some(first.status().condition(MIXED)?.remedy.clone());
+        until("the board is reported", || remedy().is_some_and(|it| it.ends_with(host.name())));
+        host.shell(remedy().unwrap().split('`').nth(1).unwrap());
+        ready(host, unit);
+        until("the condition has ended", || !first.status().has(MIXED));
+    }
 }

@@ -1,0 +1,85 @@
+//! Finds boards whose K3s has another minor version than the cluster.
+
+use std::time::Duration;
+
+use super::condition::Kind;
+use super::formatting::one_line;
+use super::tracker::Finding;
+use crate::boards::ReportedBoard;
+use crate::k3s_version;
+use crate::rollout::RolloutView;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::install::release::K3sVersion;
+
+/// The time in which a new board normally installs the cluster's release.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Returns a finding for each such board, unless an unfinished rollout explains the difference.
+pub(super) fn evaluate(reports: &[ReportedBoard], view: &RolloutView) -> Vec<Finding> {
+    let cluster = k3s_version::of_servers(reports).filter(|_| view.rollout.is_none());
+    let Some(cluster) = cluster else { return Vec::new() };
+    let servers =
+        reports.iter().filter_map(|it| Some((&it.member.name, k3s_version::installed(it)?, false)));
+    let workers = view.boards.iter().filter(|board| board.is_worker);
+    let workers = workers.filter_map(|it| Some((&it.name, it.state.as_ref()?.facts.k3s?, true)));
+    let differing = servers.chain(workers).filter(|(_, own, _)| !own.has_minor_of(cluster));
+    differing
+        .map(|(name, own, is_worker)| mixed(&one_line(name), own, cluster, is_worker))
+        .collect()
+}
+
+fn mixed(name: &str, own: K3sVersion, cluster: K3sVersion, is_worker: bool) -> Finding {
+    let mut sentence = format!("{name} has K3s {own}, but the cluster runs {cluster}");
+    let is_supported = k3s_version::is_supported(own, cluster, is_worker);
+    if !is_supported {
+        sentence += "; Kubernetes does not support that, so K3s does not start there";
+    }
+    // A newer server may already have stored objects that the others cannot read.
+    let remedy = if is_supported && cluster < own {
+        format!("finish the upgrade with `k3s-server upgrade --k3s {own}`")
+    } else {
+        format!("run `{}` on {name}", k3s_version::install_command(cluster))
+    };
+    let grace_period = Timings::of_process().pause(GRACE_PERIOD);
+    Finding { grace_period, ..Finding::new(Kind::K3sVersionsMixed, sentence, &remedy) }.on(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::conditions::examples::{board, rollout};
+    use crate::rollout::{BoardState, RolloutReport, RolloutState};
+
+    fn found(servers: [&str; 3], worker: &str, state: Option<RolloutState>) -> String {
+        let version = |text: &str| format!("1.{text}+k3s1").parse().ok();
+        let mut of_worker = BoardState::default();
+        of_worker.facts.k3s = version(worker);
+        let workers = [("pi-4".to_owned(), Some(of_worker))].into();
+        let report = RolloutReport { workers, rollout: state.map(rollout), ..Default::default() };
+        let server = |(number, text)| {
+            board(number).with(&k3s_version::InstalledK3s { k3s: version(text) }).with(&report)
+        };
+        let reports: Vec<_> = (1..).zip(servers).map(server).collect();
+        let findings = evaluate(&reports, &RolloutView::of(&reports));
+        findings.iter().map(|it| format!("{}\n  {}\n", it.sentence, it.remedy)).collect()
+    }
+
+    #[test]
+    fn other_minor_versions_are_reported_outside_a_rollout() {
+        assert_eq!(found(["36.3", "36.4", ""], "36.1", None), "");
+        assert_eq!(found(["37.0", "36.3", "36.3"], "36.3", Some(RolloutState::Running)), "");
+        let mixed = found(["37.0", "37.0", "36.3"], "38.0", None)
+            + &found(["37.0", "36.3", "36.3"], "", None);
+        expect![[r#"
+            pi-3 has K3s v1.36.3+k3s1, but the cluster runs v1.37.0+k3s1
+              run `k3s-server k3s install --version v1.37.0+k3s1 --replace` on pi-3
+            pi-4 has K3s v1.38.0+k3s1, but the cluster runs v1.37.0+k3s1; Kubernetes does not support that, so K3s does not start there
+              run `k3s-server k3s install --version v1.37.0+k3s1 --replace` on pi-4
+            pi-1 has K3s v1.37.0+k3s1, but the cluster runs v1.36.3+k3s1
+              finish the upgrade with `k3s-server upgrade --k3s v1.37.0+k3s1`
+        "#]]
+        .assert_eq(&mixed);
+    }
+}

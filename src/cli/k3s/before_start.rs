@@ -1,0 +1,34 @@
+//! `k3s before-start`: checks K3s' certificates and version, in K3s' own unit.
+//!
+//! The handover cannot do this: it has no network access, and cannot replace the binary.
+
+use super::certificates;
+use super::install::progress;
+use crate::cli::call::CommandContext;
+use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::server::is_configured;
+use k3s_server_appliance::k3s_version;
+use k3s_server_appliance::upgrade::cluster_version;
+use k3s_server_base::env::host;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_settings::config;
+
+/// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server
+/// does not configure is left alone.
+pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    // In K3s' unit, this variable names K3s' file.
+    let (mut sources, paths) = (call.request(), call.paths());
+    sources.environment.remove("K3S_CONFIG_FILE");
+    let is_ours = is_configured(&call.world.paths) && paths.is_handed_over();
+    let Some(loaded) = config::load_to_run(&sources).ok().filter(|_| is_ours) else {
+        return Ok(());
+    };
+    let config = EffectiveConfig::of(&loaded.config, &paths).with_data_dir(&loaded.config);
+    let (env, report) = (host::env(), &mut progress(call.out));
+    cluster_version::align(&env, &config, report).map_err(|refusal| {
+        let command = k3s_version::install_command(refusal.cluster);
+        failed(refusal).fix(format!("run `{command}`; without a network, add --file"))
+    })?;
+    certificates::repair(&env, &config, report);
+    Ok(())
+}
