@@ -20,9 +20,9 @@ use k3s_server_k3s::install::arguments::{InstallRefusal, InstallerArguments};
 use k3s_server_k3s::install::plan::{self, InstallPlan};
 use k3s_server_k3s::install::{self, BinaryChange, companions, start};
 use k3s_server_k3s::worker::{self, link};
-use k3s_server_k3s::{disks, grant, units};
+use k3s_server_k3s::{disks, grant, program, units};
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
-use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables};
+use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables, KeyRole};
 
 /// The time that a board has to join. Scripts may install the first server at the same time.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(3);
@@ -36,10 +36,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Configure this board and install K3s, from the arguments and variables of K3s' installer
 ///
 /// install.sh runs this command. It writes the flags and K3S_ variables to /etc/k3s/config.yaml,
-/// installs K3s, and starts both k3s-server and K3s. An existing configuration file is kept and
-/// must agree with the arguments. K3s' own configuration in /etc/rancher/k3s is used too. If
-/// neither `server` nor `agent` is given, setting K3S_URL makes this board a worker. The command
-/// fails if the board does not join its cluster.
+/// installs K3s, and starts both k3s-server and K3s. In an existing configuration file, it changes
+/// the settings of this board, and refuses to change those of the cluster. K3s' own configuration
+/// in /etc/rancher/k3s is used too. If neither `server` nor `agent` is given, setting K3S_URL makes
+/// this board a worker. The command fails if the board does not join its cluster.
 ///
 /// INSTALL_K3S_VERSION, _CHANNEL, _ARTIFACT_URL, _EXEC, _SKIP_DOWNLOAD, _SKIP_START, _SKIP_ENABLE
 /// and _FORCE_RESTART work as in K3s' installer. A variable that is not supported is refused.
@@ -92,12 +92,16 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
         .map_err(failed)?;
     if let Some(text) = &planned.file {
         // The daemon may still be waiting for the cluster that an earlier file named.
-        if systemctl::is_booted() {
+        if systemctl::is_booted() && planned.changed.is_empty() {
             systemctl::run(&["stop", DATASTORE]).map_err(failed)?;
         }
         let written = grant::file(config, path, text);
         written.map_err(|error| failed(format!("cannot write {}: {error}", path.display())))?;
         report(format!("wrote {}", path.display()));
+        // The handover reads K3s' settings anew, but the daemon reads its own only when it starts.
+        if systemctl::is_booted() && planned.changed.iter().any(|it| it.role != KeyRole::Upstream) {
+            systemctl::run(&["--no-block", "try-restart", DATASTORE]).map_err(failed)?;
+        }
     }
     let warnings = config::load(&files).map_or_else(|errors| errors, |loaded| loaded.problems);
     warnings.iter().for_each(|problem| report(problem.to_string()));
@@ -111,7 +115,13 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     if arguments.skips_start {
         return Ok(());
     }
-    start_and_verify(config, arguments.forces_restart || change == BinaryChange::Replaced, call)
+    let is_changed = change == BinaryChange::Replaced || !planned.changed.is_empty();
+    let installed = program::version();
+    start_and_verify(config, arguments.forces_restart || is_changed, call)?;
+    if let Some(version) = program::version().filter(|it| Some(it) != installed.as_ref()) {
+        progress(call.out)(format!("this board has received the cluster's K3s {version}"));
+    }
+    Ok(())
 }
 
 /// Prints what the operator may not expect of this installation.

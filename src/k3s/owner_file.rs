@@ -123,7 +123,7 @@ fn line(key: &str, values: &[String]) -> Option<String> {
 
 /// Replaces all lines that set the key with a single line. Returns `None` if that would change
 /// another key.
-fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
+pub(crate) fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
     let before = assignments(text)?;
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     let indent = " ".repeat(before.first().map_or(0, |first| first.position.column - 1));

@@ -14,6 +14,7 @@
 //! - A K3s that was not installed here is replaced only at the operator's explicit request.
 
 pub mod arguments;
+mod changes;
 pub mod companions;
 mod download;
 mod error;

@@ -4,15 +4,14 @@
 //!
 //! - The planned configuration passes the checks of a first start, together with K3s' own files.
 //!   The only exception is a worker that is not started yet, because playbooks add its token later.
-//! - A value in an existing configuration is never changed, because the operator and rollouts edit
-//!   that file.
+//! - An existing configuration keeps its cluster and the cluster's settings: see `changes`.
 
 use std::fs;
 use std::path::Path;
 
 use super::arguments::{InstallRefusal, InstallerArguments, SKIP_DOWNLOAD};
 use super::release::{CHANNELS, RELEASES};
-use super::{InstallError, InstallRequest, newest_in};
+use super::{InstallError, InstallRequest, changes, newest_in};
 use crate::detect::K3sInstallation;
 use crate::existing_config::carry::{self, CarriedSettings};
 use crate::existing_config::differences::same;
@@ -20,14 +19,14 @@ use crate::existing_config::effective::{EffectiveConfig, texts};
 use crate::existing_config::membership::{self, password};
 use crate::handover::config_owner;
 use crate::handover::settings::{self, K3sSetting};
-use crate::{K3sPaths, grant, program, worker};
+use crate::{K3sPaths, certificates, grant, program, worker};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::plan::{StartPlan, check_networks, start_plan};
 use k3s_server_cluster::token::{Token, TokenError};
 use k3s_server_settings::config::{
-    self, CommandLineArgument, Config, ConfigSources, EnvVariables, LoadedConfig, MergedSettings,
-    ProblemSeverity, TokenSource, keys, kinds,
+    self, CommandLineArgument, Config, ConfigKey, ConfigSources, EnvVariables, LoadedConfig,
+    MergedSettings, ProblemSeverity, TokenSource, keys, kinds,
 };
 
 /// The configuration file that the board package adopts at the next boot.
@@ -42,6 +41,8 @@ pub struct InstallPlan {
     pub config: Config,
     /// The new text of the configuration file, unless the file stays as it is.
     pub file: Option<String>,
+    /// The keys that get a new value on a board that is already configured.
+    pub changed: Vec<&'static ConfigKey>,
     /// The settings that the first start will copy from K3s' own configuration.
     pub carried: Option<CarriedSettings>,
     /// Remarks for the operator.
@@ -66,20 +67,9 @@ pub fn plan(
     let is_open = |text: &String| text.starts_with(HEADER) && !paths.is_handed_over();
     let is_closed = path.exists() && !before.as_ref().is_some_and(is_open);
     let is_set = |setting: &&CommandLineArgument| !written.items(setting.key.name).is_empty();
-    let differing = wanted.iter().filter(|setting| is_closed || is_set(setting));
-    let differing: Vec<&str> = differing.map(|setting| setting.key.name).collect();
-    if !differing.is_empty() {
-        return Err(InstallRefusal::new(
-            format!(
-                "this board is already configured, with other values for: {}",
-                differing.join(", ")
-            ),
-            format!(
-                "edit {} or its drop-ins; if the board has not joined a cluster, remove them and run the installer again",
-                path.display()
-            ),
-        ));
-    }
+    let is_change = |setting: &CommandLineArgument| is_closed || is_set(&setting);
+    let changed: Vec<_> = wanted.iter().filter(|it| is_change(it)).cloned().collect();
+    changes::check(&changed, &written, &sources)?;
     sources.command_line.clone_from(&wanted);
     if copy_unreadable_token(&mut wanted, &load(&sources)?.config) {
         notes.push("copied the token from token-file, which only root can read".to_owned());
@@ -96,12 +86,39 @@ pub fn plan(
     }
     let config = carried.as_ref().map_or(loaded.config, |it| it.loaded.config.clone());
     check_first_start(&config, arguments.skips_start)?;
-    let file = if path.exists() && wanted.is_empty() {
-        None
-    } else {
-        Some(format!("{}\n", before.as_deref().unwrap_or(HEADER).trim_end()) + &lines(&wanted)?)
-    };
-    Ok(InstallPlan { config, file, carried, notes })
+    let text = edited(before.as_deref().unwrap_or(HEADER), &wanted, &changed, &path)?;
+    let changed: Vec<_> = changed.iter().map(|setting| setting.key).collect();
+    notes.extend(changed.iter().map(|key| format!("changed {}", key.name)));
+    let kept = changes::kept(&text, &arguments.settings).join(", ");
+    if text.starts_with(HEADER) && paths.is_handed_over() && !kept.is_empty() {
+        let path = path.display();
+        notes.push(format!("kept values that the arguments lack; remove them in {path}: {kept}"));
+    }
+    let file = (!path.exists() || !wanted.is_empty()).then_some(text);
+    Ok(InstallPlan { config, file, changed, carried, notes })
+}
+
+/// Returns the text of the file with the `wanted` settings, of which `changed` may be in it.
+fn edited(
+    before: &str,
+    wanted: &[CommandLineArgument],
+    changed: &[CommandLineArgument],
+    path: &Path,
+) -> Result<String, InstallRefusal> {
+    let mut text = format!("{}\n", before.trim_end());
+    for setting in wanted {
+        let (name, line) = (setting.key.name, lines(std::slice::from_ref(setting))?);
+        if changed.iter().all(|change| change.key.name != name) {
+            text += &line;
+            continue;
+        }
+        text = changes::apply(&text, setting).ok_or_else(|| {
+            let why =
+                format!("cannot change {name} in {} without changing other keys", path.display());
+            InstallRefusal::new(why, "edit the file, and run the installer again")
+        })?;
+    }
+    Ok(text)
 }
 
 fn load(sources: &ConfigSources) -> Result<LoadedConfig, InstallRefusal> {
@@ -265,6 +282,13 @@ pub fn download(
             let text = format!("{SKIP_DOWNLOAD} is set, but {} does not run", Path::display(&path));
             InstallRefusal::new(text, "run the installer again without that variable")
         });
+    }
+    // The pinned release must not replace the one that this board has received from its cluster.
+    let is_named = arguments.version.is_some() || arguments.channel.is_some();
+    let has_joined =
+        !config.text("server").is_empty() && certificates::has_joined(&config.data_dir);
+    if has_joined && !is_named && program::version().is_some() {
+        return Ok(None);
     }
     let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
     let channel = arguments.channel.as_ref().filter(|_| arguments.version.is_none());

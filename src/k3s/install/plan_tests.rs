@@ -199,7 +199,7 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
 }
 
 #[test]
-fn existing_configuration_stays_and_must_agree() {
+fn existing_configuration_must_agree_on_the_cluster() {
     let own = "cluster-init: yes\ntoken: a-long-random-text\ndisable: [traefik, ccm]\n";
     let (file, dropin) = ([("own/config.yaml", own)], [("own/config.yaml.d/a.yaml", own)]);
     let other = ("K3S_TOKEN", "another-long-text");
@@ -207,7 +207,9 @@ fn existing_configuration_stays_and_must_agree() {
 
     assert_eq!(outcome(&file, "--cluster-init --disable=ccm", &[TOKEN]), "unchanged\n");
     assert_eq!(outcome(&file, "", &[("K3S_TOKEN", &long_form)]), "unchanged\n");
-    assert!(outcome(&file, "--debug", &[other]).contains(": token, debug\n"));
+    assert!(outcome(&file, "--debug", &[other]).contains(": token\n"));
+    let refusal = outcome(&file, "--disable=servicelb --node-name=a --server https://b", &[]);
+    assert!(["disable", "node-name", "server", "flags set"].iter().all(|it| refusal.contains(it)));
     assert_eq!(outcome(&dropin, "--debug", &[TOKEN]), "debug: \"true\"\n");
     assert!(outcome(&dropin, "--debug", &[other]).contains(": token\n"));
 }
@@ -221,6 +223,38 @@ fn second_run_adds_settings_only_before_the_first_start() {
 
     files.push(("k3s/config.yaml.d/99-k3s-server.yaml", ""));
     assert!(outcome(&files, "agent", &[URL, SKIP_START]).starts_with("REFUSED"));
+}
+
+#[test]
+fn later_run_changes_the_settings_of_this_board_and_removes_none() {
+    let own = format!(
+        "{HEADER}agent: true\nserver: https://pi-9:6443\ntoken: {}\n# The rack\n\
+         node-label+:\n  - zone=a\n  - disk=ssd\nsnapshotter: native\n",
+        TOKEN.1
+    );
+    let mut files = vec![("own/config.yaml", &*own), ("k3s/config.yaml.d/99-k3s-server.yaml", "")];
+    let line = "agent --node-label zone=b --kubelet-arg max-pods=50";
+    let output = outcome(&files, line, &[URL, TOKEN]);
+    expect![[r#"
+        agent: true
+        server: "https://pi-0:6443"
+        token: a-long-random-text
+        # The rack
+        node-label+: ["disk=ssd", "zone=b"]
+        snapshotter: native
+        kubelet-arg+: ["max-pods=50"]
+        changed server
+        changed node-label
+        changed kubelet-arg
+        kept values that the arguments lack; remove them in $D/own/config.yaml: node-label, snapshotter
+    "#]]
+    .assert_eq(&output);
+
+    let edited = format!("{HEADER}{}", output.split("changed").next().unwrap());
+    files[0].1 = &edited;
+    assert!(outcome(&files, line, &[URL, TOKEN]).starts_with("unchanged\n"));
+    files.push(("own/config.yaml.d/z.yaml", "node-label: [zone=c]\n"));
+    assert!(outcome(&files, line, &[URL, TOKEN]).contains("other values for: node-label\n"));
 }
 
 #[test]

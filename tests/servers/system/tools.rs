@@ -47,6 +47,19 @@ fn playbook_configures_k3s_after_the_installer_and_uninstalls_it_again() {
     until("the worker has reported", || {
         worker.command(&["test", "-e", "/var/lib/k3s-server/worker.json"]).0 == 0
     });
+    // k3s-ansible's upgrade.yml stops K3s, and passes the current arguments and the token.
+    for (host, unit, role) in
+        [(second, K3S, String::new()), (worker, AGENT, format!("agent --server {url}"))]
+    {
+        for pods in [50, 60] {
+            host.run(&["systemctl", "stop", unit]);
+            let exec = format!("INSTALL_K3S_EXEC='{role} --kubelet-arg max-pods={pods}'");
+            install(host, &format!("{skip_start} K3S_TOKEN={TOKEN} {exec}"), "");
+            host.run(&["systemctl", "restart", unit]);
+            let given = host.shell("grep -rho 'max-pods=[0-9]*' /etc/rancher/k3s/config.yaml.d");
+            assert_eq!(given, format!("max-pods={pods}\n"));
+        }
+    }
     assert!(!first.status().has(CONFLICT));
     // systemd ignores a change of the file while the handover runs.
     handed_over(second);

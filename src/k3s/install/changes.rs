@@ -1,0 +1,121 @@
+//! Applies the installer's arguments to the file of a board that is already configured.
+//!
+//! Playbooks stop K3s and then run the installer with the current arguments, so a refusal leaves
+//! K3s stopped. Only a change that one board cannot make by itself is therefore refused.
+//!
+//! # Invariants
+//!
+//! - No setting is removed, because the operator and rollouts edit the same file.
+
+use std::path::Path;
+
+use super::arguments::InstallRefusal;
+use crate::existing_config::effective::texts;
+use crate::handover::settings;
+use crate::owner_file;
+use k3s_server_settings::config::{
+    self, Assignment, CommandLineArgument, ConfigKey, ConfigSources, MergedSettings, ValueOrigin,
+};
+use k3s_server_settings::critical_flags::Flag;
+
+/// The keys that determine the cluster, this board's place in it, or the location of its data.
+const MEMBERSHIP_KEYS: [&str; 12] = [
+    "agent",
+    "agent-token",
+    "agent-token-file",
+    "cluster-address",
+    "cluster-init",
+    "data-dir",
+    "db-dir",
+    "https-listen-port",
+    "node-name",
+    "token",
+    "token-file",
+    "with-node-id",
+];
+
+fn is_fixed(key: &ConfigKey) -> bool {
+    Flag::of_name(key.name).is_some() || MEMBERSHIP_KEYS.contains(&key.name)
+}
+
+/// Refuses changes to settings of the cluster, and to those that a drop-in would override.
+pub(super) fn check(
+    changes: &[CommandLineArgument],
+    written: &MergedSettings,
+    sources: &ConfigSources,
+) -> Result<(), InstallRefusal> {
+    let (path, carried) = (&sources.paths.default_file, config::carried_file(sources));
+    let is_overriding = |origin: &ValueOrigin| {
+        let ValueOrigin::File(position) = origin else { return false };
+        let file = Path::new(&*position.file);
+        file != path && Some(file) != carried.as_deref()
+    };
+    let is_refused = |key: &&ConfigKey| {
+        let items = written.items(key.name);
+        // A board without `server` has bootstrapped a cluster of its own.
+        is_fixed(key)
+            || (key.name == "server" && items.is_empty())
+            || items.iter().any(|item| is_overriding(&item.origin))
+    };
+    let keys = changes.iter().map(|setting| setting.key);
+    let refused: Vec<&str> = keys.filter(is_refused).map(|key| key.name).collect();
+    if refused.is_empty() {
+        return Ok(());
+    }
+    let mut fix = format!(
+        "edit {} or its drop-ins; if the board has not joined a cluster, remove them and run the \
+         installer again",
+        path.display()
+    );
+    if let Some(flag) = refused.iter().find(|name| Flag::of_name(name).is_some()) {
+        fix += &format!(
+            ". In a running cluster, `k3s-server flags set` changes {flag} on all servers"
+        );
+    }
+    let list = refused.join(", ");
+    let text = format!("this board is already configured, with other values for: {list}");
+    Err(InstallRefusal::new(text, fix))
+}
+
+fn assignments(text: &str) -> Vec<Assignment> {
+    config::read_layer("", text.as_bytes()).0.assignments
+}
+
+/// Returns the text of the file with one setting changed, or `None` if its lines cannot be edited.
+pub(super) fn apply(text: &str, setting: &CommandLineArgument) -> Option<String> {
+    let (name, given) = (setting.key.name, texts(&setting.items));
+    if !settings::is_additive(setting.key) {
+        return owner_file::with_key(text, name, &given);
+    }
+    let mut lines = assignments(text);
+    lines.retain(|line| line.key.name == name);
+    let mut values: Vec<String> = lines.iter().flat_map(|line| texts(&line.items)).collect();
+    // The entry `zone=b` replaces the entry `zone=a`.
+    values.retain(|old| given.iter().all(|new| new.split('=').next() != old.split('=').next()));
+    values.extend(given);
+    let edited = owner_file::with_key(text, name, &values)?;
+    if !lines.iter().all(|line| line.append) {
+        return Some(edited);
+    }
+    // K3s adds a list on its command line to the list in its own file.
+    let appended = |line: &str| match line.trim_start().starts_with(&format!("{name}: [")) {
+        true => line.replacen(": [", "+: [", 1),
+        false => line.to_owned(),
+    };
+    Some(edited.split_inclusive('\n').map(appended).collect())
+}
+
+/// Returns the keys of this file with a value that the arguments lack. K3s' installer would have
+/// removed such a value.
+pub(super) fn kept(text: &str, given: &[CommandLineArgument]) -> Vec<&'static str> {
+    let is_kept = |line: &Assignment| {
+        let given = given.iter().find(|setting| setting.key.name == line.key.name);
+        given.is_none_or(|given| {
+            let values = texts(&given.items);
+            settings::is_additive(line.key)
+                && texts(&line.items).iter().any(|value| !values.contains(value))
+        })
+    };
+    let lines = assignments(text).into_iter().filter(is_kept).map(|line| line.key);
+    lines.filter(|key| !is_fixed(key) && key.name != "server").map(|key| key.name).collect()
+}
