@@ -131,7 +131,8 @@ impl CopyOnWriteFile {
         }
         content[within..within + part.len()].copy_from_slice(part);
         let copy = layout.copies.get(&block).copied().unwrap_or(layout.changes_len);
-        self.changes.write_at(&content, copy)?;
+        // A store waits for free space after ENOSPC, but this reader must fail instead.
+        self.changes.write_at(&content, copy).map_err(io::Error::other)?;
         layout.copies.insert(block, copy);
         layout.changes_len = layout.changes_len.max(copy + BLOCK as u64);
         Ok(())
