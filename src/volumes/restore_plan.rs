@@ -275,8 +275,15 @@ fn order(
     let destination = options.to.as_ref().unwrap_or(&volume.node);
     let stays = *destination == volume.node;
     let is_explicit = is_named || (options.to.is_none() && !options.only_if_missing);
+    // Changes on a board that is off are not given up unless the operator has chosen other data, so
+    // they are reported when that board returns.
+    let mut directories = record.directories.clone();
+    let is_off = |node: &str| state.board_of(node).is_none_or(|board| !board.is_up);
+    for directory in directories.iter_mut().filter(|it| !is_named && is_off(&it.node)) {
+        directory.changes = None;
+    }
     let mut basis = RestoreBasis {
-        supersedes: crate::history::all_ids(&record.generations(), &record.directories),
+        supersedes: crate::history::all_ids(&record.generations(), &directories),
         is_explicit,
         needs_backup: is_named || !stays || record.choice.is_some(),
         ..RestoreBasis::default()

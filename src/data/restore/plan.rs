@@ -76,6 +76,8 @@ pub(super) struct RestorePlan {
     pub(super) recipients: Vec<RespondingPeer>,
     /// The names of the servers that may have quarantined newer data than that to be restored.
     pub(super) not_asked: Vec<String>,
+    /// Whether this server has no data of its own, so that it remembers no moves of volumes.
+    pub(super) is_new_card: bool,
 }
 
 impl Restore<'_> {
@@ -134,7 +136,17 @@ impl Restore<'_> {
             Step::Replace => request.confirmed.contains(&reply.incarnation),
         });
         others.reserve(&server.name, &recipients).await?;
-        Ok(RestorePlan { backup, authority, history, server, others, recipients, not_asked })
+        let is_new_card = here.identity.is_none();
+        Ok(RestorePlan {
+            backup,
+            authority,
+            history,
+            server,
+            others,
+            recipients,
+            not_asked,
+            is_new_card,
+        })
     }
 
     /// Adds the former members that this server's data knows, for a server that does not respond.

@@ -24,6 +24,10 @@ pub(super) fn warning(plan: &RestorePlan, scope: RestoreScope) -> String {
     if matches!(scope, RestoreScope::Trial { .. }) {
         text += "The backup becomes a separate cluster with a new id and CA. Its K3s runs the backup's pods and jobs.\n";
     }
+    if plan.is_new_card && recipients.is_empty() && !matches!(scope, RestoreScope::Trial { .. }) {
+        text += "This card has no record of volumes that were moved, or of changes to `volume enable`, \
+                 since the backup. Both return to the state in the backup.\n";
+    }
     if !not_asked.is_empty() {
         text += &format!(
             "These servers could not be asked whether they have quarantined newer data: {}.\n",

@@ -192,3 +192,19 @@ fn invalid_setting_is_a_condition_until_corrected() {
     until("the server has checked itself", || listed(&server, "unknown", Some("pi-1")).is_none());
     assert_eq!(listed(&server, "configuration-wrong", Some("pi-1")), None);
 }
+
+#[test]
+fn datastore_near_its_quota_is_reported_with_the_largest_kinds_before_a_write_fails() {
+    let quota = "cluster-init: true\netcd-arg: [quota-backend-bytes=16777216]\n";
+    let server = Machine::configured("pi-1", quota).started();
+    let (kv, value) = (server.kv(), "x".repeat(1 << 20));
+    for (prefix, count) in [("secrets/default", 10), ("longhorn.io/volumes/default", 4)] {
+        (0..count).for_each(|it| kv.put(&format!("/registry/{prefix}/{it}"), &value).unwrap());
+    }
+
+    until("the condition names both kinds", || {
+        let found = listed(&server, "datastore-nearly-full", None).unwrap_or_default();
+        let sentence = found["sentence"].as_str().unwrap_or_default();
+        sentence.contains("secrets (10.0 MiB), volumes.longhorn.io (4.0 MiB)")
+    });
+}

@@ -143,6 +143,9 @@ fn a_volume_that_is_a_mount_point_is_restored_into_it_and_a_partial_restore_gets
     lab.fails(&["restore", CLAIM, "--at=1"]);
     lab.fails(&["backup"]);
     shell(&volume, "chattr -i sub");
+    lab.succeeds(&["restore"]);
+    assert_eq!(shell(&volume, list), expected);
+    lab.succeeds(&["backup"]);
 }
 
 #[test]

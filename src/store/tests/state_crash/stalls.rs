@@ -63,8 +63,8 @@ fn writes_wait_for_a_stalled_card_only_beyond_the_memory_bound() {
     assert_eq!(backend.stats().held_bytes, 0);
 }
 
-/// A writer that awaits `write_ready` continues once enough bytes have reached the card. It does not wait
-/// for whole epochs, or for a card that has failed.
+/// A writer that awaits `write_ready` continues once enough bytes have reached the card. It does
+/// not wait for whole epochs, or for a card that has failed.
 #[test]
 fn bulk_writer_can_wait_for_the_card_before_it_writes() {
     const BLOCKS: u64 = 64;
