@@ -1,4 +1,4 @@
-# Alert rules for Prometheus; see /usr/share/doc/k3s-server/docs/messages.md.
+# Alert rules for Prometheus; see /usr/share/doc/k3s-server/docs/monitoring.md.
 #
 # Every server exports the conditions of the whole cluster, so a few rules cover all of them. `k3s-server status`
 # shows the description and the fix of each condition. One Prometheus job corresponds to one cluster.

@@ -36,7 +36,7 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
 /// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 10] = [
+const WORKER_KEYS: [&str; 11] = [
     "agent",
     "config",
     "db-dir",
