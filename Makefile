@@ -43,7 +43,7 @@ test-servers:
 test-system: setup
 	@.ci/test system
 
-# Runs failures and maintenance on a real K3s with pods; see docs/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
+# Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
 #   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s uses that binary
 #   make test-k3s ONLY=reboot,dead-worker  only these events
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
@@ -87,7 +87,7 @@ repository:
 release:
 	PROFILE=$${PROFILE:-dist} packaging/release $(ARCH)
 
-# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See docs/image.md.
+# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See docs/reference/image.md.
 # Needs root.
 image:
 	PROFILE=$${PROFILE:-dist} image/build
@@ -115,7 +115,7 @@ bench:
 bench-address: setup
 	cargo bench --features process-tests --bench address
 
-# Real etcd and this server side by side on emulated SD cards; see docs/performance.md. Needs root.
+# Real etcd and this server side by side on emulated SD cards; see docs/reference/performance.md. Needs root.
 #   make bench-sd                      everything: about three hours
 #   make bench-sd QUICK=1              one short round of everything
 #   make bench-sd ONLY=put-64,stall    cases whose names contain one of these
@@ -129,7 +129,7 @@ bench-sd: setup
 	target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
 		ours=target/$${PROFILE:-dist}/k3s-server
 
-# A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/performance.md. Needs root.
+# A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/reference/performance.md. Needs root.
 #   make bench-k3s K3S=/path/to/k3s    everything: about two hours after the build; a second run adds what is missing
 #   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
 #   STORES=etcd,etcd-leases,k3s-server                 some columns; the second is etcd with the leases that we give K3s

@@ -2,7 +2,7 @@
 //!
 //! This package assembles the layers in the folders beside it into a program. It passes their
 //! modules on, so that tests, benchmarks and fuzz targets need one dependency. Start reading at
-//! docs/architecture.md.
+//! docs/internals/architecture.md.
 
 pub use k3s_server_api::*;
 pub use k3s_server_appliance::*;

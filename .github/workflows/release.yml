@@ -1,4 +1,4 @@
-# A tag `vVERSION` publishes a release, and then starts pages.yml. docs/releasing.md lists the settings that the
+# A tag `vVERSION` publishes a release, and then starts pages.yml. docs/internals/releasing.md lists the settings that the
 # repository needs. Any job can be run again after a failure.
 name: release
 
