@@ -1,7 +1,7 @@
 //! The features that let the cluster run unattended: reports, the cluster address, node failure
 //! handling, rollouts, conditions and notifications.
 //!
-//! The groups of modules below build on each other in this order; see docs/internals/architecture.md.
+//! Each group of modules below builds on the earlier ones; see docs/internals/architecture.md.
 
 pub mod boards;
 pub mod doctor;

@@ -1,7 +1,7 @@
 //! The types and services that every layer uses: limits, protocol messages, events, metrics, and
 //! access to the host.
 //!
-//! The groups of modules below build on each other in this order; see docs/internals/architecture.md.
+//! Each group of modules below builds on the earlier ones; see docs/internals/architecture.md.
 
 #[cfg(not(target_os = "linux"))]
 compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual machine");

@@ -14,7 +14,7 @@ pub const HEARTBEAT: Duration = Duration::from_millis(500);
 ///
 /// A follower trusts a silent leader for the maximum election timeout ([`election_max`]), and then
 /// waits a random time between the minimum and the maximum. A silence of 3.2 s therefore never
-/// starts an election, and one of 3.4 s always does. docs/internals/decisions.md explains the narrow range.
+/// starts an election, and one of 3.4 s always does. docs/internals/decisions.md explains why.
 pub const ELECTION_MIN: Duration = election_min(HEARTBEAT);
 
 /// Returns the minimum election timeout for a heartbeat interval.

@@ -1,6 +1,6 @@
 //! Connects servers into a cluster: peer connections, certificates, tokens and joining.
 //!
-//! The groups of modules below build on each other in this order; see docs/internals/architecture.md.
+//! Each group of modules below builds on the earlier ones; see docs/internals/architecture.md.
 
 pub mod identity;
 pub mod known_resets;

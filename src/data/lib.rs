@@ -1,6 +1,6 @@
 //! Manages a server's data: its directory, repairs, imports, backups and restores.
 //!
-//! The groups of modules below build on each other in this order; see docs/internals/architecture.md.
+//! Each group of modules below builds on the earlier ones; see docs/internals/architecture.md.
 
 pub mod data_dir;
 pub mod etcd_file;

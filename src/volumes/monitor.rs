@@ -214,7 +214,7 @@ fn update(
         let servers = [own].into_iter().chain(others).flat_map(|it| it.member.peer_urls.clone());
         let request = AgentRequest {
             board: name.clone(),
-            key: secrets::key_of_server(&policy, &datastore, name)?,
+            key: secrets::key_of_server(policy, &datastore, name)?,
             authority: AuthorityHash::of(&authority).to_string(),
             servers: servers.collect(),
         };

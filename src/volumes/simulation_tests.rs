@@ -582,7 +582,8 @@ impl World {
             18 if board != 2 => self.rename(board),
             19 if board != 2 && self.state.boards[board].is_up => {
                 // `member remove`, after which an empty board joins.
-                if self.volume().node != node || !self.backup_now(false).is_empty() {
+                let is_removed = self.volume().node != node || !self.backup_now(false).is_empty();
+                if is_removed {
                     self.cards[board] = Card::default();
                     self.rename(board);
                 }

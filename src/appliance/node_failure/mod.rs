@@ -2,8 +2,8 @@
 //!
 //! Kubernetes' own timeouts apply to every board that responds. When a board is confirmed down, the
 //! servers act sooner: they take its pods out of their Services, release the leases of its
-//! controllers, and delete the pods that can safely run elsewhere. docs/internals/decisions.md explains why
-//! that is safe.
+//! controllers, and delete the pods that can safely run elsewhere. docs/internals/decisions.md
+//! explains why that is safe.
 //!
 //! # Structure
 //!
