@@ -53,18 +53,22 @@ fn row(what: &str, outcome: Outcome) -> String {
     format!("| {what} | {} |", cells.join(" | "))
 }
 
-/// Prints the table in Markdown, including the outcomes of earlier runs.
+/// Prints the table in Markdown and writes it to results.md, with the outcomes of earlier runs.
 pub fn print() {
-    println!(
-        "\n| event | pods deleted | exits of K3s | failed requests | failed writes | `status`, **sent** | |"
-    );
-    println!("|---|---|---|---|---|---|---|");
+    let mut lines = vec![
+        "| event | pods deleted | exits of K3s | failed requests | failed writes | `status`, **sent** | |"
+            .to_owned(),
+        "|---|---|---|---|---|---|---|".to_owned(),
+    ];
     for event in EVENTS {
         let kept = |is_stock| serde_json::from_slice(&fs::read(file(event, is_stock)).ok()?).ok();
         let what = format!("`{}`: {}", event.name, event.what);
         let ours = kept(false).map(|outcome| row(&what, outcome));
         let name = if ours.is_some() { "stock".to_owned() } else { format!("stock, {what}") };
         let stock = kept(true).map(|outcome| row(&name, outcome));
-        ours.into_iter().chain(stock).for_each(|row| println!("{row}"));
+        lines.extend(ours.into_iter().chain(stock));
     }
+    let table = lines.join("\n") + "\n";
+    print!("\n{table}");
+    fs::write(directory().join("results.md"), table).unwrap();
 }
