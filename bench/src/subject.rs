@@ -288,12 +288,12 @@ fn corrupt_check(version: &str) -> &'static str {
 
 /// Generates a CA and one certificate for all servers and clients.
 fn make_certificates(dir: &Path, addresses: &[String]) -> Result<ClientFiles, Box<dyn Error>> {
-    let authority_key = KeyPair::generate()?;
+    let authority_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut authority = CertificateParams::new(Vec::new())?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     fs::write(dir.join("ca.crt"), authority.self_signed(&authority_key)?.pem())?;
     let issuer = Issuer::new(authority, authority_key);
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     // etcd verifies the source address of a peer, which is 127.0.0.1.
     let names: Vec<String> = addresses.iter().cloned().chain(["127.0.0.1".to_owned()]).collect();
     let certificate = CertificateParams::new(names)?.signed_by(&key, &issuer)?;

@@ -23,7 +23,7 @@ pub struct ServerFiles {
 
 /// Writes ca.crt, server.crt, server.key, client.crt and client.key into `dir`.
 pub fn write(dir: &Path) -> (ServerFiles, TlsFiles) {
-    let ca_key = KeyPair::generate().expect("a key");
+    let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let mut ca = CertificateParams::new(Vec::new()).expect("no names to refuse");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca_certificate = ca.self_signed(&ca_key).expect("a self-signed certificate");
@@ -31,7 +31,7 @@ pub fn write(dir: &Path) -> (ServerFiles, TlsFiles) {
     let ca_file = dir.join("ca.crt");
     fs::write(&ca_file, ca_certificate.pem()).expect("a writable directory");
     let leaf = |name: &str| {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let mut params = CertificateParams::new(names).expect("valid names");
         // etcd's gateway connects to its own server with the server certificate.
@@ -80,7 +80,7 @@ pub fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
 /// Creates a CA that no server trusts.
 pub fn untrusted_ca() -> Issuer<'static, KeyPair> {
     let params = CertificateParams::new(Vec::new()).expect("no names to refuse");
-    Issuer::new(params, KeyPair::generate().expect("a key"))
+    Issuer::new(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
 }
 
 /// The contents of a certificate to be issued.
@@ -122,7 +122,7 @@ impl CertificateSpec {
 
     /// Issues the certificate for a new key.
     pub fn issue(&self, issuer: &Issuer<'_, KeyPair>) -> ClientIdentity {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let pem = self.issue_for(&key, issuer);
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
         Some((vec![certificate], PrivateKeyDer::try_from(key.serialize_der()).expect("a key")))

@@ -153,8 +153,8 @@ fn secrets_are_found_in_every_form() {
 
 #[test]
 fn keys_are_found_as_bytes_and_in_their_files() {
-    let key = rcgen::KeyPair::generate().unwrap();
-    let other = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut secrets = Secrets::new();
     secrets.add_key("the key", &key.serialize_pem());
     assert!(secrets.found_in(key.serialize_pem().as_bytes(), &[]).is_some());
