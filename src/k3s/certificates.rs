@@ -96,7 +96,8 @@ pub fn authorities(config: &Config) -> Vec<K3sCertificate> {
 /// Returns whether K3s has run as a part of a cluster on this board.
 pub fn has_joined(data_dir: &Path) -> bool {
     let exists = |name: &&str| data_dir.join(format!("agent/{name}.crt")).exists();
-    KUBELET_CERTIFICATES.iter().any(exists)
+    // `k3s certificate rotate` removes the kubelet's certificates, but not the CA.
+    KUBELET_CERTIFICATES.iter().chain(&["client-ca"]).any(exists)
 }
 
 /// Renames the certificates that are not valid yet, so that K3s issues new ones when it starts.
@@ -121,6 +122,15 @@ mod tests {
 
     /// 2030-03-04, in Unix seconds.
     const MARCH_2030: i64 = 1_898_812_800;
+
+    #[test]
+    fn a_board_has_still_joined_after_its_certificates_were_rotated() {
+        let data_dir = tempfile::tempdir().unwrap();
+        fs::create_dir(data_dir.path().join("agent")).unwrap();
+        assert!(!has_joined(data_dir.path()));
+        fs::write(data_dir.path().join("agent/client-ca.crt"), "").unwrap();
+        assert!(has_joined(data_dir.path()));
+    }
 
     fn pem(from: i32, until: i32) -> String {
         let mut params = rcgen::CertificateParams::default();

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use super::own_authority;
 use crate::K3sPaths;
 use crate::existing_config::effective::EffectiveConfig;
+use k3s_server_cluster::token::AuthorityHash;
 
 /// The party that configures K3s.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +61,8 @@ pub fn inspect(
     let db = data_dir.join("server/db");
     let own = [db.join("state.db"), db.join("etcd/member/wal")];
     let authority = data_dir.join("server/tls/server-ca.crt");
-    let is_ours = || fs::read(&authority).ok() == fs::read(db_dir.join("tls/ca.crt")).ok();
+    let hash = |path: &Path| fs::read(path).ok().map(|file| AuthorityHash::of(&file));
+    let is_ours = || hash(&authority) == hash(&db_dir.join("tls/ca.crt"));
     // Without a token or other credentials beside it, the CA comes from the operator.
     let has_run = data_dir.join("server/token").exists() || own_authority::has_run(data_dir);
     let authority = Some(authority.clone()).filter(|path| has_run && path.exists() && !is_ours());

@@ -32,6 +32,7 @@ use k3s_server_base::layout::TLS;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::join::flags;
 use k3s_server_cluster::known_resets;
+use k3s_server_cluster::pki::renewal;
 use k3s_server_cluster::token::{AuthorityHash, Password, Token, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret, TokenSource};
 use k3s_server_settings::critical_flags::ClusterFlags;
@@ -394,9 +395,9 @@ impl Handover<'_> {
         let other = |path: &Path, own: &[u8]| {
             fs::read(path).ok().filter(|found| !found.is_empty() && found != own)
         };
-        if let Some(found) =
-            other(&certificate, &taken.authority).or_else(|| other(&key, &taken.key))
-        {
+        // K3s would hash a renewed file differently from the token.
+        let authority = renewal::original(&taken.authority);
+        if let Some(found) = other(&certificate, authority).or_else(|| other(&key, &taken.key)) {
             if own_authority::is_placed(data_dir) {
                 if let Some(key) = own_authority::missing_key(data_dir) {
                     return Err(HandoverError::AuthorityKey(key));
@@ -408,7 +409,7 @@ impl Handover<'_> {
             // These credentials belong to a K3s whose data is not in this datastore.
             back_up_credentials(data_dir, &AuthorityHash::of(&found).to_string())?;
         }
-        for (path, bytes) in [(&key, &taken.key), (&certificate, &taken.authority)] {
+        for (path, bytes) in [(&key, &taken.key[..]), (&certificate, authority)] {
             write(self.env, path, bytes).await?;
             // Another server may store the operator's CA first. K3s replaces an older file by the
             // datastore's, but exits if the file is newer.
