@@ -55,6 +55,11 @@ impl RevisionSource for StoreSnapshot {
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
+        let check_running = || match *self.stopping.borrow() {
+            true => Err(WriteError::Io(stopping_error())),
+            false => Ok(()),
+        };
+        check_running()?;
         let (mut last, mut result) = ((0, 0), Ok(()));
         // One revision may have more changes than fit into memory.
         let walked = self.view.changes(RevisionPosition::default(), &mut |change| {
@@ -67,12 +72,8 @@ impl RevisionSource for StoreSnapshot {
                 kv = KeyValue { key: kv.key, ..KeyValue::default() };
             }
             let (main, key_value) = (Revision::new(change.at.main), kv.encode_to_vec());
-            let is_stopping = *self.stopping.borrow();
-            result = if is_stopping {
-                Err(WriteError::Io(stopping_error()))
-            } else {
-                visit(RevisionRow { main, sub, tombstone, key_value: &key_value })
-            };
+            let row = RevisionRow { main, sub, tombstone, key_value: &key_value };
+            result = check_running().and_then(|()| visit(row));
             Ok(if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         });
         walked.map_err(io_error).and(result)

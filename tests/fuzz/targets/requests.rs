@@ -191,6 +191,7 @@ const DECODERS: &[(&str, Decode)] = &[
     ("FollowingRequest", only::<node::FollowingRequest>),
     ("ProposeRequest", only::<node::ProposeRequest>),
     ("HelloRequest", only::<node::HelloRequest>),
+    ("InventoryRequest", only::<node::InventoryRequest>),
     ("AdmitRequest", only::<node::AdmitRequest>),
     ("ChangeMembersRequest", only::<node::ChangeMembersRequest>),
     ("LeaseRequest", only::<node::LeaseRequest>),
