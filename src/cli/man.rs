@@ -54,7 +54,7 @@ fn man(command: clap::Command, name: &str) -> Man {
 
 /// Renders the page of a command, including its subcommands.
 fn command_page(command: &clap::Command, name: &str) -> io::Result<String> {
-    let spoken = name.replace('-', " ").replacen("k3s server", "k3s-server", 1);
+    let spoken = name.replacen("k3s-server-", "k3s-server ", 1);
     let command = command.clone().bin_name(spoken.clone()).display_name(name.to_owned());
     let page = man(command.clone(), name);
     let mut out = Vec::new();

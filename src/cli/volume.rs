@@ -98,7 +98,7 @@ pub(super) struct EnableArgs {
     /// Time between two backups of a volume, from 5m to 720h [default: 6h]
     #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     every: Option<u32>,
-    /// Number of generations to keep on each target [default: 8]
+    /// Number of generations to keep on each target [default: 8, and daily and weekly ones]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=100))]
     keep: Option<u16>,
     /// Also copy to this directory on a server's disk
