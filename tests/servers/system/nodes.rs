@@ -161,7 +161,7 @@ fn node_follows_the_replacement_and_removal_of_its_member() {
     assert_eq!(first.value(&password(second)), "of the first card");
     assert_eq!(nodes(first), "pi-1 pi-2 pi-3");
 
-    let rule = field(1, &[&text(1, "kubernetes.io/hostname"), &text(3, "pi-3")]);
+    let rule = field(1, &[&text(1, "kubernetes.io/hostname"), &text(2, "In"), &text(3, "pi-3")]);
     let spec = [
         field(1, &[&text(1, "storage"), &field(2, &[&text(1, "2Gi")])]),
         field(2, &[&field(20, &[&text(1, "/storage/db")])]),
