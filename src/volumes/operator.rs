@@ -214,10 +214,14 @@ impl VolumeCommand<'_> {
 
     /// Backs the volume up to each of its targets.
     pub async fn backup(&mut self, force: bool) -> Result<()> {
-        self.backup_to_each(force).await?.into_iter().try_for_each(|(_, result)| result)
+        self.backup_to_each(force, false).await?.into_iter().try_for_each(|(_, result)| result)
     }
 
-    async fn backup_to_each(&mut self, force: bool) -> Result<Vec<(BackupTarget, Result<()>)>> {
+    async fn backup_to_each(
+        &mut self,
+        force: bool,
+        follows_restore: bool,
+    ) -> Result<Vec<(BackupTarget, Result<()>)>> {
         let (state, volume) = self.read().await?;
         if let Some(reason) = volume.exclusion {
             return Err(VolumeFailure::other(format!("it is {reason}")));
@@ -232,7 +236,7 @@ impl VolumeCommand<'_> {
             ));
         }
         for target in targets {
-            let action = VolumeAction::Backup { target: target.clone(), force };
+            let action = VolumeAction::Backup { target: target.clone(), force, follows_restore };
             results.push((target, self.request(action).await));
         }
         Ok(results)
@@ -243,7 +247,7 @@ impl VolumeCommand<'_> {
     pub async fn last_copy(&mut self, leaving: Option<&str>) -> Result<()> {
         let node = self.read().await?.1.node;
         (self.print)(&format!("making a last backup on {node}"));
-        let mut results = self.backup_to_each(false).await?;
+        let mut results = self.backup_to_each(false, false).await?;
         results.retain(|(target, _)| {
             !matches!(target, BackupTarget::Disk { server, .. } if Some(&**server) == leaving)
         });
@@ -316,7 +320,8 @@ impl VolumeCommand<'_> {
     /// Makes the restored data the newest generation on all targets. The restore has succeeded
     /// whatever happens here, and the schedule repeats a backup that fails.
     async fn back_up_restored_data(&mut self) {
-        if let Err(failure) = self.backup(false).await {
+        let results = self.backup_to_each(false, true).await;
+        if let Err(failure) = results.and_then(|all| all.into_iter().try_for_each(|it| it.1)) {
             (self.print)(&format!("not every target has the restored data yet: {failure}"));
         }
     }
@@ -332,6 +337,7 @@ impl VolumeCommand<'_> {
             let (action, progress) = (action.clone(), String::new());
             let (time, starts, outcome) = (state.now, 0, None);
             record.request = Some(VolumeRequest { id, action, time, starts, progress, outcome });
+            schedule::complete_backup_after_restore(record, "the restored data has a copy");
             Ok(())
         })
         .await?;

@@ -283,6 +283,10 @@ pub enum VolumeAction {
         target: BackupTarget,
         /// Whether an empty or diverged directory becomes the newest generation.
         force: bool,
+        /// Whether the backup only has to include the last restore, so that the schedule's backup
+        /// after that restore completes the request.
+        #[serde(default)]
+        follows_restore: bool,
     },
     /// A restore or a move.
     Restore(RestoreOrder),

@@ -95,7 +95,7 @@ fn job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Option<Volume
         Some(VolumeAction::Restore(order)) if order.node == node => {
             VolumeTask::Restore(order.clone())
         }
-        Some(VolumeAction::Backup { target, force }) if is_owner => backup(target, *force),
+        Some(VolumeAction::Backup { target, force, .. }) if is_owner => backup(target, *force),
         None if is_owner && policy.is_enabled && is_scheduled(state, volume) => {
             let due = |target: &BackupTarget| {
                 // A receiver that reboots is waited for, and is no reason for a failure.
@@ -247,6 +247,9 @@ pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, res
             repository.failures = if outcome.is_ok() { 0 } else { repository.failures + 1 };
             repository.successes += u32::from(outcome.is_ok());
             repository.is_outdated &= outcome.is_err();
+            if let Ok(summary) = outcome {
+                complete_backup_after_restore(record, summary);
+            }
         }
         VolumeTask::Restore(order) if order.node == node => {
             if outcome.is_ok() {
@@ -263,6 +266,22 @@ pub fn record_result(record: &mut VolumeRecord, volume: &Volume, node: &str, res
     }
     if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
         request.outcome = Some(outcome.clone());
+    }
+}
+
+/// Completes a request for the backup after a restore if its target already has that backup. A
+/// second one would push out a generation that the operator may want to try next.
+pub fn complete_backup_after_restore(record: &mut VolumeRecord, summary: &str) {
+    let Some(request) = record.request.as_mut().filter(|it| it.outcome.is_none()) else { return };
+    let VolumeAction::Backup { target, follows_restore: true, .. } = &request.action else {
+        return;
+    };
+    let is_current = |it: &Repository| {
+        let is_settled = !it.is_outdated && !it.is_running && it.failure.is_none();
+        it.target == *target && is_settled && it.newest().is_some()
+    };
+    if record.repositories.iter().any(is_current) {
+        request.outcome = Some(Ok(summary.to_owned()));
     }
 }
 

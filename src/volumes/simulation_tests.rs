@@ -410,7 +410,10 @@ impl World {
     fn backup_now(&mut self, force: bool) -> Vec<BackupTarget> {
         let (volume, mut targets) = (self.volume(), schedule::targets(&self.state, &self.volume()));
         targets.retain(|it| {
-            self.request(&volume.node, VolumeAction::Backup { target: it.clone(), force })
+            self.request(
+                &volume.node,
+                VolumeAction::Backup { target: it.clone(), force, follows_restore: false },
+            )
         });
         targets
     }

@@ -349,3 +349,23 @@ fn retention_counts_only_complete_generations_and_spares_foreign_snapshots() {
     );
     assert_eq!(obsolete, ["00000001ff", "c1", "00000004ff", "00000005ff", "c6"]);
 }
+
+#[test]
+fn the_schedules_backup_after_a_restore_completes_only_the_request_for_that_backup() {
+    let is_completed = |follows_restore, is_outdated, is_running| {
+        let (mut record, target) = (VolumeRecord::default(), BackupTarget::S3);
+        let repository = record.repository_mut(&target);
+        repository.generations.push(Generation::default());
+        (repository.is_outdated, repository.is_running) = (is_outdated, is_running);
+        let action = VolumeAction::Backup { target, force: false, follows_restore };
+        let (progress, outcome) = (String::new(), None);
+        record.request =
+            Some(VolumeRequest { id: 1, action, time: 0, starts: 0, progress, outcome });
+        schedule::complete_backup_after_restore(&mut record, "copied");
+        record.request.unwrap().outcome.is_some()
+    };
+    assert!(is_completed(true, false, false));
+    assert!(!is_completed(true, true, false), "the target lacks the restored data");
+    assert!(!is_completed(true, false, true), "the backup has not ended");
+    assert!(!is_completed(false, false, false), "the operator wants a new generation");
+}

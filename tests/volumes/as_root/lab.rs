@@ -332,7 +332,9 @@ impl Lab {
         let mut found = None;
         until(id, || {
             // A board that starts makes surveys due, without which some conditions are withheld.
-            self.work_everywhere();
+            if self.stores.iter().any(Option::is_some) {
+                self.work_everywhere();
+            }
             let status = self.cluster.any().cli(&["status", "-o", "json"]).json();
             let conditions =
                 status["cluster"]["conditions"].as_array().cloned().unwrap_or_default();
