@@ -237,6 +237,8 @@ fn k3s_gets_a_changed_flag_despite_an_outdated_file() {
     assert!(restarts.any(|rest| !rest.starts_with('-')), "{steps}");
     host.shell("mv /run/k3s-away /usr/local/bin/k3s");
     wait_for(host, EventId::FlagsOutdated, &["traefik"]);
+    // The restart would otherwise join a handover that has read the flags before the change.
+    until("no handover runs", || !host.shell("systemctl list-jobs").contains("handover"));
     host.run(&["systemctl", "restart", K3S]);
 
     until("K3s disables it", || journal(host, K3S).contains("serving with disable: [traefik]"));
