@@ -114,6 +114,9 @@ impl fmt::Display for Candidate {
                 let (number, time) = (generation.number, to_the_minute(generation.time));
                 write!(f, "{mark}generation {number} on {target} ({time}{bytes})")
             }
+            Source::Directory(VolumeDirectory { node, path, .. }) if self.time == 0 => {
+                write!(f, "the directory {node}:{} (time of the last copy unknown)", path.display())
+            }
             Source::Directory(VolumeDirectory { node, path, .. }) => {
                 let (path, time) = (path.display(), to_the_minute(self.time));
                 let when = if self.bytes.is_some() { "changed" } else { "last copied" };
