@@ -96,6 +96,7 @@ async fn serve(
         }
     }
     drop(tasks);
+    super::tasks::wait_for_aborted().await;
     signals.abort();
     ended
 }

@@ -1,13 +1,21 @@
 //! Owns the background tasks, and stops the process when any task panics.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
 use k3s_server_base::env::Clock;
 use k3s_server_base::panics;
 use k3s_server_base::systemd::{Shutdown, StopReason};
 use k3s_server_base::task_health::{self, TaskHealth};
+
+/// The lock that every background task holds for reading until it has ended.
+static UNFINISHED: RwLock<()> = RwLock::const_new(());
+
+/// The longest wait for the aborted tasks.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A set of background tasks that are aborted when it is dropped.
 pub(super) struct Tasks {
@@ -30,7 +38,11 @@ impl Tasks {
     ) {
         #[cfg(feature = "testkit")]
         let work = task_health::planted::in_task(name, work);
-        self.running.spawn(self.task_status.watch(name, &self.clock, work));
+        let watched = self.task_status.watch(name, &self.clock, work);
+        self.running.spawn(async move {
+            let _unfinished = UNFINISHED.read().await;
+            watched.await;
+        });
     }
 
     /// Spawns a task that only waits for events, so it has no iterations to monitor.
@@ -45,6 +57,12 @@ impl Tasks {
     pub(super) fn abort(&mut self) {
         self.running.abort_all();
     }
+}
+
+/// Waits for the aborted tasks to end. A task that is doing blocking work continues until its next
+/// await, and would panic there if the runtime's timers had already stopped.
+pub(super) async fn wait_for_aborted() {
+    drop(tokio::time::timeout(END_TIMEOUT, UNFINISHED.write()).await);
 }
 
 /// Installs a panic hook that shuts the server down. Otherwise only the panicking task would end,
