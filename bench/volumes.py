@@ -6,7 +6,7 @@
 `make bench-volumes` runs it on emulated cards. The volume is on pi-1, and an app of volume_apps.py commits five times a
 second in the cgroup of a pod. The agent gets `cores` of a processor. After the first backup, `day` backups each follow six
 hours' worth of changes, and `trials` more follow back to back. Each of them is restored with plain restic, as
-docs/volumes.md describes, and checked by the app. With `k3s`, the writes whose latency is measured go through a real K3s;
+docs/reference/volumes.md describes, and checked by the app. With `k3s`, the writes whose latency is measured go through a real K3s;
 otherwise they go directly to the datastore. It needs root.
 """
 import asyncio, concurrent.futures, contextlib, glob, http.client, json, os, random, re, shutil, ssl, struct, subprocess, sys, tempfile, threading, time
@@ -202,7 +202,7 @@ def run(*arguments):
 
 def restore_by_hand():
     store = next(f"{card}/store" for card in CARDS if os.path.exists(f"{card}/store/pvc-1"))
-    manual = open(os.path.join(os.path.dirname(__file__), "../docs/volumes.md")).read()
+    manual = open(os.path.join(os.path.dirname(__file__), "../docs/reference/volumes.md")).read()
     script = manual[manual.index("changes=$(restic"):].split("```")[0]
     shutil.rmtree(f"{WORK}/restored", ignore_errors=True), os.mkdir(f"{WORK}/restored")
     variables = dict(RESTIC_REPOSITORY=f"{store}/pvc-1", RESTIC_PASSWORD_FILE=f"{store}/PASSWORD", RESTIC_CACHE_DIR=f"{WORK}/cache")

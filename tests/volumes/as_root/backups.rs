@@ -15,7 +15,7 @@ use crate::support::machine::until;
 
 /// Returns the script of the manual's section on reading a repository without k3s-server.
 fn manual_restore() -> &'static str {
-    let manual = include_str!("../../../docs/volumes.md");
+    let manual = include_str!("../../../docs/reference/volumes.md");
     let start = manual.find("changes=$(restic").unwrap();
     &manual[start..start + manual[start..].find("```").unwrap()]
 }
