@@ -52,7 +52,7 @@ fn obsolete(
 ) -> Result<Vec<Obsolete>, StoreError> {
     let mut step = Vec::new();
     let (start, end) = (from.to_key(), RevisionPosition::new(to, u32::MAX).to_key());
-    for item in rev.range::<&[u8; POSITION_BYTES]>(&start..&end)?.take(most) {
+    for item in rev.range(&start..&end)?.take(most) {
         let (key, bytes) = item?;
         let at = RevisionPosition::from_key(key.value());
         let record = RevRecord::decode(at, bytes.value())?;

@@ -25,7 +25,9 @@ use std::mem;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use redb::{Database, Durability, ReadableTable, Table as RedbTable, WriteTransaction};
+use redb::{
+    CursorError, Database, Durability, ReadableTable, Table as RedbTable, WriteTransaction,
+};
 
 use super::format::{self, POSITION_BYTES, Table};
 use super::hash::{StateHash, StateHasher};
@@ -126,7 +128,7 @@ impl ReadTxn {
             Some(key) => Some(key.try_into().map_err(|_| wrong_position())?),
         };
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        for item in self.rev.range::<&[u8; POSITION_BYTES]>((from, Bound::Unbounded))? {
+        for item in self.rev.range((from, Bound::Unbounded))? {
             let (key, value) = item?;
             format::check(Table::Rev, key.value(), value.value())?;
             if visit(Table::Rev, key.value(), value.value())?.is_break() {
@@ -166,7 +168,7 @@ fn walk_table(
     visit: &mut VisitSome<'_>,
 ) -> Result<Option<Vec<u8>>, StoreError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    for item in source.range::<&[u8]>((from, Bound::Unbounded))? {
+    for item in source.range((from, Bound::Unbounded))? {
         let (key, value) = item?;
         format::check(table, key.value(), value.value())?;
         if visit(table, key.value(), value.value())?.is_break() {
@@ -442,7 +444,7 @@ impl<'a> Loader<'a> {
         self.pending
     }
 
-    /// Adds a record that has already been verified.
+    /// Adds a record that has already been verified. Its key must follow all keys of its table.
     pub(super) fn insert(
         &mut self,
         table: Table,
@@ -482,18 +484,20 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Stores records of one table.
+/// Appends records to one table. A cursor builds each page once, whereas `insert` would copy the
+/// page for every record.
 fn insert_run(txn: &WriteTransaction, run: &[Record]) -> Result<(), StoreError> {
     let name = match run.first().map(|record| record.table) {
         None => return Ok(()),
         Some(Table::Rev) => {
             let mut rev: RedbTable<'_, RevKey, Slice> = txn.open_table(REV)?;
+            let mut end = rev.upper_bound_mut(Bound::<&[u8; POSITION_BYTES]>::Unbounded)?;
             for record in run {
                 let key: &[u8; POSITION_BYTES] =
                     record.key.as_slice().try_into().map_err(|_| wrong_position())?;
-                rev.insert(key, record.value.as_slice())?;
+                end.insert_before(key, record.value.as_slice()).map_err(not_appended)?;
             }
-            return Ok(());
+            return Ok(end.close()?);
         }
         Some(Table::Cur) => CUR,
         Some(Table::Lease) => LEASE,
@@ -501,10 +505,19 @@ fn insert_run(txn: &WriteTransaction, run: &[Record]) -> Result<(), StoreError> 
         Some(Table::Meta) => META,
     };
     let mut table: RedbTable<'_, Slice, Slice> = txn.open_table(name)?;
+    let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
     for record in run {
-        table.insert(record.key.as_slice(), record.value.as_slice())?;
+        end.insert_before(record.key.as_slice(), record.value.as_slice()).map_err(not_appended)?;
     }
-    Ok(())
+    Ok(end.close()?)
+}
+
+fn not_appended(error: CursorError) -> StoreError {
+    if matches!(error, CursorError::UnorderedKey) {
+        stream("the records of a table are not in the order of their keys")
+    } else {
+        redb::Error::from(error).into()
+    }
 }
 
 fn fill(input: &mut dyn Read, buffer: &mut [u8], what: &str) -> Result<(), StoreError> {

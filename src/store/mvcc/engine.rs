@@ -9,7 +9,7 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 
-use redb::{Builder, Database, Durability, ReadTransaction, ReadableDatabase};
+use redb::{Builder, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable};
 
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::BlockingDrop;

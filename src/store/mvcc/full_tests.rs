@@ -267,7 +267,7 @@ fn full_card_is_a_failure_once_the_memory_for_writes_is_used_up() {
     let page = vec![7; 4096];
     let written = (0..64).try_for_each(|block| backend.write(block * 4096, &page));
 
-    let error = written.unwrap_err();
+    let error = std::io::Error::from(written.unwrap_err());
     assert!(backend::is_full(&error), "{error}");
     assert_eq!(thread.join().unwrap().unwrap_err().fault(), FailureKind::Full);
     assert!(backend.failure().borrow().as_ref().is_some_and(BackendFailure::is_full));

@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
+use redb::ReadableTable;
 use sha2::{Digest, Sha256};
 
 use k3s_server_base::types::Revision;

@@ -11,7 +11,7 @@ use k3s_server_base::proto::mvccpb::{Event, KeyValue};
 use k3s_server_base::types::{ClusterId, LeaseId, LogId, LogIndex, NodeId, Revision};
 
 use super::engine::Engine;
-use super::format::{self, Head, LeaseValue, POSITION_BYTES, RevRecord, RevisionPosition, Table};
+use super::format::{self, Head, LeaseValue, RevRecord, RevisionPosition, Table};
 use super::marks;
 use super::stored::StoredValue;
 use super::tables::{
@@ -148,7 +148,7 @@ impl ReadTxn {
         visit: &mut dyn FnMut(&Change<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
         self.checked(|| {
-            for item in self.rev.range::<&[u8; POSITION_BYTES]>(&from.to_key()..)? {
+            for item in self.rev.range(&from.to_key()..)? {
                 let (key, bytes) = item?;
                 let at = RevisionPosition::from_key(key.value());
                 if visit(&Change { at, record: RevRecord::decode(at, bytes.value())? })?.is_break()
@@ -223,7 +223,7 @@ impl ReadTxn {
         self.checked(|| {
             let start = format::record_key(prefix);
             let mut found = Vec::new();
-            for item in self.meta.range::<&[u8]>(start.as_slice()..)? {
+            for item in self.meta.range(start.as_slice()..)? {
                 let (key, bytes) = item?;
                 let Some(rest) = key.value().strip_prefix(start.as_slice()) else { break };
                 let blob = format::decode_plain(Table::Meta, key.value(), bytes.value())?;

@@ -51,7 +51,7 @@ pub(super) fn lease_keys(
 ) -> Result<Vec<Bytes>, StoreError> {
     let prefix = format::lease_key(id.get());
     let mut keys = Vec::new();
-    for item in table.range::<&[u8]>(prefix.as_slice()..)? {
+    for item in table.range(prefix.as_slice()..)? {
         let (key, bytes) = item?;
         let Some(attached) = key.value().strip_prefix(&prefix) else {
             break;
@@ -68,7 +68,7 @@ pub(super) fn alarms(
 ) -> Result<Vec<(NodeId, i32)>, StoreError> {
     let (start, end) = format::alarm_bounds();
     let mut alarms = Vec::new();
-    for item in meta.range::<&[u8]>(start.as_slice()..end.as_slice())? {
+    for item in meta.range(start.as_slice()..end.as_slice())? {
         let (key, bytes) = item?;
         format::decode_plain(Table::Meta, key.value(), bytes.value())?;
         match format::alarm_from_key(key.value()) {

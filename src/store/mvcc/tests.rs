@@ -6,7 +6,7 @@ use bytes::Bytes;
 use redb::ReadableTable;
 use tempfile::TempDir;
 
-use super::format::{CurRecord, POSITION_BYTES, RevRecord, RevisionPosition};
+use super::format::{CurRecord, RevRecord, RevisionPosition};
 use super::*;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::mvccpb::event::EventType;
@@ -82,7 +82,7 @@ fn value_at(store: &Store, key: &str, at: i64) -> Option<String> {
 fn revisions_kept(store: &Store) -> Vec<i64> {
     let read = store.read().unwrap();
     read.rev
-        .range::<&[u8; POSITION_BYTES]>(..)
+        .range(..)
         .unwrap()
         .map(|item| RevisionPosition::from_key(item.unwrap().0.value()).main)
         .collect()

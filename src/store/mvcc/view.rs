@@ -204,7 +204,7 @@ where
             KeyRange::Span(start, end) => (Bound::Included(start), Bound::Excluded(end)),
             KeyRange::From(start) => (Bound::Included(start), Bound::Unbounded),
         };
-        for item in self.cur.range::<&[u8]>(bounds)? {
+        for item in self.cur.range(bounds)? {
             let (key, bytes) = item?;
             let newest = CurRecord::decode(key.value(), bytes.value())?;
             if let Some(entry) = self.back_to(key.value(), &newest, before)?
@@ -230,7 +230,7 @@ where
         }
         let [from, to] = [since, until].map(|main| RevisionPosition::new(main, u32::MAX).to_key());
         let mut growth = 0;
-        for (nth, item) in self.rev.range::<&[u8; POSITION_BYTES]>(&from..&to)?.enumerate() {
+        for (nth, item) in self.rev.range(&from..&to)?.enumerate() {
             if changes_max <= nth {
                 return Ok(None);
             }
@@ -274,7 +274,7 @@ where
         let main = revision.get();
         let bounds = RevisionPosition::new(main, 0).to_key()
             ..=RevisionPosition::new(main, u32::MAX).to_key();
-        let changes = self.rev.range::<&[u8; POSITION_BYTES]>(&bounds.start()..=&bounds.end())?;
+        let changes = self.rev.range(&bounds.start()..=&bounds.end())?;
         for (nth, item) in changes.enumerate() {
             if nth == CHANGES_SEARCHED_MAX {
                 let entry = self.entry_before(key, RevisionPosition::new(main, 0))?;

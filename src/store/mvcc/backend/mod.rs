@@ -98,6 +98,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use redb::BackendError;
 use tokio::sync::{Notify, watch};
 
 use k3s_server_base::env::threads::blocking;
@@ -657,42 +658,42 @@ impl Backend {
 }
 
 impl redb::StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.len_bytes())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.read_checked(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.read_checked(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         if !len.is_multiple_of(BLOCK_BYTES as u64) {
-            return Err(io::ErrorKind::InvalidInput.into());
+            return Err(io::Error::from(io::ErrorKind::InvalidInput).into());
         }
         let blocks = overlay::block_at(len)?;
         let mut state = self.shared.lock();
         if let Some(failure) = &state.stopped {
-            return Err(failure.to_io());
+            return Err(failure.to_io().into());
         }
         state.overlay.set_len(blocks);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.shared.lock();
         if let Some(failure) = &state.stopped {
-            return Err(failure.to_io());
+            return Err(failure.to_io().into());
         }
         self.seal(&mut state);
         state.is_flushed = true;
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.write_held(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.write_held(offset, data)?)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         let mut state = self.shared.lock();
         self.seal(&mut state);
         state.closing = true;
@@ -702,7 +703,7 @@ impl redb::StorageBackend for Backend {
             state = self.wait(state);
         }
         match &state.stopped {
-            Some(failure) => Err(failure.to_io()),
+            Some(failure) => Err(failure.to_io().into()),
             None => Ok(()),
         }
     }

@@ -86,7 +86,9 @@ fn every_flipped_bit_of_a_data_block_is_found_when_the_block_is_read() {
     for Stored { bytes: stored, block } in blocks {
         for bit in stored.start * 8..stored.end * 8 {
             card::flip(&disk, bit);
-            let error = backend.read(u64::from(block) * 4096, &mut bytes).unwrap_err();
+            let error = std::io::Error::from(
+                backend.read(u64::from(block) * 4096, &mut bytes).unwrap_err(),
+            );
             assert_eq!(DamagedBlock::inside(&error).unwrap().offset as usize, stored.start);
             card::flip(&disk, bit);
         }

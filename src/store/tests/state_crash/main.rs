@@ -14,7 +14,6 @@ mod large_map;
 mod stalls;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +27,8 @@ use k3s_server_store::mvcc::backend::{
     self, Backend, BackendFailure, BackendOptions, DamagedBlock, Epoch, StateOpenError,
 };
 use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
+    BackendError, Database, Durability, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition,
 };
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
@@ -573,29 +573,29 @@ impl PlainFile {
 }
 
 impl StorageBackend for PlainFile {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read_at(out, offset)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut sync = self.0.sync();
         loop {
             if let Poll::Ready(result) = sync.as_mut().poll(&mut Context::from_waker(Waker::noop()))
             {
-                return result;
+                return Ok(result?);
             }
         }
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_at(data, offset)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write_at(data, offset)?)
     }
 }

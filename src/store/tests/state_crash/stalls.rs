@@ -159,7 +159,7 @@ fn waiting_writer_is_released_by_a_failure() {
     card::fail_after(&disk, 0, disk::FailureMode::Eio, true);
     drop(stall);
 
-    let error = writer.join().unwrap().unwrap_err();
+    let error = std::io::Error::from(writer.join().unwrap().unwrap_err());
     let failure = error.get_ref().unwrap().downcast_ref::<BackendFailure>().unwrap();
     assert!(matches!(failure, BackendFailure::Io { .. }), "{failure}");
     thread.join().unwrap().unwrap_err();
