@@ -13,6 +13,7 @@
 //! The result is what the app would find after all its processes were killed at that instant.
 //! docs/internals/volume-copies.md has the reasoning and the assumptions.
 
+mod block_hash;
 mod capture;
 mod excludes;
 mod file_system;

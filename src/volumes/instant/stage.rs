@@ -18,11 +18,10 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use ring::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 
+use super::block_hash::{BlockHash, BlockHasher};
 use super::file_system::{FreeSpace, mount_identity, remove_tree};
 use crate::failure::{Context as _, Result};
 use k3s_server_appliance::conditions::formatting::{size, unix};
@@ -94,7 +93,7 @@ enum Edit {
 #[derive(Default)]
 struct Content {
     /// The hashes of the known blocks, by their offsets.
-    hashes: BTreeMap<u64, [u8; 16]>,
+    hashes: BTreeMap<u64, BlockHash>,
     /// Whether all other blocks are known to be holes.
     is_complete: bool,
 }
@@ -102,7 +101,7 @@ struct Content {
 /// The staging directory of one volume. Dropping it removes it, unless [`Stage::keep`] was called.
 pub(super) struct Stage {
     directory: PathBuf,
-    key: LessSafeKey,
+    hasher: BlockHasher,
     contents: BTreeMap<FileId, Content>,
     pending: Vec<(FileId, Edit)>,
     pending_bytes: u64,
@@ -145,28 +144,6 @@ pub fn remove_abandoned_stages(state_directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns a key for a universal hash. With a random key, two different blocks have the same tag
-/// with a probability below 2^-90, and it is several times faster than SHA-256. A CRC would not do:
-/// blocks that end with their own CRC, as databases write them, all have the same one.
-fn hash_key() -> io::Result<LessSafeKey> {
-    #[cfg(target_arch = "aarch64")]
-    let has_ghash = std::arch::is_aarch64_feature_detected!("pmull");
-    #[cfg(not(target_arch = "aarch64"))]
-    let has_ghash = cfg!(target_arch = "x86_64");
-    let algorithm = if has_ghash { &aead::AES_256_GCM } else { &aead::CHACHA20_POLY1305 };
-    let mut bytes = [0; 32];
-    let key =
-        SystemRandom::new().fill(&mut bytes).and_then(|()| UnboundKey::new(algorithm, &bytes));
-    key.map(LessSafeKey::new).map_err(|_| io::Error::other("no random key is available"))
-}
-
-fn hash(key: &LessSafeKey, block: &[u8]) -> io::Result<[u8; 16]> {
-    // The nonce may repeat, because nothing is encrypted and no tag leaves this process.
-    let nonce = Nonce::assume_unique_for_key([0; 12]);
-    let tag = key.seal_in_place_separate_tag(nonce, Aad::from(block), &mut []).ok();
-    tag.and_then(|tag| tag.as_ref().try_into().ok()).ok_or_else(|| io::Error::other("no hash"))
-}
-
 /// Fills a buffer as far as the file reaches, and returns the number of bytes.
 fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
@@ -186,7 +163,7 @@ impl Stage {
         drop(fs::remove_file(directory.join("kept")));
         Ok(Self {
             directory: directory.to_owned(),
-            key: hash_key()?,
+            hasher: BlockHasher::new()?,
             contents: BTreeMap::new(),
             pending: Vec::new(),
             pending_bytes: 0,
@@ -271,7 +248,7 @@ impl Stage {
                 (length, differs) = (offset + count as u64, true);
             }
             let block = &self.buffer[..count];
-            let hash = hash(&self.key, block)?;
+            let hash = self.hasher.hash(block)?;
             if content.hashes.insert(offset, hash) != Some(hash) {
                 self.pending.push((id, Edit::Write(offset, block.to_vec())));
                 self.pending_bytes += count.next_multiple_of(PAGE) as u64;
