@@ -101,6 +101,9 @@ fn value_differs(
     if !settings::is_additive(key) {
         return !same(key, &ours, theirs);
     }
+    if settings::extends_k3s_list(config, key) {
+        return false;
+    }
     // K3s adds the list on its command line to ours, so none of those values is lost.
     let is_added = |value: &String| {
         settings::is_passed_on(key)
@@ -191,6 +194,19 @@ mod tests {
             ("datastore-endpoint: postgres://nas/k3s\n", "", "datastore-endpoint"),
         ] {
             assert_eq!(conflicting_keys(OWN, k3s_file, flags), expected, "{k3s_file}{flags}");
+        }
+    }
+
+    #[test]
+    fn list_conflicts_only_if_ours_replaces_it() {
+        for (line, expected) in [("kubelet-arg+: v=2\n", ""), ("kubelet-arg: v=2\n", "kubelet-arg")]
+        {
+            let own = format!("{WORKER}{line}");
+            assert_eq!(
+                conflicting_keys(&own, "kubelet-arg: max-pods=50\n", ""),
+                expected,
+                "{line}"
+            );
         }
     }
 

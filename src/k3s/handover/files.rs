@@ -243,6 +243,8 @@ impl Handover<'_> {
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
         let mut settings = settings::agent(self.config, &file);
         self.add_node_ips(&mut settings);
+        let effective = EffectiveConfig::of(self.config, self.paths);
+        settings::keep_extended_lists(&mut settings, self.config, &effective);
         self.write_dropins(&[], &settings).await
     }
 
@@ -465,6 +467,7 @@ impl Handover<'_> {
             settings::add_value(&mut settings, "tls-san", address.to_string());
         }
         self.add_node_ips(&mut settings);
+        settings::keep_extended_lists(&mut settings, self.config, &effective);
         settings::remove_argument_values(&mut settings, &effective);
         settings
     }

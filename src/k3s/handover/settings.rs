@@ -32,7 +32,7 @@ pub(crate) const JOIN_TOKEN_FILE: &str = "agent/join-token";
 const K3S_PORT: u16 = 6443;
 
 /// The settings in K3s' own configuration, by key. A list that the handover writes replaces the
-/// list there.
+/// list there; see [`keep_extended_lists`].
 pub type ExternalSettings = BTreeMap<String, Vec<String>>;
 
 /// The keys that are never passed on. A server's token comes from the datastore, and K3s exits if
@@ -129,6 +129,27 @@ pub fn component_arguments(config: &Config, elsewhere: &ExternalSettings) -> Ope
 /// concatenates every list, but exits if it gets two networks or addresses of one IP family.
 pub(crate) const fn is_additive(key: &ConfigKey) -> bool {
     key.is_list() && !matches!(key.kind, ValueKind::Cidr | ValueKind::Address)
+}
+
+/// Returns whether our configuration adds to the list in K3s' files instead of replacing it, as
+/// `key+` does. The installer writes its flags that way, because K3s would add them to that list.
+pub(crate) fn extends_k3s_list(config: &Config, key: &ConfigKey) -> bool {
+    let is_own_list = is_additive(key) && is_passed_on(key) && !key.critical;
+    is_own_list && config.settings().is_only_appended(key.name)
+}
+
+/// Puts the values of K3s' files in front of every list that our configuration only extends.
+pub(crate) fn keep_extended_lists(
+    settings: &mut [K3sSetting],
+    config: &Config,
+    effective: &EffectiveConfig,
+) {
+    let is_extended = |name: &str| find(name).is_some_and(|key| extends_k3s_list(config, key));
+    for setting in settings.iter_mut().filter(|setting| is_extended(&setting.key)) {
+        let mut theirs = texts(effective.files.items(&setting.key));
+        theirs.retain(|value| !setting.values.contains(value));
+        setting.values.splice(..0, theirs);
+    }
 }
 
 /// Removes from every list the values that K3s' command line adds anyway.

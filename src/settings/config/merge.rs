@@ -6,7 +6,7 @@
 //! value replaces an earlier one, while lists from a file and the command line are concatenated. A
 //! list from the environment is used only if neither sets one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::key::ConfigKey;
 use super::keys::KEYS;
@@ -38,6 +38,8 @@ pub type EnvVariables = BTreeMap<String, String>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergedSettings {
     items: BTreeMap<&'static str, Vec<ConfigItem>>,
+    /// The keys that some file sets without `+`.
+    assigned: BTreeSet<&'static str>,
 }
 
 impl MergedSettings {
@@ -48,10 +50,12 @@ impl MergedSettings {
         environment: &EnvVariables,
     ) -> Self {
         let mut items: BTreeMap<&'static str, Vec<ConfigItem>> = BTreeMap::new();
+        let mut assigned = BTreeSet::new();
         for assignment in files.iter().flat_map(|file| &file.assignments) {
             let values = items.entry(assignment.key.name).or_default();
             if !assignment.append {
                 values.clear();
+                assigned.insert(assignment.key.name);
             }
             values.extend_from_slice(&assignment.items);
         }
@@ -68,12 +72,17 @@ impl MergedSettings {
             }
         }
         items.retain(|_, values| !values.is_empty());
-        Self { items }
+        Self { items, assigned }
     }
 
     /// Returns the values of a key, which are empty if it is not set.
     pub fn items(&self, name: &str) -> &[ConfigItem] {
         self.items.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether a key is set, and no file starts its list anew.
+    pub fn is_only_appended(&self, name: &str) -> bool {
+        self.items.contains_key(name) && !self.assigned.contains(name)
     }
 
     /// Returns the value of a single-valued key, unless it is unset or empty.

@@ -51,13 +51,15 @@ fn playbook_configures_k3s_after_the_installer_and_uninstalls_it_again() {
     for (host, unit, role) in
         [(second, K3S, String::new()), (worker, AGENT, format!("agent --server {url}"))]
     {
+        host.write("/etc/rancher/k3s/config.yaml.d/10-own.yaml", "kubelet-arg: [v=2]\n");
         for pods in [50, 60] {
             host.run(&["systemctl", "stop", unit]);
             let exec = format!("INSTALL_K3S_EXEC='{role} --kubelet-arg max-pods={pods}'");
             install(host, &format!("{skip_start} K3S_TOKEN={TOKEN} {exec}"), "");
             host.run(&["systemctl", "restart", unit]);
-            let given = host.shell("grep -rho 'max-pods=[0-9]*' /etc/rancher/k3s/config.yaml.d");
-            assert_eq!(given, format!("max-pods={pods}\n"));
+            // As with K3s' own installer, the flag is added to the list in K3s' files.
+            let given = host.shell("grep -rh max-pods= /etc/rancher/k3s/config.yaml.d");
+            assert_eq!(given, format!("kubelet-arg: [\"v=2\", \"max-pods={pods}\"]\n"));
         }
     }
     assert!(!first.status().has(CONFLICT));
