@@ -16,7 +16,7 @@ use crate::measures::{Measures, between};
 use crate::plan::{Group, StalledCard, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
-use crate::{cold_stall, power_cut, sys, upkeep};
+use crate::{cold_stall, new_member, power_cut, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
@@ -441,10 +441,11 @@ async fn alone(
     let rounds = if work == Work::PowerCut { settings.rounds } else { 1 };
     let subjects = compared(subjects).filter(|subject| runs_workload(subject, group, work));
     for subject in subjects.collect::<Vec<_>>().repeat(rounds) {
-        let later = usize::from(work == Work::Upkeep);
+        let later = usize::from(matches!(work, Work::Upkeep | Work::NewMember));
         let mut cluster = start(group, subject, settings, later, 0).await?;
         let measures = match work {
             Work::Memory => memory(&cluster).await,
+            Work::NewMember => new_member::measure(&mut cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,
             Work::PowerCut => power_cut::measure(&mut cluster).await,
             Work::ColdStall => cold_stall::measure(&mut cluster).await,

@@ -42,6 +42,8 @@ pub struct Process {
     pub cpu_s: f64,
     /// The resident memory in MiB.
     pub rss_mib: f64,
+    /// The part of it that no file backs, which the kernel cannot reclaim.
+    pub anonymous_mib: f64,
 }
 
 impl Process {
@@ -57,14 +59,15 @@ impl Process {
             .collect();
         let ticks = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
         let status = fs::read_to_string(dir.join("status"))?;
-        let rss = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .and_then(|rest| rest.split_whitespace().next())
-            .ok_or("the server has exited")?;
+        let mib = |field: &str| -> Result<f64, Box<dyn Error>> {
+            let line = status.lines().find_map(|line| line.strip_prefix(field));
+            let kib = line.and_then(|rest| rest.split_whitespace().next());
+            Ok(kib.ok_or("the server has exited")?.parse::<f64>()? / 1024.0)
+        };
         Ok(Self {
             cpu_s: ticks as f64 / sys::ticks_per_second(),
-            rss_mib: rss.parse::<f64>()? / 1024.0,
+            rss_mib: mib("VmRSS:")?,
+            anonymous_mib: mib("RssAnon:")?,
         })
     }
 }
@@ -162,8 +165,11 @@ impl Cluster {
     }
 
     async fn applied(&self, index: usize) -> Result<u64, Box<dyn Error>> {
-        let mut client = self.connect(index, Duration::from_secs(1)).await?;
-        Ok(client.status().await?.raft_applied_index())
+        // A starting etcd listens without accepting, and the client's timeouts omit the handshake.
+        let limit = Duration::from_secs(1);
+        let status = async { Ok(self.connect(index, limit).await?.status().await?) };
+        let status: Result<_, Box<dyn Error>> = tokio::time::timeout(2 * limit, status).await?;
+        Ok(status?.raft_applied_index())
     }
 
     /// Makes a backup on the card of server `index`, as K3s or k3s-server does it, and removes it.
@@ -373,7 +379,7 @@ impl Cluster {
     pub fn process(&self, index: usize) -> Result<Process, Box<dyn Error>> {
         let spent = self.spent[index];
         let Some(process) = &self.processes[index] else {
-            return Ok(Process { cpu_s: spent, rss_mib: 0.0 });
+            return Ok(Process { cpu_s: spent, ..Process::default() });
         };
         let now = Process::of(process.id())?;
         Ok(Process { cpu_s: spent + now.cpu_s, ..now })

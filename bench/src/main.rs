@@ -12,6 +12,7 @@ mod load;
 mod machine;
 mod measures;
 mod neighbour;
+mod new_member;
 mod on_cards;
 mod plan;
 mod plot;

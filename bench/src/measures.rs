@@ -24,6 +24,7 @@ pub fn between(before: &Sample, after: &Sample, recorder: &Recorder) -> Measures
     let days = seconds / 86_400.0;
     let cpu = |index: usize| after.processes[index].cpu_s - before.processes[index].cpu_s;
     let rss = after.processes.iter().map(|process| process.rss_mib).fold(0.0, f64::max);
+    let anonymous = after.processes.iter().map(|it| it.anonymous_mib).fold(0.0, f64::max);
     let all_cpu: f64 = (0..after.processes.len()).map(cpu).sum();
     for (name, value) in [
         ("flushes_per_write", flushes / writes),
@@ -36,6 +37,7 @@ pub fn between(before: &Sample, after: &Sample, recorder: &Recorder) -> Measures
         ("cpu_us_per_write", cpu(after.leader) / writes * 1e6),
         ("cpu_us_per_write_all", all_cpu / writes * 1e6),
         ("rss_mib", rss),
+        ("anonymous_mib", anonymous),
         ("elections", (after.term - before.term) as f64),
     ] {
         measures.insert(name.to_owned(), value);

@@ -38,6 +38,8 @@ pub enum Work {
     Memory,
     /// The effect on clients of checkpoints, compactions, backups and resyncs. Needs a new cluster.
     Upkeep,
+    /// The processor time for a new member, with 280 MB of data. Needs a new cluster.
+    NewMember,
     /// The startup time with 256 MB of data, after a clean shutdown and after a kill. Needs a new
     /// cluster.
     Restart,
@@ -54,6 +56,7 @@ impl Work {
             self,
             Self::Idle
                 | Self::Memory
+                | Self::NewMember
                 | Self::Restart
                 | Self::Upkeep
                 | Self::PowerCut
@@ -79,6 +82,7 @@ impl fmt::Display for Work {
             Self::Roll => write!(f, "roll"),
             Self::Idle => write!(f, "idle"),
             Self::Memory => write!(f, "memory"),
+            Self::NewMember => write!(f, "new-member"),
             Self::Restart => write!(f, "restart"),
             Self::PowerCut => write!(f, "power-cut"),
             Self::ColdStall => write!(f, "cold-stall"),
@@ -126,6 +130,7 @@ pub fn everything() -> Vec<Group> {
         Work::Upkeep,
         Work::Idle,
         Work::Memory,
+        Work::NewMember,
         Work::Restart,
         Work::PowerCut,
         Work::ColdStall,

@@ -26,6 +26,7 @@ const COLUMNS: &[(&str, &str, usize)] = &[
     ("NAND B/write", "nand_per_write", 0),
     ("CPU us/write", "cpu_us_per_write", 0),
     ("RSS MiB", "rss_mib", 0),
+    ("anonymous MiB", "anonymous_mib", 0),
 ];
 
 /// The measures that only some cases have. They are listed below the rows of their case.
@@ -57,6 +58,9 @@ const MORE: &[&str] = &[
     "clean_cpu_s",
     "killed_start_s",
     "killed_cpu_s",
+    "sending_cpu_s",
+    "receiving_cpu_s",
+    "both_cpu_s",
     "rss_idle_mib",
     "rss_100mb_mib",
     "rss_10k_watchers_added_mib",

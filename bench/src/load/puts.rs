@@ -158,6 +158,15 @@ async fn run_mixed_client(client: Client, recorder: Recorder, seed: u64) {
 
 /// Writes `count` new keys of `size` bytes as fast as possible.
 pub async fn fill(connections: &[Client], count: u64, size: usize) -> Recorder {
+    fill_with(connections, count, move |random| random.noise(size)).await
+}
+
+/// Writes `count` new keys with the values that `value` makes, as fast as possible.
+pub async fn fill_with(
+    connections: &[Client],
+    count: u64,
+    value: impl Fn(&mut Random) -> Vec<u8> + Copy + Send + 'static,
+) -> Recorder {
     let recorder = Recorder::new();
     let mut tasks = JoinSet::new();
     let clients = 64;
@@ -167,8 +176,9 @@ pub async fn fill(connections: &[Client], count: u64, size: usize) -> Recorder {
         tasks.spawn(async move {
             let mut random = Random::new(number + 1);
             for index in (number..count).step_by(clients as usize) {
-                let begin = Instant::now();
-                match client.put(key(index), random.noise(size), None).await {
+                let value = value(&mut random);
+                let (begin, size) = (Instant::now(), value.len());
+                match client.put(key(index), value, None).await {
                     Ok(_) => recorder.succeeded("put", begin.elapsed(), size),
                     Err(error) => recorder.failed(&error),
                 }
