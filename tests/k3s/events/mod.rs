@@ -5,6 +5,7 @@ mod drains;
 mod false_alarms;
 mod house;
 mod jobs;
+mod large_lists;
 mod rollouts;
 mod stopping;
 mod volume_annotations;
@@ -117,4 +118,6 @@ pub const EVENTS: &[Event] = &[
         volumes::member_remove,
     ),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
+    // This event is the last, because its Secrets stay in the history until a compaction.
+    ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),
 ];

@@ -253,4 +253,13 @@ fn k3s_gets_the_proxy_of_its_installation_and_goes_without_the_volumes() {
     install_and_start(host, &["--file", "/root/k3s"]);
     assert_eq!(uninstall(&["--delete-volumes"]).0, 0);
     host.shell(&format!("test ! -e {volume}"));
+
+    // The operator reads the question for longer than a silent connection would last.
+    install_and_start(host, &["--file", "/root/k3s"]);
+    host.write(&format!("{volume}/photo"), "deleted");
+    host.shell(&format!(
+        "{{ until grep -qs y/N /root/screen; do sleep 0.2; done; sleep 13; echo y; }} |
+             script --quiet --return --command 'k3s-server k3s uninstall' /dev/null >/root/screen
+         test ! -e {volume}"
+    ));
 }
