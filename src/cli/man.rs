@@ -322,8 +322,8 @@ or the certificates cannot be used. It passes if this server is intact and is on
 K3S_NODE, K3S_PEER, K3S_LEADER
 A server, by name or id.
 .TP
-K3S_TERM, K3S_INDEX, K3S_REVISION
-The Raft term, a log index, and a revision of the store.
+K3S_TERM, K3S_INDEX
+The Raft term and a log index.
 .TP
 K3S_FLAG, K3S_VALUE_HERE, K3S_VALUE_CLUSTER, K3S_BY, K3S_SINCE
 A setting, its value on this server and in the cluster, the server that set it, and when it was set.

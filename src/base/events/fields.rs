@@ -23,8 +23,6 @@ pub const LEADER: &str = "k3s.leader";
 pub const TERM: &str = "k3s.term";
 /// A log index.
 pub const INDEX: &str = "k3s.index";
-/// An MVCC revision.
-pub const REVISION: &str = "k3s.revision";
 /// A configuration key, as the user writes it.
 pub const FLAG: &str = "k3s.flag";
 /// A flag's value on this server.
@@ -67,7 +65,6 @@ pub(super) const ALL: &[&str] = &[
     LEADER,
     TERM,
     INDEX,
-    REVISION,
     FLAG,
     VALUE_HERE,
     VALUE_CLUSTER,
