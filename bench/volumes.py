@@ -200,6 +200,14 @@ def run(*arguments):
     return operator.returncode == 0, operator.stdout.read(), peak
 
 
+def answer_surveys():
+    """Runs the agents of pi-2 and pi-3, for which a restore waits. They must not see the card of pi-1."""
+    for number in 2, 3:
+        os.mkdir(f"{WORK}/scratch-{number}")
+        script = 'mount -t tmpfs card "$0/card"; while sleep 0.2; do [ ! -e "$1/volume-jobs" ] || "$3" volume agent "$1" "$2"; done'
+        start("unshare", "--mount", "sh", "-c", script, WORK, f"{WORK}/run-{number}", f"{WORK}/scratch-{number}", PROGRAM)
+
+
 def restore_by_hand():
     store = next(f"{card}/store" for card in CARDS if os.path.exists(f"{card}/store/pvc-1"))
     manual = open(os.path.join(os.path.dirname(__file__), "../docs/reference/volumes.md")).read()
@@ -264,6 +272,7 @@ def measure():
         print(f"{number}: {seconds:.0f} s, {memory / 1e6:.0f} MB of memory, {wear[-1] / 1e6:.0f} and {staging[-1] / 1e6:.0f} MB written,",
               "sound;" if is_sound else "CORRUPT;", output.splitlines()[-1], file=sys.stderr, flush=True)
     turn.acquire()
+    answer_surveys()
     began = time.monotonic()
     os.rename(VOLUME, f"{VOLUME}.lost")
     is_done, output, memory = run("restore")
