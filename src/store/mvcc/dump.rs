@@ -26,7 +26,7 @@ use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use redb::{
-    CursorError, Database, Durability, ReadableTable, Table as RedbTable, WriteTransaction,
+    CursorError, Database, Durability, Key, ReadableTable, Table as RedbTable, WriteTransaction,
 };
 
 use super::format::{self, POSITION_BYTES, Table};
@@ -484,30 +484,35 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Appends records to one table. A cursor builds each page once, whereas `insert` would copy the
-/// page for every record.
+/// Stores records of one table.
 fn insert_run(txn: &WriteTransaction, run: &[Record]) -> Result<(), StoreError> {
     let name = match run.first().map(|record| record.table) {
         None => return Ok(()),
         Some(Table::Rev) => {
-            let mut rev: RedbTable<'_, RevKey, Slice> = txn.open_table(REV)?;
-            let mut end = rev.upper_bound_mut(Bound::<&[u8; POSITION_BYTES]>::Unbounded)?;
-            for record in run {
-                let key: &[u8; POSITION_BYTES] =
-                    record.key.as_slice().try_into().map_err(|_| wrong_position())?;
-                end.insert_before(key, record.value.as_slice()).map_err(not_appended)?;
-            }
-            return Ok(end.close()?);
+            return append::<RevKey>(txn.open_table(REV)?, run, |key| key.try_into().ok());
         }
         Some(Table::Cur) => CUR,
         Some(Table::Lease) => LEASE,
         Some(Table::LeaseKey) => LEASE_KEY,
         Some(Table::Meta) => META,
     };
-    let mut table: RedbTable<'_, Slice, Slice> = txn.open_table(name)?;
-    let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
-    for record in run {
-        end.insert_before(record.key.as_slice(), record.value.as_slice()).map_err(not_appended)?;
+    append::<Slice>(txn.open_table(name)?, run, Some)
+}
+
+/// Appends records to a table. A cursor builds each page once, whereas `insert` copies the page for
+/// every record. But a cursor also rewrites the page at which it starts, so the first record is
+/// inserted: a large value of the previous commit then stays where it is.
+fn append<'a, K: Key + 'static>(
+    mut table: RedbTable<'_, K, Slice>,
+    run: &'a [Record],
+    key_of: impl Fn(&'a [u8]) -> Option<K::SelfType<'a>>,
+) -> Result<(), StoreError> {
+    let key = |record: &'a Record| key_of(&record.key).ok_or_else(wrong_position);
+    let Some((first, rest)) = run.split_first() else { return Ok(()) };
+    table.insert(key(first)?, first.value.as_slice())?;
+    let mut end = table.upper_bound_mut(Bound::<K::SelfType<'a>>::Unbounded)?;
+    for record in rest {
+        end.insert_before(key(record)?, record.value.as_slice()).map_err(not_appended)?;
     }
     Ok(end.close()?)
 }

@@ -2,7 +2,8 @@
 //!
 //! The hash is the tag of an authenticated cipher with a random key. Two different blocks have the
 //! same tag with a probability below 2^-90, and it is several times faster than SHA-256. A CRC
-//! would not do: blocks that end with their own CRC, as databases write them, all have the same one.
+//! would not do: blocks that end with their own CRC, as databases write them, all have the same
+//! one.
 
 use std::io;
 
